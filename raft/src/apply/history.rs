@@ -11,7 +11,8 @@
 //! Pins have no owner and cannot be released: callers request short periods, renew as needed, and
 //! let them expire.
 //!
-//! **A hold** keeps a keyspace's GC threshold at its subscriptions' lowest cursor (see `hold`).
+//! **A hold** keeps a keyspace's GC threshold at the cursors of its subscriptions and watches (see
+//! `hold`).
 //!
 //! **A keyspace's change log** can be off. Readers of the log treat the version of the last write
 //! that may be missing like a GC threshold (`History::unlogged_upto`).
@@ -148,6 +149,11 @@ impl History {
     /// Returns the holds as they were set, ordered by keyspace.
     pub fn holds(&self) -> Vec<Hold> {
         self.holds.iter().flat_map(|holds| holds.iter()).collect()
+    }
+
+    /// Returns the version at which the holds' subscriptions were read; 0 without holds.
+    pub(crate) fn holds_read_at(&self) -> u64 {
+        self.holds.as_ref().map_or(0, |holds| holds.read_at())
     }
 
     /// Replaces all holds, unless those in place were read at a higher version.

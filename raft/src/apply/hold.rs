@@ -1,5 +1,5 @@
 //! Defines a group's holds and their encoding (FORMAT.md). A hold makes a keyspace's GC threshold
-//! wait for its subscriptions.
+//! wait for its subscriptions and watches.
 //!
 //! The threshold waits at the hold's version, but trails the group clock by at most the hold's
 //! `keep_ms`. A hold therefore ends by itself if nobody renews or releases it. It brings nothing

@@ -30,7 +30,7 @@ pub struct Pin {
     pub until_ms: u64,
 }
 
-/// A request to keep a keyspace's changes for its subscriptions.
+/// A request to keep a keyspace's changes for its subscriptions and watches.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     /// The keyspace.
@@ -86,6 +86,15 @@ impl Pin {
 }
 
 impl Hold {
+    /// The `keep_ms` of a hold that no subscription needs, and so the longest outage that a watch
+    /// survives. No subscription can have this value.
+    pub const WATCH_KEEP_MS: u64 = coracle_proto::feed_keys::KEEP_MS_MAX + 1;
+
+    /// Returns whether only watches need the hold.
+    pub fn is_for_watches(&self) -> bool {
+        self.keep_ms == Hold::WATCH_KEEP_MS
+    }
+
     /// Encoded size.
     pub(crate) const BYTES: usize = 20;
 

@@ -28,6 +28,12 @@ impl Group {
         self.state.history().holds()
     }
 
+    /// Like [`Group::holds`], and also returns their `read_at`; 0 if none were ever set.
+    pub fn holds_with_read_at(&self) -> (Vec<Hold>, u64) {
+        let history = self.state.history();
+        (history.holds(), history.holds_read_at())
+    }
+
     /// Replaces all holds, unless a higher `read_at` was applied. Leader only. Fails with
     /// [`GroupError::TooStale`] while the group is frozen or has no arc.
     pub async fn set_holds(&self, read_at: u64, holds: Vec<Hold>) -> Result<(), GroupError> {

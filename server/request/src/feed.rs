@@ -6,11 +6,13 @@
 //!
 //! **On the client's node**, [`watch`] opens a watch at a version from [`snapshot`]. `notifier`
 //! polls the leaders for all watches together, as often as `pace` allows, and `intervals` finds the
-//! watches of a changed key.
+//! watches of a changed key. `reach` decides when they should move to another node.
 //!
-//! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history.
+//! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
+//! subscriptions and for the watches that `holds` knows.
 
 mod fixer;
+mod holds;
 mod leader;
 pub mod attached;
 mod poll;
@@ -26,5 +28,6 @@ mod outlet;
 mod registry;
 mod reads;
 mod pace;
+mod reach;
 mod notifier;
 pub mod watch;

@@ -151,7 +151,8 @@ impl Controller {
         let id = self.map.current().and_then(|map| map.keyspace(name).map(|it| it.id.0));
         let groups = self.host.groups().into_iter().filter(|group| group.shard() != META_SHARD);
         let newest = groups.max_by_key(|group| group.clock());
-        newest.is_some_and(|group| group.holds().iter().any(|hold| Some(hold.keyspace) == id))
+        let holds = newest.map(|group| group.holds()).unwrap_or_default();
+        holds.iter().any(|hold| Some(hold.keyspace) == id && !hold.is_for_watches())
     }
 
     /// Builds the reply to a keyspace change. `why` is the message if the change itself was

@@ -20,6 +20,7 @@ use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::fixer::Fixer;
+use super::holds::WatchHolds;
 use crate::error::{self, LeaderHint, ServeError};
 use crate::response;
 use crate::router::Router;
@@ -29,13 +30,15 @@ use crate::target::leader_in;
 pub(super) struct Leader {
     pub(super) router: Arc<Router>,
     pub(super) fixer: Fixer,
+    pub(super) holds: WatchHolds,
     /// The setting `test.change_log`.
     pub(super) starts_logs: bool,
 }
 
 impl Leader {
     pub(super) fn new(router: Arc<Router>, starts_logs: bool) -> Leader {
-        Leader { fixer: Fixer::new(router.metrics().clone()), router, starts_logs }
+        let (fixer, holds) = (Fixer::new(router.metrics().clone()), WatchHolds::default());
+        Leader { router, fixer, holds, starts_logs }
     }
 
     /// Fails with `UNSUPPORTED` unless this node may start change logs.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_proto::peer::{ChangesRequest, PollRequest, PollResponse, ShardCursor};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::Position;
-use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
+use coracle_proto::shard_map::{NodeId, Shard, ShardId, ShardMap};
 use coracle_raft::clock::HybridTime;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -22,6 +22,7 @@ use super::cursors::{ArcMap, Span};
 use super::pace;
 use super::pages::SelectionId;
 use super::peers::{FeedPeers, decode_error};
+use super::reach::{Reach, is_miss};
 use super::reads::Reads;
 use super::registry::Registry;
 
@@ -33,7 +34,8 @@ const REPLACE_AGE: Duration = Duration::from_millis(250);
 /// Wait of a poll, in milliseconds.
 const WAIT_MS: u64 = 10_000;
 /// Wait of a poll that asks for versions to be fixed. It ends once all are, so a shard that cannot
-/// fix one delays the others by this much.
+/// fix one delays the others by this much. Also the wait of a poll for a shard whose leader was
+/// lost, since only an answer shows that it is back.
 const FIXING_WAIT_MS: u64 = 250;
 /// Time for which an arc is left out after an error, since errors end a poll immediately.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
@@ -76,6 +78,7 @@ struct Notifier {
     leaders: BTreeMap<ShardId, Leader>,
     /// Until when arcs are left out of polls.
     paused: ArcMap<Option<Instant>>,
+    reach: Reach,
     is_refreshing: bool,
     /// The version that quiet shards must reach.
     fix_below: u64,
@@ -92,6 +95,8 @@ enum Event {
     Unconfirmed,
     Replaced,
     Refreshed,
+    /// A probe has ended, and says whether another node reaches the shard's leader.
+    Probed(ShardId, bool),
 }
 
 /// A poll that has ended.
@@ -128,6 +133,7 @@ impl Notifier {
             polls: BTreeMap::new(),
             leaders: BTreeMap::new(),
             paused: ArcMap::default(),
+            reach: Reach::default(),
             is_refreshing: false,
             fix_below: 0,
             owed: 0,
@@ -144,6 +150,7 @@ impl Notifier {
             let now = Instant::now();
             if now >= tick_at {
                 self.tick(&map, now);
+                self.check_reach(&map, now);
                 tick_at = now + TICK;
             }
             let resume_at = self.resume_arcs(now);
@@ -161,6 +168,9 @@ impl Notifier {
                 Some(Event::Polled(polled)) => self.receive(*polled),
                 Some(Event::Unconfirmed) => self.end_round_poll(),
                 Some(Event::Refreshed) => self.is_refreshing = false,
+                Some(Event::Probed(shard, has_leader)) => {
+                    self.reach.end_probe(shard, has_leader, Instant::now());
+                }
                 Some(Event::Replaced) | None => {}
             }
         }
@@ -196,6 +206,21 @@ impl Notifier {
         }
     }
 
+    /// Probes a shard whose leader is lost, and ends the watches if another node may do better.
+    fn check_reach(&mut self, map: &ShardMap, now: Instant) {
+        self.reach.retain(|shard| map.shard(shard).is_some());
+        if let Some(shard) = self.reach.start_probe(now).and_then(|shard| map.shard(shard)) {
+            self.events.push(Box::pin(probe(self.peers.clone(), shard.clone())));
+        }
+        let mut registry = self.registry.lock();
+        registry.review_cut_off(|shard| self.reach.is_lost(shard), now);
+        if let Some(shard) = self.reach.cut_off_from(map.shards().len(), now)
+            && registry.cut_off(shard, now)
+        {
+            tracing::warn!(%shard, "this node reaches no leader of a shard: ending its watches");
+        }
+    }
+
     /// Returns a version that no shard is known to have reached.
     fn highest(&self) -> u64 {
         let registry = self.registry.lock();
@@ -223,7 +248,10 @@ impl Notifier {
                 let guess = self.peers.leader_of(shard.id, None);
                 Leader { guess, node: guess }
             });
-            let Some(node) = leader.node else { continue };
+            let Some(node) = leader.node else {
+                self.reach.miss(shard.id, Instant::now());
+                continue;
+            };
             let open = self.paused.within(Span::of(shard)).filter(|(_, until)| until.is_none());
             for (span, after) in open.flat_map(|(span, _)| frontier.within(span)) {
                 let (start, end) = (span.first, span.end());
@@ -233,8 +261,9 @@ impl Notifier {
         }
         let fix_below = self.fix_below;
         let request = |cursors: Vec<ShardCursor>| {
-            let fixes = cursors.iter().any(|cursor| cursor.after < fix_below);
-            let wait_ms = if fixes { FIXING_WAIT_MS } else { WAIT_MS };
+            let is_urgent =
+                |it: &ShardCursor| it.after < fix_below || self.reach.is_lost(ShardId(it.shard));
+            let wait_ms = if cursors.iter().any(is_urgent) { FIXING_WAIT_MS } else { WAIT_MS };
             let keyspaces = keyspaces.clone();
             PollRequest { keyspaces, cursors, wait_ms, confirm: false, fix_below }
         };
@@ -301,6 +330,7 @@ impl Notifier {
                     self.on_error(node, ShardId(asked.shard), span, &decode_error(&answer.error));
                 }
                 Ok(answer) => {
+                    self.reach.hit(ShardId(asked.shard));
                     let mut registry = self.registry.lock();
                     let answered = registry.book(&request.keyspaces, asked, answer);
                     if request.confirm {
@@ -345,6 +375,9 @@ impl Notifier {
 
     /// Pauses an arc and chooses the next node to ask for it.
     fn on_error(&mut self, node: NodeId, shard: ShardId, span: Span, fault: &Fault) {
+        if !is_miss(fault) {
+            self.reach.hit(shard);
+        }
         if fault.reason == Reason::StaleRoute {
             self.on_stale_route(span);
             return;
@@ -353,6 +386,9 @@ impl Notifier {
         if let Some(leader) = self.leaders.get_mut(&shard).filter(|it| it.node == Some(node)) {
             leader.node = self.peers.leader_of(shard, Some(node));
             self.pause(span);
+            if is_miss(fault) {
+                self.reach.miss(shard, Instant::now());
+            }
         }
     }
 
@@ -382,6 +418,25 @@ async fn ask(
 ) -> Event {
     let result = peers.poll_with_pages(node, PollRequest::clone(&request), wanted).await;
     Event::Polled(Box::new(Polled { node, request, selections, result }))
+}
+
+/// Asks the shard's other voters whether they reach its leader.
+async fn probe(peers: Arc<FeedPeers>, shard: Shard) -> Event {
+    let span = Span::of(&shard);
+    let cursor = ShardCursor { shard: shard.id.0, start: span.first, end: span.end(), after: 0 };
+    let request = PollRequest { cursors: vec![cursor], confirm: true, ..Default::default() };
+    let mut answers = FuturesUnordered::new();
+    for voter in shard.voters() {
+        if voter.node != peers.router().node() {
+            answers.push(peers.poll(voter.node, request.clone()));
+        }
+    }
+    while let Some(answer) = answers.next().await {
+        if answer.is_ok_and(|answer| answer.shards.iter().all(|it| it.error.is_empty())) {
+            return Event::Probed(shard.id, true);
+        }
+    }
+    Event::Probed(shard.id, false)
 }
 
 /// Returns whether a running poll asks for all that `wanted` does, and answers as soon.

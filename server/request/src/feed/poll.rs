@@ -3,6 +3,9 @@
 //! Each arc is read, and read again whenever its replica applies an entry beyond the last view. So
 //! no write can fall between a read and the wait. A poll takes no admission permit, or it would
 //! delay a drain.
+//!
+//! Only leaders answer, except to a probe (see `reach`): a poll that confirms, waits for nothing and
+//! names no keyspace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use coracle_proto::peer::{
     ChangedKey, ChangesRequest, PollRequest, PollResponse, PolledShard, ShardCursor,
 };
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::KeyspaceId;
+use coracle_proto::shard_map::{KeyspaceId, ShardId};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangedKeys, KeyQuery, read_changed_keys};
 use coracle_raft::error::GroupError;
@@ -183,7 +186,15 @@ impl<'a> PolledArc<'a> {
         &self,
         deadline: Instant,
     ) -> Result<(PolledShard, Vec<AttachedPage>, Seen), Fault> {
-        let group = self.leader.group(&self.cursor, deadline).await?;
+        let (router, shard) = (&self.leader.router, ShardId(self.cursor.shard));
+        let keyspaces = &self.request.keyspaces;
+        // A follower's linearizable read succeeds only if it reaches the leader.
+        let is_probe = self.request.confirm && keyspaces.is_empty() && self.request.wait_ms == 0;
+        let group = match is_probe.then(|| router.parts.host.group(shard)).flatten() {
+            Some(group) if !group.leads() => group,
+            _ => self.leader.group(&self.cursor, deadline).await?,
+        };
+        self.leader.holds.record_poll(shard, keyspaces, router.now_ms());
         let mut fixed = self.leader.fixer.subscribe(&group);
         let version = *fixed.borrow_and_update();
         let read = timeout_at(deadline, self.read_keys(&group, version, deadline)).await;

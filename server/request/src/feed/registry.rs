@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed::WATCHES_MAX;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardId, ShardMap};
 use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
@@ -32,6 +32,9 @@ const RECENT_PAGES_MAX: usize = 16;
 const CATCH_UP_PAGES_MAX: usize = 4;
 /// Retry delay for a watch beyond the limit: watches are long-lived, so places free up slowly.
 const FULL_RETRY: Duration = Duration::from_secs(1);
+/// Longest time for which a node that is cut off refuses watches. It then accepts them until it has
+/// found itself cut off again, so that clients do not give up while all nodes are.
+const REFUSAL_MAX: Duration = Duration::from_secs(10);
 
 /// Identifies a watch on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,6 +106,8 @@ pub(super) struct Registry {
     last_id: u64,
     /// When the notifier got its first watch.
     active_since: Option<Instant>,
+    /// The shard that this node is cut off from, and until when it refuses watches.
+    cut_off: Option<(ShardId, Instant)>,
 }
 
 #[derive(Default)]
@@ -129,8 +134,11 @@ impl Registry {
         self.outlets.len()
     }
 
-    /// Fails if the node serves as many watches as it may.
+    /// Fails if the node is cut off, or serves as many watches as it may.
     pub(super) fn check_room(&self) -> Result<(), Fault> {
+        if let Some((shard, _)) = self.cut_off {
+            return Err(cut_off_from(shard));
+        }
         if self.count() < WATCHES_MAX {
             return Ok(());
         }
@@ -188,13 +196,28 @@ impl Registry {
         self.remove(id);
     }
 
+    /// Ends all watches, if there are any, and refuses new ones for a time. Returns whether it did.
+    pub(super) fn cut_off(&mut self, shard: ShardId, now: Instant) -> bool {
+        let ids: Vec<WatchId> = self.outlets.keys().copied().collect();
+        for id in &ids {
+            self.end(*id, cut_off_from(shard));
+            self.cut_off = Some((shard, now + REFUSAL_MAX));
+        }
+        !ids.is_empty()
+    }
+
+    /// Accepts watches again once the shard is no longer lost, or the time is up.
+    pub(super) fn review_cut_off(&mut self, is_lost: impl Fn(ShardId) -> bool, now: Instant) {
+        self.cut_off = self.cut_off.filter(|(shard, until)| is_lost(*shard) && now < *until);
+    }
+
     pub(super) fn wake_all(&self) {
         self.outlets.values().for_each(|outlet| outlet.signal.wake.notify_one());
     }
 
-    /// Forgets the frontier if no watch is left. The notifier must then drop its polls.
+    /// Forgets the frontier if no watch is left or refused. The notifier must then drop its polls.
     pub(super) fn reset_if_empty(&mut self) -> bool {
-        let is_empty = self.outlets.is_empty();
+        let is_empty = self.outlets.is_empty() && self.cut_off.is_none();
         if is_empty {
             let reads = std::mem::take(&mut self.reads);
             *self = Registry { reads, last_id: self.last_id, ..Registry::default() };
@@ -459,6 +482,14 @@ impl Registry {
     }
 }
 
+fn cut_off_from(shard: ShardId) -> Fault {
+    let message = format!(
+        "this node reaches no leader of shard {shard}: resume the watch on another node, from its \
+         last resolved version"
+    );
+    Fault::new(Reason::NoQuorum, message).with(metadata::SHARD, shard)
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
@@ -588,6 +619,23 @@ mod tests {
         for (arcs, count) in [(vec![low], 0), (vec![low, high], 1)] {
             registry.add(Selection::default(), &ArcMap::new(arcs), now).unwrap();
             assert_eq!(registry.read_selections(now).0.len(), count);
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_cut_off_ends_its_watches_and_refuses_new_ones_for_a_time() {
+        for (is_lost, later) in [(false, Duration::ZERO), (true, REFUSAL_MAX)] {
+            let (mut registry, now) = (registry(), Instant::now());
+            let id = add(&mut registry, 1, "a");
+            let signal = registry.outlets[&id].signal.clone();
+            assert!(registry.cut_off(ShardId(1), now));
+            assert_eq!(signal.ended.get().unwrap().reason, Reason::NoQuorum);
+            assert!(!registry.cut_off(ShardId(1), now + REFUSAL_MAX / 2), "it is not prolonged");
+            registry.review_cut_off(|_| true, now + REFUSAL_MAX / 2);
+            assert_eq!(registry.check_room().unwrap_err().reason, Reason::NoQuorum);
+            assert!(!registry.reset_if_empty(), "polls must notice the repair");
+            registry.review_cut_off(|_| is_lost, now + later);
+            assert!(registry.check_room().is_ok() && registry.reset_if_empty());
         }
     }
 

@@ -4,8 +4,10 @@
 //! it leads. All shards get the same version, because a merge keeps the higher GC threshold. A hold
 //! names the version at which the cursors were read, so one from before a `seek` cannot replace one
 //! from after it.
+//!
+//! The holds that watches need (see `holds`) are added to each round's, and kept current in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,11 +25,13 @@ use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::holds::watchable_history_ms;
+use super::leader::is_serving;
 use super::peers::FeedPeers;
 use crate::context::RequestContext;
 use crate::fix_version::FAN_OUT_MAX;
@@ -36,6 +40,9 @@ use crate::scan_page::entry_bytes;
 
 /// Interval between rounds: a sixth of the shortest history that a subscription accepts.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// Interval for raising the holds of watches, and so the longest time by which they lengthen a
+/// history.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for reading the cursors, and for replicating holds. The old holds then stay.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes read from `subscriptions`: ten times the records of all subscriptions. Beyond it the
@@ -62,7 +69,7 @@ pub struct SubscriptionLag {
     pub has_gap: bool,
 }
 
-/// A node's part in holding history for subscriptions.
+/// A node's part in holding history for subscriptions and watches.
 pub struct Retention {
     peers: Arc<FeedPeers>,
     is_short_of_space: IsShortOfSpace,
@@ -75,7 +82,7 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Creates it. Holds change only in [`Retention::round`].
+    /// Creates it. Holds change only in [`Retention::round`] and [`Retention::hold_for_watches`].
     pub fn new(peers: Arc<FeedPeers>, is_short_of_space: IsShortOfSpace) -> Arc<Retention> {
         let (lags, empty_at) = (Mutex::default(), Mutex::default());
         let was_absent = AtomicBool::new(false);
@@ -90,7 +97,7 @@ impl Retention {
         lags.into_iter().map(|(_, lag)| lag).collect()
     }
 
-    /// Runs a round every ten seconds, until `stop`.
+    /// Runs a round every ten seconds, and keeps the holds of watches current, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let rounds = async {
             let mut has_failed = false;
@@ -103,11 +110,44 @@ impl Retention {
                 has_failed = result.is_err();
             }
         };
+        let watches = async {
+            loop {
+                // A new watch is protected at once, an old one needs no more than the interval.
+                let _ = timeout(WATCH_INTERVAL, self.peers.leader.holds.wake.notified()).await;
+                self.hold_for_watches().await;
+            }
+        };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = rounds => {}
+            _ = join(rounds, watches) => {}
         }
+    }
+
+    /// Updates the holds that watches need on the shards that this node serves. It reads no cursors,
+    /// so it also works while another shard is down.
+    pub async fn hold_for_watches(&self) {
+        if self.peers.check_enabled().is_err() {
+            return;
+        }
+        let mut groups = self.peers.leader.led_groups();
+        groups.retain(|group| is_serving(group));
+        let served: BTreeSet<ShardId> = groups.iter().map(|group| group.shard()).collect();
+        self.peers.leader.holds.retain(|shard| served.contains(&shard));
+        let mut updates = Vec::new();
+        for group in &groups {
+            updates.push(timeout(STEP_TIMEOUT, async move {
+                if !self.has_current_holds(group).await {
+                    return;
+                }
+                // With the same `read_at`, this cannot undo a round.
+                let (mut subscribed, read_at) = group.holds_with_read_at();
+                subscribed.retain(|hold| !hold.is_for_watches());
+                self.replicate(group, subscribed, read_at).await;
+            }));
+        }
+        // The next call checks again, whatever the outcome.
+        join_all(updates).await;
     }
 
     /// Reads the cursors, and updates the holds of the shards that this node leads.
@@ -202,6 +242,9 @@ impl Retention {
     }
 
     async fn update(&self, group: &Group, mut holds: Vec<Hold>, read_at: u64) {
+        if !self.has_current_holds(group).await {
+            return;
+        }
         let shard = group.shard();
         holds.retain(|hold| group.settings_revision(hold.keyspace) != REVISION_DELETED);
         let gives_up = !holds.is_empty() && (self.is_short_of_space)(shard);
@@ -210,11 +253,31 @@ impl Retention {
                 hold.version = raised(hold.version, group.threshold(hold.keyspace), read_at);
             }
         }
-        if !needs_entry(&group.holds(), &holds, |keyspace| group.threshold(keyspace)) {
+        self.replicate(group, holds, read_at).await;
+    }
+
+    /// Returns whether a replica has applied all earlier holds. A new leader may still be applying
+    /// its log, and would drop those that it has not seen.
+    async fn has_current_holds(&self, group: &Group) -> bool {
+        !self.peers.leader.holds.inherits(group.shard(), self.peers.router().now_ms())
+            || group.read(Instant::now() + STEP_TIMEOUT, |_| ()).await.is_ok()
+    }
+
+    /// Sets a shard's holds to those of subscriptions and, if it has space, those of watches.
+    async fn replicate(&self, group: &Group, mut holds: Vec<Hold>, read_at: u64) {
+        let (router, shard, held) = (self.peers.router(), group.shard(), group.holds());
+        let Ok(map) = router.current_map() else { return };
+        let history_ms = |keyspace| watchable_history_ms(&map, keyspace);
+        let watches = &self.peers.leader.holds;
+        let all = watches.add_to(holds.clone(), (shard, &held), history_ms, router.now_ms());
+        if all != holds && !(self.is_short_of_space)(shard) {
+            holds = all;
+        }
+        if !needs_entry(&held, &holds, |keyspace| group.threshold(keyspace)) {
             return;
         }
         if let Err(error) = group.set_holds(read_at, holds).await {
-            tracing::debug!(%shard, %error, "cannot update the holds of subscriptions");
+            tracing::debug!(%shard, %error, "cannot update the holds of subscriptions and watches");
         }
     }
 

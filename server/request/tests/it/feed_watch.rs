@@ -2,6 +2,7 @@
 //! version or a check that claims too much, and a gap in place of an error.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::delete_range::DeleteRange;
+use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::watch::Watch;
 use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
@@ -309,6 +311,51 @@ async fn a_version_beyond_the_history_is_an_error_and_no_gap() {
     assert!(fault.number(metadata::OLDEST_VERSION) > Some(lost), "{fault:?}");
     assert_eq!((reader.resolved, reader.changes.len()), (start, 0));
     assert_eq!(nodes.one.feed.watches.count(), 0);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_longer_than_the_history_costs_an_open_watch_nothing() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let retention = Retention::new(nodes.one.feed.peers.clone(), Arc::new(|_| false));
+    let (mut reader, mut written) = (Reader::open(&nodes.two, prefix("k")).await, Vec::new());
+    // Its arrival shows that the shard has been polled.
+    reader.expect(&[write(&nodes.one, &key, "received").await]).await;
+    retention.hold_for_watches().await;
+    let resolved = reader.resolved;
+    drop(reader);
+    written.push(write(&nodes.one, &key, "not received").await);
+    nodes.clock.advance(Duration::from_secs(3_600));
+    written.push(write(&nodes.one, &key, "first after the outage").await);
+    retention.hold_for_watches().await;
+    Reader::open(&nodes.two, after(resolved)).await.expect(&written).await;
+
+    // Soon the keyspace has its usual history again.
+    let group = nodes.one.host.group(ShardId(1)).unwrap();
+    for _ in 0..13 {
+        nodes.clock.advance(Duration::from_secs(5));
+        retention.hold_for_watches().await;
+    }
+    assert!(group.threshold(1) > written[0].1, "{:?}", group.holds());
+    nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_that_reaches_no_leader_ends_its_watches_and_refuses_new_ones() {
+    let nodes = Nodes::start().await;
+    let mut reader = Reader::open(&nodes.one, prefix("k")).await;
+    // Without its replicas, node 1 finds no leader of shards 1 and 2 either.
+    nodes.net.cut.store(true, Ordering::SeqCst);
+    nodes.one.host.shutdown().await;
+    for _ in 0..60 {
+        if nodes.one.feed.watches.count() > 0 {
+            advance_time(Duration::from_millis(500)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+    assert_eq!(reader.fault().await.reason, Reason::NoQuorum);
+    let refused = open(&nodes.one, after(reader.resolved)).await;
+    assert_eq!(refused.err().map(|fault| fault.reason), Some(Reason::NoQuorum));
     nodes.stop().await;
 }
 
