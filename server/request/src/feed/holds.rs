@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 /// default history, so that a busy shard needs one entry in that time.
 const BEHIND_MS_MAX: u64 = 30_000;
 /// Time for which a keyspace counts as watched after its last poll, and for which holds stay where
-/// they are after an outage. Clients resume within seconds.
+/// they are after an outage, unless the history is shorter. Clients resume within seconds.
 const RETURN_MS: u64 = 60_000;
 /// Time between two looks at a shard that counts as an outage, as after a pause of the process.
 /// Longer than a look that times out, and its interval.
@@ -41,7 +41,7 @@ struct Watched {
     looked_ms: u64,
     /// The holds that were in place when this node began to serve the shard.
     inherited: Vec<Hold>,
-    inherited_until_ms: u64,
+    inherited_ms: u64,
 }
 
 impl WatchHolds {
@@ -81,20 +81,20 @@ impl WatchHolds {
         let mut shards = self.shards.lock();
         let watched = shards.entry(shard).or_default();
         if now_ms > std::mem::replace(&mut watched.looked_ms, now_ms) + GAP_MS_MAX {
-            (watched.inherited, watched.inherited_until_ms) = (held.to_vec(), now_ms + RETURN_MS);
-        } else if now_ms >= watched.inherited_until_ms {
-            watched.inherited = Vec::new();
+            (watched.inherited, watched.inherited_ms) = (held.to_vec(), now_ms);
         }
+        let age_ms = now_ms.saturating_sub(watched.inherited_ms);
+        let stays = |history_ms: u64| age_ms < history_ms.min(RETURN_MS);
+        watched.inherited.retain(|hold| history_ms(hold.keyspace).is_some_and(stays));
         watched.polled_ms.retain(|_, polled_ms| now_ms < *polled_ms + RETURN_MS);
         let polled = watched.polled_ms.keys().filter_map(|&keyspace| {
             let behind_ms = history_ms(keyspace)?.min(BEHIND_MS_MAX);
             let version = HybridTime::at_ms(now_ms.saturating_sub(behind_ms)).0;
             Some(Hold { keyspace, version, keep_ms: Hold::WATCH_KEEP_MS })
         });
-        let inherited = watched.inherited.iter().filter(|it| history_ms(it.keyspace).is_some());
         let mut holds: BTreeMap<u32, Hold> =
             subscribed.into_iter().map(|hold| (hold.keyspace, hold)).collect();
-        for hold in polled.chain(inherited.copied()) {
+        for hold in polled.chain(watched.inherited.iter().copied()) {
             match holds.get_mut(&hold.keyspace) {
                 Some(known) => known.version = known.version.min(hold.version),
                 None if hold.is_for_watches() => {
@@ -161,6 +161,13 @@ mod tests {
             holds.record_poll(SHARD, &[1], (back + 60) * 1_000);
             assert_eq!(look(&holds, &[], &held, back + 60), [watch(1, back + 30)]);
         }
+    }
+
+    #[test]
+    fn a_short_history_stays_only_as_long_as_itself() {
+        let (holds, held) = (WatchHolds::default(), [watch(1, 70), watch(2, 95)]);
+        assert_eq!(look(&holds, &[], &held, 500), held);
+        assert_eq!(look(&holds, &[], &held, 505), [watch(1, 70)]);
     }
 
     #[test]
