@@ -4,6 +4,7 @@
 mod wire;
 mod position;
 mod job;
+pub mod gate;
 pub mod runtime;
 pub mod command;
 mod merge_status;

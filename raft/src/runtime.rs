@@ -84,6 +84,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
+        let future = crate::gate::inherit(future);
         match TICKS.try_with(|ticks| *ticks) {
             Ok(ticks) => TokioRuntime::spawn(TICKS.scope(ticks, future)),
             Err(_) => TokioRuntime::spawn(future),
