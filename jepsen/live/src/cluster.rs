@@ -1,6 +1,6 @@
-//! Provides a cluster of real processes in `process`. Three tools act on its nodes from outside:
-//! `relay` delays traffic to a node, `quota` limits CPU, and `proxy` sits between nodes and
-//! clients. `operator` runs `coracle` commands against it.
+//! Provides a cluster of real processes in `process`. Four tools act on its nodes from outside:
+//! `relay` slows traffic to a node, `slow_syncs` its disk, `quota` limits CPU, and `proxy` sits
+//! between nodes and clients. `operator` runs `coracle` commands against it.
 
 mod relay;
 mod node_process;
@@ -8,3 +8,4 @@ pub mod process;
 pub mod operator;
 pub mod proxy;
 pub mod quota;
+pub(crate) mod slow_syncs;

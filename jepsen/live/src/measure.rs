@@ -39,6 +39,7 @@ pub mod backup;
 pub mod clients;
 pub mod near_cache;
 pub mod upgrade;
+pub mod slow;
 
 use std::time::Duration;
 

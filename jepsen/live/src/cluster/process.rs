@@ -62,8 +62,8 @@ pub struct Setup {
     pub replicas: u32,
     /// Extra server settings, as `key=value`.
     pub settings: Vec<String>,
-    /// The node whose incoming peer traffic can be delayed; see [`Cluster::delay_node`].
-    pub delayed: Option<usize>,
+    /// The nodes whose incoming peer traffic can be slowed; see [`Cluster::limit_links`].
+    pub relayed: Vec<usize>,
     /// Environment of each node; empty for loopback and a scratch directory.
     pub envs: Vec<NodeEnv>,
     /// Whether the data directories already hold a cluster.
@@ -95,7 +95,7 @@ pub struct NodeEnv {
 pub struct Cluster {
     nodes: Vec<Process>,
     client: Client,
-    relay: Option<Relay>,
+    relays: BTreeMap<usize, Relay>,
     program: PathBuf,
     /// Arguments common to all nodes.
     common: Vec<String>,
@@ -123,7 +123,7 @@ impl Cluster {
 
     /// Starts a cluster with explicit options.
     pub async fn start_with(setup: Setup) -> Result<Cluster, String> {
-        let Setup { program, nodes, shards, replicas, settings, delayed, envs, dir, .. } = setup;
+        let Setup { program, nodes, shards, replicas, settings, relayed, envs, dir, .. } = setup;
         let program = server_binary(program)?;
         let scratch = tempfile::Builder::new().prefix("coracle-jepsen-").tempdir();
         let scratch = scratch.map_err(|error| format!("create a scratch directory: {error}"))?;
@@ -134,10 +134,10 @@ impl Cluster {
         let (clients, rest) = ports.split_at(nodes);
         let (peers, https) = rest.split_at(nodes);
         let join: Vec<String> = peers.iter().map(ToString::to_string).collect();
-        let relay = match delayed {
-            Some(at) => Some(Relay::start(peers[at]).await.map_err(|error| error.to_string())?),
-            None => None,
-        };
+        let mut relays = BTreeMap::new();
+        for at in relayed {
+            relays.insert(at, Relay::start(peers[at]).await.map_err(|error| error.to_string())?);
+        }
         let mut common = vec![
             "--log-format=text".to_owned(),
             format!("--exit-with-parent={}", std::process::id()),
@@ -146,12 +146,12 @@ impl Cluster {
         common.extend(settings.iter().map(|setting| format!("--set={setting}")));
         let client = connect(clients.iter().map(ToString::to_string).collect(), setup.credentials)?;
         let nodes = Vec::new();
-        let mut cluster = Cluster { nodes, client, relay, program, common, envs, dir, scratch };
+        let mut cluster = Cluster { nodes, client, relays, program, common, envs, dir, scratch };
         for (at, client) in clients.iter().enumerate() {
             cluster.push(*client, peers[at], https[at], &join);
             cluster.nodes[at].flags = setup.flags.get(at).cloned().unwrap_or_default();
             cluster.nodes[at].variables.clone_from(&setup.variables);
-            if let Some(relay) = cluster.relay.as_ref().filter(|_| delayed == Some(at)) {
+            if let Some(relay) = cluster.relays.get(&at) {
                 let advertise = format!("--set=listen.advertise_peer={}", relay.address());
                 cluster.nodes[at].args.push(advertise);
             }
@@ -441,12 +441,17 @@ impl Cluster {
         cut.map_err(|error| format!("partition n{own}: {error}"))
     }
 
-    /// Delays incoming peer traffic of the node chosen at setup. That node lags, but loses no
+    /// Sets the delay and the bandwidth of the incoming peer traffic of each relayed node.
+    pub fn limit_links(&self, delay: Duration, bytes_per_second: Option<u64>) {
+        self.relays.values().for_each(|relay| relay.limit(delay, bytes_per_second));
+    }
+
+    /// Delays incoming peer traffic of the node relayed at setup. That node lags, but loses no
     /// message and still serves clients. The delay rises gradually, so that no heartbeat times out.
     pub async fn delay_node(&self, delay: Duration) -> Result<(), String> {
-        let relay = self.relay.as_ref().ok_or("no node was set up with a relay")?;
+        let relay = self.relays.values().next().ok_or("no node was set up with a relay")?;
         for step in 1..=DELAY_STEPS {
-            relay.set_delay(delay * step / DELAY_STEPS);
+            relay.limit(delay * step / DELAY_STEPS, None);
             tokio::time::sleep(DELAY_STEP_PAUSE).await;
         }
         Ok(())

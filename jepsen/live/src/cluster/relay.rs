@@ -1,12 +1,12 @@
-//! Relays TCP traffic to one node's peer listener with an adjustable delay, in order and without
-//! loss.
+//! Relays TCP traffic to one node's peer listener with an adjustable delay and bandwidth, in order
+//! and without loss.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,23 +18,46 @@ use tokio::time::Instant;
 /// the sender blocks, as on a slow link.
 const CHUNKS_MAX: usize = 64 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
+/// Bytes that a connection sends under a bandwidth before the next one has its turn.
+const SEGMENT_BYTES: usize = 2 << 10;
 
 /// A running relay. Dropping it closes its connections.
 pub(crate) struct Relay {
     address: SocketAddr,
-    delay_ms: Arc<AtomicU64>,
+    link: Arc<Mutex<Link>>,
     _tasks: JoinSet<()>,
 }
 
+/// One direction, which all connections share.
+#[derive(Default)]
+struct Link {
+    delay: Duration,
+    bytes_per_second: Option<u64>,
+    /// When the last segment that has begun will have passed.
+    free_at: Option<Instant>,
+}
+
+impl Link {
+    /// Queues the first of `bytes`. Returns how many, and when they will have passed; `None` if
+    /// the bandwidth has no limit.
+    fn queue(&mut self, bytes: usize) -> Option<(usize, Instant)> {
+        let (rate, bytes) = (self.bytes_per_second?, bytes.min(SEGMENT_BYTES));
+        let begins = self.free_at.map_or(Instant::now(), |at| at.max(Instant::now()));
+        let passed_at = begins + Duration::from_micros(bytes as u64 * 1_000_000 / rate);
+        self.free_at = Some(passed_at);
+        Some((bytes, passed_at))
+    }
+}
+
 impl Relay {
-    /// Starts a relay to `target`, initially without delay.
+    /// Starts a relay to `target`, initially without limits.
     pub(crate) async fn start(target: SocketAddr) -> std::io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let delay_ms = Arc::new(AtomicU64::new(0));
+        let link: Arc<Mutex<Link>> = Arc::default();
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(listener, target, delay_ms.clone()));
-        Ok(Relay { address, delay_ms, _tasks: tasks })
+        tasks.spawn(accept(listener, target, link.clone()));
+        Ok(Relay { address, link, _tasks: tasks })
     }
 
     /// Returns the relay's listen address.
@@ -42,35 +65,35 @@ impl Relay {
         self.address
     }
 
-    /// Sets the delay for data received from now on.
-    pub(crate) fn set_delay(&self, delay: Duration) {
-        self.delay_ms.store(delay.as_millis() as u64, Ordering::Relaxed);
+    /// Sets the delay and the bandwidth for data received from now on.
+    pub(crate) fn limit(&self, delay: Duration, bytes_per_second: Option<u64>) {
+        *self.link.lock() = Link { delay, bytes_per_second, free_at: None };
     }
 }
 
-async fn accept(listener: TcpListener, target: SocketAddr, delay_ms: Arc<AtomicU64>) {
+async fn accept(listener: TcpListener, target: SocketAddr, link: Arc<Mutex<Link>>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let Ok((near, _)) = listener.accept().await else { continue };
-        let delay_ms = delay_ms.clone();
+        let link = link.clone();
         connections.spawn(async move {
             // If the target is down, the dialler sees its connection close immediately.
             let Ok(far) = TcpStream::connect(target).await else { return };
             let _ = (near.set_nodelay(true), far.set_nodelay(true));
             let (near_read, near_write) = near.into_split();
             let (far_read, far_write) = far.into_split();
-            let no_delay = AtomicU64::new(0);
+            let unlimited = Mutex::default();
             tokio::select! {
-                () = forward(near_read, far_write, &delay_ms) => {}
-                () = forward(far_read, near_write, &no_delay) => {}
+                () = forward(near_read, far_write, &link) => {}
+                () = forward(far_read, near_write, &unlimited) => {}
             }
         });
     }
 }
 
 /// Forwards data until either end closes.
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &AtomicU64) {
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: &Mutex<Link>) {
     let (sender, mut pieces) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_MAX);
     let read = async move {
         let mut buffer = BytesMut::new();
@@ -80,15 +103,26 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: &Ato
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
             }
-            let due = Instant::now() + Duration::from_millis(delay_ms.load(Ordering::Relaxed));
-            if sender.send((due, buffer.split().freeze())).await.is_err() {
-                return;
+            while !buffer.is_empty() {
+                let segment = link.lock().queue(buffer.len());
+                if let Some((_, passed_at)) = segment {
+                    // Reading no more meanwhile makes the sender wait too.
+                    tokio::time::sleep_until(passed_at).await;
+                }
+                let piece = buffer.split_to(segment.map_or(buffer.len(), |(bytes, _)| bytes));
+                let due = Instant::now() + link.lock().delay;
+                if sender.send((due, piece.freeze())).await.is_err() {
+                    return;
+                }
             }
         }
     };
     let write = async move {
         while let Some((due, piece)) = pieces.recv().await {
-            tokio::time::sleep_until(due).await;
+            // A timer would add up to a millisecond even without a delay.
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
             if to.write_all(&piece).await.is_err() {
                 return;
             }
@@ -112,7 +146,7 @@ mod tests {
         near.write_all(b"a").await.expect("open");
         far.read_exact(&mut byte).await.expect("a byte");
         let delay = Duration::from_millis(300);
-        relay.set_delay(delay);
+        relay.limit(delay, None);
         let sent = Instant::now();
         near.write_all(b"b").await.expect("open");
         far.write_all(b"c").await.expect("open");
@@ -122,5 +156,10 @@ mod tests {
         far.read_exact(&mut byte).await.expect("a byte");
         assert_eq!(byte, *b"b");
         assert!(sent.elapsed() >= delay && back < sent.elapsed(), "{back:?}, {:?}", sent.elapsed());
+        relay.limit(Duration::ZERO, Some(100_000));
+        let sent = Instant::now();
+        near.write_all(&[1; 10_000]).await.expect("open");
+        far.read_exact(&mut [0; 10_000]).await.expect("all bytes");
+        assert!(sent.elapsed() >= Duration::from_millis(100), "{:?}", sent.elapsed());
     }
 }

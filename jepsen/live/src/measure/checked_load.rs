@@ -118,6 +118,8 @@ struct LoadState {
     hot: Mutex<Vec<u64>>,
     phases: Mutex<(Vec<Phase>, PhaseStart)>,
     numbers: AtomicU64,
+    /// When the last write was acknowledged, and the longest time without one.
+    write_gap: Mutex<(Instant, Duration)>,
 }
 
 /// The running load.
@@ -190,8 +192,10 @@ impl CheckedLoad {
             hot: Mutex::default(),
             phases: Mutex::new((Vec::new(), PhaseStart::now())),
             numbers: AtomicU64::new(0),
+            write_gap: Mutex::new((Instant::now(), Duration::ZERO)),
         });
         state.fill().await?;
+        state.write_gap.lock().0 = Instant::now();
         state.enter("");
         let (stop, stopped) = watch::channel(false);
         let requests = tokio::spawn(state.clone().run(stopped));
@@ -265,11 +269,12 @@ impl CheckedLoad {
         self.stop.send_replace(true);
         self.requests.await.map_err(|error| error.to_string())?;
         self.state.close_phase();
+        let write_gap = self.state.end_write_gap();
         let mut lost = self.state.read_back().await?;
         lost.extend(self.state.counter.read_back(&self.state.client(0).1, FILL_TIMEOUT).await?);
         let mut phases = std::mem::take(&mut self.state.phases.lock().0);
         phases.retain(|phase| !phase.took.is_empty());
-        Ok(LoadReport { phases, lost })
+        Ok(LoadReport { phases, lost, write_gap })
     }
 }
 
@@ -310,6 +315,13 @@ impl LoadState {
         phases.1 = PhaseStart::now();
     }
 
+    /// Ends the current time without a write, and returns the longest.
+    fn end_write_gap(&self) -> Duration {
+        let (since, longest) = &mut *self.write_gap.lock();
+        (*since, *longest) = (Instant::now(), since.elapsed().max(*longest));
+        *longest
+    }
+
     fn close_phase(&self) {
         let (phases, began) = &mut *self.phases.lock();
         phases.last_mut().into_iter().for_each(|phase| began.until_now(phase));
@@ -345,6 +357,9 @@ impl LoadState {
             Some(_) if is_write => ("a write", self.write(&client, &mut random).await),
             Some(_) => ("a read", self.read(&client, &mut random).await),
         };
+        if answered.is_ok() && matches!(kind, "a write" | "an increment") {
+            self.end_write_gap();
+        }
         let (took, tried) = (due.elapsed(), self.attempts.take(number));
         let mut phases = self.phases.lock();
         let phase = &mut phases.0[phase];

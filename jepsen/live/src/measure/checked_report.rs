@@ -15,6 +15,8 @@ pub struct LoadReport {
     pub phases: Vec<Phase>,
     /// Acknowledged writes that the final reads did not find.
     pub lost: Vec<String>,
+    /// The longest time without an acknowledged write or increment.
+    pub write_gap: Duration,
 }
 
 /// Statistics of one phase.
@@ -125,7 +127,7 @@ mod tests {
     fn a_failure_a_wrong_answer_or_a_lost_write_spoils_a_report() {
         let one = || vec!["why".to_owned()];
         let after_a_clean_phase =
-            |phase| LoadReport { phases: vec![Phase::default(), phase], lost: Vec::new() };
+            |phase| LoadReport { phases: vec![Phase::default(), phase], ..LoadReport::default() };
         assert!(after_a_clean_phase(Phase::default()).is_clean());
         assert!(!after_a_clean_phase(Phase { failed: one(), ..Phase::default() }).is_clean());
         assert!(!after_a_clean_phase(Phase { wrong: one(), ..Phase::default() }).is_clean());

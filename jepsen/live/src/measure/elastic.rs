@@ -298,7 +298,7 @@ impl ElasticRun<'_> {
 
 /// Prints the phases and returns whether all guarantees held.
 fn verdict(plan: &Options, report: &LoadReport) -> bool {
-    let LoadReport { phases, lost } = report;
+    let LoadReport { phases, lost, .. } = report;
     println!();
     report.print_phases(0);
     // A request may start before the first phase has a name.

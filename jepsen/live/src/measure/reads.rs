@@ -32,7 +32,7 @@ async fn check_with_lag(opts: &Options) -> Result<bool, String> {
     let cluster = Cluster::start_with(Setup {
         program: opts.program.clone(),
         nodes: 3,
-        delayed: Some(LAGGING),
+        relayed: vec![LAGGING],
         ..Setup::default()
     });
     let cluster = cluster.await?;

@@ -141,7 +141,7 @@ async fn under_load(
 /// Prints the totals of the load, and returns whether all requests succeeded with right answers.
 /// Repeats the phases with problems, since a request may fail after its phase was printed.
 fn verdict(report: &LoadReport) -> bool {
-    let LoadReport { phases, lost } = report;
+    let LoadReport { phases, lost, .. } = report;
     println!();
     for phase in phases.iter().filter(|phase| phase.problems().next().is_some()) {
         println!("{}", phase.line());

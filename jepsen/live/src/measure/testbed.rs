@@ -129,7 +129,7 @@ impl<Extras> Testbed<Extras> {
     /// Stops a load. Its failed requests, wrong answers and lost writes become violations.
     pub async fn stop_load(&mut self, load: CheckedLoad) {
         match load.stop().await {
-            Ok(LoadReport { phases, lost }) => {
+            Ok(LoadReport { phases, lost, .. }) => {
                 for phase in &phases {
                     let problems = phase.problems().map(|why| format!("{}: {why}", phase.name));
                     self.violations.extend(problems);

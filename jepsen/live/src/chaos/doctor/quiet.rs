@@ -62,7 +62,8 @@ pub(super) async fn run(
     check_rules(&prometheus, lasts, &mut report).await?;
     check_dashboard(&prometheus, &queries, &mut report).await;
     let loaded = load.stop().await;
-    let loaded = loaded.unwrap_or_else(|why| LoadReport { phases: Vec::new(), lost: vec![why] });
+    let loaded =
+        loaded.unwrap_or_else(|why| LoadReport { lost: vec![why], ..LoadReport::default() });
     report.notes.extend(loaded.phases.iter().map(|phase| phase.line()));
     for why in loaded.problems().take(REPORTED_MAX).chain(loaded.lost.iter().take(REPORTED_MAX)) {
         report.check(Err(why.clone()));
