@@ -8,6 +8,7 @@
 //! from what the disk kept.
 
 pub mod clock;
+pub mod cpu;
 pub mod failpoints;
 mod long_jobs;
 pub mod exec;
@@ -23,7 +24,7 @@ mod disk_move_tests;
 #[cfg(test)]
 mod partition_tests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use coracle_client::admin::Init;
 use coracle_client::{Builder, Client};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
+use coracle_raft::gate;
 use coracle_server::node::{Node, NodeParts};
 use coracle_server_base::config::{Config, Sources};
 use coracle_server_base::identity::Locking;
@@ -45,6 +47,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use clock::SimClock;
+use cpu::SimCpu;
 use exec::{DiskSpeed, Machine, SimDisk, SimExec};
 use failpoints::Failpoints;
 use net::{Down, LinkSpeed, SimNet};
@@ -58,6 +61,13 @@ const OVERLOADED_ONE_IN: u64 = 8;
 
 /// Client connection limit of a node; higher than all clients of a run need.
 pub const CONNECTIONS_MAX: usize = 128;
+
+/// The default heartbeat interval, minimum and maximum election timeout, in milliseconds.
+pub const DEFAULT_RAFT_MS: [u64; 3] = [100, 250, 500];
+
+/// The timeouts among which a node chooses if they are mixed. The longest lease outlasts a failover
+/// of the others.
+const MIXED_RAFT_MS: [[u64; 3]; 3] = [DEFAULT_RAFT_MS, [200, 500, 1_000], [100, 250, 2_000]];
 
 /// Configuration of a simulated cluster.
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +101,8 @@ pub struct SimCluster {
     pub buckets: Arc<MemoryBuckets>,
     /// Time of each machine's last power loss.
     power_losses: RefCell<BTreeMap<usize, Instant>>,
+    /// Whether each boot draws its own Raft timeouts.
+    mixes_timeouts: Cell<bool>,
     trace: Trace,
     seed: u64,
     machines: Vec<RefCell<MachineState>>,
@@ -101,7 +113,12 @@ struct MachineState {
     name: String,
     files: FaultyFs,
     disk: SimDisk,
+    cpu: SimCpu,
     clock: SimClock,
+    /// The Raft timeouts of the next boot.
+    raft_ms: [u64; 3],
+    /// The leases of the last two boots that completed, the latest last.
+    leases_ms: [u64; 2],
     boots: u64,
     /// When the latest boot began.
     booted_at: Instant,
@@ -125,8 +142,38 @@ impl SimCluster {
             (0..settings.nodes).map(|at| RefCell::new(MachineState::new(at, &settings, &mut rng)));
         let machines = machines.collect();
         let (failpoints, power_losses) = (Failpoints::default(), RefCell::default());
-        let buckets = Arc::default();
-        SimCluster { settings, net, failpoints, buckets, power_losses, trace, machines, seed }
+        let (buckets, mixes_timeouts) = (Arc::default(), Cell::new(false));
+        SimCluster {
+            settings,
+            net,
+            failpoints,
+            buckets,
+            power_losses,
+            mixes_timeouts,
+            trace,
+            machines,
+            seed,
+        }
+    }
+
+    /// Makes every later boot draw its own Raft timeouts, as during a rolling change.
+    pub fn mix_timeouts(&self) {
+        self.mixes_timeouts.set(true);
+    }
+
+    /// Sets a machine's Raft timeouts from its next boot on; see [`Settings::raft_ms`].
+    pub fn set_timeouts(&self, at: usize, raft_ms: [u64; 3]) {
+        self.machines[at].borrow_mut().raft_ms = raft_ms;
+    }
+
+    /// Ends the slowness of all links, logs, stores and processors.
+    pub fn restore_speed(&self) {
+        self.net.lift_limits();
+        for at in 0..self.len() {
+            self.disk(at).set_sync_time(None);
+            self.disk(at).hang_stores(false);
+            self.cpu(at).resume();
+        }
     }
 
     /// Boots all nodes and bootstraps the cluster.
@@ -178,10 +225,11 @@ impl SimCluster {
         self.machines[at].borrow().boots
     }
 
-    /// Returns whether a machine's latest boot began less than one lease ago.
+    /// Returns whether a machine's latest boot began less than one lease ago. That is the lease of
+    /// the boot before, on which a leader may still rely.
     pub fn is_in_first_lease(&self, at: usize) -> bool {
-        let [.., lease_ms] = self.settings.raft_ms;
-        self.machines[at].borrow().booted_at.elapsed() < Duration::from_millis(lease_ms)
+        let machine = self.machines[at].borrow();
+        machine.booted_at.elapsed() < Duration::from_millis(machine.leases_ms[0])
     }
 
     /// Returns the number of a machine's first boot on its current disk; 0 for the original disk.
@@ -202,6 +250,11 @@ impl SimCluster {
     /// Returns a machine's disk latency model.
     pub fn disk(&self, at: usize) -> SimDisk {
         self.machines[at].borrow().disk.clone()
+    }
+
+    /// Returns a machine's processor.
+    pub fn cpu(&self, at: usize) -> SimCpu {
+        self.machines[at].borrow().cpu.clone()
     }
 
     /// Returns a machine's wall clock.
@@ -237,14 +290,16 @@ impl SimCluster {
         let started = tokio::select! {
             biased;
             () = exec.killed() => Err("the node was killed".to_owned()),
-            started = Node::start(parts) => started,
+            started = gate::behind(self.cpu(at).gate(), Node::start(parts)) => started,
         };
         match started {
             Ok(node) => {
                 guard.0 = None;
                 let node = Arc::new(node);
                 let running = Running { node, exec, stop_reason };
-                let before = self.machines[at].borrow_mut().running.replace(running);
+                let mut machine = self.machines[at].borrow_mut();
+                machine.leases_ms = [machine.leases_ms[1], machine.raft_ms[2]];
+                let before = machine.running.replace(running);
                 assert!(before.is_none(), "a machine runs one node at a time");
                 Ok(())
             }
@@ -259,6 +314,11 @@ impl SimCluster {
         let mut machine = self.machines[at].borrow_mut();
         machine.boots += 1;
         machine.booted_at = Instant::now();
+        if self.mixes_timeouts.get() {
+            let mut rng = rng::of(self.seed, &format!("timeouts {at} {}", machine.boots));
+            machine.raft_ms = MIXED_RAFT_MS[rng.below(MIXED_RAFT_MS.len() as u64) as usize];
+            self.trace.event(format_args!("{} has timeouts {:?}", machine.name, machine.raft_ms));
+        }
         machine.files.lie_about_sync(self.settings.lying_disks);
         let fs = Arc::new(machine.files.clone());
         self.failpoints.clear_injected_errors(at);
@@ -270,6 +330,7 @@ impl SimCluster {
             index: at,
             name: machine.name.clone(),
             disk: machine.disk.clone(),
+            gate: machine.cpu.gate(),
             is_overloaded: rng::of(self.seed, &overload).one_in(OVERLOADED_ONE_IN),
             failpoints: self.failpoints.clone(),
             unplug: Box::new(move |failpoint| {
@@ -285,9 +346,10 @@ impl SimCluster {
         let engines = MapEngines::new(fs.clone())
             .with_on_fatal(Arc::new(move |error| store_fatal(error.to_string())));
         let coverage = self.failpoints.coverage.clone();
-        let engines = SlowStores { engines: Arc::new(engines), coverage };
+        let engines =
+            SlowStores { engines: Arc::new(engines), coverage, disk: machine.disk.clone() };
         let parts = NodeParts {
-            config: config(at, &self.settings),
+            config: config(at, self.settings.nodes, machine.raft_ms),
             net: self.net.host(&machine.name),
             fs: fs.clone(),
             engines: Arc::new(engines),
@@ -367,6 +429,9 @@ impl MachineState {
             files: FaultyFs::new(rng.next_u64()),
             disk: SimDisk::new(settings.disk, rng.next_u64()),
             clock: SimClock::new(offset_ms, drift_ppm),
+            cpu: SimCpu::default(),
+            raft_ms: settings.raft_ms,
+            leases_ms: [settings.raft_ms[2]; 2],
             boots: 0,
             booted_at: Instant::now(),
             boot_after_swap: 0,
@@ -381,9 +446,9 @@ fn listen_address(at: usize, port: u16) -> String {
     format!("{}:{port}", Ipv4Addr::new(127, 0, 0, at as u8 + 1))
 }
 
-fn config(at: usize, settings: &Settings) -> Config {
-    let [heartbeat, election_min, election_max] = settings.raft_ms;
-    let join: Vec<String> = (0..settings.nodes).map(|at| listen_address(at, 7500)).collect();
+fn config(at: usize, nodes: usize, raft_ms: [u64; 3]) -> Config {
+    let [heartbeat, election_min, election_max] = raft_ms;
+    let join: Vec<String> = (0..nodes).map(|at| listen_address(at, 7500)).collect();
     let set = [
         ("node.data_dir", "/data".to_owned()),
         ("node.zone", format!("z{}", at % 3)),

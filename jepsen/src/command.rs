@@ -13,7 +13,7 @@ use coracle_jepsen_check::replay;
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, exactly_once, failover, hot, lost, plan, reads, reclaim, restart,
-    saturation, scan, scan_reader, security, steps, upgrade,
+    saturation, scan, scan_reader, security, slow, steps, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -49,6 +49,7 @@ pub enum Command {
     /// Simulates whole clusters in one thread, with faults determined by a seed
     #[command(after_help = "Examples:\n  \
         coracle-jepsen sim --seeds 1000\n  \
+        coracle-jepsen sim --slow --seeds 100\n  \
         coracle-jepsen sim --seed 17 --trace")]
     Sim(Sim),
     /// Simulates with one deliberate bug at a time; each must be detected
@@ -90,6 +91,11 @@ pub enum Command {
     Failover(failover::Options),
     /// Real processes: checks that maximum load causes no election
     Saturation(saturation::Options),
+    /// Real processes: slow disks, links, processors and readers stop nothing; requires root
+    #[command(after_help = "Examples:\n  \
+        coracle-jepsen slow\n  \
+        coracle-jepsen slow --only syncs,hung-store --dir logs")]
+    Slow(slow::Options),
     /// Real processes: concurrent increments with lost responses, duplicates and leader changes
     ExactlyOnce(exactly_once::Options),
     /// Real processes: checks that expired and overwritten data is reclaimed and never reappears
@@ -191,6 +197,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
         Command::Failover(cmd) => failover::run(&cmd),
         Command::Saturation(cmd) => saturation::run(&cmd),
+        Command::Slow(cmd) => slow::run(&cmd),
         Command::ExactlyOnce(cmd) => exactly_once::run(&cmd),
         Command::Reclaim(cmd) => match cmd.store {
             Some(gib) => reclaim_store::run(gib, cmd.left_max, cmd.seed),

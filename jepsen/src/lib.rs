@@ -3,6 +3,7 @@
 
 pub mod cluster;
 pub mod invariant;
+pub mod progress;
 pub mod nemesis;
 pub mod simulation;
 pub mod minimize;

@@ -6,6 +6,7 @@ mod connections;
 mod disks;
 mod timing;
 mod slow_nodes;
+mod slowness;
 mod crashes;
 mod failpoints;
 mod transfers;
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 
 use crate::cluster::SimCluster;
 use crate::invariant::Monitor;
+pub use slowness::Slowness;
 pub use timing::skew_initial_clock;
 
 /// Number of shards whose leaders are targeted; most runs have no more.
@@ -79,6 +81,11 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Returns whether this is ordinary work, which breaks nothing.
+    pub fn is_work(self) -> bool {
+        matches!(self, Fault::Handovers | Fault::Replicas | Fault::Moves | Fault::Reshapes)
+    }
+
     /// Returns the name used on the command line.
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("no variant is hidden");
@@ -127,6 +134,8 @@ pub struct Nemesis<'a> {
     monitor: &'a RefCell<Monitor>,
     trace: Trace,
     mix: Mix,
+    /// The slowness that lasts until [`Nemesis::heal_all`], if any.
+    slowness: Option<Slowness>,
     /// Client hosts, which can be partitioned too. The last one only reads.
     clients: Vec<String>,
     seed: u64,
@@ -168,6 +177,7 @@ impl<'a> Nemesis<'a> {
         monitor: &'a RefCell<Monitor>,
         trace: Trace,
         mix: Mix,
+        slowness: Option<Slowness>,
         clients: Vec<String>,
         seed: u64,
     ) -> Nemesis<'a> {
@@ -176,6 +186,7 @@ impl<'a> Nemesis<'a> {
             monitor,
             trace,
             mix,
+            slowness,
             clients,
             seed,
             injected: RefCell::default(),
@@ -206,6 +217,7 @@ impl<'a> Nemesis<'a> {
         let (transfers, initial_clock) = (injector("handovers"), injector("first clock"));
         let (slow_nodes, rollbacks, connections) =
             (injector("sluggish"), injector("copies"), injector("crowds"));
+        let slowness = injector("slowness");
         tokio::join!(
             biased;
             crashes.crash_nodes(end),
@@ -225,6 +237,7 @@ impl<'a> Nemesis<'a> {
             slow_nodes.slow_down(end),
             rollbacks.roll_back_disk(end),
             connections.exhaust_connections(end),
+            slowness.stay_slow(end),
         );
     }
 
@@ -233,6 +246,7 @@ impl<'a> Nemesis<'a> {
         self.trace.event(format_args!("all faults end"));
         self.cluster.failpoints.disarm();
         self.cluster.net.heal();
+        self.cluster.restore_speed();
         for at in 0..self.cluster.len() {
             self.cluster.disk(at).stall(false);
             self.cluster.disk(at).slow(1);

@@ -9,6 +9,8 @@
 //! The load is two to five register clients with up to eight calls in flight each, one read-only
 //! client, and the clients of `side_workload`. Replicas are flushed and compacted throughout, so
 //! that reads at old versions meet the GC threshold.
+//!
+//! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
 
 mod params;
 mod draw;
@@ -33,6 +35,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::nemesis::{self, Nemesis};
+use crate::progress::{self, PATIENCE};
 pub use params::{FeedWorkload, Options, RunParams};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
@@ -154,17 +157,16 @@ impl Run {
         }
     }
 
-    /// Runs the workloads while injecting faults.
-    async fn run_with_faults(&mut self) {
-        let (stop, stopped) = watch::channel(false);
+    /// Starts the clients of all workloads.
+    fn start_workers(&mut self, stopped: &watch::Receiver<bool>) -> JoinSet<()> {
         let mut workers = JoinSet::new();
         for number in 1..=self.clients {
-            match self.worker(number) {
-                Ok(worker) => {
-                    workers.spawn(worker.run(stopped.clone()));
-                }
-                Err(why) => self.violations.push(why),
-            }
+            let stopped = stopped.clone();
+            let started = match self.slowness {
+                Some(_) => self.patient_worker(number).map(|it| workers.spawn(it.run(stopped))),
+                None => self.worker(number).map(|it| workers.spawn(it.run(stopped))),
+            };
+            self.violations.extend(started.err());
         }
         let reader = self.clients + 1;
         match self.worker(reader) {
@@ -173,15 +175,23 @@ impl Run {
         }
         for side in &self.sides {
             let started =
-                side.start(&self.cluster, self.seed, OPERATION_TIMEOUT, &stopped, &mut workers);
+                side.start(&self.cluster, self.seed, OPERATION_TIMEOUT, stopped, &mut workers);
             self.violations.extend(started.err());
         }
+        workers
+    }
+
+    /// Runs the workloads while injecting faults.
+    async fn run_with_faults(&mut self) {
+        let (stop, stopped) = watch::channel(false);
+        let mut workers = self.start_workers(&stopped);
         // The read-only client must be last.
         let side = self.sides.iter().flat_map(|side| side.clients.iter().cloned());
-        let clients = side.chain((1..=reader).map(client_name)).collect();
+        let clients = side.chain((1..=self.clients + 1).map(client_name)).collect();
         let seed = rng::of(self.seed, "nemesis").next_u64();
         let (trace, mix) = (self.trace.clone(), self.mix.clone());
-        let nemesis = Nemesis::new(&self.cluster, &self.monitor, trace, mix, clients, seed);
+        let nemesis =
+            Nemesis::new(&self.cluster, &self.monitor, trace, mix, self.slowness, clients, seed);
         let sample = async {
             loop {
                 self.monitor.borrow_mut().sample(&self.cluster);
@@ -207,6 +217,11 @@ impl Run {
         let inject = async {
             nemesis.inject(Duration::from_secs(self.options.params.seconds)).await;
             stop.send_replace(true);
+            if self.slowness.is_some() {
+                // The last repeat of a refused call may itself take the whole timeout.
+                let finished = async { while workers.join_next().await.is_some() {} };
+                let _ = tokio::time::timeout(2 * PATIENCE, finished).await;
+            }
             nemesis.heal_all().await;
             let finished = async { while workers.join_next().await.is_some() {} };
             tokio::time::timeout(STOP_TIMEOUT, finished).await.is_ok()
@@ -233,6 +248,9 @@ impl Run {
         self.violations.extend(unexplained.map(|violation| violation.to_string()));
         self.violations.extend(self.sides.iter().flat_map(|side| side.check()));
         self.violations.extend(self.monitor.borrow().violations().iter().cloned());
+        if self.slowness.is_some() {
+            self.violations.extend(progress::check(&history, self.clients));
+        }
         if let (Some(workload), Some(_)) = (self.options.params.feed, self.options.params.mutant) {
             let prefix = format!("{}: ", workload.name());
             self.violations.retain(|violation| violation.starts_with(&prefix));
@@ -253,6 +271,7 @@ impl Run {
         };
         let mut draws: Vec<String> =
             self.sides.iter().map(|side| format!("workload {}", side.name)).collect();
+        draws.extend(self.slowness.map(|slowness| format!("slow {}", slowness.name())));
         draws.push(format!("{} nodes", self.cluster.len()));
         draws.push(format!("values of {} bytes", self.load.value_bytes));
         Report {

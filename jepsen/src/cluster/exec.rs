@@ -1,11 +1,12 @@
 //! Runs a simulated node's work, one thread at a time, after the virtual time that the real work
 //! would take. All work ends with the node's process. Models disk latency only; the faulty file
-//! system models durability.
+//! system models durability, and `cpu` the processor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use coracle_raft::gate::{self, Gate};
 use coracle_storage_env::Failpoint;
 use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
 use coracle_storage_env::failpoint::FailAction;
@@ -39,6 +40,9 @@ pub struct SimDisk {
     stalled: watch::Sender<bool>,
     /// Latency multiplier.
     slowdown: Arc<AtomicU64>,
+    /// Duration of every sync of the log, instead of a drawn one.
+    sync_time: Arc<Mutex<Option<Duration>>>,
+    stores_hang: watch::Sender<bool>,
 }
 
 impl SimDisk {
@@ -49,6 +53,8 @@ impl SimDisk {
             rng: Arc::new(Mutex::new(SeededRng::new(seed))),
             stalled: watch::Sender::new(false),
             slowdown: Arc::new(AtomicU64::new(1)),
+            sync_time: Arc::default(),
+            stores_hang: watch::Sender::new(false),
         }
     }
 
@@ -67,6 +73,28 @@ impl SimDisk {
         self.slowdown.store(slowdown, Ordering::Relaxed);
     }
 
+    /// Sets the duration of every sync of the log; `None` is normal.
+    pub fn set_sync_time(&self, sync_time: Option<Duration>) {
+        *self.sync_time.lock() = sync_time;
+    }
+
+    /// Hangs or resumes the stores and all blocking jobs. The log's writer goes on.
+    pub fn hang_stores(&self, hang: bool) {
+        self.stores_hang.send_replace(hang);
+    }
+
+    /// Returns whether the stores hang.
+    pub(super) fn stores_hang(&self) -> bool {
+        *self.stores_hang.borrow()
+    }
+
+    async fn wait_for_stores(&self) {
+        if self.stores_hang() {
+            // Cannot fail: `self` holds the sender.
+            let _ = self.stores_hang.subscribe().wait_for(|hang| !hang).await;
+        }
+    }
+
     async fn wait(&self, draw: impl FnOnce(&mut SeededRng, &DiskSpeed) -> u64) {
         let slowdown = self.slowdown.load(Ordering::Relaxed);
         let ms = slowdown * draw(&mut self.rng.lock(), &self.speed);
@@ -78,7 +106,11 @@ impl SimDisk {
     }
 
     async fn wait_for_sync(&self) {
+        let sync_time = *self.sync_time.lock();
         self.wait(|rng, speed| {
+            if let Some(sync_time) = sync_time {
+                return sync_time.as_millis() as u64;
+            }
             let ms = rng.below(speed.sync_ms_max + 1);
             if rng.one_in(speed.slow_one_in) { 10 * (ms + 1) } else { ms }
         })
@@ -89,10 +121,12 @@ impl SimDisk {
     async fn wait_for_job(&self) {
         self.wait(|rng, speed| if rng.one_in(8) { rng.below(speed.sync_ms_max + 1) } else { 0 })
             .await;
+        self.wait_for_stores().await;
     }
 
     async fn wait_for_long(&self) {
         self.wait(|rng, speed| rng.below(LONG_SYNCS_MAX * speed.sync_ms_max + 1)).await;
+        self.wait_for_stores().await;
     }
 }
 
@@ -113,6 +147,8 @@ pub struct Machine {
     pub name: String,
     /// The disk's latency model.
     pub disk: SimDisk,
+    /// The gate of the processor, which every task of the process passes.
+    pub gate: Gate,
     /// Whether the process acts as if its CPUs were saturated.
     pub is_overloaded: bool,
     /// The cluster's failpoints.
@@ -153,6 +189,7 @@ impl SimExec {
             return;
         }
         let span = tracing::info_span!("node", name = %self.machine.name);
+        let task = gate::behind(self.machine.gate.clone(), task);
         let mut tasks = self.tasks.lock();
         tasks.spawn_on(task.instrument(span), &self.runtime);
         // Reap finished tasks. The panic hook has already reported panics.

@@ -8,6 +8,7 @@
 //! Messages are therefore duplicated or reordered only across connections: by resends after a
 //! reset, by links of different speed, and by half-open connections.
 
+mod limit;
 mod pipe;
 mod stream;
 mod host;
@@ -16,13 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use bytes::Bytes;
 use coracle_jepsen_check::trace::Trace;
 use coracle_server_base::net::Accepted;
 pub use host::SimHost;
+use limit::LimitedLink;
+pub use limit::LinkLimit;
 use parking_lot::Mutex;
 pub use pipe::LinkSpeed;
-use pipe::{Connection, EndState, Packet, Pull, Push};
+use pipe::{Connection, EndState, Pull, Push};
 use tokio::sync::{mpsc, watch};
 
 /// How a host goes down.
@@ -66,6 +68,7 @@ struct NetState {
     powered_off: BTreeSet<String>,
     blocked: BTreeSet<(String, String)>,
     slowdowns: BTreeMap<(String, String), u64>,
+    limits: BTreeMap<(String, String), LimitedLink>,
     /// Dial counts by host and address; they seed each connection's RNG.
     dial_counts: BTreeMap<(String, String), u64>,
     connections: BTreeMap<u64, Connection>,
@@ -86,6 +89,7 @@ impl SimNet {
             powered_off: BTreeSet::new(),
             blocked: BTreeSet::new(),
             slowdowns: BTreeMap::new(),
+            limits: BTreeMap::new(),
             dial_counts: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_connection_id: 0,
@@ -104,10 +108,22 @@ impl SimNet {
         self.state.lock().slowdowns.insert((from.to_owned(), to.to_owned()), slowdown);
     }
 
+    /// Limits one direction until [`SimNet::lift_limits`].
+    pub fn limit(&self, from: &str, to: &str, limit: LinkLimit) {
+        self.state.lock().limits.insert((from.to_owned(), to.to_owned()), LimitedLink::new(limit));
+    }
+
+    /// Removes the limits of all links.
+    pub fn lift_limits(&self) {
+        self.state.lock().limits.clear();
+    }
+
     /// Returns whether no link is blocked or slow.
     pub fn is_healthy(&self) -> bool {
         let state = self.state.lock();
-        state.blocked.is_empty() && state.slowdowns.values().all(|slowdown| *slowdown == 1)
+        state.blocked.is_empty()
+            && state.limits.is_empty()
+            && state.slowdowns.values().all(|slowdown| *slowdown == 1)
     }
 
     /// Unblocks all links and retransmits held data. Slow links stay slow.
@@ -214,8 +230,9 @@ impl SimNet {
         let Some(connection) = state.connections.get_mut(&id) else {
             return Pull::Broken;
         };
-        let is_blocked = state.blocked.contains(&connection.direction(1 - side));
-        let (pulled, woken) = connection.pull(side, capacity, is_blocked, context);
+        let inbound = connection.direction(1 - side);
+        let (is_blocked, link) = (state.blocked.contains(&inbound), state.limits.get_mut(&inbound));
+        let (pulled, woken) = connection.pull(side, capacity, is_blocked, link, context);
         if let Pull::Bytes(_, true) = &pulled {
             // Trace neither sizes nor read counts: a change in the length of a message alone
             // should not change the hash.
@@ -238,9 +255,9 @@ impl SimNet {
         let is_off = state.powered_off.contains(&outbound.1);
         state.stats.half_open += u64::from(is_off);
         let slowdown = state.slowdowns.get(&outbound).copied().unwrap_or(1);
-        let packet = Packet::Data(Bytes::copy_from_slice(data));
+        let bytes = state.limits.get(&outbound).map_or(data.len(), |link| link.accepts(data.len()));
         let (pushed, woken) =
-            connection.push(side, packet, slowdown, is_reachable, is_off, context);
+            connection.push(side, &data[..bytes], slowdown, is_reachable, is_off, context);
         if let Some(waker) = woken {
             waker.wake();
         }
@@ -290,6 +307,31 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_share_the_bandwidth_of_a_link() {
+        let speed = LinkSpeed { latency_ms_min: 1, latency_ms_max: 1, slow_one_in: u64::MAX };
+        let net = SimNet::new(1, speed, Trace::begin(Detail::Silent));
+        let (server, client) = (net.host("server"), net.host("client"));
+        let mut listener = Net::listen(&*server, "server:1").await.expect("a free port");
+        let mut connect = async || {
+            let near = Net::connect(&*client, "server:1").await.expect("the server listens");
+            (near, listener.accept().await.expect("a connection is pending").0)
+        };
+        let (mut bulk, mut small) = (connect().await, connect().await);
+        let delay = Duration::from_millis(100);
+        net.limit("client", "server", LinkLimit { delay, bytes_per_second: Some(100_000) });
+        bulk.0.write_all(&vec![1; 100_000]).await.expect("the connection is open");
+        small.0.write_all(b"ping").await.expect("the connection is open");
+        let began = tokio::time::Instant::now();
+        let read = async |far: &mut (dyn tokio::io::AsyncRead + Unpin), bytes: usize| {
+            far.read_exact(&mut vec![0; bytes]).await.expect("the connection is open");
+            began.elapsed().as_millis()
+        };
+        let (bulk_ms, small_ms) = tokio::join!(read(&mut bulk.1, 100_000), read(&mut small.1, 4));
+        assert!((1_100..1_200).contains(&bulk_ms), "{bulk_ms} ms");
+        assert!((100..150).contains(&small_ms), "{small_ms} ms");
+    }
 
     /// A write to a closed end must not discard the data that this end sent before it closed.
     #[test]

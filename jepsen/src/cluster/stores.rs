@@ -15,6 +15,7 @@ use coracle_storage::state::{
 };
 use coracle_storage_env::Fs;
 
+use super::exec::SimDisk;
 use super::long_jobs::suspend;
 
 /// One in this many cached lookups misses, as if its block had just been evicted. Rare, because a
@@ -26,6 +27,7 @@ pub(super) struct SlowStores {
     pub(super) engines: Arc<MapEngines>,
     /// Situation coverage, notified of writes, flushes and checkpoints.
     pub(super) coverage: Coverage,
+    pub(super) disk: SimDisk,
 }
 
 impl Engines for SlowStores {
@@ -35,6 +37,7 @@ impl Engines for SlowStores {
             engines: self.engines.clone(),
             dir: dir.to_path_buf(),
             coverage: self.coverage.clone(),
+            disk: self.disk.clone(),
             busy: AtomicU64::new(0),
             lookups: AtomicU64::new(0),
         }))
@@ -66,6 +69,7 @@ struct SlowStore {
     engines: Arc<MapEngines>,
     dir: PathBuf,
     coverage: Coverage,
+    disk: SimDisk,
     /// Number of checkpoints and compactions in progress.
     busy: AtomicU64,
     /// Number of cached lookups so far.
@@ -134,7 +138,7 @@ impl Engine for SlowStore {
         // A client's write stores a new result; a raised ceiling does not.
         let has_write = batch.ops.iter().any(|op| matches!(op, BatchOp::PutNew(..)));
         let attempt = match self.busy.load(Ordering::Relaxed) {
-            0 => self.engine.try_write(batch, accepted)?,
+            0 if !self.disk.stores_hang() => self.engine.try_write(batch, accepted)?,
             // RocksDB refuses too.
             _ => WriteAttempt::WouldBlock(batch),
         };

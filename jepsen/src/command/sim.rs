@@ -163,7 +163,9 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     {
         minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }
-    let is_covered = !(sim.all_situations || sim.seeds >= COVERAGE_SEEDS) || has_coverage(&summary);
+    // Most situations need faults, which slow runs lack.
+    let is_large = sim.seeds >= COVERAGE_SEEDS && sim.params.slow.is_none();
+    let is_covered = !(sim.all_situations || is_large) || has_coverage(&summary);
     Ok(failed.is_none() && is_covered)
 }
 

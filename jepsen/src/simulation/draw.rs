@@ -5,20 +5,24 @@ use coracle_jepsen_check::rng;
 use coracle_jepsen_check::workload::register::Load;
 
 use super::params::RunParams;
-use crate::cluster::Settings;
 use crate::cluster::exec::DiskSpeed;
 use crate::cluster::net::LinkSpeed;
+use crate::cluster::{DEFAULT_RAFT_MS, Settings};
 
 /// Heartbeat and election timeouts: the defaults, and a slower set. The slower set is cheaper to
 /// simulate, because idle groups mostly send heartbeats.
-const RAFT_MS: [[u64; 3]; 2] = [[100, 250, 500], [200, 500, 1_000]];
+const RAFT_MS: [[u64; 3]; 2] = [DEFAULT_RAFT_MS, [200, 500, 1_000]];
 
 pub(super) fn settings(seed: u64, params: &RunParams) -> Settings {
     let draw = |aspect, choices| one_of(seed, aspect, choices);
     Settings {
         nodes: params.nodes.unwrap_or(draw("nodes", [3, 3, 5]) as usize),
         shards: params.shards.unwrap_or(draw("shards", [1, 2, 4]) as u32),
-        raft_ms: RAFT_MS[one_of(seed, "raft", [0, 1]) as usize],
+        raft_ms: match params.slow {
+            // Progress is promised for the defaults.
+            Some(_) => DEFAULT_RAFT_MS,
+            None => RAFT_MS[one_of(seed, "raft", [0, 1]) as usize],
+        },
         link: LinkSpeed {
             latency_ms_min: 1,
             latency_ms_max: draw("latency", [1, 3, 10]),

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use coracle_jepsen_check::trace::Detail;
 use coracle_storage_env::Mutant;
 
-use crate::nemesis::Fault;
+use crate::nemesis::{Fault, Slowness};
 
 /// The parameters of a run, and the output that it produces.
 #[derive(Clone, Debug)]
@@ -44,6 +44,13 @@ pub struct RunParams {
     /// Run this workload of the change feed; with a mutant, only its violations count
     #[arg(long, value_name = "NAME")]
     pub feed: Option<FeedWorkload>,
+    /// Instead of breaking nodes, keep them slow (default: a kind drawn from the seed); every
+    /// operation must succeed
+    #[arg(long, value_name = "KIND")]
+    pub slow: Option<Option<Slowness>>,
+    /// Give each start of a node its own Raft timeouts
+    #[arg(long)]
+    pub mixed_timeouts: bool,
     /// Make disks ignore syncs; the run must fail
     #[arg(long)]
     pub lying_disks: bool,
@@ -80,7 +87,20 @@ impl RunParams {
     pub fn seconds(seconds: u64) -> RunParams {
         let (nodes, shards, clients, keys) = (None, None, None, None);
         let (without, feed, lying_disks, mutant) = (Vec::new(), None, false, None);
-        RunParams { seconds, nodes, shards, clients, keys, without, feed, lying_disks, mutant }
+        let (slow, mixed_timeouts) = (None, false);
+        RunParams {
+            seconds,
+            nodes,
+            shards,
+            clients,
+            keys,
+            without,
+            feed,
+            slow,
+            mixed_timeouts,
+            lying_disks,
+            mutant,
+        }
     }
 
     /// Returns the equivalent command-line arguments.
@@ -97,6 +117,11 @@ impl RunParams {
         add("--without", (!without.is_empty()).then(|| without.join(",")));
         add("--feed", self.feed.map(FeedWorkload::name));
         add("--mutant", self.mutant.map(|mutant| mutant.name().to_owned()));
+        args.extend(self.slow.map(|kind| match kind {
+            Some(kind) => format!("--slow={}", kind.name()),
+            None => "--slow".to_owned(),
+        }));
+        args.extend(self.mixed_timeouts.then(|| "--mixed-timeouts".to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
         args
     }

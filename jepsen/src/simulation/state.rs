@@ -5,17 +5,19 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_client::Client;
 use coracle_jepsen_check::history::Recorder;
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
-use coracle_jepsen_check::workload::register::{Caller, Load, Worker};
+use coracle_jepsen_check::workload::register::{Caller, Load, RegisterClient, Worker};
 
 use super::draw;
 use super::params::Options;
 use super::side_workload::{self, SideWorkload};
 use crate::cluster::SimCluster;
 use crate::invariant::Monitor;
-use crate::nemesis::Mix;
+use crate::nemesis::{Mix, Slowness};
+use crate::progress::{PATIENCE, Patient};
 
 /// Interval between samples of the nodes.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,6 +30,8 @@ pub(super) struct Run {
     pub(super) seed: u64,
     pub(super) options: Options,
     pub(super) mix: Mix,
+    /// The lasting slowness of a run that checks progress.
+    pub(super) slowness: Option<Slowness>,
     pub(super) load: Load,
     pub(super) clients: u32,
     /// Number of extra clients, including those of the final checks.
@@ -53,16 +57,26 @@ impl Run {
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
         let retention_ms = draw::retention_ms(seed);
-        let sides = side_workload::draw(seed, options.params.feed);
+        let mut sides = side_workload::draw(seed, options.params.feed);
+        let slowness = options.params.slow.map(|kind| kind.unwrap_or(Slowness::draw(seed)));
+        if slowness.is_some() {
+            mix.0.retain(|fault| fault.is_work());
+            // Their short timeouts would let them do little.
+            sides.retain(|_| options.params.feed.is_some());
+        }
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {retention_ms:?}, {}",
             sides.iter().map(|side| side.name).collect::<Vec<_>>().join(", ")
         ));
         let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
+        if options.params.mixed_timeouts {
+            cluster.mix_timeouts();
+        }
         Run {
             seed,
             options: options.clone(),
             mix,
+            slowness,
             load,
             clients,
             // The first extra client only reads.
@@ -80,14 +94,25 @@ impl Run {
 
     /// Creates a client of the register workload.
     pub(super) fn worker(&self, number: u32) -> Result<Worker, String> {
-        let builder =
-            self.cluster.client(&client_name(number)).operation_timeout(OPERATION_TIMEOUT);
-        let client = builder.connect_lazy().map_err(|error| format!("a client: {error}"))?;
+        Ok(self.worker_with(number, self.client(number, OPERATION_TIMEOUT)?))
+    }
+
+    /// Creates a client of the register workload whose operations must all succeed.
+    pub(super) fn patient_worker(&self, number: u32) -> Result<Worker<Patient>, String> {
+        Ok(self.worker_with(number, Patient(self.client(number, PATIENCE)?)))
+    }
+
+    fn client(&self, number: u32, timeout: Duration) -> Result<Client, String> {
+        let builder = self.cluster.client(&client_name(number)).operation_timeout(timeout);
+        builder.connect_lazy().map_err(|error| format!("a client: {error}"))
+    }
+
+    fn worker_with<C: RegisterClient>(&self, number: u32, client: C) -> Worker<C> {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
         let coverage = self.cluster.failpoints.coverage.clone();
         let caller = Caller { number, client, recorder, trace, coverage };
         let worker = Worker::new(caller, rng::of(self.seed, &client_name(number)), self.load);
-        Ok(worker.reading_on_followers(draw::reads_on_followers(self.seed)))
+        worker.reading_on_followers(draw::reads_on_followers(self.seed))
     }
 }
 

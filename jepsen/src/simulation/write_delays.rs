@@ -67,6 +67,8 @@ impl Rule {
 /// Returns the violations of a run whose faults have ended and whose clients are closed.
 pub(super) async fn check(run: &Run) -> Vec<String> {
     let (cluster, is_drawn) = (&run.cluster, rng::of(run.seed, "delays").one_in(CHECKED_ONE_IN));
+    // The bounds follow from timeouts that all nodes share.
+    let is_drawn = is_drawn && !run.options.params.mixed_timeouts;
     if !is_drawn || !run.violations.is_empty() || !cluster.net.is_healthy() {
         return Vec::new();
     }

@@ -4,3 +4,4 @@ mod clocks;
 mod keyspaces;
 mod sick_nodes;
 mod simulation;
+mod slow;

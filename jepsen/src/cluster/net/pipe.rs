@@ -9,6 +9,8 @@ use bytes::Bytes;
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
+use super::limit::{LimitedLink, Segment};
+
 /// Limit on in-flight bytes per direction, like socket buffers. Beyond it the sender waits.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 
@@ -74,7 +76,8 @@ pub(super) enum Pull {
 
 /// The result of a write.
 pub(super) enum Push {
-    Accepted,
+    /// This many bytes were sent.
+    Accepted(usize),
     Wait,
     Broken,
 }
@@ -86,6 +89,8 @@ pub(super) struct Pipe {
     packets: VecDeque<(Instant, Packet)>,
     bytes: usize,
     last_arrival: Instant,
+    /// The start of the first packet, while it passes a link with a bandwidth.
+    segment: Option<Segment>,
     is_finished: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -99,6 +104,7 @@ impl Pipe {
             packets: VecDeque::new(),
             bytes: 0,
             last_arrival: Instant::now(),
+            segment: None,
             is_finished: false,
             reader: None,
             writer: None,
@@ -185,11 +191,14 @@ impl Connection {
         side: usize,
         capacity: usize,
         is_blocked: bool,
+        link: Option<&mut LimitedLink>,
         context: &mut Context<'_>,
     ) -> (Pull, Option<Waker>) {
         if matches!(self.ends[side], EndState::Reset | EndState::Dead) {
             return (Pull::Broken, None);
         }
+        // The data of a dead sender must arrive within `AFTER_DEATH_MS_MAX`.
+        let link = link.filter(|_| self.ends[1 - side] != EndState::Dead);
         let pipe = &mut self.pipes[1 - side];
         pipe.reader = Some(context.waker().clone());
         let Some((arrives, packet)) = pipe.packets.front_mut() else {
@@ -198,8 +207,9 @@ impl Connection {
         if is_blocked {
             return (Pull::Wait, None);
         }
-        if *arrives > Instant::now() {
-            return (Pull::Until(*arrives), None);
+        let arrives = *arrives + link.as_ref().map_or(Duration::ZERO, |link| link.limit.delay);
+        if arrives > Instant::now() {
+            return (Pull::Until(arrives), None);
         }
         match packet {
             Packet::Finish => (Pull::Eof, None),
@@ -209,7 +219,15 @@ impl Connection {
                 (Pull::Broken, self.pipes[side].writer.take())
             }
             Packet::Data(bytes) => {
-                let taken = bytes.split_to(capacity.min(bytes.len()));
+                let segment = pipe.segment.take().or_else(|| link?.queue(bytes.len()));
+                if let Some(passing) = segment.filter(|it| it.passed_at > Instant::now()) {
+                    pipe.segment = Some(passing);
+                    return (Pull::Until(passing.passed_at), None);
+                }
+                let taken =
+                    bytes.split_to(capacity.min(segment.map_or(bytes.len(), |it| it.bytes)));
+                let rest = segment.map(|it| Segment { bytes: it.bytes - taken.len(), ..it });
+                pipe.segment = rest.filter(|rest| rest.bytes > 0);
                 let is_complete = bytes.is_empty();
                 if is_complete {
                     pipe.packets.pop_front();
@@ -220,12 +238,12 @@ impl Connection {
         }
     }
 
-    /// Sends an item. `is_reachable`: replies of the remote OS get through. `is_off`: the remote host
+    /// Sends data. `is_reachable`: replies of the remote OS get through. `is_off`: the remote host
     /// has no power.
     pub(super) fn push(
         &mut self,
         side: usize,
-        packet: Packet,
+        data: &[u8],
         slowdown: u64,
         is_reachable: bool,
         is_off: bool,
@@ -234,6 +252,7 @@ impl Connection {
         if self.ends[side] != EndState::Open || self.pipes[side].is_finished {
             return (Push::Broken, None);
         }
+        let accepted = Push::Accepted(data.len());
         match self.ends[1 - side] {
             EndState::Closed | EndState::Dead if is_reachable && !is_off => {
                 // The remote OS no longer knows the connection. Its reset queues behind its pending
@@ -243,8 +262,8 @@ impl Connection {
                     Some((arrives, Packet::Reset)) if *arrives <= Instant::now() => {
                         (Push::Broken, None)
                     }
-                    Some((_, Packet::Reset)) => (Push::Accepted, None),
-                    _ => (Push::Accepted, back.send(Packet::Reset, slowdown)),
+                    Some((_, Packet::Reset)) => (accepted, None),
+                    _ => (accepted, back.send(Packet::Reset, slowdown)),
                 };
             }
             _ => {}
@@ -254,7 +273,7 @@ impl Connection {
             pipe.writer = Some(context.waker().clone());
             return (Push::Wait, None);
         }
-        (Push::Accepted, pipe.send(packet, slowdown))
+        (accepted, pipe.send(Packet::Data(Bytes::copy_from_slice(data)), slowdown))
     }
 
     /// Shuts down this end for writing.

@@ -69,7 +69,7 @@ impl AsyncWrite for SimStream {
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
         match self.net.push(self.connection, self.side, data, context) {
-            Push::Accepted => Poll::Ready(Ok(data.len())),
+            Push::Accepted(bytes) => Poll::Ready(Ok(bytes)),
             Push::Wait => Poll::Pending,
             Push::Broken => Poll::Ready(Err(broken())),
         }

@@ -39,6 +39,7 @@ pub(super) const PARTS: &[Part] = &[
     real("copies", "copies --quick"),
     real("doctor", "doctor --only killed,cut-link,disk-full,foreign-ca"),
     real("failover", "failover --kills 5"),
+    real("slow", "slow --quick"),
     real("saturation", "saturation --minutes 0.3"),
     real(
         "exactly-once",
@@ -67,6 +68,8 @@ pub(super) const PARTS: &[Part] = &[
     simulated("log-histories", "log-histories --count 1000"),
     control(simulated("lost-vote", "log-histories --sabotage lost-vote")),
     simulated("sim", "sim --seeds 20 --from 51"),
+    simulated("sim-slow", "sim --slow --seeds 14"),
+    simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
     simulated("mutants", "mutants"),
 ];
 
