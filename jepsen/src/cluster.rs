@@ -27,6 +27,7 @@ mod partition_tests;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,9 +41,9 @@ use coracle_server::node::{Node, NodeParts};
 use coracle_server_base::config::{Config, Sources};
 use coracle_server_base::identity::Locking;
 use coracle_storage::state::MapEngines;
-use coracle_storage_env::Mutant;
 use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss, SeededRng};
+use coracle_storage_env::{Fs, Mutant};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -318,6 +319,10 @@ impl SimCluster {
             let mut rng = rng::of(self.seed, &format!("timeouts {at} {}", machine.boots));
             machine.raft_ms = MIXED_RAFT_MS[rng.below(MIXED_RAFT_MS.len() as u64) as usize];
             self.trace.event(format_args!("{} has timeouts {:?}", machine.name, machine.raft_ms));
+        }
+        if Mutant::ForgetsLease.enabled() {
+            // The file exists only once the node has had another lease than the default.
+            let _ = machine.files.remove_file(Path::new("/data/LEASE"));
         }
         machine.files.lie_about_sync(self.settings.lying_disks);
         let fs = Arc::new(machine.files.clone());

@@ -27,6 +27,9 @@
 //! fixes-nothing --only ignores-ceilings` shows that watches depend on fixed versions. For the
 //! second, the workload resolves a future version and then transfers a leadership.
 //!
+//! Mutants that take slow for dead need `sim --slow`, and those of the lease need
+//! `sim --mixed-timeouts`. `RunKind` gives each mutant the runs that it needs.
+//!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
 //! `pause,cut,loss` detects `skips-read-index` and `forgets-request-ids`; `cut,cut-one-way` detects
@@ -44,6 +47,7 @@ use std::time::Duration;
 use coracle_storage_env::Mutant;
 
 use super::sim::cores;
+use crate::nemesis::Slowness;
 use crate::simulation::{FeedWorkload, RunParams};
 use crate::sweep::{Summary, Sweep, reproduction};
 
@@ -79,6 +83,27 @@ struct Detection {
     by: String,
 }
 
+/// The kind of run that must detect a mutant.
+#[derive(Clone, Copy, Default, Eq, Ord, PartialEq, PartialOrd)]
+struct RunKind {
+    feed: Option<FeedWorkload>,
+    slow: Option<Slowness>,
+    mixed_timeouts: bool,
+}
+
+impl RunKind {
+    fn of(mutant: Mutant) -> RunKind {
+        let ordinary = RunKind { feed: workload_of(mutant), ..RunKind::default() };
+        match mutant.name() {
+            "trusts-own-lease" | "forgets-lease" => RunKind { mixed_timeouts: true, ..ordinary },
+            "drops-late-responses" | "campaigns-at-once" => {
+                RunKind { slow: Some(Slowness::Syncs), ..ordinary }
+            }
+            _ => ordinary,
+        }
+    }
+}
+
 pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     let mutants = if cmd.only.is_empty() { Mutant::ALL } else { &cmd.only };
     let width = Mutant::ALL.iter().map(|mutant| mutant.name().len()).max().unwrap_or(0) + 1;
@@ -93,14 +118,15 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
     }
     println!("{:width$} {:>5} {:>6} {:>8}  found by", "defect", "seed", "seeds", "took");
     let mut missed = Vec::new();
-    let mut needed: BTreeMap<Option<FeedWorkload>, u64> = BTreeMap::new();
+    let mut needed: BTreeMap<RunKind, u64> = BTreeMap::new();
     for mutant in mutants.iter().copied() {
-        let feed = cmd.feed.or(workload_of(mutant));
-        let summary = sweep(cmd, cmd.seeds, Some(mutant), feed)?.run(|_| ());
+        let kind = RunKind::of(mutant);
+        let kind = RunKind { feed: cmd.feed.or(kind.feed), ..kind };
+        let summary = sweep(cmd, cmd.seeds, Some(mutant), kind)?.run(|_| ());
         let (seeds, took) = (summary.reports.len(), format_secs(summary.elapsed));
         match found(&summary) {
             Some(Detection { seed, by }) => {
-                let needed = needed.entry(feed).or_default();
+                let needed = needed.entry(kind).or_default();
                 *needed = (seeds as u64).max(*needed);
                 println!("{:width$} {seed:>5} {seeds:>6} {took:>8}  {by}", mutant.name());
             }
@@ -111,12 +137,12 @@ pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
         }
     }
     let mut is_sound = true;
-    for (feed, seeds) in needed {
-        let control = sweep(cmd, seeds, None, feed)?;
+    for (kind, seeds) in needed {
+        let control = sweep(cmd, seeds, None, kind)?;
         let summary = control.run(|_| ());
         let (failed, took) = (summary.failed(), format_secs(summary.elapsed));
-        let with = feed.map(|feed| format!(" with --feed {}", feed.name())).unwrap_or_default();
-        println!("without a mutant: {seeds} seeds{with}, {} failed, {took}", failed.len());
+        let with = control.params.args().join(" ");
+        println!("without a mutant: {seeds} seeds with {with}, {} failed, {took}", failed.len());
         for seed in &failed {
             println!("  again: {}", reproduction(*seed, &control.params));
         }
@@ -133,12 +159,14 @@ fn sweep(
     cmd: &Mutants,
     seeds: u64,
     mutant: Option<Mutant>,
-    feed: Option<FeedWorkload>,
+    kind: RunKind,
 ) -> Result<Sweep, String> {
     let program =
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
-    let params = RunParams { mutant, feed, ..RunParams::seconds(cmd.seconds) };
+    let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
+    let params =
+        RunParams { mutant, feed, slow, mixed_timeouts, ..RunParams::seconds(cmd.seconds) };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })
 }
 

@@ -188,15 +188,14 @@ impl Scenario {
     /// Makes n1 slow under steady writes. The others must lead its groups within 5 s, and keep them.
     async fn assert_first_is_replaced(&self, slowness: Slowness, value_bytes: usize) {
         self.slow_down(slowness, &[0]);
-        // A controller with nothing to write needs no disk, and so need not notice a slow one.
-        let is_replaced = || [1, 2].iter().any(|at| self.replica(*at).leads());
+        let is_replaced = || led_by(&self.cluster, 1) + led_by(&self.cluster, 2) >= 2;
         let write = async |key: &'static str| loop {
             self.put(key, vec![7; value_bytes]).await;
             sleep(POLL).await;
         };
         tokio::select! {
             biased;
-            () = self.until("another node leads", 5 * SECOND, is_replaced) => {}
+            () = self.until("the others lead both groups", 5 * SECOND, is_replaced) => {}
             _ = join_all(["w", "x", "y", "z"].map(|key| write(key))) => unreachable!("endless"),
         }
         self.assert_serves(10).await;

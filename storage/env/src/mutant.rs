@@ -61,6 +61,8 @@ mutants! {
     NoEmbargo = "no-embargo",
     /// A replica reports a vote embargo but votes anyway.
     VotesUnderEmbargo = "votes-under-embargo",
+    /// A node that restarts with a shorter lease forgets the longer one that it granted.
+    ForgetsLease = "forgets-lease",
     /// A follower serves reads without asking the leader for a read index.
     FollowersDoNotAsk = "followers-do-not-ask",
     /// Session reads do not wait for the session mark.

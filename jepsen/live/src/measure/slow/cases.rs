@@ -70,14 +70,14 @@ pub(super) const CASES: &[Case] = &[
     Case {
         name: "hung-store",
         about: "the leader's stores hang, while its log works",
-        cause: Some("apply_stalled"),
+        cause: Some("replica_stalled"),
         steps: |testbed| Box::pin(hung_store(testbed)),
         ..SYNCS_OF_ONE
     },
     Case {
         name: "large-entry",
         about: "links carry 1 Mbit/s, and a batch has 4 MiB",
-        cause: Some("link_slow"),
+        cause: Some("network_slow"),
         // Later writes wait for the batch, which takes 34 s.
         gap_max: Duration::from_secs(50),
         is_long: true,
@@ -96,7 +96,7 @@ pub(super) const CASES: &[Case] = &[
     Case {
         name: "late-answers",
         about: "answers are 200 ms late, and the leader restarts",
-        cause: Some("link_slow"),
+        cause: Some("network_slow"),
         steps: |testbed| Box::pin(late_answers(testbed)),
         ..SYNCS_OF_ONE
     },
