@@ -8,7 +8,7 @@ use coracle_client::{Client, ErrorKind, Outcome};
 use coracle_jepsen_check::history::{Action, EventKind, History, Response};
 use coracle_jepsen_check::trace::Trace;
 use coracle_jepsen_check::workload::register::RegisterClient;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 /// The guarantee, as violations state it.
 pub const RULE: &str = "every operation succeeds while nodes are merely slow";
@@ -18,9 +18,6 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Pause after a refusal.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-
-/// Timeout for closing a client, which a paused node does not answer.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Failed operations that a run describes; the later ones mostly repeat them.
 const DESCRIBED_MAX: usize = 5;
@@ -60,7 +57,7 @@ impl RegisterClient for Patient {
     }
 
     async fn close(self) {
-        let _ = timeout(CLOSE_TIMEOUT, self.0.close()).await;
+        self.0.close().await;
     }
 }
 

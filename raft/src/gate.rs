@@ -1,7 +1,7 @@
 //! Lets a simulation withhold the processor from all tasks of one node.
 //!
-//! openraft spawns its tasks on the runtime, not on the env's executor. They inherit the gate of the
-//! task that spawns them. Outside simulations no task has one.
+//! openraft spawns its tasks on the runtime, not on the env's executor. They inherit the gate of
+//! the task that spawns them. Outside simulations no task has one.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;

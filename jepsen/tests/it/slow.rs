@@ -185,7 +185,7 @@ impl Scenario {
         }
     }
 
-    /// Makes n1 slow under steady writes. The others must lead its groups within 5 s, and keep them.
+    /// Makes n1 slow under steady writes. The others must take its groups within 5 s, for good.
     async fn assert_first_is_replaced(&self, slowness: Slowness, value_bytes: usize) {
         self.slow_down(slowness, &[0]);
         let is_replaced = || led_by(&self.cluster, 1) + led_by(&self.cluster, 2) >= 2;

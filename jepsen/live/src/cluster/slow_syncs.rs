@@ -1,6 +1,6 @@
-//! Delays or hangs the syncs of chosen directories, through a library that the nodes preload. Unlike
-//! a frozen file system, it gives exact times, and tells a node's log from its stores. Needs `cc`,
-//! and a dynamically linked server.
+//! Delays or hangs the syncs of chosen directories, through a library that the nodes preload.
+//! Unlike a frozen file system, it gives exact times, and tells a node's log from its stores. Needs
+//! `cc`, and a dynamically linked server.
 
 use std::fs;
 use std::io;
