@@ -18,6 +18,7 @@ mod old_entries;
 mod forgetting;
 mod keyspace_reclaim;
 mod commit_watch;
+mod apply_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -55,6 +56,7 @@ use crate::types::{NodeId, ShardId};
 use destroying::Destroying;
 use replica_dir::{clear_dir, write_initial};
 
+pub use apply_watch::StalledApply;
 pub use log_budget::LogBudget;
 
 /// Interval between checks of the shared log's size.
@@ -197,6 +199,7 @@ impl Host {
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
+        exec.spawn("applies", Box::pin(host.clone().watch_applies()));
         exec.spawn("batch interval", Box::pin(host.clone().adjust_batch_interval()));
         host
     }

@@ -136,6 +136,13 @@ impl RaftStatus {
         (index(&metrics.last_applied), index(&metrics.purged))
     }
 
+    /// Returns the last index known to be committed; 0 if there is none or the replica has failed.
+    pub(crate) fn committed(&self) -> u64 {
+        let metrics = self.0.borrow_watched();
+        let committed = metrics.local_committed.as_ref().filter(|_| metrics.running_state.is_ok());
+        committed.map_or(0, |id| id.index())
+    }
+
     /// Returns this replica's id.
     pub(crate) fn replica_id(&self) -> u64 {
         self.0.borrow_watched().id

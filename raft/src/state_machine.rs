@@ -12,6 +12,7 @@ mod durability;
 mod read_view;
 mod merge;
 mod sweep;
+mod stall;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

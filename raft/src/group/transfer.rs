@@ -90,6 +90,16 @@ impl Group {
         }
     }
 
+    /// Checks whether this replica applies, `elapsed` after the previous check.
+    pub(crate) fn check_apply(&self, elapsed: Duration) {
+        self.state.check_progress(self.raft_status.committed(), elapsed);
+    }
+
+    /// Returns how long committed entries have waited while none was applied.
+    pub(crate) fn apply_stalled_for(&self) -> Duration {
+        self.state.stalled_for()
+    }
+
     /// Returns the progress of a leader that has a quorum's heartbeat responses and uncommitted
     /// entries.
     pub(crate) fn commit_progress(&self) -> Option<CommitProgress> {

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::child_backlog::ChildBacklog;
 use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
+use super::stall::Stall;
 use crate::apply::history::History;
 use crate::apply::{Applied, GroupState, Neighbour, SplitChild, apply};
 use crate::command::descriptor::Descriptor;
@@ -53,6 +54,8 @@ pub(super) struct Inner {
     busy: AtomicBool,
     /// Whether the last flush failed for lack of disk space.
     pub(super) disk_full: AtomicBool,
+    /// See [`AppliedState::stalled_for`].
+    pub(super) stall: Mutex<Option<Stall>>,
 }
 
 /// A guard that marks the state machine as waiting on another group.
@@ -91,8 +94,9 @@ impl AppliedState {
             (watch::Sender::new(at), watch::Sender::new(current.inherited_at()));
         let (current, summary, closed) =
             (RwLock::new(current), RwLock::new(summary), Mutex::default());
-        let (busy, disk_full) = Default::default();
-        let inner = Inner { current, summary, applied, inherited_at, closed, busy, disk_full };
+        let (busy, disk_full, stall) = Default::default();
+        let inner =
+            Inner { current, summary, applied, inherited_at, closed, busy, disk_full, stall };
         Ok(Self(Arc::new(inner)))
     }
 

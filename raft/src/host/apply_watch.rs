@@ -1,0 +1,49 @@
+//! Finds the replicas that cannot apply, as when the syncs of their store hang.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_storage::ReplicaId;
+
+use super::Host;
+use crate::types::ShardId;
+
+/// Interval between checks of the replicas.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time without applying a committed entry after which a replica counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
+
+/// A local replica that has committed entries, but applies none of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StalledApply {
+    /// Its shard.
+    pub shard: ShardId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Time since it began to wait, without pauses of the process.
+    pub stalled_for: Duration,
+}
+
+impl Host {
+    /// Returns the running replicas that have applied none of their committed entries for 3 s, in
+    /// shard order. The work of a split or merge does not count.
+    pub fn stalled_applies(&self) -> Vec<StalledApply> {
+        let all = self.groups().into_iter().map(|group| StalledApply {
+            shard: group.shard(),
+            replica: group.replica(),
+            stalled_for: group.apply_stalled_for(),
+        });
+        all.filter(|it| it.stalled_for >= STALLED_AFTER).collect()
+    }
+
+    /// Checks that every replica applies what is committed.
+    pub(super) async fn watch_applies(self: Arc<Self>) {
+        loop {
+            tokio::select! {
+                () = self.context.stop.cancelled() => return,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
+            self.groups().iter().for_each(|group| group.check_apply(CHECK_INTERVAL));
+        }
+    }
+}
