@@ -4,13 +4,15 @@
 //! healthy replica. It stops heartbeats and campaigns, which ends its leases, and transfers
 //! leadership without touching the disk. A hung disk stops the process, because its I/O will never
 //! complete.
+//!
+//! Time is counted in ticks, so a pause of the process or its machine does not count against the
+//! disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_storage::log::Log;
-use tokio::time::Instant;
 
 /// Sync latency at which a disk counts as stalled.
 pub const STALL: Duration = Duration::from_secs(1);
@@ -34,18 +36,29 @@ pub enum DiskHealth {
 pub(crate) struct Probe {
     log: Log,
     in_flight: Arc<AtomicBool>,
-    since: Option<Instant>,
+    /// The log's completed syncs at the last tick.
+    syncs: u64,
+    /// Time for which the probe has waited without any sync completing. On a busy log it waits for
+    /// two syncs, so its own latency would overstate the disk's.
+    waited: Duration,
 }
 
 impl Probe {
     pub(crate) fn new(log: Log) -> Self {
-        Self { log, in_flight: Arc::default(), since: None }
+        Self { log, in_flight: Arc::default(), syncs: 0, waited: Duration::ZERO }
     }
 
-    /// Starts a probe unless one is in flight, and returns the disk's health.
+    /// Starts a probe unless one is in flight, and returns the disk's health. Call it every
+    /// [`PROBE_INTERVAL`].
     pub(crate) fn tick(&mut self) -> DiskHealth {
-        if !self.in_flight.swap(true, Ordering::AcqRel) {
-            self.since = Some(Instant::now());
+        let (syncs, _) = self.log.syncs();
+        let has_synced = std::mem::replace(&mut self.syncs, syncs) != syncs;
+        let was_in_flight = self.in_flight.swap(true, Ordering::AcqRel);
+        self.waited = match was_in_flight && !has_synced {
+            true => self.waited + PROBE_INTERVAL,
+            false => Duration::ZERO,
+        };
+        if !was_in_flight {
             let in_flight = self.in_flight.clone();
             self.log.probe(Box::new(move |result| {
                 // A failed probe stays in flight, so the disk never counts as healthy again.
@@ -53,19 +66,13 @@ impl Probe {
             }));
         }
         if self.log.stats().waits_for_space {
-            // A full disk is not hung. It counts as stalled until a probe completes.
-            let now = Instant::now();
-            self.since = Some(now.checked_sub(STALL).unwrap_or(now));
+            // A full disk is not hung. It counts as stalled until a sync completes.
+            self.waited = STALL;
             self.log.retry();
-            return DiskHealth::Stalled;
         }
-        let waited = match (self.in_flight.load(Ordering::Acquire), self.since) {
-            (true, Some(since)) => since.elapsed(),
-            _ => Duration::ZERO,
-        };
-        if waited >= HANG {
+        if self.waited >= HANG {
             DiskHealth::Hung
-        } else if waited >= STALL {
+        } else if self.waited >= STALL {
             DiskHealth::Stalled
         } else {
             DiskHealth::Healthy

@@ -449,6 +449,12 @@ impl Log {
         Ok(log.slot(index).map(|slot| slot.id).or(purged.map(|(_, id)| id)))
     }
 
+    /// Returns the number of completed syncs, and the duration of the last.
+    pub fn syncs(&self) -> (u64, Duration) {
+        let state = self.shared.state.lock();
+        (state.syncs, state.last_sync)
+    }
+
     /// Returns statistics of the whole log.
     pub fn stats(&self) -> LogStats {
         let state = self.shared.state.lock();

@@ -122,6 +122,8 @@ pub(crate) struct LogState {
     /// Reason why the log has stopped.
     pub(crate) stopped: Option<String>,
     pub(crate) last_sync: Duration,
+    /// Syncs of batches since the log was opened.
+    pub(crate) syncs: u64,
 }
 
 /// State shared by all log handles and the writer.
@@ -168,6 +170,7 @@ impl LogState {
             closing: false,
             stopped: None,
             last_sync: Duration::ZERO,
+            syncs: 0,
         }
     }
 

@@ -74,6 +74,7 @@ pub(crate) struct Unsynced {
     pending: PendingBatch,
     write: BatchWrite,
     unreadable: Vec<(ReplicaId, Error)>,
+    written_at: Instant,
 }
 
 /// Zero padding per write: enough for dozens of small batches, and cheap next to a sync.
@@ -121,8 +122,8 @@ impl Writer {
     }
 
     fn run_once(&mut self) -> Progress {
-        if let Some(Unsynced { pending, write, unreadable }) = self.unsynced.take() {
-            return match self.sync_written(&write) {
+        if let Some(Unsynced { pending, write, unreadable, written_at }) = self.unsynced.take() {
+            return match self.sync_written(&write, written_at) {
                 Ok(()) => {
                     self.finish(pending, write, unreadable);
                     Progress::Done
@@ -151,7 +152,8 @@ impl Writer {
         let unreadable = self.read_rewrites(&mut pending);
         match self.write(&mut pending) {
             Ok(write) => {
-                self.unsynced = Some(Unsynced { pending, write, unreadable });
+                let written_at = Instant::now();
+                self.unsynced = Some(Unsynced { pending, write, unreadable, written_at });
                 Progress::Written
             }
             Err(error @ Error::Full { .. }) => self.wait_for_space(pending, error),
@@ -194,7 +196,7 @@ impl Writer {
         let mut pending = pending.expect("open has queued a probe");
         match self.write(&mut pending) {
             Ok(write) => {
-                self.sync_written(&write)?;
+                self.sync_written(&write, Instant::now())?;
                 self.finish(pending, write, Vec::new());
                 Ok(true)
             }
@@ -364,15 +366,17 @@ impl Writer {
             .map_err(|source| self.io_error(source))
     }
 
-    fn sync_written(&self, write: &BatchWrite) -> Result<(), Error> {
+    fn sync_written(&self, write: &BatchWrite, written_at: Instant) -> Result<(), Error> {
         if !write.needs_sync {
             return Ok(());
         }
         self.failpoint(Failpoint::LogSync)?;
-        let started = Instant::now();
         self.active.file.sync().map_err(|source| self.io_error(source))?;
-        let elapsed = started.elapsed();
-        self.shared.state.lock().last_sync = elapsed;
+        let elapsed = written_at.elapsed();
+        {
+            let mut state = self.shared.state.lock();
+            (state.last_sync, state.syncs) = (elapsed, state.syncs + 1);
+        }
         (self.shared.options.on_sync)(elapsed);
         self.failpoint(Failpoint::LogSynced)
     }
