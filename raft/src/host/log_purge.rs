@@ -13,7 +13,7 @@ use coracle_storage_env::Space;
 use tokio::time::Instant;
 
 use super::log_budget::LogPressure;
-use super::{Host, PURGE_INTERVAL};
+use super::{Host, PURGE_INTERVAL, ReplicaCondition};
 use crate::group::{Group, Keep, Purge, WaitsFor};
 
 /// Space that must stay free after a flush that releases log segments: the stores' own margin. With
@@ -102,8 +102,10 @@ impl Host {
                 None => {}
             }
             let Some(group) = groups.iter().find(|group| group.replica() == oldest) else {
-                tracing::error!(replica = oldest.0, "a stopped replica prevents log cleaning");
-                flushed.insert(oldest, (Instant::now(), pin.oldest_segment, false));
+                if self.is_stopped(oldest) {
+                    tracing::error!(replica = oldest.0, "a stopped replica prevents log cleaning");
+                    flushed.insert(oldest, (Instant::now(), pin.oldest_segment, false));
+                }
                 continue;
             };
             if group.is_busy() {
@@ -135,6 +137,12 @@ impl Host {
             return true;
         }
         false
+    }
+
+    /// Returns whether a replica without a group stays so. Others are opening or being destroyed.
+    fn is_stopped(&self, replica: ReplicaId) -> bool {
+        self.condition(replica) == ReplicaCondition::Damaged
+            || self.awaiting_space.lock().contains(&replica)
     }
 
     /// Flushes replicas whose periodic flush is due.
