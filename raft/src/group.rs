@@ -445,6 +445,7 @@ impl Group {
                 let accepts = !self.context.declines_transfers() && self.status().failed.is_none();
                 Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && accepts))
             }
+            PeerRequest::Delay => Ok(self.report_delay()),
             PeerRequest::ReadIndex => Ok(self.reads.read_index_for_peer().await),
             PeerRequest::Fix { version } => Ok(self.reads.fix_for_peer(version).await),
         }
@@ -480,7 +481,7 @@ impl Group {
         );
     }
 
-    /// Campaigns now, unless the vote embargo or a stalled disk prevents it.
+    /// Campaigns now, unless the vote embargo, a stalled disk or a stalled apply prevents it.
     pub(crate) async fn campaign(&self) {
         if self.may_campaign() {
             // A stopped group needs no leader.
@@ -489,7 +490,7 @@ impl Group {
     }
 
     fn may_campaign(&self) -> bool {
-        !self.embargo.is_active() && self.context.healthy()
+        !self.embargo.is_active() && self.context.healthy() && self.applies_in_time()
     }
 
     /// Enables or disables heartbeats and elections, under a lock because callers may race. Returns

@@ -19,6 +19,7 @@ mod forgetting;
 mod keyspace_reclaim;
 mod commit_watch;
 mod apply_watch;
+mod slow_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -170,6 +171,7 @@ impl Host {
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
             declines_until: Mutex::default(),
+            delay: Mutex::default(),
             id_ranges: AtomicU64::new(options.incarnation << 16),
             local_groups: Arc::default(),
         });
@@ -199,7 +201,8 @@ impl Host {
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
-        exec.spawn("applies", Box::pin(host.clone().watch_applies()));
+        host.spawn_until_stopped("delays", host.clone().sample_delays());
+        host.spawn_until_stopped("slowness", host.clone().watch_slowness());
         exec.spawn("batch interval", Box::pin(host.clone().adjust_batch_interval()));
         host
     }

@@ -15,6 +15,7 @@ use crate::clock::{Clock, HostServices};
 use crate::lease::Timing;
 use crate::network::snapshot::SnapshotSlots;
 use crate::network::transport::Transport;
+use crate::node_delay::NodeDelay;
 use crate::observer::Observer;
 use crate::runtime::Ticks;
 use crate::state_machine::local_groups::LocalGroupsRef;
@@ -37,6 +38,7 @@ pub(crate) struct HostContext {
     pub(crate) leaving: AtomicBool,
     /// End of the period in which the node declines transfers, after one of its leaders resigned.
     pub(crate) declines_until: Mutex<Option<Instant>>,
+    pub(crate) delay: Mutex<NodeDelay>,
     pub(crate) id_ranges: AtomicU64,
     pub(crate) local_groups: Arc<LocalGroupsRef>,
 }
@@ -78,9 +80,12 @@ impl HostContext {
         self.clock.check().is_ok() && self.log.accepts_entries()
     }
 
-    /// Returns whether the node is about to stop, or recently failed to replicate as a leader.
+    /// Returns whether the node is about to stop, recently failed to replicate as a leader, or is
+    /// slower than its peers.
     pub(crate) fn declines_transfers(&self) -> bool {
-        self.leaving.load(Ordering::Acquire) || self.has_resigned()
+        self.leaving.load(Ordering::Acquire)
+            || self.has_resigned()
+            || self.delay.lock().declines_transfers(Instant::now())
     }
 
     /// Returns whether the node recently failed to replicate as a leader.

@@ -24,6 +24,7 @@ pub mod lease;
 mod batch_interval;
 pub mod clock;
 pub mod disk_health;
+mod node_delay;
 mod host_context;
 mod keyed_lock;
 mod successor;

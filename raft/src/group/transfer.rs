@@ -20,6 +20,9 @@ use crate::types::{NodeId, Role, Vote};
 
 /// Leases without contact to any other voter after which a transfer gives up.
 const GIVE_UP_LEASES: u32 = 2;
+/// Time without applying after which a replica declines to lead. It is well below the time after
+/// which a leader gives up, so that an entry that is slow on every replica moves nothing.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A leader's progress towards committing its pending entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +101,17 @@ impl Group {
     /// Returns how long committed entries have waited while none was applied.
     pub(crate) fn apply_stalled_for(&self) -> Duration {
         self.state.stalled_for()
+    }
+
+    /// Returns whether this replica applies well enough to take over. It may still be elected after
+    /// a timeout, because no other may have the whole log.
+    pub(super) fn applies_in_time(&self) -> bool {
+        self.apply_stalled_for() < APPLY_WAIT_MAX
+    }
+
+    /// Answers a slow peer that compares itself with this node.
+    pub(super) fn report_delay(&self) -> PeerResponse {
+        PeerResponse::Delay(self.context.delay.lock().reported(Instant::now()))
     }
 
     /// Returns the progress of a leader that has a quorum's heartbeat responses and uncommitted
@@ -218,14 +232,15 @@ impl Group {
     /// elected. Writes stop once the transfer starts, so a target under vote embargo would cost a
     /// full election timeout.
     async fn ready_target(&self, to: Option<NodeId>, required: Option<u64>) -> Option<u64> {
-        let silence_max = self.timing.heartbeat * 3;
+        // Over a slow link, or on a starved node, responses take several heartbeat intervals.
+        let silence_max = self.timing.lease();
         let eligible = || {
             let status = GroupStatus { last_index: required, ..self.status() };
             successor::transfer_targets(&status, self.replica, to, silence_max)
         };
         let mut has_declined = false;
         for (target, node) in eligible() {
-            if !self.may_lead(target, node, self.timing.heartbeat).await {
+            if !self.may_lead(target, node, silence_max).await {
                 has_declined = true;
                 continue;
             }

@@ -1,6 +1,5 @@
 //! Finds the replicas that cannot apply, as when the syncs of their store hang.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
@@ -8,10 +7,8 @@ use coracle_storage::ReplicaId;
 use super::Host;
 use crate::types::ShardId;
 
-/// Interval between checks of the replicas.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without applying a committed entry after which a replica counts as stalled.
-const STALLED_AFTER: Duration = Duration::from_secs(3);
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// A local replica that has committed entries, but applies none of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,14 +33,11 @@ impl Host {
         all.filter(|it| it.stalled_for >= STALLED_AFTER).collect()
     }
 
-    /// Checks that every replica applies what is committed.
-    pub(super) async fn watch_applies(self: Arc<Self>) {
-        loop {
-            tokio::select! {
-                () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
-            self.groups().iter().for_each(|group| group.check_apply(CHECK_INTERVAL));
-        }
+    /// Checks that every replica applies what is committed, `elapsed` after the previous check.
+    /// Returns the longest wait.
+    pub(super) fn check_applies(&self, elapsed: Duration) -> Duration {
+        let groups = self.groups();
+        groups.iter().for_each(|group| group.check_apply(elapsed));
+        groups.iter().map(|group| group.apply_stalled_for()).max().unwrap_or_default()
     }
 }

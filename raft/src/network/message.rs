@@ -2,6 +2,8 @@
 //!
 //! See `FORMAT.md`, *Messages*. The transport sees only the lane and the destination replica.
 
+use std::time::Duration;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
@@ -44,6 +46,8 @@ pub(crate) enum PeerRequest {
     Fix { version: Option<u64> },
     /// Asks a transfer target whether it could campaign immediately.
     MayLead,
+    /// Asks how much the replica's node delays a write.
+    Delay,
     /// Asks whether a snapshot of about this size would be accepted, before the leader reads it.
     SnapshotOffer { vote: Vote, bytes: u64 },
 }
@@ -56,6 +60,8 @@ pub(crate) enum PeerResponse {
     /// False if the replica will not campaign: its vote changed, its log is not flushed, it is
     /// under vote embargo, or its disk is stalled.
     Transfer(bool),
+    /// The delay of the replica's node, in whole milliseconds.
+    Delay(Duration),
     /// The offer, manifest or chunk was accepted.
     SnapshotAccepted,
     /// Installed, or refused by this higher vote.
@@ -140,6 +146,7 @@ impl PeerRequest {
                 put_option(&mut out, *version);
             }
             Self::MayLead => out.put_u8(10),
+            Self::Delay => out.put_u8(12),
             Self::SnapshotOffer { vote, bytes } => {
                 out.put_u8(11);
                 put_vote(&mut out, vote);
@@ -190,6 +197,7 @@ impl PeerRequest {
             8 => Self::ReadIndex,
             9 => Self::Fix { version: reader.option(Reader::u64)? },
             10 => Self::MayLead,
+            12 => Self::Delay,
             11 => Self::SnapshotOffer { vote: get_vote(&mut reader)?, bytes: reader.u64()? },
             _ => return Err(Malformed("unknown request kind")),
         };
@@ -245,6 +253,10 @@ impl PeerResponse {
                 out.put_u8(5);
                 out.put_u8(u8::from(*accepted));
             }
+            Self::Delay(delay) => {
+                out.put_u8(12);
+                out.put_u64(delay.as_millis() as u64);
+            }
             Self::SnapshotAccepted => out.put_u8(6),
             Self::SnapshotInstalled(vote) => {
                 out.put_u8(7);
@@ -296,6 +308,7 @@ impl PeerResponse {
                 Self::Vote(VoteResponse::new(vote, last, reader.bool()?))
             }
             5 => Self::Transfer(reader.bool()?),
+            12 => Self::Delay(Duration::from_millis(reader.u64()?)),
             6 => Self::SnapshotAccepted,
             7 => Self::SnapshotInstalled(get_vote(&mut reader)?),
             8 => Self::SnapshotRefused(String::from_utf8_lossy(&reader.bytes()?).into_owned()),
@@ -361,7 +374,8 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_read_requests() {
-        let golden: [(PeerRequest, &[u8]); 4] = [
+        let golden: [(PeerRequest, &[u8]); 5] = [
+            (PeerRequest::Delay, &[1, 12]),
             (PeerRequest::MayLead, &[1, 10]),
             (PeerRequest::ReadIndex, &[1, 8]),
             (PeerRequest::Fix { version: None }, &[1, 9, 0]),
@@ -379,7 +393,8 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_read_responses() {
-        let golden: [(PeerResponse, &[u8]); 6] = [
+        let golden: [(PeerResponse, &[u8]); 7] = [
+            (PeerResponse::Delay(Duration::from_millis(9)), &[1, 12, 0, 0, 0, 0, 0, 0, 0, 9]),
             (PeerResponse::ReadIndex { index: 7 }, &[1, 9, 0, 0, 0, 0, 0, 0, 0, 7]),
             (
                 PeerResponse::Fixed { version: 5, index: 6 },
