@@ -444,6 +444,26 @@ fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
     before.checked_add(by).ok_or(Invalid::CounterOverflow)
 }
 
+/// Returns the reply that a retry of `request` would get from its stored result, if there is one.
+/// Changes nothing.
+pub(crate) fn stored_reply(
+    batch: &mut IndexedBatch,
+    state: &GroupState,
+    request: &Write,
+) -> Result<Option<Reply>, ApplyError> {
+    let Write { id, keyspace, position, epoch, .. } = *request;
+    let serves = state.descriptor.as_ref().is_some_and(|it| it.serves(keyspace, position, epoch));
+    if !serves || state.is_frozen() || invalid_reason(request).is_some() {
+        return Ok(None);
+    }
+    let Some(bytes) = batch.get(&key::result(id.client, id.sequence, id.created_ms))? else {
+        return Ok(None);
+    };
+    let stored = StoredResult::decode(bytes)
+        .map_err(|source| ApplyError::Record { record: "result", source })?;
+    build_reply(batch, state, request, &stored, true).map(Some)
+}
+
 /// Returns the stored reply of the delete-range with this id, as a retry would get it. `None` if
 /// there is none, or if the id belongs to another kind of write.
 pub fn stored_range_reply(state: &dyn View, id: &RequestId) -> Result<Option<Reply>, ApplyError> {

@@ -8,11 +8,16 @@
 //! entry costs a hundred times as much as a write in it. Under light load a write is proposed
 //! immediately. On a saturated node, small entries wait for the node's batch interval instead.
 //!
+//! If entries are late, `window` limits the bytes in flight, and writes that would wait too long
+//! are refused.
+//!
 //! Each write gets exactly one reply: its result if applied, *not applied* only if the entry was
 //! certainly not appended, and *unknown* otherwise.
 
 mod queue;
 mod replies;
+mod unanswered;
+mod window;
 mod writes;
 
 use std::sync::Arc;
@@ -39,6 +44,8 @@ use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
 use queue::{ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, QUEUE_BYTES_MAX, Queue, QueueItem};
 use replies::{Proposed, refuse, reply_all, wait_applied};
+use unanswered::Unanswered;
+use window::Flight;
 
 pub use queue::Written;
 pub(crate) use queue::{FixReply, FixTarget};
@@ -67,6 +74,8 @@ const FIRST_ENTRY_WAIT: Duration = Duration::from_millis(20);
 pub(crate) struct Proposer {
     queue: Arc<Mutex<Queue>>,
     wake: Arc<Notify>,
+    unanswered: Arc<Mutex<Unanswered>>,
+    state: AppliedState,
 }
 
 impl Proposer {
@@ -78,7 +87,8 @@ impl Proposer {
         context: Arc<dyn HostServices>,
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let handle = Self { queue: Arc::default(), wake: Arc::default() };
+        let (queue, wake, unanswered) = Default::default();
+        let handle = Self { queue, wake, unanswered, state: state.clone() };
         let task = ProposerTask {
             handle: handle.clone(),
             raft,
@@ -141,11 +151,21 @@ impl Proposer {
 
     /// Enqueues an item through `add`, which returns whether to wake the task.
     fn push(&self, bytes: usize, add: impl FnOnce(&mut Queue) -> bool) -> Result<(), GroupError> {
+        self.push_if(bytes, |_| true, add)
+    }
+
+    /// Like [`Proposer::push`], but refuses the item unless the queue `admits` it.
+    fn push_if(
+        &self,
+        bytes: usize,
+        admits: impl FnOnce(&Queue) -> bool,
+        add: impl FnOnce(&mut Queue) -> bool,
+    ) -> Result<(), GroupError> {
         let mut queue = self.queue.lock();
         if queue.closed {
             return Err(GroupError::Stopped);
         }
-        if queue.bytes + bytes > QUEUE_BYTES_MAX {
+        if queue.bytes + bytes > QUEUE_BYTES_MAX || !admits(&queue) {
             return Err(GroupError::Overloaded { retry_after: Duration::from_millis(100) });
         }
         queue.bytes += bytes;
@@ -164,12 +184,14 @@ struct Completion {
     /// Number of writes, whose callers may write again immediately.
     writes: usize,
     latency: Duration,
+    /// `None` for an entry without writes.
+    flight: Option<Flight>,
 }
 
 impl Completion {
     /// Returns the completion of an entry without writes.
     fn internal(is_applied: bool) -> Completion {
-        Completion { is_applied, writes: 0, latency: Duration::ZERO }
+        Completion { is_applied, writes: 0, latency: Duration::ZERO, flight: None }
     }
 }
 
@@ -270,6 +292,11 @@ impl ProposerTask {
             // The version ceiling that readers wait for may never commit.
             self.refuse_fix_requests(&GroupError::NotLeader { leader: None });
         }
+        if let Some(flight) = completion.flight {
+            let now = Instant::now();
+            self.handle.queue.lock().window.end(flight, completion.is_applied, now);
+            self.handle.unanswered.lock().prune(now);
+        }
         let pending = self.handle.queue.lock().items.len();
         let batch_target = (pending + completion.writes).min(ENTRY_WRITES_MAX);
         if completion.writes >= BATCH_WRITES_MIN {
@@ -316,7 +343,7 @@ impl ProposerTask {
         if !needs_ceiling && !self.raise_ceiling && self.waits_for_more() {
             return None;
         }
-        let items = self.handle.queue.lock().take();
+        let items = self.handle.queue.lock().take_for_window(Instant::now());
         self.pacer.reset();
         if items.is_empty() && !needs_ceiling && !self.raise_ceiling {
             return None;
@@ -338,9 +365,19 @@ impl ProposerTask {
                 Completion::internal(result.is_ok_and(|replies| replies.0.is_empty()))
             }));
         }
+        Some(self.propose_items(term, items, highest).await)
+    }
+
+    /// Proposes dequeued items as one entry, and returns the future of [`Self::propose_next`].
+    async fn propose_items(
+        &mut self,
+        term: u64,
+        items: Vec<QueueItem>,
+        highest: u64,
+    ) -> BoxFuture<'static, Completion> {
         let mut senders = Vec::with_capacity(items.len());
         let mut requests = Vec::with_capacity(items.len());
-        let (mut internal, now) = (None, Instant::now());
+        let (mut internal, mut bytes, now) = (None, 0, Instant::now());
         for item in items {
             match item {
                 QueueItem::Write(pending) if pending.deadline <= now => {
@@ -352,6 +389,7 @@ impl ProposerTask {
                 QueueItem::Write(pending) => {
                     let queued = now.duration_since(pending.queued);
                     self.observer.stage(Stage::Queue, queued);
+                    bytes += pending.bytes;
                     requests.push(pending.request);
                     senders.push((pending.sender, queued));
                 }
@@ -361,26 +399,27 @@ impl ProposerTask {
         if let Some((command, above, sender)) = internal {
             self.timestamps.last = self.timestamps.last.max(above);
             let result = self.propose(term, command, highest).await;
-            return Some(Box::pin(finish_internal(result, sender)));
+            return Box::pin(finish_internal(result, sender));
         }
         if requests.is_empty() {
-            return Some(Box::pin(std::future::ready(Completion::internal(true))));
+            return Box::pin(std::future::ready(Completion::internal(true)));
         }
         self.last_writes = requests.len();
+        let flight = Some(self.handle.queue.lock().window.begin(bytes, now));
         let result = self.propose(term, Command::Writes(requests), highest).await;
         // Each write gets its own version.
         // Counting only the first would let a scan miss a write that a follower has already served.
         self.timestamps.last += self.last_writes as u64 - 1;
         self.observer.stage(Stage::Propose, now.elapsed());
         let observer = self.observer.clone();
-        Some(Box::pin(async move {
+        Box::pin(async move {
             let result = wait_applied(result).await;
             let replicated = now.elapsed();
             observer.stage(Stage::Replicate, replicated);
             let (is_applied, writes) = (result.is_ok(), senders.len());
             reply_all(senders, result, replicated);
-            Completion { is_applied, writes, latency: replicated }
-        }))
+            Completion { is_applied, writes, latency: replicated, flight }
+        })
     }
 
     /// Returns the highest version that a reader waits for; 0 if there is none.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::window::{OVERDUE, Window};
 use crate::apply::Reply;
 use crate::command::{Command, Write};
 use crate::error::GroupError;
@@ -26,6 +27,7 @@ pub(super) const ENTRY_WRITES_MAX: usize = 1_024;
 const URGENT_WITHIN: Duration = Duration::from_millis(100);
 
 pub(super) type WriteSender = oneshot::Sender<Result<Written, GroupError>>;
+pub(super) type WriteReceiver = oneshot::Receiver<Result<Written, GroupError>>;
 
 /// An applied write and its latency breakdown.
 #[derive(Debug, Clone)]
@@ -107,9 +109,19 @@ pub(super) struct Queue {
     pub(super) closed: bool,
     /// Number of writes that ends the batching delay; 0 if there is no delay.
     pub(super) batch_target: usize,
+    pub(super) window: Window,
 }
 
 impl Queue {
+    /// Returns whether a new write would be proposed in time.
+    pub(super) fn admits(&self, now: Instant) -> bool {
+        let is_overdue = |item: &QueueItem| match item {
+            QueueItem::Write(oldest) => now >= oldest.queued + OVERDUE,
+            QueueItem::Internal(..) => false,
+        };
+        self.window.admits(self.bytes, now) && !self.items.front().is_some_and(is_overdue)
+    }
+
     /// Adds an item and returns whether to wake the task: for the first or an urgent item, and when
     /// the batch is full. Otherwise the task is already due to run, at the latest when an entry
     /// completes.
@@ -158,6 +170,15 @@ impl Queue {
 
     /// Dequeues the writes that fit one entry, or a single internal command.
     pub(super) fn take(&mut self) -> Vec<QueueItem> {
+        self.take_within(usize::MAX)
+    }
+
+    /// Like [`Queue::take`], but leaves the writes that the window has no room for.
+    pub(super) fn take_for_window(&mut self, now: Instant) -> Vec<QueueItem> {
+        self.take_within(self.window.room(now))
+    }
+
+    fn take_within(&mut self, room: usize) -> Vec<QueueItem> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(item) = self.items.front() {
             let size = match item {
@@ -177,8 +198,8 @@ impl Queue {
                     break;
                 }
             };
-            let full = bytes + size > ENTRY_BYTES_MAX || taken.len() == ENTRY_WRITES_MAX;
-            if full && !taken.is_empty() {
+            let full = bytes + size > ENTRY_BYTES_MAX.min(room) || taken.len() == ENTRY_WRITES_MAX;
+            if room == 0 || (full && !taken.is_empty()) {
                 break;
             }
             bytes += size;

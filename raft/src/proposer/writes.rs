@@ -2,14 +2,22 @@
 
 use coracle_storage_env::Mutant;
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::Proposer;
-use super::queue::{PendingWrite, QueueItem, Written};
-use crate::command::Write;
+use super::queue::{PendingWrite, Queue, QueueItem, WriteReceiver, Written};
+use crate::command::{RequestId, Write};
 use crate::error::GroupError;
 
-type WriteReceiver = oneshot::Receiver<Result<Written, GroupError>>;
+/// A caller's wait for an attempt. If it ends without an outcome, also by being dropped, the write
+/// is recorded as unanswered.
+struct Waiter<'a> {
+    proposer: &'a Proposer,
+    id: RequestId,
+    /// `None` once the attempt has ended.
+    receiver: Option<WriteReceiver>,
+}
 
 impl Proposer {
     /// Queues a write and waits for its result. When `deadline` passes before it was proposed, it
@@ -19,9 +27,11 @@ impl Proposer {
         request: Write,
         deadline: Instant,
     ) -> Result<Written, GroupError> {
-        let (write, receiver) = pending(request, Instant::now(), deadline);
-        self.push(write.bytes, |queue| queue.add(QueueItem::Write(write)))?;
-        self.wait_written(receiver, deadline).await
+        let (id, now) = (request.id, Instant::now());
+        let (write, receiver) = pending(request, now, deadline);
+        let admits = |queue: &Queue| self.admits(queue, now);
+        self.push_if(write.bytes, admits, |queue| queue.add(QueueItem::Write(write)))?;
+        self.waiter(id, receiver).result(deadline).await
     }
 
     /// Like [`Proposer::write`] for each of `requests`. Queues all of them or none, and returns
@@ -32,53 +42,106 @@ impl Proposer {
         deadline: Instant,
     ) -> Vec<Result<Written, GroupError>> {
         let now = Instant::now();
-        let (writes, receivers): (Vec<PendingWrite>, Vec<WriteReceiver>) =
-            requests.into_iter().map(|request| pending(request, now, deadline)).unzip();
+        let prepare = |request: Write| {
+            let id = request.id;
+            let (write, receiver) = pending(request, now, deadline);
+            (write, (id, receiver))
+        };
+        let (writes, receivers): (Vec<_>, Vec<_>) = requests.into_iter().map(prepare).unzip();
         let bytes = writes.iter().map(|write| write.bytes).sum();
         // Under one lock, or the task could propose the first writes alone, and their results
         // would wait for a second entry.
-        let queued = self.push(bytes, |queue| {
+        let add = |queue: &mut Queue| {
             let mut wakes = false;
             for write in writes {
                 wakes |= queue.add(QueueItem::Write(write));
             }
             wakes
-        });
-        if let Err(error) = queued {
+        };
+        if let Err(error) = self.push_if(bytes, |queue| self.admits(queue, now), add) {
             return vec![Err(error); receivers.len()];
         }
-        let mut results = Vec::with_capacity(receivers.len());
+        let waiters: Vec<Waiter<'_>> =
+            receivers.into_iter().map(|(id, receiver)| self.waiter(id, receiver)).collect();
+        let mut results = Vec::with_capacity(waiters.len());
         // The writes of an entry get their replies together, so only its first starts a timer.
-        for receiver in receivers {
-            results.push(self.wait_written(receiver, deadline).await);
+        for mut waiter in waiters {
+            results.push(waiter.result(deadline).await);
         }
         results
     }
 
-    async fn wait_written(
+    /// Returns whether an earlier attempt of any of these writes was left without an outcome.
+    pub(crate) fn has_unanswered(&self, requests: &[Write]) -> bool {
+        let unanswered = self.unanswered.lock();
+        requests.iter().any(|request| unanswered.contains(&request.id))
+    }
+
+    /// Waits until an unanswered attempt with this id has ended, if there is one. Fails with an
+    /// unknown outcome if it is still pending at `deadline`.
+    pub(crate) async fn await_unanswered(
         &self,
-        mut receiver: WriteReceiver,
+        id: RequestId,
         deadline: Instant,
-    ) -> Result<Written, GroupError> {
-        // The task replies to every write that it takes, unless it is dropped with entries in
-        // flight.
-        let stopped = || Err(GroupError::Unknown("the group stopped".to_owned()));
-        match receiver.try_recv() {
-            Ok(result) => return result,
-            Err(oneshot::error::TryRecvError::Closed) => return stopped(),
-            Err(oneshot::error::TryRecvError::Empty) => {}
+    ) -> Result<(), GroupError> {
+        let Some(receiver) = self.unanswered.lock().take(&id) else { return Ok(()) };
+        let mut waiter = self.waiter(id, receiver);
+        // Its reply is not passed on: a write that reuses the id may have other rights.
+        let _ = waiter.result(deadline).await;
+        match waiter.receiver {
+            Some(_) => Err(GroupError::Unknown("an earlier attempt is still pending".to_owned())),
+            None => Ok(()),
         }
-        match tokio::time::timeout_at(deadline, &mut receiver).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => stopped(),
-            Err(_) if Mutant::UnknownIsNotApplied.enabled() => Err(GroupError::Expired),
-            Err(_) => {
-                // If no entry can be proposed, as on a full disk, only this reports the write as
-                // not applied.
-                self.queue.lock().expire(Instant::now());
-                let unknown = || Err(GroupError::Unknown("the deadline passed".to_owned()));
-                receiver.try_recv().unwrap_or_else(|_| unknown())
+    }
+
+    /// Returns whether a new write may join the queue. Writes wait out a split or merge, which
+    /// their refusal would not shorten.
+    fn admits(&self, queue: &Queue, now: Instant) -> bool {
+        queue.admits(now) || self.state.is_busy()
+    }
+
+    fn waiter(&self, id: RequestId, receiver: WriteReceiver) -> Waiter<'_> {
+        Waiter { proposer: self, id, receiver: Some(receiver) }
+    }
+}
+
+impl Waiter<'_> {
+    async fn result(&mut self, deadline: Instant) -> Result<Written, GroupError> {
+        let receiver = self.receiver.as_mut().expect("a result is awaited once");
+        let mut received = receiver.try_recv();
+        if matches!(received, Err(TryRecvError::Empty)) {
+            received = match tokio::time::timeout_at(deadline, &mut *receiver).await {
+                Ok(received) => received.map_err(|_| TryRecvError::Closed),
+                Err(_) if Mutant::UnknownIsNotApplied.enabled() => return Err(GroupError::Expired),
+                Err(_) => {
+                    // If no entry can be proposed, as on a full disk, only this reports the write
+                    // as not applied.
+                    self.proposer.queue.lock().expire(Instant::now());
+                    receiver.try_recv()
+                }
+            };
+        }
+        let result = match received {
+            Ok(result) => result,
+            // The task replies to every write that it takes, unless it is dropped with entries in
+            // flight.
+            Err(TryRecvError::Closed) => Err(GroupError::Unknown("the group stopped".to_owned())),
+            Err(TryRecvError::Empty) => {
+                return Err(GroupError::Unknown("the deadline passed".to_owned()));
             }
+        };
+        self.receiver = None;
+        if matches!(result, Err(GroupError::Unknown(_))) {
+            self.proposer.unanswered.lock().insert(&self.id, None);
+        }
+        result
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        if let Some(receiver) = self.receiver.take() {
+            self.proposer.unanswered.lock().insert(&self.id, Some(receiver));
         }
     }
 }

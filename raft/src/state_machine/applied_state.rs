@@ -21,10 +21,10 @@ use super::child_backlog::ChildBacklog;
 use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
 use super::stall::Stall;
 use crate::apply::history::History;
-use crate::apply::{Applied, GroupState, Neighbour, SplitChild, apply};
+use crate::apply::{Applied, GroupState, Neighbour, Reply, SplitChild, apply, stored_reply};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
-use crate::command::{self, AbsorbShard};
+use crate::command::{self, AbsorbShard, Write};
 use crate::entry::encode_stored_membership;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
@@ -32,6 +32,8 @@ use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Keys sampled to find the median: about 1% error, in a few milliseconds.
 const SAMPLES_MAX: usize = 20_000;
+/// Wait of a retry's lookup for a batch to be written. A store that hangs must not hold threads.
+const LOOKUP_WAIT: Duration = Duration::from_millis(20);
 
 /// A shared handle to a replica's applied state.
 #[derive(Clone)]
@@ -159,6 +161,14 @@ impl AppliedState {
 
     pub(crate) fn settings_revision(&self, keyspace: u32) -> u64 {
         self.0.summary.read().history.revision(keyspace)
+    }
+
+    /// Returns the reply to the retry of an applied write. `None` leaves the write to apply, which
+    /// also reports a store's errors. Blocks.
+    pub(crate) fn stored_reply(&self, request: &Write) -> Option<Reply> {
+        let current = self.0.current.try_read_for(LOOKUP_WAIT)?;
+        let mut batch = current.store.as_ref()?.indexed_batch();
+        stored_reply(&mut batch, &current.group, request).ok().flatten()
     }
 
     /// Flushes and compacts the whole store. Returns its size before and after. Blocks.
