@@ -196,6 +196,7 @@ async fn stored_or_too_large(
     deadline: Instant,
 ) -> Result<PreparedStep, ServeError> {
     let id = spec.id;
+    group.await_earlier_attempt(id, deadline).await?;
     let read_fn = move |view: &ReadView| apply::stored_range_reply(view.reader.view(), &id);
     match group.read(deadline, read_fn).await? {
         Ok(Some(reply)) => Ok(PreparedStep::Stored(reply)),

@@ -10,6 +10,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::Stage;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::context::RequestContext;
 use super::error::{self, LeaderHint};
@@ -19,26 +20,34 @@ use super::target::{latest_leader, leader_in};
 
 /// Time reserved for the response of a forwarded request to travel back.
 const FORWARD_MARGIN: Duration = Duration::from_millis(10);
+/// That time for an attempt that ends before the caller's deadline. Even over a slow link, the
+/// response then shows that the node lives.
+const ATTEMPT_MARGIN: Duration = Duration::from_millis(400);
 /// Timeout of one forwarded attempt, after which it counts as lost. A paused or partitioned node
 /// never responds, and its shards have new leaders by then.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Times that the timeout doubles, once for each attempt that a live node could not finish. If that
+/// node stops, a new leader or the broken connection ends the attempt.
+const DOUBLINGS_MAX: u32 = 2;
 /// Wait before checking for a new leader; nearly all responses arrive sooner.
 const LEADER_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 impl Router {
     /// Forwards an operation. Without a response its outcome is unknown. `known` is the shard's
-    /// latest known leader.
+    /// latest known leader. `late` counts the attempts that needed more time.
     pub(super) async fn forward(
         &self,
         to: NodeId,
         operation: Operation,
         shard: ShardId,
         known: Option<LeaderHint>,
+        late: &mut u32,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let remaining = ctx.remaining().min(FORWARD_TIMEOUT);
-        let Some(timeout) =
-            remaining.checked_sub(FORWARD_MARGIN).filter(|remaining| !remaining.is_zero())
+        let (began, limit) = (Instant::now(), FORWARD_TIMEOUT * (1 << (*late).min(DOUBLINGS_MAX)));
+        let remaining = ctx.remaining().min(limit);
+        let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
+        let Some(timeout) = remaining.checked_sub(margin).filter(|remaining| !remaining.is_zero())
         else {
             self.stages.count_expired(Stage::Queue);
             return Err(error::expired());
@@ -71,7 +80,8 @@ impl Router {
         let response = response
             .map_err(|error| unreachable(format!("invalid response from node {to}: {error}")))?;
         response::from_pipeline(response).map_err(|fault| {
-            if fault.reason == Reason::DeadlineNotApplied && remaining == FORWARD_TIMEOUT {
+            *late += u32::from(began.elapsed() >= limit / 2);
+            if fault.reason == Reason::DeadlineNotApplied && remaining == limit {
                 // Only this attempt's time is up, not the caller's.
                 return unreachable(format!(
                     "node {to} did not serve the request within {remaining:?}"

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
+use coracle_proto::reason::{Fault, Outcome, Reason, Retry, metadata};
 
 /// Maximum attempts per operation. The backoffs add up to about 1.5 s, longer than a failover (p99:
 /// 1 s). The last error then goes to the client, which has its own retries.
@@ -110,8 +110,12 @@ impl RetryState {
         // For a write, this means that the condition was evaluated once for this request id and
         // failed.
         let condition_failed = fault.reason == Reason::VersionGone;
+        // So does a rejection that names the log entry which decided it.
+        let is_decided = matches!(fault.reason, Reason::TooLarge | Reason::InvalidArgument)
+            && fault.number(metadata::INDEX).is_some();
         if !self.is_write
             || condition_failed
+            || is_decided
             || (window_passed && self.id_assigned_here && !self.outcome_unknown)
         {
             return fault.with_outcome(Outcome::NotApplied);
@@ -191,6 +195,18 @@ mod tests {
             panic!("final")
         };
         assert_eq!((error.reason, error.outcome), (Reason::VersionGone, Outcome::NotApplied));
+    }
+
+    #[test]
+    fn rejection_by_a_log_entry_resolves_all_attempts() {
+        let mut retry = RetryState::new(true, false, true, false);
+        let lost = retry.on_failure(fault(Reason::Unreachable), false, LONG);
+        assert!(matches!(lost, RetryAction::Retry { .. }));
+        let stored = fault(Reason::TooLarge).with(metadata::INDEX, 7);
+        let RetryAction::Fail(error) = retry.on_failure(stored, false, LONG) else {
+            panic!("final")
+        };
+        assert_eq!((error.reason, error.outcome), (Reason::TooLarge, Outcome::NotApplied));
     }
 
     #[test]

@@ -235,10 +235,11 @@ impl Router {
         let mut history = AttemptHistory::default();
         loop {
             let (failed, attempt) = (failed.take(), retry.failures());
-            let fault = match self.attempt(failed, operation, ctx, &history, attempt, trace).await {
-                Ok(response) => return Ok(response),
-                Err(fault) => fault,
-            };
+            let fault =
+                match self.attempt(failed, operation, ctx, &mut history, attempt, trace).await {
+                    Ok(response) => return Ok(response),
+                    Err(fault) => fault,
+                };
             let shard = fault.number(metadata::SHARD).map(ShardId);
             let new_leader = self.update_hints(&fault, &mut history);
             // A leader without a quorum fails fast, so that a routing client tries another replica
@@ -272,7 +273,7 @@ impl Router {
         failed: Option<Fault>,
         operation: &Operation,
         ctx: &RequestContext,
-        history: &AttemptHistory,
+        history: &mut AttemptHistory,
         attempt: u32,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
@@ -296,7 +297,7 @@ impl Router {
         owner: Option<NewerOwner>,
         operation: &Operation,
         ctx: &RequestContext,
-        history: &AttemptHistory,
+        history: &mut AttemptHistory,
         attempt: u32,
         trace: &mut RequestTrace,
     ) -> Result<Answer, Fault> {
@@ -340,8 +341,9 @@ impl Router {
             (RouteTarget::Node(node), _) if ctx.may_forward => {
                 let operation = shard_request::with_route(operation, &request);
                 let known = target::latest_leader(Some(&map), request.shard, local);
+                let late = &mut history.late_forwards;
                 let response =
-                    Box::pin(self.forward(node, operation, request.shard, known, ctx)).await;
+                    Box::pin(self.forward(node, operation, request.shard, known, late, ctx)).await;
                 trace.add(TraceStep::Forward(node), began.elapsed());
                 response
             }

@@ -28,6 +28,8 @@ pub(crate) struct AttemptHistory {
     pub(crate) term: u64,
     /// Whether the local replica failed to serve a follower read.
     pub(crate) local_failed: bool,
+    /// Forwarded attempts that a live node could not finish in their time.
+    pub(crate) late_forwards: u32,
 }
 
 /// Chooses the target for a shard. Prefers the local replica's knowledge, and uses the map's hint
