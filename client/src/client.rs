@@ -369,7 +369,8 @@ impl Builder {
         self
     }
 
-    /// Sets how long to wait for one node before trying another. Default 1 s.
+    /// Sets how long to wait for one node before trying another. Default 1 s. If a node is
+    /// slow but responds, the call's later attempts last up to eight times as long.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Builder {
         self.settings.attempt_timeout = timeout.min(TIMEOUT_MAX);
         self

@@ -397,7 +397,8 @@ impl Connection {
         }
     }
 
-    async fn probe_once(&self) -> bool {
+    /// Returns whether the node answers a request that needs no work.
+    pub(crate) async fn probe_once(&self) -> bool {
         // The cheapest request: the node accepts it immediately and has no such map to send.
         let request = WatchMapRequest { from_epoch: u64::MAX };
         let result = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;

@@ -28,7 +28,7 @@ use crate::mark::WriteMark;
 use crate::pipeline::{Tasks, WhenFull};
 use crate::refusals::{AfterRefusal, Refusals};
 use crate::replica_selector::ReplicaSelector;
-use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide};
+use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide, is_stored_rejection};
 use crate::retry_budget::RetryBudget;
 use crate::route::{Leader, NoRoute, Route};
 use crate::session::{Consistency, OpenWrite};
@@ -205,13 +205,16 @@ pub(crate) fn closed_error() -> Error {
 struct RetryLoop<'a> {
     driver: &'a Driver,
     call: Call,
+    began: Instant,
     deadline: Instant,
     is_write: bool,
     /// The write's request id, allocated just before the first attempt.
     write: Option<OpenWrite>,
-    /// An attempt may have been applied. Cleared only when its condition is known to have failed.
+    /// An attempt may have been applied. Cleared only when its stored result is a rejection.
     unresolved: bool,
     attempts: u32,
+    /// Times that the attempt timeout is doubled.
+    doublings: u32,
     backoffs: u32,
     fast_retries: u32,
     /// Rotates through the voters while no leader is known.
@@ -253,6 +256,7 @@ impl<'a> RetryLoop<'a> {
         let timeout = call.timeout.unwrap_or(driver.settings.operation_timeout);
         let any_replica = call.any_replica || call.consistency != Consistency::Linearizable;
         RetryLoop {
+            began: now,
             deadline: now + timeout.min(TIMEOUT_MAX),
             driver,
             call,
@@ -260,6 +264,7 @@ impl<'a> RetryLoop<'a> {
             write: None,
             unresolved: false,
             attempts: 0,
+            doublings: 0,
             backoffs: 0,
             fast_retries: 0,
             rotation: (driver.watcher.random() * f64::from(u16::MAX)) as usize,
@@ -370,8 +375,10 @@ impl<'a> RetryLoop<'a> {
                 let route = newer_route.as_ref().unwrap_or(route);
                 // Allocate the request id only now: a queued write would hold back the client
                 // watermark.
-                let operation = self.build_operation(route);
-                self.exchange(Some(route), node, &pipeline, slot, operation).await
+                let (operation, sent_at) = (self.build_operation(route), Instant::now());
+                let result = self.exchange(Some(route), node, &pipeline, slot, operation).await;
+                self.lengthen_if_slow(&pipeline, sent_at, &result);
+                result
             }
             Err(failed) => Err(failed),
         };
@@ -475,8 +482,8 @@ impl<'a> RetryLoop<'a> {
         if self.is_write && !id_expired && failed.fault.outcome == Outcome::Unknown {
             self.unresolved = true;
         }
-        if failed.failure == Failure::ComparedValueGone {
-            // The condition was evaluated once for all attempts with this id.
+        if failed.failure == Failure::ComparedValueGone || is_stored_rejection(&failed.fault) {
+            // The write was evaluated once for all attempts with this id.
             self.unresolved = false;
         }
         if failed.failure == Failure::Unauthenticated && !self.survives_refusal(&failed).await {

@@ -84,6 +84,8 @@ struct PipelineInner {
     connection: Connection,
     counters: Arc<Counters>,
     state: Mutex<StreamState>,
+    /// Held during a probe, so that calls share it.
+    probing: tokio::sync::Mutex<()>,
 }
 
 /// Invariants:
@@ -102,6 +104,8 @@ struct StreamState {
     waiting: BTreeMap<u64, oneshot::Sender<Completion>>,
     /// Waker of the open stream, set when it finds `queued` empty.
     waker: Option<Waker>,
+    /// Time of the last response whose caller had given up.
+    late_response_at: Option<Instant>,
 }
 
 /// A request that has not been sent yet.
@@ -179,7 +183,8 @@ impl Pipeline {
         counters: Arc<Counters>,
     ) -> Pipeline {
         let (tracker, stop) = (tasks.tracker.clone(), tasks.stop.child_token());
-        let inner = Arc::new(PipelineInner { connection, counters, state: Mutex::default() });
+        let (state, probing) = Default::default();
+        let inner = Arc::new(PipelineInner { connection, counters, state, probing });
         let (probed, stopped) = (inner.clone(), stop.clone());
         tracker.spawn(async move {
             stopped.run_until_cancelled(probed.connection.probe()).await;
@@ -194,6 +199,20 @@ impl Pipeline {
     /// Returns the node's concurrency limiter.
     pub(crate) fn limiter(&self) -> &NodeLimiter {
         &self.limiter
+    }
+
+    /// Returns whether a response has come too late for its caller since `since`.
+    pub(crate) fn was_late_since(&self, since: Instant) -> bool {
+        self.inner.state.lock().late_response_at.is_some_and(|at| at >= since)
+    }
+
+    /// Returns whether the node has responded since `since`, if necessary to a probe.
+    pub(crate) async fn shows_life_since(&self, since: Instant) -> bool {
+        let (connection, _probing) = (self.connection(), self.inner.probing.lock().await);
+        if connection.is_silent_since(since) && connection.probe_once().await {
+            connection.record_response();
+        }
+        !connection.is_silent_since(since)
     }
 
     /// Queues an operation.
@@ -341,7 +360,10 @@ impl PipelineInner {
             (Some(waiting), Some(result)) => drop(waiting.send(Completion::Answer(result))),
             // Dropping the sender reports the operation as sent, with an unknown outcome.
             (Some(waiting), None) => drop(waiting),
-            (None, _) => tracing::trace!(id = response.id, "ignoring a late response"),
+            (None, _) => {
+                self.state.lock().late_response_at = Some(Instant::now());
+                tracing::trace!(id = response.id, "ignoring a late response");
+            }
         }
     }
 

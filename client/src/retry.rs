@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason, metadata};
 
 use crate::topology::NodeId;
 
@@ -94,6 +94,13 @@ impl Failure {
             | Reason::Internal => Failure::Fatal,
         }
     }
+}
+
+/// Returns whether an error is the result of the write's log entry, as for a range with too many
+/// keys or a counter that overflows. Every attempt with its request id has that result.
+pub(crate) fn is_stored_rejection(fault: &Fault) -> bool {
+    matches!(fault.reason, Reason::TooLarge | Reason::InvalidArgument)
+        && fault.number(metadata::INDEX).is_some()
 }
 
 /// State of a call after a failed attempt.

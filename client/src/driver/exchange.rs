@@ -1,5 +1,8 @@
 //! Sends one operation to a node: acquires an in-flight slot, waits for the response and, if none
 //! arrives, reports whether the operation may have been applied.
+//!
+//! An attempt that a live node could not finish in time doubles the limit of the next. A longer
+//! attempt still ends one attempt timeout after its node stops responding.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +10,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Status;
 
 use super::{RetryLoop, UNREACHABLE_AFTER};
@@ -18,6 +21,9 @@ use crate::retry::Failure;
 use crate::route::Route;
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
+
+/// Times that an attempt's limit doubles.
+const DOUBLINGS_MAX: u32 = 3;
 
 impl RetryLoop<'_> {
     /// Acquires an in-flight slot on a node. `shard` is the shard whose quorum the call needs.
@@ -130,11 +136,10 @@ impl RetryLoop<'_> {
         slot: Slot,
         operation: Operation,
     ) -> Result<Answer, (Failure, Fault)> {
-        let settings = &self.driver.settings;
         Counters::add(&self.driver.counters.requests);
         // Time spent queueing does not count against the attempt timeout.
         let started = Instant::now();
-        let until = self.deadline.min(started + settings.attempt_timeout);
+        let until = self.deadline.min(started + self.attempt_limit());
         let mut in_flight = pipeline.submit(slot, operation, until - started);
         let routes = &self.driver.watcher.routes;
         let leader_changed = async {
@@ -143,6 +148,13 @@ impl RetryLoop<'_> {
                     routes.wait_for_new_leader(route.shard, route.leader, Some(node)).await
                 }
                 None => std::future::pending().await,
+            }
+        };
+        let timed_out = async {
+            match self.doublings {
+                0 => sleep_until(until).await,
+                // Boxed to keep the future small.
+                _ => Box::pin(timeout_at(until, self.falls_silent(pipeline))).await.unwrap_or(()),
             }
         };
         tokio::select! {
@@ -159,9 +171,41 @@ impl RetryLoop<'_> {
                     .with_outcome(outcome_of(was_sent));
                 Err((Failure::LeaderChanged, fault))
             }
-            () = sleep_until(until) => {
+            () = timed_out => {
                 let was_sent = in_flight.withdraw();
                 Err((Failure::TimedOut, self.timeout_fault(pipeline, started, was_sent)))
+            }
+        }
+    }
+
+    /// Doubles the next attempt's limit if this one, sent at `sent_at`, ran out of time on a node
+    /// that is slow: it said so itself, or its responses come late.
+    pub(super) fn lengthen_if_slow(
+        &mut self,
+        pipeline: &Pipeline,
+        sent_at: Instant,
+        result: &Result<Answer, (Failure, Fault)>,
+    ) {
+        let is_slow = match result {
+            Ok(Answer::Error(_)) => sent_at.elapsed() >= self.attempt_limit() * 3 / 4,
+            Err((Failure::TimedOut, _)) => pipeline.was_late_since(self.began),
+            _ => false,
+        };
+        self.doublings = (self.doublings + u32::from(is_slow)).min(DOUBLINGS_MAX);
+    }
+
+    fn attempt_limit(&self) -> Duration {
+        self.driver.settings.attempt_timeout * (1 << self.doublings)
+    }
+
+    /// Completes when the node has shown no life for an attempt timeout.
+    async fn falls_silent(&self, pipeline: &Pipeline) {
+        let half = self.driver.settings.attempt_timeout / 2;
+        loop {
+            let since = Instant::now();
+            sleep(half).await;
+            if timeout(half, pipeline.shows_life_since(since)).await != Ok(true) {
+                return;
             }
         }
     }

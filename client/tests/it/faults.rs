@@ -134,6 +134,39 @@ async fn an_unknown_attempt_is_not_forgotten_when_later_ones_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stored_rejection_resolves_an_unknown_attempt() {
+    let cluster = start(1, 1);
+    let kv = cluster.client().await;
+    let stored = Refusal::new("TOO_LARGE").fact("index", 7);
+    cluster.script(N1, [Act::LoseRequest, Act::Refuse(stored)]);
+    let error = kv.put("a", "1").await.expect_err("the log entry rejected it");
+    assert_eq!((error.reason(), error.outcome()), (Some("TOO_LARGE"), Outcome::NotApplied));
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempts_grow_until_a_slow_node_can_answer() {
+    let cluster = start(1, 1);
+    let kv = cluster.client().await;
+    cluster.script(N1, vec![Act::Delay(1_500 * MS); 10]);
+    assert_eq!(kv.increment("n", 1).await.expect("a longer attempt").value, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_longer_attempt_ends_when_its_node_freezes() {
+    let cluster = start(1, 1);
+    let kv = cluster.client_builder().attempt_timeout(200 * MS).connect().await.expect("a client");
+    // The late response makes the third attempt 400 ms long.
+    cluster.script(N1, [Act::Delay(300 * MS), Act::LoseRequest, Act::LoseRequest]);
+    let put = tokio::spawn(kv.put("a", "1").into_future());
+    until(&cluster, |seen| seen.requests_seen() == 3).await;
+    let (frozen_at, sent) = (Instant::now(), kv.stats().requests);
+    cluster.freeze(N1);
+    until(&cluster, |_| kv.stats().requests > sent).await;
+    assert!(frozen_at.elapsed() < 250 * MS, "{:?}", frozen_at.elapsed());
+    put.abort();
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_a_quorum_a_write_is_not_applied() {
     let cluster = start(3, 1);
     let kv = cluster.client().await;
