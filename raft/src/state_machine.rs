@@ -13,6 +13,7 @@ mod read_view;
 mod merge;
 mod sweep;
 mod stall;
+mod dead_ranges;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

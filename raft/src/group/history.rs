@@ -103,6 +103,22 @@ impl Group {
         self.update_settings(Vec::new()).await
     }
 
+    /// Reports that a scan skipped many dead keys in a range of physical keys. The host compacts it
+    /// once the keyspace's GC threshold has reached `due`.
+    pub fn report_dead_keys(&self, keyspace: u32, range: Range<Vec<u8>>, due: u64) {
+        self.state.add_dead_range(keyspace, range, due);
+    }
+
+    /// Returns whether a reported range waits for its compaction.
+    pub(crate) fn has_dead_ranges(&self) -> bool {
+        self.state.has_dead_ranges()
+    }
+
+    /// Removes and returns the reported ranges that are due.
+    pub(crate) fn take_due_dead_ranges(&self) -> Vec<Range<Vec<u8>>> {
+        self.state.take_due_dead_ranges()
+    }
+
     /// Returns the key ranges of the store that are worth compacting.
     pub(crate) async fn garbage_ranges(&self) -> Result<Vec<Range<Vec<u8>>>, GroupError> {
         let state = self.state.clone();

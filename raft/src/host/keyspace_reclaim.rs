@@ -2,7 +2,9 @@
 //!
 //! The periodic scans of `garbage` are too slow for a keyspace that waits to get below its quota:
 //! they skip ranges with little garbage, and an idle group's clock advances only every ten minutes.
+//! The same holds for a range whose dead keys slow down every scan.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +18,8 @@ use crate::group::Group;
 
 /// Lag of a group's clock above which its leader advances it, so that deletes leave the history.
 const CLOCK_LAG_MAX: Duration = Duration::from_secs(1);
+/// Interval between checks for ranges that scans have reported.
+const DEAD_RANGES_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Host {
     /// Asks for the keyspace's deleted keys to be compacted in all local replicas, and returns at
@@ -73,7 +77,33 @@ impl Host {
 
     async fn sweep_deletes(&self, group: &Group, keyspace: u32) -> Result<(), GroupError> {
         let due = group.with_state(move |state| state.take_due_deletes(keyspace)).await?;
-        let Some(mut range) = due else { return Ok(()) };
+        let Some(range) = due else { return Ok(()) };
+        self.sweep_range(group, range).await
+    }
+
+    /// Sweeps the ranges of [`Group::report_dead_keys`]. Never returns.
+    pub(super) async fn sweep_dead_ranges(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(DEAD_RANGES_INTERVAL).await;
+            let mut groups = self.groups();
+            groups.retain(|group| group.has_dead_ranges() && !merges(group));
+            self.advance_clocks(&groups, CLOCK_LAG_MAX).await;
+            for group in groups {
+                for range in group.take_due_dead_ranges() {
+                    // The next scan reports the range again.
+                    if let Err(error) = self.sweep_range(&group, range).await {
+                        tracing::info!(shard = %group.shard(), %error, "sweep postponed");
+                    }
+                }
+            }
+        }
+    }
+
+    async fn sweep_range(
+        &self,
+        group: &Group,
+        mut range: Range<Vec<u8>>,
+    ) -> Result<(), GroupError> {
         loop {
             let (guard, rest) = (self.compaction_lock.lock().await, range.clone());
             let next = group.with_state(move |state| state.sweep_part(rest, SweepMode::Visible));

@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::child_backlog::ChildBacklog;
+use super::dead_ranges::DeadRange;
 use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
 use super::stall::Stall;
 use crate::apply::history::History;
@@ -58,6 +59,8 @@ pub(super) struct Inner {
     pub(super) disk_full: AtomicBool,
     /// See [`AppliedState::stalled_for`].
     pub(super) stall: Mutex<Option<Stall>>,
+    /// See [`AppliedState::add_dead_range`].
+    pub(super) dead_ranges: Mutex<Vec<DeadRange>>,
 }
 
 /// A guard that marks the state machine as waiting on another group.
@@ -96,9 +99,18 @@ impl AppliedState {
             (watch::Sender::new(at), watch::Sender::new(current.inherited_at()));
         let (current, summary, closed) =
             (RwLock::new(current), RwLock::new(summary), Mutex::default());
-        let (busy, disk_full, stall) = Default::default();
-        let inner =
-            Inner { current, summary, applied, inherited_at, closed, busy, disk_full, stall };
+        let (busy, disk_full, stall, dead_ranges) = Default::default();
+        let inner = Inner {
+            current,
+            summary,
+            applied,
+            inherited_at,
+            closed,
+            busy,
+            disk_full,
+            stall,
+            dead_ranges,
+        };
         Ok(Self(Arc::new(inner)))
     }
 

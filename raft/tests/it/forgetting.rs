@@ -371,6 +371,33 @@ async fn without_forgetting_the_values_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_keys_that_a_scan_reports_go_with_their_history() {
+    let mut cluster = Cluster::of(1).await;
+    for number in 0..10 {
+        cluster.write(&format!("k{number}"), put(100 + number, 0)).await;
+        cluster.write(&format!("k{number}"), Change::Delete).await;
+    }
+    let (group, range) = (cluster.group(1), key::data_range(KEYSPACE, b"k", Some(b"l")));
+    group.report_dead_keys(KEYSPACE, range.clone(), group.clock());
+    cluster.pass_history();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let range = range.clone();
+        let is_empty = group.read_local(0, deadline, move |state| {
+            let mut cursor = state.reader.view().seek(range, false).expect("a healthy store");
+            cursor.entry().expect("a healthy store").is_none()
+        });
+        if is_empty.await.expect("the replica runs") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "scans still walk the dead keys");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    drop(group);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reclaiming_a_keyspace_frees_even_few_deletes() {
     const KEYS: u64 = 40;
     let mut cluster = Cluster::of(1).await;

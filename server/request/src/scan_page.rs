@@ -34,6 +34,9 @@ const EXAMINED_MAX: usize = 32_768;
 /// Bytes examined after which a page ends. Overwritten large values cost as much to read as live
 /// ones.
 const EXAMINED_BYTES_MAX: usize = 16 << 20;
+/// Deleted or expired keys in one page from which their range is compacted early: milliseconds of
+/// work for every scan.
+const DEAD_KEYS_MIN: usize = 4_096;
 /// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
 /// Allocation chunk sizes for keys and values. Larger items get the size they need.
@@ -84,6 +87,15 @@ pub(crate) struct Page {
     /// Whether the page reached the end of the range.
     done: bool,
     version: u64,
+    dead: DeadKeys,
+}
+
+/// The deleted and expired keys that a page skipped.
+#[derive(Clone, Copy, Debug, Default)]
+struct DeadKeys {
+    count: usize,
+    /// The version from which all of them are dead.
+    since: u64,
 }
 
 impl Range {
@@ -190,6 +202,16 @@ impl PageSpec {
         }
     }
 
+    /// Returns the physical keys that a page has examined.
+    fn examined(&self, page: &Page) -> std::ops::Range<Vec<u8>> {
+        let mut range = self.remaining.clone();
+        match self.token.reverse {
+            true => range.start = page.last_key.to_vec(),
+            false => range.end = Some([&page.last_key[..], &[0]].concat()),
+        }
+        key::data_range(self.keyspace, &range.start, range.end.as_deref())
+    }
+
     fn entries_max(&self) -> usize {
         let remaining = self.token.remaining.and_then(|count| usize::try_from(count).ok());
         remaining.map_or(self.page_entries, |count| count.min(self.page_entries))
@@ -225,6 +247,9 @@ pub(crate) async fn read_page(
         Ok::<_, ServeError>((page, view.position, descriptor.arc))
     };
     let (page, at, arc) = group.read_at(fixed, deadline, read_fn).await??;
+    if page.dead.count >= DEAD_KEYS_MIN {
+        group.report_dead_keys(spec.keyspace, spec.examined(&page), page.dead.since);
+    }
     check_retained(group, spec.keyspace, version, arc)?;
     Ok((page, at))
 }
@@ -317,6 +342,7 @@ impl PageSpec {
         }
         let last_visible = || page.entries.last().map(|entry| entry.key.clone());
         page.last_key = hidden.or_else(last_visible).unwrap_or_default();
+        page.dead = keys.dead;
         Ok(page)
     }
 }
@@ -335,6 +361,7 @@ struct KeyIter<'a> {
     values: BytesMut,
     examined: usize,
     examined_bytes: usize,
+    dead: DeadKeys,
 }
 
 /// Metadata of a key's visible version. [`KeyIter::take_value`] returns the value.
@@ -357,6 +384,7 @@ impl<'a> KeyIter<'a> {
             values: BytesMut::with_capacity(VALUES_BYTES),
             examined: 0,
             examined_bytes: 0,
+            dead: DeadKeys::default(),
         }
     }
 
@@ -397,6 +425,10 @@ impl<'a> KeyIter<'a> {
         }
         if steps == 0 {
             return Ok(None);
+        }
+        if let Some(dead) = found.filter(|found| found.absent) {
+            self.dead.count += 1;
+            self.dead.since = self.dead.since.max(dead.version).max(dead.expires_at);
         }
         let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);
         keyspace.ok_or_else(|| corruption(&self.prefix))?;
