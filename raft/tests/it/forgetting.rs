@@ -22,7 +22,7 @@ use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport,
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::NodeId;
 use coracle_storage::log::Log;
-use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions};
+use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions, key};
 use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::RealExec;
 use coracle_storage_env::fs::RealFs;

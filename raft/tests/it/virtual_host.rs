@@ -64,7 +64,7 @@ impl Exec for InlineExec {
 /// Starts a host with an uninitialized replica of [`SHARD`], which has the same id as its node.
 pub(crate) async fn start_replica(
     node: NodeId,
-    exec: InlineExec,
+    exec: impl Exec,
     transport: Arc<dyn Transport>,
 ) -> (Arc<Host>, Arc<Group>) {
     let exec: Arc<dyn Exec> = Arc::new(exec);

@@ -1,0 +1,201 @@
+//! Tests slow logs, stuck applies and pauses in virtual time: who leads, and what writes and their
+//! retries get.
+
+#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_raft::error::GroupError;
+use coracle_raft::group::Group;
+use coracle_raft::host::Host;
+use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport};
+use coracle_raft::types::NodeId;
+use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage_env::failpoint::{FailAction, Failpoint};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use crate::learners::{soon, until};
+use crate::virtual_host::{put_request, start_replica};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// A sync is a series of such sleeps, so that a jump of the clock does not complete it.
+const SYNC_STEP_MS: u64 = 10;
+
+/// The milliseconds that a node needs for a sync, and for applying a batch.
+#[derive(Default)]
+struct Delays {
+    sync_ms: AtomicU64,
+    apply_ms: AtomicU64,
+}
+
+struct SlowExec(Arc<Delays>);
+
+impl Exec for SlowExec {
+    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
+        let ((sender, mut woken), delays) = (mpsc::channel::<()>(1), self.0.clone());
+        tokio::spawn(async move {
+            while woken.recv().await.is_some() {
+                // The log's writer asks for another step between a write and its sync.
+                while step() == NextStep::Immediately {
+                    for _ in 0..delays.sync_ms.load(Ordering::SeqCst) / SYNC_STEP_MS {
+                        sleep(Duration::from_millis(SYNC_STEP_MS)).await;
+                    }
+                }
+            }
+        });
+        Wake::new(move || {
+            let _ = sender.try_send(());
+        })
+    }
+
+    fn blocking(&self, job: Job) {
+        tokio::spawn(async move { job() });
+    }
+
+    fn spawn(&self, _: &'static str, task: Task) {
+        tokio::spawn(task);
+    }
+
+    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
+        match (point, self.0.apply_ms.load(Ordering::SeqCst)) {
+            (Failpoint::Apply, ms @ 1..) => FailAction::Wait(Duration::from_millis(ms)),
+            _ => FailAction::GoOn,
+        }
+    }
+}
+
+type Hosts = Arc<Mutex<BTreeMap<NodeId, Arc<Host>>>>;
+
+struct Direct {
+    from: NodeId,
+    hosts: Hosts,
+}
+
+impl Transport for Direct {
+    fn ask(&self, to: Address, _: Lane, message: Bytes, _: Duration) -> ResponseFuture {
+        let host = self.hosts.lock()[&to.node].clone();
+        host.handle_request(self.from, to.shard, to.replica, message)
+    }
+}
+
+struct Node {
+    id: NodeId,
+    host: Arc<Host>,
+    group: Arc<Group>,
+    delays: Arc<Delays>,
+}
+
+/// Starts a group, and returns its nodes with the leader first.
+async fn start(count: u64) -> Vec<Node> {
+    let (hosts, mut nodes) = (Hosts::default(), Vec::new());
+    for id in (1..=count).map(NodeId) {
+        let delays = Arc::<Delays>::default();
+        let transport = Arc::new(Direct { from: id, hosts: hosts.clone() });
+        let (host, group) = start_replica(id, SlowExec(delays.clone()), transport).await;
+        hosts.lock().insert(id, host.clone());
+        nodes.push(Node { id, host, group, delays });
+    }
+    let members = (1..=count).map(|node| (node, NodeId(node))).collect();
+    nodes[0].group.initialize(members).await.expect("a new group");
+    until("the group starts", || nodes.iter().all(|it| it.group.descriptor().is_some())).await;
+    nodes.sort_by_key(|node| !node.group.leads());
+    nodes
+}
+
+/// Checks that another node takes over within 5 s of `since`, and does not hand the group back.
+async fn expect_takeover(nodes: &[Node], since: Instant) {
+    let successor = || nodes[1..].iter().find(|node| node.group.leads());
+    until("another node leads", || successor().is_some()).await;
+    assert!(since.elapsed() < 5 * SECOND, "{:?}", since.elapsed());
+    sleep(30 * SECOND).await;
+    let leader = &successor().expect("it still leads").group;
+    leader.write(put_request(100), soon()).await.expect("a healthy majority");
+    leader.transfer_leadership(Some(nodes[0].id), soon()).await.expect_err("it declines");
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_cannot_apply_hands_over() {
+    let nodes = start(3).await;
+    let since = Instant::now();
+    nodes[0].delays.apply_ms.store(600_000, Ordering::SeqCst);
+    nodes[0].group.write(put_request(1), since + SECOND).await.expect_err("it is not applied");
+    expect_takeover(&nodes, since).await;
+    let stalled: Vec<usize> = nodes.iter().map(|it| it.host.stalled_applies().len()).collect();
+    assert_eq!(stalled, [1, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_with_a_slow_log_hands_over() {
+    for sync_ms in [300, 900] {
+        let nodes = start(3).await;
+        nodes[0].delays.sync_ms.store(sync_ms, Ordering::SeqCst);
+        expect_takeover(&nodes, Instant::now()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_among_equally_slow_nodes_stays() {
+    let nodes = start(3).await;
+    let term = nodes[0].group.status().term;
+    nodes.iter().for_each(|node| node.delays.sync_ms.store(300, Ordering::SeqCst));
+    sleep(20 * SECOND).await;
+    assert!(nodes[0].group.leads());
+    assert_eq!(nodes[0].group.status().term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_write_is_acknowledged_to_its_retry() {
+    let Node { host, group, delays, .. } = start(1).await.remove(0);
+    delays.sync_ms.store(900, Ordering::SeqCst);
+    for sequence in 1..=5 {
+        let (request, end) = (put_request(sequence), soon());
+        let last_index = group.status().last_index;
+        let written = loop {
+            assert!(host.healthy() && Instant::now() < end, "no retry learns the result");
+            match group.write(request.clone(), Instant::now() + SECOND / 4).await {
+                Ok(written) => break written,
+                Err(error) => assert!(matches!(error, GroupError::Unknown(_)), "{error}"),
+            }
+        };
+        assert!(written.reply.duplicate);
+        assert_eq!(group.status().last_index, last_index.map(|index| index + 1), "one entry");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_behind_an_overdue_entry_are_refused_at_once() {
+    let Node { group, delays, .. } = start(1).await.remove(0);
+    let first = put_request(1);
+    delays.apply_ms.store(6_000, Ordering::SeqCst);
+    group.write(first.clone(), Instant::now() + 4 * SECOND).await.expect_err("it is late");
+    delays.apply_ms.store(0, Ordering::SeqCst);
+    let now = Instant::now();
+    let refused = group.write(put_request(2), soon()).await;
+    assert!(matches!(refused, Err(GroupError::Overloaded { .. })), "{refused:?}");
+    assert_eq!(now.elapsed(), Duration::ZERO);
+    // A retry is no new work, also in a batch.
+    let retried = group.write_all(vec![first], soon()).await.remove(0);
+    assert!(retried.expect("the first attempt's result").reply.duplicate);
+    group.write(put_request(2), soon()).await.expect("nothing is overdue");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_is_no_hung_disk() {
+    let Node { host, delays, .. } = start(1).await.remove(0);
+    delays.sync_ms.store(600, Ordering::SeqCst);
+    for _ in 0..6 {
+        sleep(Duration::from_millis(370)).await;
+        tokio::time::advance(60 * SECOND).await;
+        sleep(Duration::from_millis(1)).await;
+        assert!(host.healthy());
+    }
+    // The watch would have ended if it had found the disk hung.
+    delays.sync_ms.store(5_000, Ordering::SeqCst);
+    until("a real stall is noticed", || !host.healthy()).await;
+}
