@@ -195,7 +195,7 @@ impl RetryLoop<'_> {
     }
 
     fn attempt_limit(&self) -> Duration {
-        self.driver.settings.attempt_timeout * (1 << self.doublings)
+        self.driver.settings.attempt_timeout * (1u32 << self.doublings)
     }
 
     /// Completes when the node has shown no life for an attempt timeout.

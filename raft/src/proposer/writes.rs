@@ -47,7 +47,8 @@ impl Proposer {
             let (write, receiver) = pending(request, now, deadline);
             (write, (id, receiver))
         };
-        let (writes, receivers): (Vec<_>, Vec<_>) = requests.into_iter().map(prepare).unzip();
+        let (writes, receivers): (Vec<PendingWrite>, Vec<(RequestId, WriteReceiver)>) =
+            requests.into_iter().map(prepare).unzip();
         let bytes = writes.iter().map(|write| write.bytes).sum();
         // Under one lock, or the task could propose the first writes alone, and their results
         // would wait for a second entry.

@@ -44,7 +44,8 @@ impl Router {
         late: &mut u32,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let (began, limit) = (Instant::now(), FORWARD_TIMEOUT * (1 << (*late).min(DOUBLINGS_MAX)));
+        let (began, limit) =
+            (Instant::now(), FORWARD_TIMEOUT * (1u32 << (*late).min(DOUBLINGS_MAX)));
         let remaining = ctx.remaining().min(limit);
         let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
         let Some(timeout) = remaining.checked_sub(margin).filter(|remaining| !remaining.is_zero())
