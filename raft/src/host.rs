@@ -18,6 +18,8 @@ mod old_entries;
 mod forgetting;
 mod keyspace_reclaim;
 mod commit_watch;
+mod apply_watch;
+mod slow_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -55,6 +57,7 @@ use crate::types::{NodeId, ShardId};
 use destroying::Destroying;
 use replica_dir::{clear_dir, write_initial};
 
+pub use apply_watch::StalledApply;
 pub use log_budget::LogBudget;
 
 /// Interval between checks of the shared log's size.
@@ -169,6 +172,7 @@ impl Host {
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
             declines_until: Mutex::default(),
+            delay: Mutex::default(),
             id_ranges: AtomicU64::new(options.incarnation << 16),
             local_groups: Arc::default(),
         });
@@ -198,6 +202,9 @@ impl Host {
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
+        host.spawn_until_stopped("dead ranges", host.clone().sweep_dead_ranges());
+        host.spawn_until_stopped("delays", host.clone().sample_delays());
+        host.spawn_until_stopped("slowness", host.clone().watch_slowness());
         exec.spawn("batch interval", Box::pin(host.clone().adjust_batch_interval()));
         host
     }

@@ -12,6 +12,8 @@ mod durability;
 mod read_view;
 mod merge;
 mod sweep;
+mod stall;
+mod dead_ranges;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

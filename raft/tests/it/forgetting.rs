@@ -22,7 +22,7 @@ use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport,
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::NodeId;
 use coracle_storage::log::Log;
-use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions};
+use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions, key};
 use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::RealExec;
 use coracle_storage_env::fs::RealFs;
@@ -368,6 +368,33 @@ async fn without_forgetting_the_values_stay() {
     cluster.host(1).reclaim(cluster.group(1)).await.expect("a healthy group");
     cluster.stop_all().await;
     until_found(&cluster.path(1), &DISCARDED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_keys_that_a_scan_reports_go_with_their_history() {
+    let mut cluster = Cluster::of(1).await;
+    for number in 0..10 {
+        cluster.write(&format!("k{number}"), put(100 + number, 0)).await;
+        cluster.write(&format!("k{number}"), Change::Delete).await;
+    }
+    let (group, range) = (cluster.group(1), key::data_range(KEYSPACE, b"k", Some(b"l")));
+    group.report_dead_keys(KEYSPACE, range.clone(), group.clock());
+    cluster.pass_history();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let range = range.clone();
+        let is_empty = group.read_local(0, deadline, move |state| {
+            let mut cursor = state.reader.view().seek(range, false).expect("a healthy store");
+            cursor.entry().expect("a healthy store").is_none()
+        });
+        if is_empty.await.expect("the replica runs") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "scans still walk the dead keys");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    drop(group);
+    cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
