@@ -16,6 +16,10 @@
 //! order: on reconnect, the old connection is closed before the first request of the new one is
 //! dispatched.
 //!
+//! *Entries and snapshots* are paced by a `window`, so that they do not fill the buffers of a slow
+//! link, where heartbeats would wait behind them. Their order holds within each shard, and their
+//! timeouts run from their arrival.
+//!
 //! *Identity* is tracked in `directory`. The first frame in each direction carries the cluster id,
 //! node id, start count, incarnation, and the recipient's recorded start history (`start_history`).
 //! Addresses are not identity: a node's latest start wins once the previous one has disconnected.
@@ -34,6 +38,12 @@ mod frame;
 mod directory;
 
 mod message;
+
+mod window;
+
+mod pieces;
+
+mod pacer;
 
 mod lane;
 
@@ -55,6 +65,8 @@ mod dial;
 
 mod outbox;
 
+mod link_test;
+
 mod accept;
 
 mod seed;
@@ -69,7 +81,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{KnownNode, Start};
-use coracle_raft::network::transport::{Address, ResponseFuture, Transport, TransportError};
+use coracle_raft::network::transport::{
+    Address, LinkTest, ResponseFuture, SlowLink, Transport, TransportError,
+};
 use coracle_raft::types::NodeId;
 use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
@@ -88,6 +102,10 @@ use directory::{Directory, DirectoryChanges};
 use hub::{Handlers, Hub};
 use lane::ResponseHandle;
 use message::{PeerRequest, PeerResponse};
+
+/// Bytes per second from which a congested link is merely busy: it empties a full lane within the
+/// time for which a leader waits for a commit.
+const FAST_RATE: u64 = 8 << 20;
 
 /// Initial settings of a transport.
 #[derive(Clone, Debug)]
@@ -296,6 +314,16 @@ impl PeerTransport {
         self.peers().into_iter().filter_map(status).collect()
     }
 
+    /// Returns the peers for which entries or snapshots wait because the link is too slow.
+    pub fn slow_links(&self) -> Vec<SlowLink> {
+        let slow_link = |peer: &Arc<peer::Peer>| {
+            let rates = peer.lanes().iter().filter_map(|lane| lane.congested_rate());
+            let bytes_per_second = rates.reduce(u64::saturating_add)?;
+            (bytes_per_second < FAST_RATE).then_some(SlowLink { node: peer.node, bytes_per_second })
+        };
+        self.hub.peers().values().filter_map(slow_link).collect()
+    }
+
     /// Forwards a client request to `node`.
     pub fn forward(&self, node: NodeId, body: Bytes, timeout: Duration) -> ResponseFuture {
         match self.enqueue(node, Connection::Forward, PeerRequest::Forward(body), timeout) {
@@ -379,6 +407,15 @@ impl Transport for PeerTransport {
             Ok(handle) => Box::pin(bytes_of(handle)),
             Err(error) => Box::pin(ready(Err(error))),
         }
+    }
+
+    fn slow_links(&self) -> Vec<SlowLink> {
+        PeerTransport::slow_links(self)
+    }
+
+    fn test_link(&self, test: LinkTest) -> BoxFuture<'static, Option<bool>> {
+        let hub = self.hub.clone();
+        Box::pin(async move { link_test::ask(&hub, test).await })
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::ReplicaId;
+use futures_util::future::BoxFuture;
 
 use super::message::PeerRequest;
 use crate::types::{NodeId, ShardId, position};
@@ -51,6 +52,33 @@ pub enum TransportError {
     Timeout(Duration),
 }
 
+/// A link that moves bytes, but fewer than wait for it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct SlowLink {
+    /// The receiving node.
+    pub node: NodeId,
+    /// The measured rate of entries and snapshots. Towards release 0.2, it may be an upper bound.
+    pub bytes_per_second: u64,
+}
+
+/// A test of the link between two other nodes.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct LinkTest {
+    /// The node that sends.
+    pub from: NodeId,
+    /// The node that receives.
+    pub to: NodeId,
+    /// The bytes to send.
+    pub bytes: u32,
+    /// The time in which they must be acknowledged.
+    pub within: Duration,
+}
+
+impl LinkTest {
+    /// Maximum bytes of a test, as many as a large entry has. A larger test sends no more.
+    pub const BYTES_MAX: u32 = 4 << 20;
+}
+
 /// Returns the leader's commit index from an encoded append; `None` for other requests.
 pub fn append_committed(message: &Bytes) -> Option<u64> {
     match PeerRequest::decode(message.clone()) {
@@ -66,10 +94,22 @@ pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Bytes, TransportErr
 
 /// A carrier of encoded requests to other nodes.
 ///
-/// Requests on one lane to one node arrive in the order of the `ask` calls, or not at all. `ask`
-/// enqueues immediately; its future only awaits the response, for at most `timeout`. In-flight
-/// bytes are bounded per lane, and requests beyond the bound fail immediately.
+/// Requests on one lane to one replica arrive in the order of the `ask` calls, or not at all. `ask`
+/// enqueues immediately; its future only awaits the response, for at most `timeout`. On
+/// [`Lane::Appends`] and [`Lane::Bulk`] that time runs from the request's arrival, which may take any
+/// time while the link moves bytes. In-flight bytes are bounded per lane, and requests beyond the
+/// bound fail immediately.
 pub trait Transport: Send + Sync + 'static {
     /// Sends a request and returns a future for its response.
     fn ask(&self, to: Address, lane: Lane, message: Bytes, timeout: Duration) -> ResponseFuture;
+
+    /// Returns the links from this node that are slow now.
+    fn slow_links(&self) -> Vec<SlowLink> {
+        Vec::new()
+    }
+
+    /// Returns whether a link passes `test`; `None` if its nodes cannot run it.
+    fn test_link(&self, _test: LinkTest) -> BoxFuture<'static, Option<bool>> {
+        Box::pin(std::future::ready(None))
+    }
 }

@@ -26,7 +26,8 @@ use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
 use super::peer::Peer;
-use super::socket;
+use super::pieces::{self, Joiner};
+use super::{link_test, socket};
 
 /// Maximum unidentified and guest connections. A further one evicts the oldest; members'
 /// connections are unaffected.
@@ -201,7 +202,7 @@ impl InboundConnection<'_> {
         reader: &mut Reader,
         activity: &Activity,
     ) -> Result<Infallible, LinkError> {
-        let mut pending = PendingResponses::new();
+        let (mut pending, mut joiner) = (PendingResponses::new(), Joiner::default());
         loop {
             // Backpressure: stop reading requests while responses pile up.
             let has_capacity = self.outbox.has_capacity();
@@ -210,16 +211,34 @@ impl InboundConnection<'_> {
                 Some(response) = pending.next(), if !pending.is_empty() => self.outbox.push(response),
                 () = self.outbox.drained.notified(), if !has_capacity => {}
                 envelope = reader.next::<Envelope>(activity), if has_capacity => {
-                    self.dispatch(envelope?, &mut pending)?;
+                    self.dispatch(envelope?, &mut joiner, &mut pending)?;
                 }
             }
         }
+    }
+
+    /// Answers the marks among `messages`, and returns the requests that are complete.
+    fn complete_requests(
+        &self,
+        messages: Vec<GroupMessage>,
+        joiner: &mut Joiner,
+    ) -> Result<Vec<GroupMessage>, LinkError> {
+        let mut requests = Vec::with_capacity(messages.len());
+        for message in messages {
+            if pieces::is_mark(&message) {
+                self.outbox.push(pieces::receipt());
+            } else {
+                requests.extend(joiner.join(message)?);
+            }
+        }
+        Ok(requests)
     }
 
     /// Dispatches an envelope's requests in order.
     fn dispatch(
         &self,
         mut envelope: Envelope,
+        joiner: &mut Joiner,
         pending: &mut PendingResponses,
     ) -> Result<(), LinkError> {
         let Some((peer, gate)) = self.member else {
@@ -231,12 +250,16 @@ impl InboundConnection<'_> {
         };
         let with_facts = envelope.facts.is_some();
         self.hub.on_envelope(peer, self.from, &mut envelope);
+        let requests = self.complete_requests(envelope.messages, joiner)?;
         gate.run_if_open(|| {
             let inbound = &self.hub.handlers().inbound;
-            for request in envelope.messages {
+            for request in requests {
                 let call = request.call;
                 if !self.reject_if_busy(pending, || group_response(call, Err(busy()))) {
-                    let response = inbound.group_request(peer.node, request);
+                    let response = match request.shard {
+                        link_test::TEST_SHARD => link_test::serve(self.hub.clone(), request),
+                        _ => inbound.group_request(peer.node, request),
+                    };
                     pending
                         .push(PendingResponse { call, response: HandlerFuture::Group(response) });
                 }

@@ -1,29 +1,34 @@
 //! Queues the requests of one connection to a peer, and matches responses to them.
 //!
 //! Preserves order, enforces limits and coalesces messages. A task in `dial` sends the envelopes
-//! while the connection is up.
+//! while the connection is up. For entries and snapshots, `pacer` chooses what they hold.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::peer::Envelope;
 use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::peer::{Envelope, GroupMessage};
 use coracle_raft::network::transport::TransportError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::message::{
-    Connection, IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX, Packer, PeerRequest, PeerResponse,
+    Connection, IN_FLIGHT_MAX, MESSAGE_BYTES_MAX, Packer, PeerRequest, PeerResponse,
 };
+use super::pacer::{Pacer, QueuedCall};
+use super::pieces::NO_CALL;
 
 /// How long a heartbeat waits for those of other groups: a twentieth of the heartbeat interval.
 const LINGER: Duration = Duration::from_millis(5);
 /// Interval of this node's status while groups exchange messages with the peer: the default
 /// heartbeat interval. Heartbeats carry the status too, but busy groups omit them.
 const BUSY_FACTS_INTERVAL: Duration = Duration::from_millis(100);
+/// Size up to which a request may exceed its lane's byte limit by a quarter, so that one shard's
+/// large requests do not lock out the other shards.
+const SMALL_BYTES_MAX: usize = 64 << 10;
 
 type CallResult = Result<PeerResponse, TransportError>;
 
@@ -37,16 +42,13 @@ enum Phase {
     Closed,
 }
 
-struct QueuedCall {
-    call: u64,
-    lingers: bool,
-    /// `None` if the request was cancelled.
-    item: Option<Item>,
-}
-
 struct PendingCall {
     bytes: usize,
     reply: oneshot::Sender<CallResult>,
+    /// On a paced lane, the bytes that the connection had sent with it; `u64::MAX` before that.
+    end: u64,
+    /// When it was enqueued, or a receipt last found it waiting or in transit.
+    moved_at: Instant,
 }
 
 /// Invariants:
@@ -76,6 +78,8 @@ struct LaneState {
     skip_backoff: bool,
     /// Whether queued items stay unsent, because the connection is being replaced.
     is_held: bool,
+    /// `None` unless the lane is paced and has connected.
+    pacer: Option<Pacer>,
 }
 
 /// Wake-up condition of the writer.
@@ -110,6 +114,7 @@ impl Lane {
             in_use: connection == Connection::Control,
             skip_backoff: false,
             is_held: false,
+            pacer: None,
         };
         Self { connection, state: Mutex::new(state), wake: Notify::new() }
     }
@@ -126,6 +131,13 @@ impl Lane {
     pub(crate) fn in_flight(&self) -> [u64; 2] {
         let state = self.state.lock();
         [state.pending.len() as u64, state.bytes as u64]
+    }
+
+    /// Returns the bytes per second of a paced lane whose link is congested.
+    pub(crate) fn congested_rate(&self) -> Option<u64> {
+        let state = self.state.lock();
+        let pacer = state.pacer.as_ref().filter(|_| matches!(state.phase, Phase::Up))?;
+        pacer.window.congested_rate(Instant::now())
     }
 
     /// Enqueues a request and returns a handle for its response. Dropping the handle cancels the
@@ -146,8 +158,9 @@ impl Lane {
             state.check(bytes, self.connection)?;
             state.last_call = call;
             state.bytes += bytes;
-            state.pending.insert(call, PendingCall { bytes, reply: sender });
-            state.queue.push_back(QueuedCall { call, lingers, item: Some(item) });
+            let pending = PendingCall { bytes, reply: sender, end: u64::MAX, moved_at: now };
+            state.pending.insert(call, pending);
+            state.queue.push_back(QueuedCall { call, lingers, item: Some(item), offset: 0 });
             let wake = state.record_queued(lingers, now);
             (call, wake)
         };
@@ -217,6 +230,15 @@ impl Lane {
         }
     }
 
+    /// Prepares for a new connection, which has carried no marks or pieces.
+    pub(crate) fn begin_connection(&self) {
+        let mut state = self.state.lock();
+        state.pacer = self.connection.is_paced().then(|| Pacer::new(Instant::now()));
+        for queued in &mut state.queue {
+            queued.offset = 0;
+        }
+    }
+
     /// Fails all pending requests; unsent ones get `NotSent`.
     pub(crate) fn set_down(&self, why: &str) {
         self.fail_all(Phase::Down(why.into()), why);
@@ -276,6 +298,11 @@ impl Lane {
         if count == 0 {
             return;
         }
+        for receipt in messages.iter().filter(|message| message.call == NO_CALL) {
+            if self.state.lock().on_receipt(receipt, Instant::now()) {
+                self.wake.notify_one();
+            }
+        }
         let groups = messages.into_iter().map(|m| (m.call, bytes_response(m.body, m.unreachable)));
         let forwards =
             forwards.into_iter().map(|m| (m.call, bytes_response(m.body, m.unreachable)));
@@ -304,15 +331,16 @@ impl Hold<'_> {
     /// Returns whether a sent request awaits its response.
     pub(crate) fn has_unanswered(&self) -> bool {
         let state = self.0.state.lock();
-        state.pending.range(..state.first_unsent()).next().is_some()
+        state.pending.keys().any(|call| state.position(*call).is_none())
     }
 
     /// Fails the sent requests, because their connection is gone. The others stay queued.
     pub(crate) fn fail_unanswered(&self, why: &str) {
         let mut state = self.0.state.lock();
-        let first_unsent = state.first_unsent();
-        let unsent = state.pending.split_off(&first_unsent);
-        let sent = std::mem::replace(&mut state.pending, unsent);
+        let pending = std::mem::take(&mut state.pending).into_iter();
+        let (unsent, sent): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            pending.partition(|(call, _)| state.position(*call).is_some());
+        state.pending = unsent;
         state.bytes -= sent.values().map(|pending| pending.bytes).sum::<usize>();
         drop(state);
         for pending in sent.into_values() {
@@ -355,8 +383,9 @@ impl LaneState {
         if bytes > MESSAGE_BYTES_MAX {
             return refuse(format!("a message of {bytes} bytes is over {MESSAGE_BYTES_MAX}"));
         }
+        let reserve = if bytes <= SMALL_BYTES_MAX { connection.bytes_max() / 4 } else { 0 };
         // An empty lane accepts one message over its byte limit.
-        if self.bytes > 0 && self.bytes + bytes > connection.bytes_max() {
+        if self.bytes > 0 && self.bytes + bytes > connection.bytes_max() + reserve {
             return refuse(format!("{connection:?} has {} bytes in flight", self.bytes));
         }
         if self.pending.len() >= IN_FLIGHT_MAX || self.queue.len() >= IN_FLIGHT_MAX {
@@ -377,9 +406,30 @@ impl LaneState {
         first || first_to_linger
     }
 
-    /// Returns the call id below which every call was sent or cancelled.
-    fn first_unsent(&self) -> u64 {
-        self.queue.front().map_or(self.last_call + 1, |front| front.call)
+    /// Returns the place of a call in the queue; `None` once it has been sent.
+    fn position(&self, call: u64) -> Option<usize> {
+        self.queue.binary_search_by_key(&call, |queued| queued.call).ok()
+    }
+
+    /// Handles a receipt. Returns whether to wake the writer.
+    fn on_receipt(&mut self, receipt: &GroupMessage, now: Instant) -> bool {
+        let Some(pacer) = &mut self.pacer else { return false };
+        for pending in self.pending.values_mut() {
+            if pacer.window.is_in_transit(pending.end) {
+                pending.moved_at = now;
+            }
+        }
+        pacer.on_receipt(receipt, self.urgent > 0, now);
+        self.urgent > 0
+    }
+
+    /// Returns a new deadline for a call of a paced lane that has had less than `timeout` since it
+    /// arrived. The time in transit needs no limit: the peer closes a connection that carries
+    /// nothing.
+    fn later_deadline(&self, call: u64, timeout: Duration, now: Instant) -> Option<Instant> {
+        let (pacer, pending) = (self.pacer.as_ref()?, self.pending.get(&call)?);
+        let since = if pacer.window.is_in_transit(pending.end) { now } else { pending.moved_at };
+        Some(since + timeout).filter(|deadline| *deadline > now)
     }
 
     fn take(&mut self, now: Instant) -> Result<(Envelope, bool), Idle> {
@@ -395,7 +445,16 @@ impl LaneState {
                 None => return Err(Idle::Forever),
             }
         }
-        self.force_send = false;
+        let is_forced = std::mem::take(&mut self.force_send);
+        if let Some(pacer) = &mut self.pacer {
+            let (envelope, calls) = pacer.take(&mut self.queue, now);
+            self.urgent -= calls.len();
+            for call in calls {
+                self.pending.entry(call).and_modify(|pending| pending.end = pacer.window.sent());
+            }
+            let is_due = is_forced || !envelope.messages.is_empty();
+            return is_due.then_some((envelope, false)).ok_or(Idle::Forever);
+        }
         let mut packer = Packer::default();
         let mut with_facts = std::mem::take(&mut self.with_facts);
         while let Some(front) = self.queue.front() {
@@ -428,10 +487,13 @@ impl LaneState {
             return false;
         };
         self.bytes -= pending.bytes;
-        let Ok(at) = self.queue.binary_search_by_key(&call, |queued| queued.call) else {
+        let Some(at) = self.position(call) else {
             return false;
         };
         let queued = &mut self.queue[at];
+        if let Some(pacer) = &mut self.pacer {
+            pacer.cancel(queued);
+        }
         if queued.item.take().is_some() && !queued.lingers {
             self.urgent -= 1;
         }
@@ -453,23 +515,23 @@ pub(crate) struct ResponseHandle {
 impl ResponseHandle {
     /// Waits for the response. On timeout, the error says whether the request was sent.
     pub(crate) async fn response(mut self) -> CallResult {
-        let response = tokio::time::timeout_at(self.deadline, &mut self.response).await;
-        match response {
-            Ok(response) => {
+        loop {
+            if let Ok(response) = tokio::time::timeout_at(self.deadline, &mut self.response).await {
                 self.open = false;
-                response.unwrap_or_else(|_| {
+                return response.unwrap_or_else(|_| {
                     Err(TransportError::Unreachable("the transport has ended".into()))
-                })
+                });
             }
-            Err(_) => {
-                self.open = false;
-                Err(match self.lane.state.lock().cancel(self.call) {
-                    true => {
-                        TransportError::NotSent(format!("still queued after {:?}", self.timeout))
-                    }
-                    false => TransportError::Timeout(self.timeout),
-                })
+            let mut state = self.lane.state.lock();
+            if let Some(later) = state.later_deadline(self.call, self.timeout, Instant::now()) {
+                self.deadline = later;
+                continue;
             }
+            self.open = false;
+            return Err(match state.cancel(self.call) {
+                true => TransportError::NotSent(format!("still queued after {:?}", self.timeout)),
+                false => TransportError::Timeout(self.timeout),
+            });
         }
     }
 }

@@ -14,12 +14,13 @@ use super::frame::FRAME_BYTES_MAX;
 /// in flight per group, and a node hosts dozens of groups.
 pub(crate) const IN_FLIGHT_MAX: usize = 4096;
 /// Target envelope size, so that later messages do not wait behind a long write.
-const ENVELOPE_BYTES: usize = 1 << 20;
+pub(crate) const ENVELOPE_BYTES: usize = 1 << 20;
 /// Maximum message size: a frame minus space for gossip and field headers. Larger messages fail
 /// immediately.
 pub(crate) const MESSAGE_BYTES_MAX: usize = FRAME_BYTES_MAX - (1 << 20);
 /// Overhead per message, in the frame and in memory.
-const MESSAGE_OVERHEAD_BYTES: usize = 64;
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 64;
+
 /// One of the four connections to a node.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Connection {
@@ -51,6 +52,11 @@ impl Connection {
             Self::Bulk => 8 << 20,
             Self::Forward => 16 << 20,
         }
+    }
+
+    /// Returns whether the connection has a window. Its requests time out only after their arrival.
+    pub(crate) const fn is_paced(self) -> bool {
+        matches!(self, Self::Appends | Self::Bulk)
     }
 
     pub(crate) const fn to_wire(self) -> i32 {
@@ -100,6 +106,10 @@ impl Packer {
         let full = self.bytes > 0 && self.bytes + item.bytes() > ENVELOPE_BYTES;
         let second_command = matches!(item, Item::Command(_)) && self.envelope.cluster.is_some();
         !full && !second_command
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn add(&mut self, item: Item) {

@@ -1,0 +1,116 @@
+//! Fills the envelopes of a connection for entries or snapshots, as fast as its `window` allows.
+//!
+//! Each shard's requests keep their order. A request that is larger than an envelope leaves in
+//! `pieces`, and the shards take turns, so that it delays no other shard's small requests.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use coracle_proto::peer::{Envelope, GroupMessage};
+use tokio::time::Instant;
+
+use super::message::{Item, MESSAGE_OVERHEAD_BYTES, Packer};
+use super::pieces;
+use super::window::Window;
+
+/// A request that has not been sent completely.
+pub(super) struct QueuedCall {
+    pub(super) call: u64,
+    pub(super) lingers: bool,
+    /// `None` if the request was cancelled.
+    pub(super) item: Option<Item>,
+    /// Bytes of its body that the current connection has sent as pieces.
+    pub(super) offset: usize,
+}
+
+impl QueuedCall {
+    fn message(&self) -> Option<&GroupMessage> {
+        match &self.item {
+            Some(Item::Group(message)) => Some(message),
+            _ => None,
+        }
+    }
+
+    fn bytes_left(&self) -> usize {
+        self.item.as_ref().map_or(0, |item| item.bytes() - self.offset)
+    }
+}
+
+/// The sending state of one connection.
+pub(super) struct Pacer {
+    pub(super) window: Window,
+    /// Whether the peer joins pieces; `None` before its first receipt.
+    peer_joins: Option<bool>,
+    /// The shard that sent the last piece.
+    turn: u64,
+    /// Shards whose pieces the peer must discard.
+    cancelled: Vec<u64>,
+}
+
+impl Pacer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { window: Window::new(now), peer_joins: None, turn: 0, cancelled: Vec::new() }
+    }
+
+    /// Removes what may leave now from `queue`, whose front is not cancelled. Returns it, and the
+    /// calls that it completes. The envelope is empty if all requests wait for a receipt.
+    pub(super) fn take(
+        &mut self,
+        queue: &mut VecDeque<QueuedCall>,
+        now: Instant,
+    ) -> (Envelope, Vec<u64>) {
+        let (mut packer, mut calls) = (Packer::default(), Vec::new());
+        for shard in self.cancelled.drain(..) {
+            packer.add(pieces::piece(shard, Bytes::new()));
+        }
+        let Some(first) = queue.front() else { return (packer.envelope, calls) };
+        let Some(mut budget) = self.window.budget(now) else { return (packer.envelope, calls) };
+        if self.peer_joins == Some(false) {
+            budget = budget.max(first.bytes_left());
+        }
+        // The position of each shard's first request that does not fit.
+        let mut waiting = BTreeMap::new();
+        for (at, queued) in queue.iter_mut().enumerate() {
+            let Some(shard) = queued.message().map(|message| message.shard) else { continue };
+            if waiting.contains_key(&shard) || packer.bytes() + queued.bytes_left() > budget {
+                waiting.entry(shard).or_insert(at);
+            } else if let Some(Item::Group(mut message)) = queued.item.take() {
+                message.body = message.body.slice(queued.offset..);
+                packer.add(Item::Group(message));
+                calls.push(queued.call);
+            }
+        }
+        // The others soon reach the front, and leave whole.
+        waiting.retain(|_, at| self.peer_joins == Some(true) && queue[*at].bytes_left() > budget);
+        let next = waiting.iter().find(|(shard, _)| **shard > self.turn);
+        if let Some((shard, at)) = next.or(waiting.first_key_value()) {
+            // At least half an envelope, so that small requests cannot starve a large one.
+            let len = (budget - packer.bytes()).max(budget / 2) - MESSAGE_OVERHEAD_BYTES;
+            let queued = &mut queue[*at];
+            let body = &queued.message().expect("a waiting request is not cancelled").body;
+            packer.add(pieces::piece(*shard, body.slice(queued.offset..queued.offset + len)));
+            queued.offset += len;
+            self.turn = *shard;
+        }
+        queue.retain(|queued| queued.item.is_some());
+        // With nothing to send, a mark finds out whether the peer joins pieces.
+        let may_mark = packer.bytes() > 0 || !self.window.is_in_transit(u64::MAX);
+        if may_mark && self.window.record_sent(packer.bytes(), !queue.is_empty(), now) {
+            packer.add(pieces::mark());
+        }
+        (packer.envelope, calls)
+    }
+
+    /// Handles the response to a mark.
+    pub(super) fn on_receipt(&mut self, receipt: &GroupMessage, more_waits: bool, now: Instant) {
+        self.peer_joins = Some(receipt.unreachable.is_empty());
+        self.window.record_receipt(more_waits, now);
+    }
+
+    /// Makes the next envelope discard the pieces of a request that is being cancelled.
+    pub(super) fn cancel(&mut self, queued: &QueuedCall) {
+        if let Some(message) = queued.message().filter(|_| queued.offset > 0) {
+            self.cancelled.push(message.shard);
+        }
+    }
+}

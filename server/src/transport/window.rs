@@ -1,0 +1,258 @@
+//! Limits the bytes in transit on one connection, and measures the rate of its link.
+//!
+//! TCP fills every buffer on its path, and all connections of a node share those buffers. On a slow
+//! link, heartbeats would wait there for seconds. So the sender ends some envelopes with a *mark*,
+//! which the peer answers with a *receipt* on arrival. It keeps in transit only what the link
+//! carries in a round trip plus [`QUEUE_TARGET`].
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::message::ENVELOPE_BYTES;
+
+/// Delay that one connection may add to its link. A heartbeat must pass the queues of several.
+const QUEUE_TARGET: Duration = Duration::from_millis(40);
+/// Smallest window: about [`QUEUE_TARGET`] at 1 Mbit/s.
+const LIMIT_MIN: u64 = 4 << 10;
+/// Window of a connection that is new or was idle.
+const LIMIT_FIRST: u64 = 8 << 10;
+/// Smallest envelope that a window asks for: about one packet.
+const BUDGET_MIN: usize = 1400;
+/// Envelopes that fill a window, so that the link stays busy while a receipt returns.
+const ENVELOPES: u64 = 4;
+/// Time for which a measurement holds. The link may have become slower since.
+const MEMORY: Duration = Duration::from_secs(2);
+/// Age at which a congested connection drains to measure its round trip again. It would otherwise
+/// take a longer route for a queue, and shrink its window for good.
+const ROUND_TRIP_AGE_MAX: Duration = Duration::from_secs(1);
+/// Period over which the rate is measured. A shorter congestion is a burst.
+const RATE_PERIOD: Duration = Duration::from_millis(500);
+/// Age from which an unanswered mark proves that its bytes are moving: the peer would have closed
+/// a connection that carried nothing for so long. Release 0.2 gives no other sign of progress
+/// within a message.
+const MOVING_AGE: Duration = Duration::from_secs(4);
+
+/// An unanswered mark.
+struct Mark {
+    sent_at: Instant,
+    /// Bytes sent before it.
+    end: u64,
+    /// Those of them that were still in transit.
+    in_transit: u64,
+    /// Whether they were too few to delay it.
+    is_alone: bool,
+}
+
+/// A time in which requests wait for the window. It ends when all have arrived.
+struct Backlog {
+    /// Start of the current [`RATE_PERIOD`], and the bytes received by then.
+    since: Instant,
+    received: u64,
+    /// Bytes per second in the previous period, if the link had a queue.
+    rate: Option<u64>,
+}
+
+/// The window of one connection.
+pub(super) struct Window {
+    limit: u64,
+    /// When a measurement last set `limit`.
+    limit_at: Instant,
+    sent: u64,
+    received: u64,
+    marks: VecDeque<Mark>,
+    /// Time of the last mark, and the bytes sent before it.
+    last_mark: Option<(Instant, u64)>,
+    /// The round trip without a queue of this connection, and when its measurement began.
+    round_trip: Duration,
+    round_trip_at: Instant,
+    /// When a receipt last showed a queue.
+    queue_at: Option<Instant>,
+    backlog: Option<Backlog>,
+}
+
+impl Window {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            limit: LIMIT_FIRST,
+            limit_at: now,
+            sent: 0,
+            received: 0,
+            marks: VecDeque::new(),
+            last_mark: None,
+            round_trip: Duration::MAX,
+            round_trip_at: now,
+            queue_at: None,
+            backlog: None,
+        }
+    }
+
+    /// Returns the size of the next envelope; `None` if it must wait for a receipt.
+    pub(super) fn budget(&mut self, now: Instant) -> Option<usize> {
+        let drains = self.backlog.is_some()
+            && self.has_queue(now)
+            && now >= self.round_trip_at + ROUND_TRIP_AGE_MAX;
+        if self.marks.is_empty() {
+            if self.backlog.is_none() && self.last_mark.is_some_and(|(at, _)| now >= at + MEMORY) {
+                (self.limit, self.received) = (LIMIT_FIRST, self.sent);
+            }
+            if drains {
+                return Some(BUDGET_MIN);
+            }
+        } else if drains || self.sent - self.received >= self.limit {
+            self.begin_backlog(now);
+            return None;
+        }
+        Some(((self.limit / ENVELOPES) as usize).clamp(BUDGET_MIN, ENVELOPE_BYTES))
+    }
+
+    /// Counts an envelope, and returns whether it must end with a mark. Marks are rare on a fast
+    /// link, where each receipt would cost a frame.
+    pub(super) fn record_sent(&mut self, bytes: usize, more_waits: bool, now: Instant) -> bool {
+        self.sent += bytes as u64;
+        if more_waits || bytes as u64 > self.limit {
+            self.begin_backlog(now);
+        }
+        let is_due = self.last_mark.is_none_or(|(at, end)| {
+            now >= at + QUEUE_TARGET || self.sent - end >= self.limit / ENVELOPES
+        });
+        if !is_due && self.backlog.is_none() {
+            return false;
+        }
+        let is_alone = self.marks.is_empty() && bytes <= 2 * BUDGET_MIN;
+        if is_alone {
+            self.round_trip_at = now;
+        }
+        let (end, in_transit) = (self.sent, self.sent - self.received);
+        self.marks.push_back(Mark { sent_at: now, end, in_transit, is_alone });
+        self.last_mark = Some((now, end));
+        true
+    }
+
+    /// Handles the receipt of the oldest mark.
+    pub(super) fn record_receipt(&mut self, more_waits: bool, now: Instant) {
+        let Some(mark) = self.marks.pop_front() else { return };
+        self.received = mark.end;
+        let elapsed = now - mark.sent_at;
+        self.round_trip = if mark.is_alone { elapsed } else { self.round_trip.min(elapsed) };
+        let queue = elapsed - self.round_trip;
+        let fitting = fitting_limit(mark.in_transit, self.round_trip, queue);
+        // Without a long queue, a low result shows only that there was little to send.
+        if fitting >= self.limit || queue > QUEUE_TARGET || now >= self.limit_at + MEMORY {
+            (self.limit, self.limit_at) = (fitting, now);
+        }
+        if queue > QUEUE_TARGET / 2 {
+            self.queue_at = Some(now);
+        }
+        if self.marks.is_empty() && !more_waits {
+            self.backlog = None;
+        }
+        let has_queue = self.has_queue(now);
+        if let Some(backlog) = &mut self.backlog
+            && now >= backlog.since + RATE_PERIOD
+        {
+            let rate = per_second(self.received - backlog.received, now - backlog.since);
+            let rate = has_queue.then_some(rate);
+            *backlog = Backlog { since: now, received: self.received, rate };
+        }
+    }
+
+    /// Returns the bytes sent so far.
+    pub(super) fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    /// Returns whether a receipt is outstanding, and not all bytes up to `end` have one.
+    pub(super) fn is_in_transit(&self, end: u64) -> bool {
+        !self.marks.is_empty() && end > self.received
+    }
+
+    /// Returns the bytes per second of a link that moves bytes, but fewer than wait for it.
+    pub(super) fn congested_rate(&self, now: Instant) -> Option<u64> {
+        match self.marks.front() {
+            Some(mark) if now >= mark.sent_at + MOVING_AGE => {
+                Some(per_second(mark.in_transit, now - mark.sent_at))
+            }
+            _ => self.backlog.as_ref()?.rate,
+        }
+    }
+
+    fn has_queue(&self, now: Instant) -> bool {
+        self.queue_at.is_some_and(|at| now < at + MEMORY)
+    }
+
+    fn begin_backlog(&mut self, now: Instant) {
+        self.backlog.get_or_insert(Backlog { since: now, received: self.received, rate: None });
+    }
+}
+
+/// Computes the window that causes a queue of [`QUEUE_TARGET`], given that `in_transit` bytes caused
+/// one of `queue`.
+fn fitting_limit(in_transit: u64, round_trip: Duration, queue: Duration) -> u64 {
+    let elapsed = (round_trip + queue).max(Duration::from_micros(1));
+    let gain = (round_trip + QUEUE_TARGET).div_duration_f64(elapsed);
+    // A long route must fill in few round trips, and a shaper passes a first burst at any rate.
+    let gain_min = if queue < QUEUE_TARGET / 4 { 2.0 } else { 0.0 };
+    ((in_transit as f64 * gain.clamp(gain_min, 4.0)) as u64).max(LIMIT_MIN)
+}
+
+fn per_second(bytes: u64, elapsed: Duration) -> u64 {
+    (bytes as f64 / elapsed.as_secs_f64()) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sender that always has more to send, and a link with an unlimited buffer.
+    struct Path {
+        window: Window,
+        now: Instant,
+        free_at: Instant,
+        receipts: VecDeque<Instant>,
+    }
+
+    impl Path {
+        fn new() -> Self {
+            let now = Instant::now();
+            Self { window: Window::new(now), now, free_at: now, receipts: VecDeque::new() }
+        }
+
+        /// Runs for ten seconds. Returns the share of `rate` used, and the longest queue.
+        fn run(&mut self, rate: u64, round_trip_ms: u64) -> (f64, Duration) {
+            let (until, before) = (self.now + Duration::from_secs(10), self.window.received);
+            let mut queue_max = Duration::ZERO;
+            while self.now < until {
+                while let Some(bytes) = self.window.budget(self.now) {
+                    assert!(self.window.record_sent(bytes, true, self.now));
+                    let busy = Duration::from_secs_f64(bytes as f64 / rate as f64);
+                    self.free_at = self.free_at.max(self.now) + busy;
+                    queue_max = queue_max.max(self.free_at - self.now);
+                    self.receipts.push_back(self.free_at + Duration::from_millis(round_trip_ms));
+                }
+                self.now = self.receipts.pop_front().expect("a full window has a mark");
+                self.window.record_receipt(true, self.now);
+            }
+            ((self.window.received - before) as f64 / (10 * rate) as f64, queue_max)
+        }
+    }
+
+    #[test]
+    fn slow_link_is_full_with_a_short_queue() {
+        let mut path = Path::new();
+        let (used, queue) = path.run(125_000, 1);
+        assert!(used > 0.9 && queue < Duration::from_millis(100), "{used}, {queue:?}");
+        let rate = path.window.congested_rate(path.now).expect("congested");
+        assert!((110_000..140_000).contains(&rate), "{rate}");
+    }
+
+    #[test]
+    fn window_recovers_when_the_route_becomes_long() {
+        let mut path = Path::new();
+        assert!(path.run(12_500_000, 1).0 > 0.9);
+        path.run(12_500_000, 200);
+        let (used, _) = path.run(12_500_000, 200);
+        assert!(used > 0.6, "{used}");
+    }
+}
