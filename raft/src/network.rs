@@ -8,6 +8,7 @@ pub(crate) mod message;
 pub mod transport;
 pub(crate) mod snapshot;
 pub(crate) mod outgoing;
+mod probe;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use crate::log_store::READ_BYTES_MAX;
 use crate::types::{LogId, MemberNode, ShardId, TypeConfig, Vote};
 use message::{PeerRequest, PeerResponse};
 use outgoing::{CommitNotices, Outgoing};
+use probe::Prober;
 use snapshot::{SnapshotData, Snapshots};
 use transport::{Address, Lane, Transport, TransportError};
 
@@ -38,8 +40,8 @@ use transport::{Address, Lane, Transport, TransportError};
 /// At 1 MiB each, a follower that is catching up uses at most a quarter of the lane, so it does not
 /// block other groups.
 const APPENDS_IN_FLIGHT_MAX: usize = 8;
-/// Timeout of an append, which includes the follower's sync. Longer than an ordinary stall, shorter
-/// than the hung-disk timeout.
+/// Timeout of an append from its arrival, which includes the follower's sync. Longer than an
+/// ordinary stall, shorter than the hung-disk timeout.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Divisor of the lease that bounds how much openraft may underestimate a response's age.
 ///
@@ -192,7 +194,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         }
         let session = self.sessions.fetch_add(1, Ordering::Relaxed);
         let (transport, to) = (self.transport.clone(), self.to);
-        let mut outgoing = Outgoing::new(input, to, self.notices.clone());
+        let prober = Prober { transport: transport.clone(), to, session, timeout: APPEND_TIMEOUT };
+        let mut outgoing = Outgoing::new(prober.trim(input), to, self.notices.clone());
         let (mut first, mut accepts_entries) = (true, false);
         let ack_age_max = self.lease / ACK_AGE_DIVISOR;
         let snapshots = self.snapshots.clone();

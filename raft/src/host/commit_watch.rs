@@ -2,9 +2,12 @@
 //! in time. The heartbeats alone would prevent an election for as long as that lasts.
 //!
 //! Entries use their own connection, which a node may be unable to open, or which may lose all
-//! large packets. A saturated link delays everything by just less than a lease.
+//! large packets. A saturated link delays everything by just less than a lease. A slow link makes
+//! entries wait, while heartbeats pass them.
 //!
-//! A leader whose link is not slow stays while a voter catches up, however long that takes.
+//! A leader on a slow link stays if the link between its followers is no better: an election would
+//! only discard what it has sent. Any other leader stays while a voter catches up, however long
+//! that takes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,19 +15,32 @@ use std::time::Duration;
 
 use coracle_storage::ReplicaId;
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Host;
 use crate::group::{CommitProgress, Group};
+use crate::network::transport::{LinkTest, SlowLink};
+use crate::types::{NodeId, Role};
 
 /// Interval between checks of the leaders.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Leases without a commit after which a leader resigns: by default 5 s, the timeout of an append.
 const RESIGN_LEASES: u32 = 10;
-/// Consecutive checks that must find a leader's link slow. Fewer could be a burst.
-const SLOW_CHECKS: u32 = 3;
-/// Time for which the node then declines transfers. The controller would otherwise return the
-/// leadership immediately.
+/// Consecutive checks that must find a leader's round trips long. Fewer could be a burst.
+const DELAYED_CHECKS: u32 = 3;
+/// Consecutive checks that must find a quorum behind slow links. The transport has already ruled
+/// out a burst.
+const CONGESTED_CHECKS: u32 = 2;
+/// Time in which the followers' link must carry what this node sends in [`TEST_SECONDS`].
+const TEST_TIME: Duration = Duration::from_millis(500);
+const TEST_SECONDS: u64 = 2;
+/// Minimum bytes of that test. Other traffic may leave the entries little of a link, and the
+/// followers' equally slow one would then seem better.
+const TEST_BYTES_MIN: u32 = 256 << 10;
+/// Pause after a failed test, which has taken bandwidth from a slow link.
+const TEST_PAUSE: Duration = Duration::from_secs(5);
+/// Time for which a node that has resigned declines transfers. The controller would otherwise
+/// return the leadership immediately.
 const DECLINE_PERIOD: Duration = Duration::from_secs(60);
 
 /// What the latest checks saw of a leader.
@@ -32,33 +48,43 @@ const DECLINE_PERIOD: Duration = Duration::from_secs(60);
 struct Seen {
     /// Its progress towards the pending entries, and when that was first seen.
     waiting: Option<(CommitProgress, Instant)>,
-    /// Consecutive checks that found its link slow.
-    slow_checks: u32,
+    /// Consecutive checks that found its round trips long.
+    delayed_checks: u32,
+    /// Consecutive checks that found no quorum without a slow link.
+    congested_checks: u32,
 }
 
 impl Seen {
-    async fn next(self, group: &Group) -> Seen {
-        let slow_checks = if group.leads_over_slow_link() { self.slow_checks + 1 } else { 0 };
+    async fn next(self, group: &Group, links: &[SlowLink]) -> Seen {
+        let delayed_checks = if group.leads_over_slow_link() { self.delayed_checks + 1 } else { 0 };
+        let (voters, slow) = (followers(group).len() + 1, slow_followers(group, links).len());
+        let congested_checks = if 2 * slow >= voters { self.congested_checks + 1 } else { 0 };
+        // Its question may wait behind another shard's entry.
+        let awaits_snapshot = timeout(CHECK_INTERVAL, group.awaits_snapshot());
         let waiting = match (group.commit_progress(), self.waiting) {
             (None, _) => None,
-            (Some(_), _) if group.awaits_snapshot().await => None,
+            // A slow link moves bytes, so the entries will arrive.
+            (Some(_), _) if slow > 0 => None,
+            (Some(_), _) if awaits_snapshot.await == Ok(true) => None,
             (Some(progress), Some((earlier, since))) if earlier == progress => {
                 Some((progress, since))
             }
             (Some(progress), _) => Some((progress, Instant::now())),
         };
-        Seen { waiting, slow_checks }
+        Seen { waiting, delayed_checks, congested_checks }
     }
 
-    /// Returns why the leader must resign, if it must.
-    async fn reason_to_resign(self, group: &Group, wait_max: Duration) -> Option<&'static str> {
-        if self.waiting.is_some_and(|(_, since)| since.elapsed() >= wait_max) {
-            return Some("no entry reaches a quorum");
-        }
-        // Slow disks of the followers would delay any other leader as well.
-        let is_slow = self.slow_checks >= SLOW_CHECKS && !group.reaches_quorum_quickly().await;
-        is_slow.then_some("a round trip to a quorum nearly takes a lease")
+    fn is_congested(self) -> bool {
+        self.congested_checks >= CONGESTED_CHECKS
     }
+}
+
+/// The tests of whether the followers' links are faster than this node's.
+#[derive(Default)]
+struct Comparisons {
+    /// Failed tests, which select the next pair of followers: one of them may be slow too.
+    failures: usize,
+    paused_until: Option<Instant>,
 }
 
 impl Host {
@@ -70,27 +96,91 @@ impl Host {
     /// Makes leaders resign that commit nothing, or only over a slow link.
     pub(super) async fn watch_commits(self: Arc<Self>) {
         let mut leaders: BTreeMap<ReplicaId, Seen> = BTreeMap::new();
-        let wait_max = self.context.timing.lease() * RESIGN_LEASES;
+        let mut comparisons = Comparisons::default();
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
-            let (mut before, mut resigning) = (std::mem::take(&mut leaders), Vec::new());
+            let links = self.context.transport.slow_links();
+            let mut before = std::mem::take(&mut leaders);
+            let (mut checked, mut pairs) = (Vec::new(), Vec::new());
             for group in self.groups().into_iter().filter(|group| group.leads()) {
-                let seen = before.remove(&group.replica()).unwrap_or_default().next(&group).await;
+                let seen = before.remove(&group.replica()).unwrap_or_default();
+                let seen = seen.next(&group, &links).await;
                 leaders.insert(group.replica(), seen);
-                resigning.push(self.resign_if_due(group, seen, wait_max));
+                if seen.is_congested() {
+                    pairs.extend(slow_followers(&group, &links).first_chunk::<2>().copied());
+                }
+                checked.push((group, seen));
             }
-            join_all(resigning).await;
+            let is_slowest = self.are_others_faster(&pairs, &links, &mut comparisons).await;
+            let resign = |(group, seen)| self.resign_if_due(group, seen, is_slowest);
+            join_all(checked.into_iter().map(resign)).await;
         }
     }
 
-    async fn resign_if_due(&self, group: Arc<Group>, seen: Seen, wait_max: Duration) {
-        let Some(reason) = seen.reason_to_resign(&group, wait_max).await else { return };
+    /// Returns whether the link within one of the `pairs` is much faster than all `links` together.
+    async fn are_others_faster(
+        &self,
+        pairs: &[[NodeId; 2]],
+        links: &[SlowLink],
+        comparisons: &mut Comparisons,
+    ) -> bool {
+        if pairs.is_empty() || comparisons.paused_until.is_some_and(|at| Instant::now() < at) {
+            return false;
+        }
+        let bytes = links.iter().map(|link| link.bytes_per_second).sum::<u64>() * TEST_SECONDS;
+        // A node that sends more is busy rather than slow.
+        let Ok(bytes @ ..=LinkTest::BYTES_MAX) = u32::try_from(bytes) else { return false };
+        let [from, to] = pairs[comparisons.failures % pairs.len()];
+        let test = LinkTest { from, to, bytes: bytes.max(TEST_BYTES_MIN), within: TEST_TIME };
+        let is_faster = self.context.transport.test_link(test).await == Some(true);
+        if !is_faster {
+            comparisons.failures += 1;
+            comparisons.paused_until = Some(Instant::now() + TEST_PAUSE);
+        }
+        is_faster
+    }
+
+    async fn resign_if_due(&self, group: Arc<Group>, seen: Seen, is_slowest: bool) {
+        let wait_max = self.context.timing.lease() * RESIGN_LEASES;
+        let reason = if seen.waiting.is_some_and(|(_, since)| since.elapsed() >= wait_max) {
+            "no entry reaches a quorum"
+        } else if seen.is_congested() && is_slowest {
+            "entries wait for this node's link, and the followers have a faster one"
+        } else if seen.delayed_checks >= DELAYED_CHECKS && self.is_own_delay(&group).await {
+            "a round trip to a quorum nearly takes a lease"
+        } else {
+            return;
+        };
         if group.resign().await {
             tracing::warn!(shard = %group.shard(), "{reason}: resigning");
             *self.context.declines_until.lock() = Some(Instant::now() + DECLINE_PERIOD);
         }
     }
+
+    /// Returns whether another leader may have shorter round trips. Slow disks of the followers, or
+    /// a delay between them, would delay it as well.
+    async fn is_own_delay(&self, group: &Group) -> bool {
+        if group.reaches_quorum_quickly().await {
+            return false;
+        }
+        let Some([from, to]) = followers(group).first_chunk::<2>().copied() else { return true };
+        let test = LinkTest { from, to, bytes: 0, within: self.context.timing.heartbeat };
+        self.context.transport.test_link(test).await != Some(false)
+    }
+}
+
+/// Returns the nodes of a leader's other voters.
+fn followers(group: &Group) -> Vec<NodeId> {
+    let others = group.status().members.into_iter().filter(|(id, _)| *id != group.replica().0);
+    others.filter(|(_, it)| it.role == Role::Voter).map(|(_, it)| it.node).collect()
+}
+
+/// Returns those of them that are behind one of `links`.
+fn slow_followers(group: &Group, links: &[SlowLink]) -> Vec<NodeId> {
+    let mut nodes = followers(group);
+    nodes.retain(|node| links.iter().any(|link| link.node == *node));
+    nodes
 }

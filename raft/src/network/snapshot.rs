@@ -4,6 +4,7 @@
 //! manifests and the directory swap; the state machine creates the checkpoints.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -34,8 +35,8 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial and maximum retry delay for a receiver that is offline or declines a snapshot.
 const OFFER_PAUSE: Duration = Duration::from_millis(100);
 const OFFER_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Timeout of a chunk, which takes one write. The chunk is then resent, because the disk may just
-/// be slow.
+/// Timeout of a chunk from its arrival, which takes one write. The chunk is then resent, because
+/// the disk may just be slow.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reserving space for a large shard, or verifying and installing it. Installation is
 /// polled again indefinitely, because a new transfer would take as long.
@@ -45,6 +46,9 @@ const BURST_MAX: Duration = Duration::from_secs(1);
 /// Idle time after which the receiver drops a transfer and frees its slot. The sender retries an
 /// unreachable receiver for as long.
 const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(30);
+/// Interval at which a sender shows that it is not idle. On a slow link, a chunk may take longer
+/// than [`TRANSFER_IDLE_MAX`].
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Poll interval while waiting for chunk writes to finish.
 const WRITTEN_POLL: Duration = Duration::from_millis(2);
 /// Time for which the entries after a snapshot are retained once it is installed.
@@ -327,7 +331,11 @@ impl Snapshots {
                 other => return Err(refusal_reason(other)),
             }
         }
-        self.send_files(transport, to, transfer, &checkpoint, &manifest).await?;
+        tokio::select! {
+            biased;
+            sent = self.send_files(transport, to, transfer, &checkpoint, &manifest) => sent?,
+            never = keep_alive(transport, to, transfer) => match never {},
+        }
         // Only the receiver has work left, so free the slot for another follower.
         drop(slot);
         self.set_waiting(transfer, false);
@@ -591,6 +599,19 @@ fn can_preempt(other: &Receiving, vote: &Vote) -> Result<bool, String> {
     match vote.partial_cmp(&other.vote) {
         Some(std::cmp::Ordering::Greater | std::cmp::Ordering::Equal) => Ok(true),
         _ => Err("another snapshot is being received".to_owned()),
+    }
+}
+
+/// Keeps the receiver from dropping a transfer as idle. Every release counts a chunk as contact,
+/// even one of no file, which it refuses.
+async fn keep_alive(transport: &dyn Transport, to: Address, transfer: u64) -> Infallible {
+    let chunk =
+        PeerRequest::SnapshotChunk { transfer, file: u32::MAX, chunk: 0, data: Bytes::new() };
+    let chunk = chunk.encode();
+    loop {
+        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        // The real chunks find out whether the receiver is gone.
+        let _ = transport.ask(to, Lane::Control, chunk.clone(), OFFER_TIMEOUT).await;
     }
 }
 

@@ -19,7 +19,9 @@ use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::network::transport::{
+    Address, Lane, LinkTest, ResponseFuture, SlowLink, Transport, TransportError,
+};
 use coracle_raft::observer::{Observer, Stage};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::{NodeId, ShardId};
@@ -52,6 +54,10 @@ pub(crate) struct TestNet {
     pub(crate) refusing_appends: Mutex<BTreeSet<NodeId>>,
     /// Nodes that receive one append of at most 1 MiB per second.
     pub(crate) slow: Mutex<BTreeSet<NodeId>>,
+    /// Nodes whose links are reported as slow, and fail their tests.
+    pub(crate) slow_uplinks: Mutex<BTreeSet<NodeId>>,
+    /// Number of tests of a link between such nodes.
+    pub(crate) link_tests: AtomicUsize,
     /// Delay of every response to an append.
     pub(crate) append_delay: Mutex<Option<Duration>>,
     /// Whether heartbeats get that delay too, as from followers with slow syncs.
@@ -97,6 +103,18 @@ struct TestTransport {
 }
 
 impl Transport for TestTransport {
+    fn slow_links(&self) -> Vec<SlowLink> {
+        let is_slow = self.net.slow_uplinks.lock().contains(&self.from);
+        let others = (1..=3).map(NodeId).filter(|node| is_slow && *node != self.from);
+        others.map(|node| SlowLink { node, bytes_per_second: 62_500 }).collect()
+    }
+
+    fn test_link(&self, test: LinkTest) -> futures_util::future::BoxFuture<'static, Option<bool>> {
+        let is_slow = self.net.slow_uplinks.lock().contains(&test.from);
+        self.net.link_tests.fetch_add(usize::from(is_slow), Ordering::SeqCst);
+        Box::pin(std::future::ready(Some(!is_slow)))
+    }
+
     fn ask(&self, to: Address, lane: Lane, question: Bytes, timeout: Duration) -> ResponseFuture {
         if question == READ_INDEX {
             self.net.read_indexes.fetch_add(1, Ordering::SeqCst);

@@ -33,6 +33,7 @@ mod reclaim;
 mod voters;
 mod removal;
 mod ring_harness;
+mod slow_links;
 mod snapshots;
 mod split;
 mod merge;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_proto::peer::GroupMessage;
-use coracle_raft::network::transport::{Address, LinkTest, TransportError};
+use coracle_raft::network::transport::{Address, LinkTest};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::ReplicaId;
 use futures_util::future::BoxFuture;
@@ -55,11 +55,11 @@ pub(super) fn serve(
         let peer = hub.peer(NodeId(to)).ok_or_else(|| format!("node {to} is not known here"))?;
         let padding = request(peer.node, 0, vec![0; bytes as usize].into());
         let sent =
-            async { peer.lane(Connection::Appends).enqueue(padding, within)?.response().await };
+            async { peer.lane(Connection::Appends).enqueue(padding, within * 2)?.response().await };
         match timeout(within, sent).await {
             Ok(Ok(_)) => Ok(Bytes::from_static(&[1])),
-            Ok(Err(TransportError::Unreachable(why))) => Err(why),
-            _ => Ok(Bytes::from_static(&[0])),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Ok(Bytes::from_static(&[0])),
         }
     })
 }

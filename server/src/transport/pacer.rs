@@ -114,3 +114,31 @@ impl Pacer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn peer_that_refuses_marks_gets_whole_requests() {
+        let (now, body) = (Instant::now(), Bytes::from(vec![1; 4 << 20]));
+        let message = GroupMessage { call: 1, shard: 3, body, ..Default::default() };
+        let item = Some(Item::Group(message.clone()));
+        let mut queue = VecDeque::from([QueuedCall { call: 1, lingers: false, item, offset: 0 }]);
+        let mut pacer = Pacer::new(now);
+        let (first, _) = pacer.take(&mut queue, now);
+        assert!(matches!(&first.messages[..], [mark] if pieces::is_mark(mark)));
+        assert!(pacer.take(&mut queue, now).0.messages.is_empty());
+
+        let refusal = GroupMessage { unreachable: "no such replica".into(), ..Default::default() };
+        pacer.on_receipt(&refusal, true, now);
+        let (second, calls) = pacer.take(&mut queue, now);
+        assert!(second.messages[0] == message && calls == [1]);
+        assert!(pacer.window.is_in_transit(pacer.window.sent()));
+        let rate_after = |secs| pacer.window.congested_rate(now + Duration::from_secs(secs));
+        assert_eq!(rate_after(3), None, "the connection may carry nothing");
+        assert!(rate_after(5).is_some());
+    }
+}

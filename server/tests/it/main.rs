@@ -35,3 +35,4 @@ mod transport_lanes;
 mod transport_net;
 mod transport_harness;
 mod transport_real;
+mod transport_slow;

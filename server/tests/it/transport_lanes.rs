@@ -295,11 +295,13 @@ async fn vote_flushes_pending_heartbeats() {
 async fn queued_messages_are_batched_into_bounded_frames() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 2).await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
     net.links("n1", "n2:1", |way| way.frames.clear());
+    // The window would decide the size of frames with entries.
     let small: Vec<_> =
-        (0..1000).map(|i| nodes[0].ask(2, Lane::Appends, &format!("{i}"), LONG)).collect();
+        (0..1000).map(|i| nodes[0].ask(2, Lane::Control, &format!("{i}"), LONG)).collect();
     let body = "x".repeat(600 << 10);
-    let large: Vec<_> = (0..4).map(|_| nodes[0].ask(2, Lane::Appends, &body, LONG)).collect();
+    let large: Vec<_> = (0..4).map(|_| nodes[0].ask(2, Lane::Control, &body, LONG)).collect();
     assert!(join_all(small.into_iter().chain(large)).await.iter().all(|answer| answer.is_ok()));
     let frames = net.link("n1", "n2:1", true, |way| way.frames.clone());
     let sizes: Vec<_> = frames.iter().map(Vec::len).collect();

@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// The faults and recorded frames of one direction of a link.
 #[derive(Clone, Default)]
@@ -36,6 +37,8 @@ struct NetState {
     breaks: BTreeMap<String, u64>,
     /// Names that resolve to several addresses.
     names: BTreeMap<String, Vec<String>>,
+    /// By host: its bytes per second, and when it will have sent what is queued.
+    uplinks: BTreeMap<String, (u64, Instant)>,
 }
 
 /// All hosts and links.
@@ -76,6 +79,20 @@ impl MemoryNet {
     pub(crate) fn set_name(&self, name: &str, addresses: &[&str]) {
         let addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
         self.0.lock().names.insert(name.to_owned(), addresses);
+    }
+
+    /// Makes all that `host` sends wait in one queue, which empties at this rate.
+    pub(crate) fn set_uplink(&self, host: &str, bytes_per_second: u64) {
+        self.0.lock().uplinks.insert(host.to_owned(), (bytes_per_second, Instant::now()));
+    }
+
+    /// Queues bytes on a host's uplink, if it is limited. Returns when they will have left.
+    fn queue(&self, host: &str, bytes: usize) -> Option<Instant> {
+        let mut state = self.0.lock();
+        let (rate, free_at) = state.uplinks.get_mut(host)?;
+        let busy = Duration::from_secs_f64(bytes as f64 / *rate as f64);
+        *free_at = Instant::now().max(*free_at) + busy;
+        Some(*free_at)
     }
 
     fn breaks(&self, address: &str) -> u64 {
@@ -196,6 +213,10 @@ async fn carry(
             }
             (link.silent, link.delay)
         });
+        let sender = if outbound { name } else { address.split(':').next().unwrap_or(address) };
+        if let Some(sent_at) = net.queue(sender, len) {
+            tokio::time::sleep_until(sent_at).await;
+        }
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
