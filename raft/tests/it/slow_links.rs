@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use coracle_raft::types::NodeId;
 
-use crate::cluster::{TestCluster, until};
+use crate::cluster::TestCluster;
+use crate::learners::until;
 
 fn has_resigned(cluster: &TestCluster, node: NodeId) -> bool {
     cluster.nodes[&node].host.has_resigned()

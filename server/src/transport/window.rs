@@ -174,7 +174,9 @@ impl Window {
             Some(mark) if now >= mark.sent_at + MOVING_AGE => {
                 Some(per_second(mark.in_transit, now - mark.sent_at))
             }
-            _ => self.backlog.as_ref()?.rate,
+            Some(_) => self.backlog.as_ref()?.rate,
+            // No receipt ends a backlog whose requests were cancelled.
+            None => self.backlog.as_ref().filter(|backlog| now < backlog.since + MEMORY)?.rate,
         }
     }
 
