@@ -10,6 +10,7 @@ pub(crate) mod snapshot;
 pub(crate) mod outgoing;
 pub(crate) mod acks;
 mod heartbeats;
+mod probe;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use acks::Acks;
 use heartbeats::Heartbeats;
 use message::{PeerRequest, PeerResponse};
 use outgoing::{CommitNotices, Outgoing};
+use probe::Prober;
 use snapshot::{SnapshotData, Snapshots};
 use transport::{Address, Lane, Transport, TransportError};
 
@@ -43,8 +45,8 @@ use transport::{Address, Lane, Transport, TransportError};
 /// At 1 MiB each, a follower that is catching up uses at most a quarter of the lane, so it does not
 /// block other groups.
 const APPENDS_IN_FLIGHT_MAX: usize = 8;
-/// Timeout of an append, which includes the follower's sync. Longer than an ordinary stall, shorter
-/// than the hung-disk timeout.
+/// Timeout of an append from its arrival, which includes the follower's sync. Longer than an
+/// ordinary stall, shorter than the hung-disk timeout.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a vote, which takes a sync and may wait for others before it.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -189,7 +191,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         }
         let session = self.sessions.fetch_add(1, Ordering::Relaxed);
         let (transport, to) = (self.transport.clone(), self.to);
-        let mut outgoing = Outgoing::new(input, to, self.notices.clone());
+        let prober = Prober { transport: transport.clone(), to, session, timeout: APPEND_TIMEOUT };
+        let mut outgoing = Outgoing::new(prober.trim(input), to, self.notices.clone());
         let (mut first, mut accepts_entries) = (true, false);
         let (snapshots, acks) = (self.snapshots.clone(), self.acks.clone());
         // `ask` enqueues the request when called, so wire order equals stream order. `buffered`

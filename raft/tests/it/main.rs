@@ -34,6 +34,7 @@ mod voters;
 mod removal;
 mod ring_harness;
 mod slow_nodes;
+mod slow_links;
 mod snapshots;
 mod split;
 mod merge;
