@@ -31,8 +31,8 @@ const SHARE_DIVISOR: u64 = 2;
 const WATCH_PATIENCE: Duration = Duration::from_secs(1);
 /// The same for other calls. Longer, so that stalled watches go first.
 const CALL_PATIENCE: Duration = Duration::from_secs(5);
-/// Pieces of a stream that count as its fixed cost, like its other buffers. Flow control leaves this
-/// many in the connection, and nothing could free them.
+/// Pieces of a stream that count as its fixed cost, like its other buffers. Flow control leaves
+/// this many in the connection, and nothing could free them.
 const UNCOUNTED_PIECES: usize = 2;
 
 /// Wraps `routes` so that responses count against the byte budget, `budget_bytes`, until they are

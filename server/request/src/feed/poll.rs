@@ -4,8 +4,8 @@
 //! no write can fall between a read and the wait. A poll takes no admission permit, or it would
 //! delay a drain.
 //!
-//! Only leaders answer, except to a probe (see `reach`): a poll that confirms, waits for nothing and
-//! names no keyspace.
+//! Only leaders answer, except to a probe (see `reach`): a poll that confirms, waits for nothing
+//! and names no keyspace.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Decides whether this node is cut off from leaders, so that its watches should go elsewhere.
 //!
-//! A shard that is down for all nodes is no reason: its watches would wait on any node, and a client
-//! that resumes without arcs would need the other shards' history for the whole outage. So a node
-//! counts as cut off only in two cases:
+//! A shard that is down for all nodes is no reason: its watches would wait on any node, and a
+//! client that resumes without arcs would need the other shards' history for the whole outage. So a
+//! node counts as cut off only in two cases:
 //!
 //! - Another node reaches a leader that this one does not. A *probe* asks the shard's voters.
 //! - It reaches no leader at all. If the same holds for all nodes, no shard moves on, and `holds`

@@ -5,7 +5,7 @@
 //! names the version at which the cursors were read, so one from before a `seek` cannot replace one
 //! from after it.
 //!
-//! The holds that watches need (see `holds`) are added to each round's, and kept current in between.
+//! The holds that watches need (see `holds`) are added to each round's, and raised in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -124,8 +124,8 @@ impl Retention {
         }
     }
 
-    /// Updates the holds that watches need on the shards that this node serves. It reads no cursors,
-    /// so it also works while another shard is down.
+    /// Updates the holds that watches need on the shards that this node serves. It reads no
+    /// cursors, so it also works while another shard is down.
     pub async fn hold_for_watches(&self) {
         if self.peers.check_enabled().is_err() {
             return;
