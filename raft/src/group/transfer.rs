@@ -59,6 +59,10 @@ impl Group {
             if !successor::has_other_voter(&status, self.replica, to) {
                 return Err(GroupError::NotLeader { leader: None });
             }
+            // Where all voters are slow, the heartbeat counts from when a quorum has the entry.
+            if status.committed.map(|at| at.index) < required {
+                required_since = Instant::now();
+            }
             let is_outdated = required_since.elapsed() >= self.timing.heartbeat;
             if let Some(target) = self.ready_target(to, required).await {
                 *self.transferred_term.lock() = Some(status.term);
@@ -130,8 +134,7 @@ impl Group {
     }
 
     /// Returns whether this replica leads over a link so slow that a round trip to a quorum takes
-    /// most of a lease. The gap between heartbeats explains half of a lease at most; after two
-    /// leases the followers hold an election by themselves.
+    /// most of a lease. The gap between heartbeats explains half of a lease at most.
     pub(crate) fn leads_over_slow_link(&self) -> bool {
         let Ok(term) = self.raft_status.leader_term() else { return false };
         !self.leads_without_quorum()
@@ -139,7 +142,7 @@ impl Group {
     }
 
     /// Returns whether a quorum responds within a heartbeat interval to a request that needs no
-    /// disk. Heartbeats cannot show that: a follower responds to them only after its pending syncs.
+    /// disk. Heartbeats cannot show that: a follower of 0.2.0 responds only after its pending syncs.
     pub(crate) async fn reaches_quorum_quickly(&self) -> bool {
         let mut asks = Vec::new();
         for (id, member) in self.status().members {

@@ -46,8 +46,9 @@ const DECLINE_PERIOD: Duration = Duration::from_secs(60);
 /// What the latest checks saw of a leader.
 #[derive(Default, Clone, Copy)]
 struct Seen {
-    /// Its progress towards the pending entries, and when that was first seen.
-    waiting: Option<(CommitProgress, Instant)>,
+    /// Its progress towards the pending entries, and for how long that has not changed. The time
+    /// is counted in checks, so that a pause of this node does not count.
+    waiting: Option<(CommitProgress, Duration)>,
     /// Consecutive checks that found its round trips long.
     delayed_checks: u32,
     /// Consecutive checks that found no quorum without a slow link.
@@ -66,10 +67,10 @@ impl Seen {
             // A slow link moves bytes, so the entries will arrive.
             (Some(_), _) if slow > 0 => None,
             (Some(_), _) if awaits_snapshot.await == Ok(true) => None,
-            (Some(progress), Some((earlier, since))) if earlier == progress => {
-                Some((progress, since))
+            (Some(progress), Some((earlier, waited))) if earlier == progress => {
+                Some((progress, waited + CHECK_INTERVAL))
             }
-            (Some(progress), _) => Some((progress, Instant::now())),
+            (Some(progress), _) => Some((progress, Duration::ZERO)),
         };
         Seen { waiting, delayed_checks, congested_checks }
     }
@@ -145,7 +146,7 @@ impl Host {
 
     async fn resign_if_due(&self, group: Arc<Group>, seen: Seen, is_slowest: bool) {
         let wait_max = self.context.timing.lease() * RESIGN_LEASES;
-        let reason = if seen.waiting.is_some_and(|(_, since)| since.elapsed() >= wait_max) {
+        let reason = if seen.waiting.is_some_and(|(_, waited)| waited >= wait_max) {
             "no entry reaches a quorum"
         } else if seen.is_congested() && is_slowest {
             "entries wait for this node's link, and the followers have a faster one"
