@@ -159,6 +159,26 @@ pub struct NodeFacts {
     /// is being spared because its disk is nearly full.
     #[prost(uint64, repeated, tag = "7")]
     pub stalled: ::prost::alloc::vec::Vec<u64>,
+    /// The sender's monotonic clock in milliseconds, for the receiver to return. Absent up to release
+    /// 0.2.
+    #[prost(uint64, optional, tag = "8")]
+    pub stamp_ms: ::core::option::Option<u64>,
+    /// The latest stamps that the sender received, of at most 16 nodes.
+    #[prost(message, repeated, tag = "9")]
+    pub echoes: ::prost::alloc::vec::Vec<Echo>,
+}
+/// A returned stamp. It tells its node how old the reading in NodeFacts.wall_ms can be.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Echo {
+    /// The node that sent the stamp.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its NodeFacts.stamp_ms.
+    #[prost(uint64, tag = "2")]
+    pub stamp_ms: u64,
+    /// Milliseconds between the stamp's arrival and the reading of the wall clock, rounded down.
+    #[prost(uint64, tag = "3")]
+    pub held_ms: u64,
 }
 /// One frame.
 #[derive(Clone, PartialEq, ::prost::Message)]

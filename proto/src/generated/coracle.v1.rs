@@ -3499,7 +3499,7 @@ pub struct NodeStatusResponse {
     pub vitals: ::core::option::Option<NodeVitals>,
 }
 /// A node's version and its recent measurements. Recent means within about 30 seconds.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeVitals {
     /// Version of the running program.
     #[prost(string, tag = "1")]
@@ -3534,6 +3534,42 @@ pub struct NodeVitals {
     /// Shards led by this node in which one key takes so much load that no split can help.
     #[prost(uint64, repeated, tag = "11")]
     pub hot_shards: ::prost::alloc::vec::Vec<u64>,
+    /// Recent time in which the node's timers were overdue, in thousandths. Only a lateness of 50 ms or
+    /// more counts, and at most a second of each.
+    #[prost(uint64, tag = "12")]
+    pub late_permille: u64,
+    /// Recent scheduling periods in which its cgroup used up its CPU quota, in thousandths.
+    #[prost(uint64, tag = "13")]
+    pub cpu_throttled_permille: u64,
+    /// Recent time in which a task of its cgroup waited for a processor, in thousandths; 0 if unknown.
+    #[prost(uint64, tag = "14")]
+    pub cpu_pressure_permille: u64,
+    /// The settings that must be the same on all nodes. Empty up to release 0.2.
+    #[prost(message, repeated, tag = "15")]
+    pub shared_settings: ::prost::alloc::vec::Vec<SharedSetting>,
+    /// Links on which its entries or snapshots have queued for 10 s or more.
+    #[prost(message, repeated, tag = "16")]
+    pub slow_links: ::prost::alloc::vec::Vec<SlowLink>,
+}
+/// A link that moves fewer bytes than wait for it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowLink {
+    /// The receiving node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The measured rate.
+    #[prost(uint64, tag = "2")]
+    pub bytes_per_second: u64,
+}
+/// A setting that must be the same on all nodes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedSetting {
+    /// Its name, such as raft.heartbeat_interval.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its value. Equal values have the same text.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
 }
 /// See AdminService.TransferLeader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
