@@ -5,6 +5,12 @@ use std::collections::BTreeMap;
 use coracle_proto::v1::{self, Severity};
 
 use super::problem::Problem;
+use super::problem::Problem::{
+    AuditLost, CapacityLow, ClockSkew, CpuStarved, DiskFull, DiskSlow, Isolated, LeaderFlapping,
+    MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy, OperationStuck, Overloaded, QuorumLost,
+    RebalanceStalled, ReplicaDamaged, ReplicaLagging, ReplicaStalled, UnderReplicated,
+    WritesRefused,
+};
 
 /// Stands for the cluster where a node id is expected. No member has this id.
 pub(super) const CLUSTER: u64 = 0;
@@ -15,37 +21,71 @@ const TEXT_MAX: usize = 1_000;
 
 /// Returns the problems that can cause `problem`, the likeliest first. The relation has no cycle.
 pub(super) fn causes(problem: Problem) -> &'static [Problem] {
-    use Problem::{
-        AuditLost, CapacityLow, ClockSkew, DiskFull, DiskSlow, Isolated, LeaderFlapping, MemoryLow,
-        NetworkSlow, NoLeader, NodeDown, OldCopy, OperationStuck, Overloaded, QuorumLost,
-        RebalanceStalled, ReplicaDamaged, ReplicaLagging, UnderReplicated, WritesRefused,
-    };
     match problem {
         QuorumLost | UnderReplicated => {
             &[NodeDown, OldCopy, Isolated, DiskFull, ReplicaDamaged, ReplicaLagging]
         }
-        NoLeader => &[NodeDown, OldCopy, Isolated, DiskSlow, DiskFull, NetworkSlow, ReplicaLagging],
-        WritesRefused => &[DiskFull, ClockSkew, NodeDown, OldCopy, Isolated, DiskSlow],
+        NoLeader => &[
+            NodeDown,
+            OldCopy,
+            Isolated,
+            DiskSlow,
+            DiskFull,
+            CpuStarved,
+            NetworkSlow,
+            ReplicaLagging,
+        ],
+        WritesRefused => &[
+            DiskFull,
+            ClockSkew,
+            NodeDown,
+            OldCopy,
+            Isolated,
+            DiskSlow,
+            CpuStarved,
+            ReplicaStalled,
+            NetworkSlow,
+        ],
         Isolated => &[OldCopy, NodeDown],
-        NetworkSlow => &[Isolated, DiskSlow, DiskFull],
+        NetworkSlow => &[Isolated, DiskSlow, DiskFull, CpuStarved, ReplicaStalled],
+        ReplicaStalled => &[DiskFull, DiskSlow, ReplicaDamaged, CpuStarved],
         ReplicaLagging => &[
             NodeDown,
             OldCopy,
             Isolated,
             DiskFull,
             DiskSlow,
+            CpuStarved,
             ReplicaDamaged,
+            ReplicaStalled,
             NetworkSlow,
             MemoryLow,
             Overloaded,
         ],
-        LeaderFlapping => {
-            &[Isolated, DiskSlow, DiskFull, ClockSkew, NetworkSlow, MemoryLow, Overloaded]
-        }
-        Overloaded => &[DiskSlow, MemoryLow],
+        LeaderFlapping => &[
+            Isolated,
+            DiskSlow,
+            DiskFull,
+            CpuStarved,
+            ReplicaStalled,
+            ClockSkew,
+            NetworkSlow,
+            MemoryLow,
+            Overloaded,
+        ],
+        Overloaded => &[DiskSlow, ReplicaStalled, CpuStarved, MemoryLow],
         ReplicaDamaged | AuditLost => &[DiskFull],
         RebalanceStalled => &[NodeDown, Isolated, DiskFull, CapacityLow],
-        OperationStuck => &[NodeDown, Isolated, DiskFull, DiskSlow, ClockSkew, RebalanceStalled],
+        OperationStuck => &[
+            NodeDown,
+            Isolated,
+            DiskFull,
+            DiskSlow,
+            CpuStarved,
+            ReplicaStalled,
+            ClockSkew,
+            RebalanceStalled,
+        ],
         _ => &[],
     }
 }
@@ -148,6 +188,18 @@ impl Findings {
             self.positions.entry((problem, draft.node)).or_insert(self.drafts.len());
         }
         self.drafts.push(draft);
+    }
+
+    /// Adds a finding in place of mere information about the same problem and node.
+    pub(super) fn raise(&mut self, draft: Draft) {
+        let is_same = |other: &Draft| (other.problem, other.node) == (draft.problem, draft.node);
+        match self.drafts.iter().position(is_same).zip(draft.problem) {
+            Some((position, problem)) => {
+                self.positions.insert((problem, draft.node), position);
+                self.drafts[position] = draft;
+            }
+            None => self.add(draft),
+        }
     }
 
     pub(super) fn has(&self, problem: Problem, node: u64) -> bool {

@@ -33,9 +33,12 @@ impl SickNode {
 
     /// Returns whether the node's replicas still accept writes and so count toward fault tolerance.
     fn can_write(&self) -> bool {
-        use Problem::{DiskFull, DiskSlow, Isolated, OldCopy, ReplicaLagging};
+        use Problem::{DiskFull, DiskSlow, Isolated, OldCopy, ReplicaLagging, ReplicaStalled};
         let problem = Problem::from_name(&self.problem);
-        !matches!(problem, Some(DiskFull | DiskSlow | Isolated | OldCopy | ReplicaLagging))
+        !matches!(
+            problem,
+            Some(DiskFull | DiskSlow | Isolated | OldCopy | ReplicaLagging | ReplicaStalled)
+        )
     }
 }
 

@@ -14,6 +14,7 @@ mod reported;
 mod vitals;
 mod replicas;
 mod capacity;
+mod settings;
 mod operations;
 mod outcome;
 mod health;

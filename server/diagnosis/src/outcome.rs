@@ -10,7 +10,7 @@ use super::finding::{Draft, Findings, Group};
 use super::problem::Problem;
 use super::snapshot::Snapshot;
 use super::view::View;
-use super::{capacity, operations, reach, replicas, reported, vitals};
+use super::{capacity, operations, reach, replicas, reported, settings, vitals};
 
 /// Causes per response. Nobody reads more, and it bounds the response's size.
 const FINDINGS_MAX: usize = 100;
@@ -67,10 +67,12 @@ fn find(view: &View<'_>) -> Findings {
     // Later rules look up what earlier ones found.
     reach::find(view, &mut findings);
     reported::find(view, &mut findings);
+    reach::slow_links(view, &mut findings);
     vitals::find(view, &mut findings);
     replicas::find_by_node(view, &mut findings);
     replicas::find_by_shard(view, &mut findings);
     capacity::find(view, &mut findings);
+    settings::find(view, &mut findings);
     operations::find(view, &mut findings);
     findings
 }

@@ -68,12 +68,16 @@ problems! {
         "Shards have fewer working voters than configured."
     ReplicaLagging "replica_lagging" Warning 5
         "A node's voters are far behind their leaders."
+    ReplicaStalled "replica_stalled" Warning 3
+        "A node has replicas that cannot apply their committed entries."
     ReplicaDamaged "replica_damaged" Warning 1
         "A node has replicas with damaged files."
     DiskFull "disk_full" Critical 1
         "A node has less free disk space than its reserve."
     DiskSlow "disk_slow" Critical 5
         "A node's disk takes too long to sync the log."
+    CpuStarved "cpu_starved" Warning 5
+        "A node gets too little processor time, so its timers run late."
     ClockSkew "clock_skew" Warning 3
         "A node's clock is 100 ms or more off the others."
     MemoryLow "memory_low" Warning 5
@@ -96,6 +100,8 @@ problems! {
         "The cluster lacks the disk space or processors to do without one node."
     VersionMismatch "version_mismatch" Info 60
         "Nodes run different versions."
+    SettingsDiffer "settings_differ" Warning 10
+        "Nodes have different values of a setting that must be the same on all."
     NotInitialized "not_initialized" Warning 10
         "A node runs, but belongs to no cluster."
     CredentialExpiring "credential_expiring" Warning 10

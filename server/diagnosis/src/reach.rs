@@ -1,4 +1,4 @@
-//! Finds nodes that are down, starting or cut off, and broken links between nodes.
+//! Finds nodes that are down, starting or cut off, and broken or slow links between nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -216,6 +216,38 @@ fn broken_links(view: &View<'_>, findings: &mut Findings) {
             let evidence = format!("has no contact with {others}, although they run");
             let advice = format!("repair the network between n{node} and {others}");
             findings.add(Draft::new(Problem::NetworkSlow, *node, evidence).advice(advice));
+        }
+    }
+}
+
+/// Finds links on which entries queue. Each is listed under the end that has more of them, or else
+/// under its receiver. Either end can cause it, by a lack of processor time for example.
+pub(super) fn slow_links(view: &View<'_>, findings: &mut Findings) {
+    let runs = |node: u64| {
+        view.members.contains_key(&node) && !view.is_down(node) && !view.is_restarting(node)
+    };
+    let mut links: Vec<(u64, u64, u64)> = Vec::new();
+    for (from, status) in view.reports().filter(|(node, _)| runs(*node)) {
+        let slow = status.vitals.iter().flat_map(|vitals| &vitals.slow_links);
+        links
+            .extend(slow.filter(|it| runs(it.node)).map(|it| (from, it.node, it.bytes_per_second)));
+    }
+    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+    for node in links.iter().flat_map(|(from, to, _)| [*from, *to]) {
+        *counts.entry(node).or_default() += 1;
+    }
+    // The slowest link of a node stands for all of them.
+    links.sort_by_key(|(.., rate)| *rate);
+    let mut listed = BTreeSet::new();
+    for (from, to, rate) in links {
+        let node = if counts[&from] > counts[&to] { from } else { to };
+        let is_new = listed.insert((from.min(to), from.max(to)));
+        if is_new && !findings.has(Problem::NetworkSlow, node) {
+            let kbits = rate / 125;
+            let evidence =
+                format!("entries from n{from} to n{to} queue on a link of {kbits} kbit/s");
+            let draft = remedy::for_node(view, Problem::NetworkSlow, node, &evidence);
+            findings.add(draft.suspect([from, to]));
         }
     }
 }

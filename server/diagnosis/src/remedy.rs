@@ -40,6 +40,14 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
             "test the disk and memory of n{node}, unless it runs on an old copy of its data; the \
              controller rebuilds each replica whose shard has a quorum. See coracle operation ls"
         ),
+        Problem::ReplicaStalled => format!(
+            "check the disk that holds the shards of n{node}, and its log; restart n{node} if the \
+             disk works"
+        ),
+        Problem::CpuStarved => format!(
+            "give n{node} more processor time: raise its CPU limit, stop other programs on its \
+             machine, or add a node"
+        ),
         Problem::ClockSkew => {
             format!("correct the clock of n{node}, and check that NTP runs there")
         }

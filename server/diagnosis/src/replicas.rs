@@ -6,12 +6,14 @@ use coracle_proto::v1::{self, NodeStatusResponse, ReplicaRole};
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
-use super::remedy;
-use super::text::{count, shards_with_verb};
+use super::text::{count, node_list, shards_with_verb};
 use super::view::{ShardView, View};
+use super::{remedy, vitals};
 
 /// Lag beyond which a voter no longer adds fault tolerance.
 pub(super) const LAG_MAX_MS: u64 = 10_000;
+/// Silence from which a voter no longer supports its leader: the default lease.
+const SILENT_MS: u64 = 500;
 
 /// The lagging voters of one node.
 #[derive(Default)]
@@ -104,6 +106,11 @@ pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
         let (working, failed): (Vec<u64>, Vec<u64>) =
             shard.voters.iter().copied().partition(|node| view.may_vote(shard, *node));
         let mut note = |problem: Problem, suspects: &[u64]| {
+            let lacks_cause = matches!(problem, Problem::NoLeader | Problem::WritesRefused)
+                && findings.culprit(problem, suspects).is_none();
+            if let Some(cause) = lacks_cause.then(|| vitals::mild_cause(view, suspects)).flatten() {
+                findings.raise(cause);
+            }
             let culprit = findings.culprit(problem, suspects);
             affected.entry((problem, culprit)).or_default().push(shard.id);
         };
@@ -141,6 +148,8 @@ fn is_leaderless(view: &View<'_>, shard: &ShardView<'_>, working: &[u64]) -> boo
 
 fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -> Draft {
     let have = shards_with_verb(shards, "has", "have");
+    let first = shards.first().and_then(|shard| view.shards.get(shard));
+    let example = first.map(|shard| example(shard, shards.len())).unwrap_or_default();
     let (evidence, advice) = match problem {
         Problem::QuorumLost => (
             format!("{have} no majority of working voters"),
@@ -148,13 +157,14 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
              backup into a new cluster",
         ),
         Problem::NoLeader => (
-            format!("{have} no leader"),
+            format!("{have} no leader{example}"),
             "an election takes seconds; if this lasts, check the network between the voters. See \
              coracle shard ls",
         ),
         Problem::WritesRefused => (
-            format!("{} writes: {refusal}", shards_with_verb(shards, "refuses", "refuse")),
-            "remove the cause; writes then resume automatically",
+            format!("{} writes: {refusal}{example}", shards_with_verb(shards, "refuses", "refuse")),
+            "check the load, disks and network of the shard's nodes; writes resume when the cause \
+             ends. See coracle shard ls",
         ),
         _ => {
             let running = view.members.keys().filter(|node| !view.is_down(**node)).count();
@@ -166,6 +176,21 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
         }
     };
     Draft::new(problem, CLUSTER, evidence).advice(advice)
+}
+
+/// Names the first of `affected` shards, with its voters or those that its leader does not hear.
+fn example(shard: &ShardView<'_>, affected: usize) -> String {
+    let name = format!("{}shard {}", if affected > 1 { "such as " } else { "" }, shard.id);
+    let Some(leader) = shard.leader else {
+        return format!(" ({name} on {})", node_list(&shard.voters));
+    };
+    let led = shard.groups.iter().filter(|(node, _)| *node == leader);
+    let members = led.flat_map(|(_, group)| &group.members);
+    let silent = members.filter(|it| it.role() == ReplicaRole::Voter && it.heard_ms >= SILENT_MS);
+    match silent.map(|member| member.node).collect::<Vec<_>>().as_slice() {
+        [] => format!(" ({name}, led by n{leader})"),
+        silent => format!(" ({name}, led by n{leader}, does not hear {})", node_list(silent)),
+    }
 }
 
 /// Returns the shards that an observer without a majority has asked in vain for a quorum.

@@ -2,6 +2,7 @@
 
 mod availability;
 mod resources;
+mod slowness;
 mod reports;
 mod tolerance;
 

@@ -15,6 +15,13 @@ const SYNC_SLOW_US: u64 = 150_000;
 const SYNC_OUTLIER_FACTOR: u64 = 5;
 /// Sync time (p99) that is too slow however the other disks do.
 const SYNC_TOO_SLOW_US: u64 = 500_000;
+/// Time with overdue timers from which a node is starved. Under less, it still does its work.
+const LATE_PERMILLE: u64 = 500;
+/// Time with overdue timers that can explain why a shard has no working leader.
+const LATE_SUSPECT_PERMILLE: u64 = 100;
+/// Throttled periods from which a node is starved, if it also uses that much of its limit. A node
+/// that uses less shares the quota, and only its timers show whether it suffers.
+const THROTTLED_PERCENT: u64 = 80;
 /// Memory use that leaves too little for a burst of requests or a compaction.
 const MEMORY_PERCENT: u128 = 90;
 /// Share and number of refused requests from which a node is overloaded. Clients retry fewer
@@ -31,6 +38,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         let Some(vitals) = &status.vitals else { continue };
         let found = [
             disk_slow(view, node, vitals),
+            is_starved(vitals).then(|| cpu_starved(view, node, vitals)),
             memory_low(view, node, vitals),
             overloaded(view, node, vitals),
             hot_key(view, node, vitals),
@@ -45,6 +53,39 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
             findings.add(remedy::for_node(view, Problem::LeaderFlapping, node, &evidence));
         }
     }
+}
+
+/// Returns the slowest disk among `nodes`, or else the latest timers, if they can explain why a
+/// shard has no working leader. Without such a shard they would need no action.
+pub(super) fn mild_cause(view: &View<'_>, nodes: &[u64]) -> Option<Draft> {
+    let all =
+        || nodes.iter().filter_map(|node| Some((*node, view.status(*node)?.vitals.as_ref()?)));
+    let (node, vitals) = all().max_by_key(|(_, vitals)| vitals.sync_p99_us)?;
+    if let Some(draft) = disk_slow(view, node, vitals) {
+        return Some(draft.severity(Severity::Warning));
+    }
+    let (node, vitals) = all().max_by_key(|(_, vitals)| vitals.late_permille)?;
+    (vitals.late_permille >= LATE_SUSPECT_PERMILLE).then(|| cpu_starved(view, node, vitals))
+}
+
+/// Pressure alone proves nothing: on a busy machine, some task always waits.
+fn is_starved(vitals: &NodeVitals) -> bool {
+    let used = percent(vitals.cpu_millicores, vitals.cpu_limit_millicores);
+    let is_throttled = vitals.cpu_throttled_permille / 10 >= THROTTLED_PERCENT;
+    vitals.late_permille >= LATE_PERMILLE || is_throttled && used >= u128::from(THROTTLED_PERCENT)
+}
+
+fn cpu_starved(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Draft {
+    let figures = [
+        ("its timers were overdue", vitals.late_permille),
+        ("its CPU limit throttled it", vitals.cpu_throttled_permille),
+        ("its cgroup waited for a processor", vitals.cpu_pressure_permille),
+    ];
+    let figures = figures.into_iter().filter(|(_, permille)| *permille >= 10);
+    let describe =
+        |(what, permille): (&str, u64)| format!("{what} {} % of the time", permille / 10);
+    let evidence = figures.map(describe).collect::<Vec<_>>().join("; ");
+    remedy::for_node(view, Problem::CpuStarved, node, &evidence)
 }
 
 fn disk_slow(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Option<Draft> {
