@@ -1,5 +1,8 @@
 //! Limits the requests and bytes in flight and the open scans. Nothing is queued: over a limit the
 //! node returns `OVERLOADED` immediately and relies on the caller's backoff.
+//!
+//! Requests share the runtime with Raft. When they delay its timers, the node admits fewer of them,
+//! so that heartbeats and votes stay in time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -19,6 +22,12 @@ const SCANS_OPEN_MAX: usize = 256;
 /// Memory held by a scan whose reader has stalled: one page in the connection's buffer and the next
 /// one. All scans together may hold half of the byte budget, so a small budget allows fewer scans.
 const STALLED_SCAN_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
+/// Lateness of timers from which requests give way: a heartbeat interval, and a fifth of the lease.
+/// A saturated node with enough processor time stays far below it.
+const DELAY_MAX: Duration = Duration::from_millis(100);
+/// Requests in flight that delay never refuses. They fill batches, and a tenth of a core serves
+/// them within their timeouts. If timers stay late with so few, requests are not the cause.
+const REQUESTS_MIN: usize = 256;
 
 /// Counters and limits for the work in flight on a node.
 ///
@@ -26,6 +35,11 @@ const STALLED_SCAN_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
 /// scan slots.
 pub struct Admission {
     requests_max: usize,
+    /// Requests in flight from which the node refuses more because its timers run late. It has no
+    /// effect from `requests_max` on.
+    requests_paced: AtomicUsize,
+    /// Whether the previous timer was late.
+    was_late: AtomicBool,
     bytes_max: u64,
     scans_max: usize,
     requests: AtomicUsize,
@@ -42,6 +56,8 @@ impl Admission {
         let affordable = usize::try_from(bytes_max / 2 / STALLED_SCAN_BYTES).unwrap_or(usize::MAX);
         Arc::new(Admission {
             requests_max,
+            requests_paced: AtomicUsize::new(requests_max),
+            was_late: AtomicBool::new(false),
             bytes_max,
             scans_max: affordable.clamp(1, SCANS_OPEN_MAX),
             requests: AtomicUsize::new(0),
@@ -63,6 +79,23 @@ impl Admission {
         self.starting.store(starting, Ordering::Release);
     }
 
+    /// Adapts the limit on requests to how `late` a periodic timer fired.
+    ///
+    /// From the second late timer in a row, each takes a quarter off the requests in flight; a
+    /// single one may have met a pause. Each timer that is well in time adds an eighth.
+    pub fn follow_delay(&self, late: Duration) {
+        let was_late = self.was_late.swap(late >= DELAY_MAX, Ordering::Relaxed);
+        let (limit, in_flight) = (self.requests_paced.load(Ordering::Relaxed), self.in_flight().0);
+        let next = if late < DELAY_MAX / 2 {
+            limit.saturating_add(limit / 8)
+        } else if late >= DELAY_MAX && was_late && in_flight > REQUESTS_MIN {
+            (limit.min(in_flight) / 4 * 3).max(REQUESTS_MIN)
+        } else {
+            limit
+        };
+        self.requests_paced.store(next.min(self.requests_max), Ordering::Relaxed);
+    }
+
     /// Admits a request of `bytes` until the permit is dropped. Also succeeds during shutdown: a
     /// late request has nowhere else to go and is forwarded to the new leader.
     pub fn admit(self: &Arc<Self>, bytes: u64) -> Result<Permit, Fault> {
@@ -70,16 +103,26 @@ impl Admission {
     }
 
     /// Admits one part of a long-running request: a scan page or a delete-range step. Rejects
-    /// clients during shutdown; they resume on another node with their last token.
+    /// clients during shutdown; they resume on another node with their last token. Delay refuses
+    /// no part, because that would end work that is half done.
     pub fn admit_part(self: &Arc<Self>, bytes: u64, origin: Origin) -> Result<Permit, Fault> {
         if origin == Origin::Client && self.shutdown.is_cancelled() {
             return Err(Fault::new(Reason::Draining, "this node is shutting down"));
         }
-        self.admit(bytes)
+        self.take_permit(1, bytes)
     }
 
     /// Like [`admit`](Self::admit), for several requests that are served as one batch.
     pub fn admit_all(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
+        // A batch may exceed this limit, since its requests would cost more one by one.
+        let paced = self.requests_paced.load(Ordering::Relaxed);
+        if paced < self.requests_max && self.requests.load(Ordering::Acquire) >= paced {
+            return Err(overloaded(&format!("{paced} requests while it lacks processor time")));
+        }
+        self.take_permit(requests, bytes)
+    }
+
+    fn take_permit(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
         let add = |current: usize| Some(current + requests).filter(|sum| *sum <= self.requests_max);
         let added = self.requests.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
         added.map_err(|_| overloaded("limits.requests_in_flight"))?;
@@ -234,6 +277,38 @@ mod tests {
         assert_eq!(admission.admit_part(0, Origin::Client).err().unwrap().reason, Reason::Draining);
         assert!(admission.admit(0).is_ok(), "a late call is served");
         assert!(admission.admit_part(0, Origin::Peer).is_ok());
+    }
+
+    /// Returns how many requests are admitted after timers with these delays, which all found
+    /// `offered` requests, or as many as were admitted.
+    fn admitted_after(admission: &Arc<Admission>, offered: usize, delays_ms: &[u64]) -> usize {
+        let admit = || std::iter::from_fn(|| admission.admit(0).ok());
+        for delay_ms in delays_ms {
+            let _permits: Vec<Permit> = admit().take(offered).collect();
+            admission.follow_delay(Duration::from_millis(*delay_ms));
+        }
+        let permits: Vec<Permit> = admit().collect();
+        permits.len()
+    }
+
+    #[test]
+    fn late_timers_lower_the_limit_to_a_floor_until_they_are_in_time() {
+        let admission = Admission::new(4_000, 100, CancellationToken::new());
+        assert_eq!(admitted_after(&admission, 2_000, &[150, 150]), 1_500);
+        assert_eq!(admitted_after(&admission, 2_000, &[900; 20]), REQUESTS_MIN);
+        let batch = admission.admit_all(1_000, 0).unwrap();
+        assert_eq!(admission.admit(0).err().unwrap().reason, Reason::Overloaded);
+        assert!(admission.admit_part(0, Origin::Client).is_ok());
+        drop(batch);
+        assert_eq!(admitted_after(&admission, 0, &[1; 30]), 4_000);
+    }
+
+    #[test]
+    fn saturation_pauses_and_other_programs_leave_the_limit() {
+        let admission = Admission::new(4_000, 100, CancellationToken::new());
+        assert_eq!(admitted_after(&admission, 4_000, &[99; 5]), 4_000);
+        assert_eq!(admitted_after(&admission, 4_000, &[60_000, 70, 60_000, 70]), 4_000);
+        assert_eq!(admitted_after(&admission, REQUESTS_MIN, &[900; 5]), 4_000);
     }
 
     #[test]
