@@ -17,6 +17,7 @@ mod gossip;
 mod keyspace_cleanup;
 mod member;
 mod vitals;
+mod lateness;
 mod planned_stops;
 mod context;
 mod gauges;
@@ -134,6 +135,7 @@ impl Node {
             crate::rpc::http::serve(http, probe.clone(), ctx.tls.clone(), exec.clone(), stop);
         exec.spawn("http listener", Box::pin(metrics));
         exec.spawn("health", Box::pin(async move { probe.publish(health).await }));
+        exec.spawn("watch lateness", Box::pin(ctx.clone().watch_lateness()));
         exec.spawn("watch problems", Box::pin(ctx.clone().watch_problems()));
         if let Some(tls) = ctx.tls.clone() {
             let reloading = tls.keep_reloading(exec.clone(), ctx.stop.clone());

@@ -12,10 +12,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 mod cluster_time;
+mod sample;
+mod round_trips;
 #[cfg(test)]
 mod tests;
 
+pub use round_trips::RoundTrips;
+
 use cluster_time::{ClusterTime, millis};
+use sample::Sample;
 
 /// Source of wall time. In simulation it can jump, drift or stop.
 pub trait Clock: Send + Sync + 'static {
@@ -40,8 +45,8 @@ impl Clock for RealClock {
 /// Maximum number of samples kept per peer.
 const SAMPLES_MAX: usize = 8;
 
-/// Window within which the sample with the latest time wins. Network and scheduling delays make a
-/// clock look behind. A clock that really was set back shows after this window.
+/// Window within which the sample with the latest time wins, among those of unknown delay. Delay
+/// makes a clock look behind. A clock that really was set back shows after this window.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Lifetime of a sample. Orders of magnitude above the heartbeat interval, yet short enough that a
@@ -51,6 +56,10 @@ const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Lifetime of the cached median. Every check compares the wall clock with it, so a local jump
 /// shows immediately and a peer's jump after this time.
 const MEDIAN_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// Time for reading the clocks from which the process has paused in between, so that the monotonic
+/// and the wall time do not belong together.
+const READING_MAX: Duration = Duration::from_millis(20);
 
 /// Divisor for the drift allowed between two unsynchronized clocks: 100 ppm, twice that of quartz.
 const DRIFT_DIVISOR: u32 = 10_000;
@@ -63,7 +72,9 @@ const ADOPT_LEAD_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 /// Samples of the peers' wall clocks, from which this node's offset and cluster time are derived.
 ///
 /// A sample is a peer's wall time at a monotonic instant. It is extrapolated with the monotonic
-/// clock only, so a jump of the local wall clock shows without a new sample.
+/// clock only, so a jump of the local wall clock shows without a new sample. It is as uncertain as
+/// its round trip is long ([`RoundTrips`]), up to a second, and only an offset beyond that
+/// uncertainty counts.
 ///
 /// The reference is the median of the voting clocks, including this node's. While most are correct,
 /// only the node with the wrong clock finds itself out of bounds. If the clocks split into two
@@ -72,7 +83,7 @@ const ADOPT_LEAD_MS: u64 = 4 * CLOCK_BOUND.as_millis() as u64;
 /// apart. If no majority is near the median, a clock that is much closer to the last agreed time
 /// wins too.
 ///
-/// A corrected clock counts as wrong until its old samples are gone: for one second, or up to
+/// A corrected clock counts as wrong until its old samples are gone: for up to one second, or
 /// ten if its node is unreachable. A clock that jumps to the same wrong time
 /// meanwhile can form a majority with it.
 ///
@@ -117,14 +128,6 @@ struct VotingClocks {
     others: BTreeSet<NodeId>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Sample {
-    /// Time of receipt.
-    at: Instant,
-    /// The peer's wall time when it sent the message.
-    wall_ms: u64,
-}
-
 /// Median of the voting clocks; needs a sample of at least one peer.
 #[derive(Clone, Copy, Debug)]
 struct Median {
@@ -159,9 +162,19 @@ impl PeerClocks {
         self.clock.now_ms()
     }
 
-    /// Records the wall time in a message just received from `peer`.
-    pub fn record(&self, peer: NodeId, wall_ms: u64) {
-        self.record_at(Instant::now(), peer, wall_ms);
+    /// Records the wall time in a message that arrived from `peer` `at` that time. `delay_max` is
+    /// the greatest possible age of the reading, if it is known.
+    pub fn record(&self, at: Instant, peer: NodeId, wall_ms: u64, delay_max: Option<Duration>) {
+        let Some(delay_max) = delay_max else { return self.record_at(at, peer, wall_ms) };
+        let mut state = self.state.lock();
+        let samples = state.peers.entry(peer).or_default();
+        let is_new = samples.last().is_none_or(|last| last.age(at) > SAMPLE_AGE_MAX);
+        let sample = Sample::after(samples.first().copied(), at, wall_ms, delay_max);
+        samples.clear();
+        samples.push(sample);
+        if is_new {
+            state.median = None;
+        }
     }
 
     fn record_at(&self, at: Instant, peer: NodeId, wall_ms: u64) {
@@ -169,9 +182,9 @@ impl PeerClocks {
         let samples = state.peers.entry(peer).or_default();
         let is_new = samples.last().is_none_or(|last| last.age(at) > SAMPLE_AGE_MAX);
         // Keeps the samples in arrival order with decreasing extrapolated times.
-        samples.retain(|old| old.age(at) <= SAMPLE_WINDOW && old.estimate_ms(at) > wall_ms);
+        samples.retain(|old| old.age(at) <= SAMPLE_WINDOW && old.earliest_ms(at) > wall_ms);
         samples.truncate(SAMPLES_MAX - 1);
-        samples.push(Sample { at, wall_ms });
+        samples.push(Sample::new(at, wall_ms));
         if is_new {
             state.median = None;
         }
@@ -262,7 +275,7 @@ impl PeerClocks {
 
     /// Returns how many milliseconds this node's clock is ahead of the median.
     pub fn offset_ms(&self) -> i64 {
-        self.offset_ms_at(Instant::now())
+        without_pause(|now| self.offset_ms_at(now))
     }
 
     fn offset_ms_at(&self, now: Instant) -> i64 {
@@ -289,7 +302,7 @@ impl PeerClocks {
     /// same clock reading. Cluster time advances from this value even if the wall clock is set
     /// back.
     pub fn timestamp_ms(&self, bound: Duration) -> Result<u64, OutOfBound> {
-        self.timestamp_ms_at(Instant::now(), bound)
+        without_pause(|now| self.timestamp_ms_at(now, bound))
     }
 
     fn timestamp_ms_at(&self, now: Instant, bound: Duration) -> Result<u64, OutOfBound> {
@@ -352,7 +365,7 @@ impl ClockState {
         let offset = move |samples: &[Sample]| {
             let newest = samples.last().filter(|sample| sample.age(now) <= SAMPLE_AGE_MAX)?;
             let best = samples.iter().find(|sample| sample.age(now) <= SAMPLE_WINDOW);
-            Some(difference(best.unwrap_or(newest).estimate_ms(now), local_ms))
+            Some(difference(best.unwrap_or(newest).nearest_ms(now, local_ms), local_ms))
         };
         self.peers.iter().filter_map(move |(peer, samples)| Some((*peer, offset(samples)?)))
     }
@@ -472,6 +485,14 @@ impl ClockState {
     }
 }
 
+/// Calls `read` with the current instant, and once more if the process paused meanwhile: the wall
+/// clock would seem to be ahead by the length of the pause.
+fn without_pause<T>(read: impl Fn(Instant) -> T) -> T {
+    let now = Instant::now();
+    let value = read(now);
+    if now.elapsed() < READING_MAX { value } else { read(Instant::now()) }
+}
+
 fn check_bound(offset_ms: i64, bound: Duration) -> Result<(), OutOfBound> {
     if Mutant::TrustsItsClock.enabled() {
         return Ok(());
@@ -485,17 +506,6 @@ fn check_bound(offset_ms: i64, bound: Duration) -> Result<(), OutOfBound> {
 impl std::fmt::Debug for PeerClocks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PeerClocks").field("known", &self.state).finish_non_exhaustive()
-    }
-}
-
-impl Sample {
-    fn age(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.at)
-    }
-
-    /// Returns a lower bound of the peer's current wall time.
-    fn estimate_ms(&self, now: Instant) -> u64 {
-        self.wall_ms.saturating_add(millis(self.age(now)))
     }
 }
 

@@ -19,8 +19,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
+use coracle_storage_env::Fs;
 
-pub use cpu::{cpu_limit_millicores, cpu_time};
+pub use cpu::{CpuWaits, cpu_limit_millicores, cpu_time, cpu_waits};
 pub use fd_usage::{FdUsage, read_fd_usage};
 pub use memory::{machine_memory_bytes, memory_bytes, resident_bytes};
 pub use problem::{Code, Excerpt, Origin, Problem};
@@ -67,6 +68,17 @@ pub struct Node {
     pub zone: String,
     /// How long the node keeps serving after a stop request.
     pub stop_delay: Duration,
+    /// Thousandths of cores that are reserved for the node; 0 if none are.
+    pub cpu_millicores: u64,
+}
+
+impl Node {
+    /// Returns the thousandths of cores that the node can count on: the lower of its reservation
+    /// and [`cpu_limit_millicores`], or 0 if both are unknown.
+    pub fn available_millicores(&self, fs: &dyn Fs) -> u64 {
+        let reserved = Some(self.cpu_millicores).filter(|reserved| *reserved > 0);
+        reserved.into_iter().chain(cpu_limit_millicores(fs)).min().unwrap_or(0)
+    }
 }
 
 /// Listener addresses. Port 0 selects a free port.
@@ -239,6 +251,7 @@ impl Config {
                 data_dir: values.text("node.data_dir").into(),
                 zone: values.text("node.zone"),
                 stop_delay: values.duration("node.stop_delay"),
+                cpu_millicores: values.number("node.cpu_millicores"),
             },
             listen: Listen {
                 client: values.socket("listen.client"),
@@ -296,6 +309,18 @@ impl Config {
     /// Returns the software version that the node reports, records and checks.
     pub fn release(&self) -> Release {
         self.test.version.unwrap_or(Release::CURRENT)
+    }
+
+    /// Returns the name and value of each setting that must be the same on all nodes.
+    pub fn shared(&self) -> impl Iterator<Item = (&'static str, String)> {
+        key::SHARED.iter().map(|name| {
+            let mut value = self.settings[name].value.clone();
+            if let Value::Texts(texts) = &mut value {
+                texts.sort();
+                texts.dedup();
+            }
+            (*name, value.to_string().replace('"', ""))
+        })
     }
 
     /// Returns a sample file with every key commented out: `docs/coracle.toml`.

@@ -5,6 +5,7 @@ pub mod release;
 pub mod config;
 pub mod metrics;
 pub mod clock;
+pub mod lateness;
 pub mod identity;
 pub mod net;
 pub mod shard_map;

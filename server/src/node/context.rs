@@ -8,6 +8,7 @@ use coracle_raft::types::NodeId;
 use coracle_server_base::clock::{Clock, PeerClocks};
 use coracle_server_base::config::Config;
 use coracle_server_base::identity::{Locking, PeerStarts, Start};
+use coracle_server_base::lateness::Lateness;
 use coracle_server_base::metrics::{Build, Metrics};
 use coracle_server_base::net::Net;
 use coracle_server_base::shard_map::MapCache;
@@ -75,6 +76,7 @@ pub(crate) struct NodeContext {
     pub(crate) data_dir: Arc<DataDir>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(super) lateness: Arc<Lateness>,
     pub(super) vitals: Arc<Vitals>,
     pub(super) planned_stops: PlannedStops,
     pub(crate) gossip: Arc<Gossip>,
@@ -123,7 +125,9 @@ impl NodeContext {
         }
         let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
         let metrics = new_metrics(&parts.config, &*parts.clock);
-        let vitals = Vitals::new(parts.fs.clone(), metrics.clone(), audit.clone());
+        let lateness = Arc::new(Lateness::default());
+        let vitals =
+            Vitals::new(parts.fs.clone(), metrics.clone(), audit.clone(), lateness.clone());
         let access = open_access(&parts, (tls.clone(), audit.clone()), &clocks, &metrics);
         let audit_closed = CancellationToken::new();
         let (auditing, closed) = (audit.run(stop.clone()), audit_closed.clone().drop_guard());
@@ -131,7 +135,7 @@ impl NodeContext {
         let gossip = Gossip::new(
             (parts.fs.clone(), parts.exec.clone()),
             parts.config.storage.disk_reserve_bytes,
-            clocks,
+            (clocks, lateness.clone()),
             map.clone(),
             data_dir.clone(),
             parts.on_fatal.clone(),
@@ -151,6 +155,7 @@ impl NodeContext {
             data_dir,
             map,
             metrics,
+            lateness,
             vitals,
             planned_stops: PlannedStops::default(),
             gossip,

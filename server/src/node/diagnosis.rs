@@ -111,6 +111,7 @@ impl NodeContext {
             loop {
                 tokio::time::sleep(ROUND_INTERVAL).await;
                 self.vitals.sample();
+                self.vitals.sample_links(&self.transport.slow_links());
                 let snapshot = match self.member() {
                     Some(member) if member.controller.leads_meta() => self.cluster_snapshot().await,
                     _ => self.local_snapshot(),

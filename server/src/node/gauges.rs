@@ -11,7 +11,7 @@ use coracle_storage_env::fs::{Fs, Space};
 use super::member::Member;
 
 /// Updates the process gauges. For `fs` see [`config::read_fd_usage`].
-pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs) {
+pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs, node: &config::Node) {
     let gauge = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     if let Some(fds) = config::read_fd_usage(fs) {
         metrics.open_handles.set(gauge(fds.open));
@@ -27,7 +27,7 @@ pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs) {
         metrics.process_cpu_seconds.inner().fetch_max(bits, Ordering::Relaxed);
     }
     metrics.memory_limit_bytes.set(gauge(config::memory_bytes(fs).unwrap_or(0)));
-    metrics.cpu_limit_cores.set(config::cpu_limit_millicores(fs).unwrap_or(0) as f64 / 1_000.0);
+    metrics.cpu_limit_cores.set(node.available_millicores(fs) as f64 / 1_000.0);
 }
 
 /// Updates all other gauges.

@@ -23,7 +23,8 @@ use coracle_raft::error::GroupError;
 use coracle_raft::host::Host;
 use coracle_raft::network::transport::append_committed;
 use coracle_raft::types::NodeId;
-use coracle_server_base::clock::{OutOfBound, PeerClocks};
+use coracle_server_base::clock::{OutOfBound, PeerClocks, RoundTrips};
+use coracle_server_base::lateness::{self, Lateness};
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_control::IdentityStore;
 use coracle_server_request::router::WriteGate;
@@ -51,6 +52,8 @@ const SHED_CONCURRENCY: usize = 32;
 /// Free share of the disk below which held history goes, so that a stopped subscription does not
 /// stop writes.
 const HOLD_FREE_PERCENT: u64 = 15;
+/// Time after a pause in which the node may still read messages that waited it out.
+const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
 /// Disk, clock and rollback state shared between this node and its peers.
 pub(crate) struct Gossip {
@@ -60,6 +63,8 @@ pub(crate) struct Gossip {
     reserve_bytes: u64,
     /// Clock samples of all nodes.
     pub(crate) clocks: Arc<PeerClocks>,
+    round_trips: Mutex<RoundTrips>,
+    lateness: Arc<Lateness>,
     map: Arc<MapCache>,
     data_dir: Arc<DataDir>,
     host: OnceCell<Arc<Host>>,
@@ -75,7 +80,7 @@ impl Gossip {
     pub(crate) fn new(
         (fs, exec): (Arc<dyn Fs>, Arc<dyn Exec>),
         reserve_bytes: u64,
-        clocks: Arc<PeerClocks>,
+        (clocks, lateness): (Arc<PeerClocks>, Arc<Lateness>),
         map: Arc<MapCache>,
         data_dir: Arc<DataDir>,
         on_superseded: Arc<dyn Fn(String) + Send + Sync>,
@@ -89,6 +94,8 @@ impl Gossip {
             dir,
             reserve_bytes,
             clocks,
+            round_trips: Mutex::new(RoundTrips::new(Instant::now())),
+            lateness,
             map,
             data_dir,
             host: OnceCell::new(),
@@ -140,6 +147,12 @@ impl Gossip {
         let is_low = |space: Space| space.free_bytes < space.total_bytes / 100 * HOLD_FREE_PERCENT;
         self.space().is_some_and(is_low)
             || self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full)
+    }
+
+    /// Returns how long a message can have waited for this node, if it has just paused.
+    fn backlog_age(&self) -> Option<Duration> {
+        let paused = self.lateness.recent_pauses(BACKLOG_TIME);
+        (!paused.is_zero()).then(|| paused + lateness::TICK + BACKLOG_TIME)
     }
 
     fn is_any_peer_full(&self) -> bool {
@@ -224,11 +237,13 @@ impl PeerEvents for Gossip {
     fn on_removed(&self, node: NodeId) {
         self.peer_disk_full.lock().remove(&node);
         self.clocks.forget(node);
+        self.round_trips.lock().forget(node);
         let data_dir = self.data_dir.clone();
         self.exec.blocking(Box::new(move || data_dir.remove_peer(node)));
     }
 
     fn facts(&self) -> NodeFacts {
+        let stamped = self.round_trips.lock().stamp(Instant::now());
         NodeFacts {
             wall_ms: self.clocks.now_ms(),
             disk_free_bytes: self.space().map_or(0, |space| space.free_bytes),
@@ -237,16 +252,20 @@ impl PeerEvents for Gossip {
             elected: self.map.leader_changes(),
             shards_ms: self.clocks.ahead_ms(),
             stalled: self.stalled(),
+            ..stamped
         }
     }
 
     fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
-        if let (Some(map), Some(local)) = (self.map.current(), self.data_dir.node_identity()) {
+        let local = self.data_dir.node_identity().map(|local| local.node);
+        if let (Some(map), Some(local)) = (self.map.current(), local) {
             let voters =
                 || map.all_shards().flat_map(|shard| shard.voters()).map(|voter| voter.node);
-            self.clocks.set_voters(map.epoch().0, local.node, || voters().collect());
+            self.clocks.set_voters(map.epoch().0, local, || voters().collect());
         }
-        self.clocks.record(node, facts.wall_ms);
+        let ends = (node, local.unwrap_or(NodeId(0)));
+        let round_trip = self.round_trips.lock().receive(at, ends, &facts);
+        self.clocks.record(at, node, facts.wall_ms, round_trip.or_else(|| self.backlog_age()));
         self.clocks.observe_cluster_time(facts.shards_ms);
         self.peer_disk_full.lock().insert(node, facts.disk_full);
         self.stalled.lock().record(at, &facts.stalled);

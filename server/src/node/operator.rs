@@ -137,17 +137,26 @@ impl Operator for NodeContext {
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
-            vitals: Some(v1::NodeVitals {
-                version: self.parts.config.release().to_string(),
-                disk_reserve_bytes: self.gossip.reserve_bytes(),
-                hot_shards: member.as_deref().map(hot_shards).unwrap_or_default(),
-                ..self.vitals.report()
-            }),
+            vitals: Some(self.all_vitals()),
         }
     }
 }
 
 impl NodeContext {
+    /// Returns the measurements, and the settings by which the diagnosis judges them.
+    fn all_vitals(&self) -> v1::NodeVitals {
+        let config = &self.parts.config;
+        let setting = |(name, value)| v1::SharedSetting { name: String::from(name), value };
+        v1::NodeVitals {
+            version: config.release().to_string(),
+            disk_reserve_bytes: self.gossip.reserve_bytes(),
+            cpu_limit_millicores: config.node.available_millicores(&*self.parts.fs),
+            hot_shards: self.member().as_deref().map(hot_shards).unwrap_or_default(),
+            shared_settings: config.shared().map(setting).collect(),
+            ..self.vitals.report()
+        }
+    }
+
     /// Returns the builder of the error that says why this node does not serve yet.
     pub(super) fn not_serving(&self) -> fn() -> Fault {
         match self.data_dir.node_identity() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::shard_map::{Node, NodeState, ShardId, ShardMap};
 use coracle_proto::v1::NodeProblem;
+use coracle_raft::host::StalledApply;
 use coracle_raft::types::NodeId;
 use coracle_server_base::config::{self, FdUsage};
 use coracle_server_diagnosis::{Problem, span};
@@ -35,6 +36,8 @@ struct Diagnostics {
     clock_offset_ms: i64,
     /// Whether a log sync is overdue.
     disk_stalled: bool,
+    /// Replicas that apply none of their committed entries.
+    stalled_applies: Vec<StalledApply>,
     /// Whether a leader has resigned in the last minute, because it could not replicate.
     has_resigned: bool,
     /// The process's file handles.
@@ -92,6 +95,7 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
         let next = format!("{first}coracle node decommission n{node}, and replace the disk");
         found.push(problem("disk_slow", detail, next));
     }
+    found.extend(replica_stalled(state));
     let skew = state.clock_offset_ms.unsigned_abs();
     if skew >= CLOCK_SKEW_MS {
         let side = if state.clock_offset_ms < 0 { "behind" } else { "ahead of" };
@@ -113,6 +117,20 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
         found.push(NodeProblem { shards, ..problem("writes_refused", why.clone(), next) });
     }
     found
+}
+
+fn replica_stalled(state: &Diagnostics) -> Option<NodeProblem> {
+    let stalled = &state.stalled_applies;
+    let seconds = stalled.iter().map(|apply| apply.stalled_for.as_secs()).max()?;
+    Some(NodeProblem {
+        name: Problem::ReplicaStalled.name().to_owned(),
+        detail: format!(
+            "{} of its replicas have applied no committed entry for up to {seconds} s",
+            stalled.len()
+        ),
+        next: format!("check the disk that holds the shards of n{}, and its log", state.node),
+        shards: stalled.iter().map(|apply| apply.shard.0).collect(),
+    })
 }
 
 /// Returns the warning about a subscription that has lost changes, or has used half of its time.
@@ -182,6 +200,7 @@ impl NodeContext {
             reserve_bytes: self.parts.config.storage.disk_reserve_bytes,
             clock_offset_ms: self.gossip.clocks.offset_ms(),
             disk_stalled: member.as_ref().is_some_and(|member| !member.host.healthy()),
+            stalled_applies: member.iter().flat_map(|it| it.host.stalled_applies()).collect(),
             has_resigned: member.as_ref().is_some_and(|member| member.host.has_resigned()),
             fds: config::read_fd_usage(&*self.parts.fs),
             copy_reason: self.gossip.rollback().wait_reason(),
@@ -241,7 +260,10 @@ mod tests {
     fn each_problem_has_a_name_and_a_remedy() {
         let space = Some(Space { free_bytes: 300 << 20, total_bytes: 16 << 30 });
         let few = FdUsage { open: 768, max: 1_024 };
+        let (shard, replica) = (ShardId(4), coracle_storage::ReplicaId(9));
+        let stalled_applies = vec![StalledApply { shard, replica, stalled_for: Duration::MAX }];
         let cases = [
+            (Diagnostics { stalled_applies, ..healthy() }, "replica_stalled", "shards of n7"),
             (Diagnostics { space, ..healthy() }, "disk_full", "coracle node decommission n7"),
             (Diagnostics { space, has_no_spare: true, ..healthy() }, "disk_full", "or add a node"),
             (Diagnostics { disk_stalled: true, ..healthy() }, "disk_slow", "replace the disk"),

@@ -3,13 +3,16 @@
 //! All figures come from totals that only rise. They are sampled every few seconds, and a recent
 //! figure is the difference to the oldest sample of its window. Requests do no extra work for it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
 use coracle_proto::v1;
-use coracle_server_base::config;
+use coracle_raft::network::transport::SlowLink;
+use coracle_raft::types::NodeId;
+use coracle_server_base::config::{self, CpuWaits};
+use coracle_server_base::lateness::Lateness;
 use coracle_server_base::metrics::Metrics;
 use coracle_server_security::audit::Audit;
 use coracle_storage_env::fs::Fs;
@@ -24,6 +27,13 @@ const LEADERSHIPS_WINDOW: Duration = Duration::from_secs(5 * 60);
 const AUDIT_WINDOW: Duration = Duration::from_secs(10 * 60);
 /// Shortest time over which processor use is reported; the kernel counts it in steps of 10 ms.
 const CPU_TIME_MIN: Duration = Duration::from_secs(1);
+/// Shortest time over which waits for a processor are reported. A start alone can fill less.
+const WAITS_TIME_MIN: Duration = Duration::from_secs(15);
+/// Divisor of a sync's duration from which pauses of the process make it useless as a sample. The
+/// timer misses the start of each pause.
+const SYNC_PAUSED_DIVISOR: u32 = 4;
+/// Time for which a link must stay slow to be reported. A burst of writes takes less.
+const SLOW_LINK_TIME: Duration = Duration::from_secs(10);
 /// Fewest syncs that give a percentile. An idle log syncs four times a second, and one whose syncs
 /// take two seconds still reaches this number.
 const SYNCS_MIN: u64 = 10;
@@ -92,12 +102,32 @@ struct Totals {
     requests: u64,
     overloaded: u64,
     cpu: Option<Duration>,
+    late: Duration,
+    waits: CpuWaits,
 }
 
 impl Totals {
-    fn read(syncs: SyncCounts, metrics: &Metrics, fs: &dyn Fs) -> Totals {
+    fn read(syncs: SyncCounts, late: Duration, metrics: &Metrics, fs: &dyn Fs) -> Totals {
         let (requests, overloaded) = metrics.requests_completed(Reason::Overloaded);
-        Totals { syncs, requests, overloaded, cpu: config::cpu_time(fs) }
+        let (cpu, waits) = (config::cpu_time(fs), config::cpu_waits(fs));
+        Totals { syncs, requests, overloaded, cpu, late, waits }
+    }
+
+    /// Returns the figures that show a lack of processor time in the `elapsed` time since `before`.
+    fn waits_since(&self, before: &Totals, elapsed: Duration) -> v1::NodeVitals {
+        if elapsed < WAITS_TIME_MIN {
+            return v1::NodeVitals::default();
+        }
+        let permille = |time: Duration| (time.div_duration_f64(elapsed).min(1.0) * 1_000.0) as u64;
+        let (now, then) = (self.waits, before.waits);
+        let periods = now.periods.saturating_sub(then.periods);
+        let throttled = now.throttled_periods.saturating_sub(then.throttled_periods);
+        v1::NodeVitals {
+            late_permille: permille(self.late - before.late),
+            cpu_throttled_permille: (throttled * 1_000).checked_div(periods).unwrap_or(0),
+            cpu_pressure_permille: permille(now.pressure.saturating_sub(then.pressure)),
+            ..Default::default()
+        }
     }
 }
 
@@ -107,30 +137,42 @@ pub(crate) struct Vitals {
     fs: Arc<dyn Fs>,
     metrics: Arc<Metrics>,
     audit: Arc<Audit>,
+    lateness: Arc<Lateness>,
     syncs: Mutex<SyncCounts>,
     recent: Mutex<Window<Totals>>,
     lost_leaderships: Mutex<Window<u64>>,
     lost_audit_events: Mutex<Window<u64>>,
+    /// Since when every sample has found the link to a peer slow, and its latest rate.
+    slow_links: Mutex<BTreeMap<NodeId, (Instant, u64)>>,
 }
 
 impl Vitals {
-    pub(super) fn new(fs: Arc<dyn Fs>, metrics: Arc<Metrics>, audit: Arc<Audit>) -> Arc<Vitals> {
+    pub(super) fn new(
+        fs: Arc<dyn Fs>,
+        metrics: Arc<Metrics>,
+        audit: Arc<Audit>,
+        lateness: Arc<Lateness>,
+    ) -> Arc<Vitals> {
         let syncs = SyncCounts([0; BUCKETS]);
-        let totals = Totals::read(syncs, &metrics, &*fs);
+        let totals = Totals::read(syncs, lateness.total(), &metrics, &*fs);
         Arc::new(Vitals {
             fs,
             metrics,
             audit,
+            lateness,
             syncs: Mutex::new(syncs),
             recent: Mutex::new(Window::new(RECENT, totals)),
             lost_leaderships: Mutex::new(Window::new(LEADERSHIPS_WINDOW, 0)),
             lost_audit_events: Mutex::new(Window::new(AUDIT_WINDOW, 0)),
+            slow_links: Mutex::default(),
         })
     }
 
-    /// Records one sync of the log.
+    /// Records one sync of the log that has just ended, unless pauses explain its duration.
     pub(super) fn observe_sync(&self, elapsed: Duration) {
-        self.syncs.lock().add(elapsed);
+        if self.lateness.recent_pauses(elapsed) <= elapsed / SYNC_PAUSED_DIVISOR {
+            self.syncs.lock().add(elapsed);
+        }
     }
 
     /// Advances the windows. Call it every few seconds.
@@ -139,6 +181,24 @@ impl Vitals {
         self.recent.lock().record(totals);
         self.lost_leaderships.lock().record(self.metrics.raft_lost_leaderships.get());
         self.lost_audit_events.lock().record(self.audit.lost());
+    }
+
+    /// Records the links that are slow now. Call it every few seconds.
+    pub(super) fn sample_links(&self, slow: &[SlowLink]) {
+        let mut links = self.slow_links.lock();
+        let entry = |link: &SlowLink| {
+            let since = links.get(&link.node).map_or_else(Instant::now, |(since, _)| *since);
+            (link.node, (since, link.bytes_per_second))
+        };
+        *links = slow.iter().map(entry).collect();
+    }
+
+    fn lasting_slow_links(&self) -> Vec<v1::SlowLink> {
+        let links = self.slow_links.lock();
+        let lasting = links.iter().filter(|(_, (since, _))| since.elapsed() >= SLOW_LINK_TIME);
+        lasting
+            .map(|(node, (_, rate))| v1::SlowLink { node: node.0, bytes_per_second: *rate })
+            .collect()
     }
 
     /// Returns the measured fields.
@@ -154,11 +214,11 @@ impl Vitals {
             memory_bytes: config::resident_bytes(&*self.fs).unwrap_or(0),
             memory_limit_bytes: config::memory_bytes(&*self.fs).unwrap_or(0),
             cpu_millicores: cores.map_or(0, |cores| (cores * 1_000.0) as u64),
-            cpu_limit_millicores: config::cpu_limit_millicores(&*self.fs).unwrap_or(0),
             requests: now.requests - before.requests,
             requests_overloaded: now.overloaded - before.overloaded,
             leaderships_lost: self.metrics.raft_lost_leaderships.get() - lost_before,
-            ..Default::default()
+            slow_links: self.lasting_slow_links(),
+            ..now.waits_since(&before, elapsed)
         }
     }
 
@@ -176,7 +236,7 @@ impl Vitals {
 
     fn totals(&self) -> Totals {
         let syncs = *self.syncs.lock();
-        Totals::read(syncs, &self.metrics, &*self.fs)
+        Totals::read(syncs, self.lateness.total(), &self.metrics, &*self.fs)
     }
 }
 
@@ -188,6 +248,7 @@ mod tests {
     use coracle_server_security::audit::{Destination, Event, Kind};
     use coracle_storage_env::RealExec;
     use coracle_storage_env::fs::faulty::FaultyFs;
+    use futures_util::FutureExt;
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
@@ -224,7 +285,7 @@ mod tests {
         let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
         let exec = Arc::new(RealExec::new(Handle::current(), 1));
         let audit = Audit::new(Destination::Log, fs.clone(), exec, Arc::new(RealClock)).unwrap();
-        Vitals::new(fs, Metrics::new(&Build::default()), audit)
+        Vitals::new(fs, Metrics::new(&Build::default()), audit, Arc::default())
     }
 
     async fn sample_for(vitals: &Vitals, seconds: u64) {
@@ -257,6 +318,31 @@ mod tests {
         assert_eq!(vitals.report(), lost);
         sample_for(&vitals, 270).await;
         assert_eq!(vitals.report(), v1::NodeVitals::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pauses_count_against_the_processor_and_not_the_disk() {
+        let (vitals, pause) = (vitals(), Duration::from_millis(400));
+        for _ in 0..40 {
+            let mut tick = std::pin::pin!(vitals.lateness.tick());
+            assert_eq!((&mut tick).now_or_never(), None);
+            tokio::time::advance(Duration::from_millis(500)).await;
+            vitals.observe_sync(pause);
+            assert_eq!(tick.await, pause);
+        }
+        let report = vitals.report();
+        assert!(report.sync_p99_us == 0 && report.late_permille.abs_diff(800) <= 1, "{report:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_link_that_stays_slow_is_reported() {
+        let vitals = vitals();
+        let link = |node| SlowLink { node: NodeId(node), bytes_per_second: 9 };
+        for slow in [vec![link(2), link(3)], vec![link(2)], vec![link(2), link(3)]] {
+            tokio::time::advance(Duration::from_secs(5)).await;
+            vitals.sample_links(&slow);
+        }
+        assert_eq!(vitals.report().slow_links, [v1::SlowLink { node: 2, bytes_per_second: 9 }]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -134,6 +134,67 @@ fn delayed_samples_cause_no_offset() {
     assert_eq!(clocks.offsets_at(at(2_000)), [(NodeId(3), -100)]);
 }
 
+/// Lets both peers' readings arrive `elapsed_ms` after `start`, and returns this node's offset. Its
+/// clock is `ahead_ms` wrong. A reading is `delay_ms` old, and its round trip took `round_trip_ms`.
+fn offset_after(
+    (wall, clocks): &(Arc<ManualClock>, PeerClocks),
+    (start, elapsed_ms): (Instant, u64),
+    ahead_ms: i64,
+    (delay_ms, round_trip_ms): (u64, u64),
+) -> i64 {
+    let now = start + Duration::from_millis(elapsed_ms);
+    wall.0.store((START + elapsed_ms).saturating_add_signed(ahead_ms), Ordering::SeqCst);
+    for peer in [2, 3] {
+        let round_trip = Some(Duration::from_millis(round_trip_ms));
+        clocks.record(now, NodeId(peer), START + elapsed_ms - delay_ms, round_trip);
+    }
+    clocks.offset_ms_at(now)
+}
+
+#[test]
+fn only_an_offset_beyond_half_of_the_round_trip_counts() {
+    for (ahead_ms, expected) in [(0, 0), (225, 0), (-225, 0), (900, 675), (-900, -675)] {
+        let offset = offset_after(&clocks(), (Instant::now(), 0), ahead_ms, (225, 450));
+        assert_eq!(offset, expected, "{ahead_ms} ms");
+    }
+}
+
+#[test]
+fn a_pause_of_any_length_neither_causes_nor_hides_an_offset() {
+    for pause_ms in [400, 3_000, 60_000, 86_400_000] {
+        // The reading waited out the pause, or the stamp did.
+        for delay_ms in [pause_ms, 0] {
+            for ahead_ms in [0, 600, -600] {
+                let (node, start) = (clocks(), Instant::now());
+                assert_eq!(offset_after(&node, (start, 0), 0, (0, 0)), 0);
+                let offset = offset_after(&node, (start, pause_ms), ahead_ms, (delay_ms, pause_ms));
+                assert_eq!(offset, ahead_ms, "{pause_ms} ms, {delay_ms} ms");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_lasting_queue_causes_no_offset_and_hides_at_most_a_second() {
+    let (node, start) = (clocks(), Instant::now());
+    assert_eq!(offset_after(&node, (start, 0), 0, (1, 2)), 0);
+    for second in 5..2_000 {
+        assert_eq!(offset_after(&node, (start, second * 1_000), 0, (4_000, 4_001)), 0, "{second}");
+    }
+    assert!(offset_after(&node, (start, 2_000_000), 1_600, (4_000, 4_001)) >= 600);
+    assert_eq!(offset_after(&clocks(), (start, 0), 1_600, (0, 60_000)), 600, "a first reading");
+}
+
+#[test]
+fn a_reading_that_contradicts_a_more_exact_one_replaces_it() {
+    for jump_ms in [-5_000, 5_000] {
+        let (_, clocks, now) = pair(0);
+        let wall_ms = START.saturating_add_signed(jump_ms);
+        clocks.record(now, NodeId(2), wall_ms - 10, Some(Duration::from_millis(20)));
+        assert_eq!(clocks.offsets_at(now), [(NodeId(2), jump_ms - 10 * jump_ms.signum())]);
+    }
+}
+
 /// Returns a clock and a tracker with one peer sample taken at `now`.
 fn pair(peer_ms: i64) -> (Arc<ManualClock>, PeerClocks, Instant) {
     let (wall, clocks) = clocks();

@@ -1,4 +1,5 @@
-//! Reads the processor time that the process has used, and the cores that it may use.
+//! Reads the processor time that the process has used, the cores that it may use, and how long it
+//! has waited for them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,6 +23,43 @@ pub fn cpu_limit_millicores(fs: &dyn Fs) -> Option<u64> {
     limit_millicores(|path| read(fs, Path::new(path)))
 }
 
+/// Totals of the process's cgroup that show a lack of processor time. Each is 0 if unavailable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CpuWaits {
+    /// Scheduling periods under a quota in which the cgroup ran.
+    pub periods: u64,
+    /// Those among them in which it used up its quota.
+    pub throttled_periods: u64,
+    /// Time in which one of its tasks waited for a processor.
+    pub pressure: Duration,
+}
+
+/// Reads `cpu.stat` and `cpu.pressure`. `fs` must be the real file system.
+pub fn cpu_waits(fs: &dyn Fs) -> CpuWaits {
+    waits(|path| read(fs, Path::new(path)))
+}
+
+/// Takes the innermost cgroup that has each figure, since the quota may be an ancestor's.
+fn waits(read: impl Fn(&str) -> Option<String>) -> CpuWaits {
+    let dirs = cgroup_dirs(&read);
+    let number = |text: &str, prefix: &str| -> Option<u64> {
+        text.lines().find_map(|line| line.strip_prefix(prefix))?.trim().parse().ok()
+    };
+    let throttling = dirs.iter().find_map(|dir| {
+        let text = read(&format!("{dir}/cpu.stat"))?;
+        let periods = number(&text, "nr_periods ").filter(|periods| *periods > 0)?;
+        Some((periods, number(&text, "nr_throttled ")?))
+    });
+    // `some avg10=0.00 avg60=0.00 avg300=0.00 total=7`, in microseconds.
+    let pressure_us = dirs.iter().find_map(|dir| {
+        let text = read(&format!("{dir}/cpu.pressure"))?;
+        text.lines().next()?.rsplit_once("total=")?.1.parse::<u64>().ok()
+    });
+    let (periods, throttled_periods) = throttling.unwrap_or_default();
+    let pressure = Duration::from_micros(pressure_us.unwrap_or(0));
+    CpuWaits { periods, throttled_periods, pressure }
+}
+
 /// `7 (name) S 1 …`. The name may contain anything; the times are fields 14 and 15.
 fn used_time(stat: &str) -> Option<Duration> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
@@ -29,31 +67,39 @@ fn used_time(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis((ticks()? + ticks()?) * TICK_MS))
 }
 
-/// Takes the lowest limit, including those of the cgroup's ancestors. In a container the cgroup's
-/// path is often the host's, so only the topmost files exist.
+/// Takes the lowest limit, including those of the cgroup's ancestors.
 fn limit_millicores(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
-    let mut limits = vec![allowed_cores(&read("/proc/self/status")?)? * 1_000];
+    let allowed = allowed_cores(&read("/proc/self/status")?)? * 1_000;
     let of_v2 = |dir: &str| {
-        let text = read(&format!("/sys/fs/cgroup{dir}/cpu.max"))?;
+        let text = read(&format!("{dir}/cpu.max"))?;
         let (quota, period) = text.split_once(' ')?;
         quota_millicores(quota, period)
     };
     let of_v1 = |dir: &str| {
-        let file = |name: &str| read(&format!("/sys/fs/cgroup/cpu{dir}/cpu.cfs_{name}_us"));
+        let file = |name: &str| read(&format!("{dir}/cpu.cfs_{name}_us"));
         quota_millicores(&file("quota")?, &file("period")?)
     };
+    let dirs = cgroup_dirs(&read);
+    dirs.iter().filter_map(|dir| of_v2(dir).or_else(|| of_v1(dir))).chain([allowed]).min()
+}
+
+/// Lists the directories of the process's cgroup and its ancestors, innermost first. In a container
+/// the cgroup's path is often the host's, so only the topmost exists.
+fn cgroup_dirs(read: impl Fn(&str) -> Option<String>) -> Vec<String> {
+    let mut found = Vec::new();
     for line in read("/proc/self/cgroup").unwrap_or_default().lines() {
         let fields: Vec<&str> = line.splitn(3, ':').collect();
-        let [_, controllers, path] = fields[..] else { continue };
+        let (root, path) = match fields[..] {
+            [_, "", path] => ("/sys/fs/cgroup", path),
+            [_, controllers, path] if controllers.split(',').any(|name| name == "cpu") => {
+                ("/sys/fs/cgroup/cpu", path)
+            }
+            _ => continue,
+        };
         let dirs = Path::new(path).ancestors().filter_map(Path::to_str);
-        let dirs = dirs.map(|dir| dir.trim_end_matches('/'));
-        if controllers.is_empty() {
-            limits.extend(dirs.filter_map(&of_v2));
-        } else if controllers.split(',').any(|name| name == "cpu") {
-            limits.extend(dirs.filter_map(&of_v1));
-        }
+        found.extend(dirs.map(|dir| format!("{root}{}", dir.trim_end_matches('/'))));
     }
-    limits.into_iter().min()
+    found
 }
 
 /// `Cpus_allowed: ff,ffffffff`, a mask.
@@ -105,6 +151,20 @@ mod tests {
             ("/sys/fs/cgroup/cpu/cpu.cfs_period_us", "100000\n"),
         ];
         assert_eq!(limit(&v1), Some(2_500));
+    }
+
+    #[test]
+    fn waits_come_from_the_innermost_cgroup_that_has_them() {
+        let files = [
+            ("/proc/self/cgroup", "0::/a/b\n"),
+            ("/sys/fs/cgroup/a/b/cpu.stat", "usage_usec 9\nnr_periods 0\nnr_throttled 0\n"),
+            ("/sys/fs/cgroup/a/cpu.stat", "usage_usec 9\nnr_periods 40\nnr_throttled 30\n"),
+            ("/sys/fs/cgroup/a/b/cpu.pressure", "some avg10=1.00 total=7000\nfull total=5\n"),
+        ];
+        let read = |path: &str| Some(files.iter().find(|(name, _)| *name == path)?.1.to_owned());
+        let pressure = Duration::from_millis(7);
+        assert_eq!(waits(read), CpuWaits { periods: 40, throttled_periods: 30, pressure });
+        assert_eq!(waits(|_| None), CpuWaits::default());
     }
 
     #[test]

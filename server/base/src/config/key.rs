@@ -97,6 +97,16 @@ pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("test", "For tests and demos only."),
 ];
 
+/// The settings that `coracle doctor` compares between nodes. `cluster.join` and `backup.keys` name
+/// seeds and files, which can differ without harm.
+pub(super) const SHARED: &[&str] = &[
+    "tls.node_name",
+    "raft.heartbeat_interval",
+    "raft.election_timeout_min",
+    "raft.election_timeout_max",
+    "backup.allow",
+];
+
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -130,6 +140,14 @@ pub(super) const KEYS: &[Key] = &[
              and transfers its leaderships. Set this to the time that load balancers need to \
              notice. The node then closes its listener and exits when no request is in \
              flight, at most 10 s later.",
+    },
+    Key {
+        name: "node.cpu_millicores",
+        kind: Kind::Count(0, 10_000_000),
+        default_value: DefaultValue::Fixed("0"),
+        doc: "Thousandths of cores that are reserved for this node on a shared machine, such as a \
+             pod's CPU request. Reports measure the node's processor use against it; it limits \
+             nothing. With 0, they use all cores that the process may run on.",
     },
     Key {
         name: "listen.client",
@@ -321,7 +339,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "limits.requests_in_flight",
         kind: Kind::Count(16, 10_000_000),
         default_value: DefaultValue::Fixed("16384"),
-        doc: "Maximum number of requests in flight.",
+        doc: "Maximum number of requests in flight. While they delay the node's timers by 100 ms \
+             or more, it admits fewer, down to 256.",
     },
     Key {
         name: "limits.request_bytes_in_flight",
