@@ -33,7 +33,7 @@ config: {}
 # How long a pod serves after SIGTERM, for load balancers to react. It has 20 s more to exit.
 stopDelaySeconds: 10
 
-# A node sizes its caches by the memory limit.
+# A node sizes its caches by the memory limit, and reports its processor use against the request.
 resources:
   requests:
     cpu: 1

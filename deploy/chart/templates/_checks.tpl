@@ -38,6 +38,7 @@
   "listen.insecure" "Use the value insecure"
   "listen.peer" "Use the value ipv6"
   "node.data_dir" "Use the value persistence"
+  "node.cpu_millicores" "Use the value resources.requests.cpu"
   "node.stop_delay" "Use the value stopDelaySeconds"
   "node.zone" "It comes from the pod's zone label, or from CORACLE__NODE__ZONE in extraEnv"
   "tls.credentials" "Use the value credentials"

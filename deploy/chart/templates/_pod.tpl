@@ -88,6 +88,11 @@ spec:
 {{- end }}
 - {name: CORACLE__NODE__DATA_DIR, value: /var/lib/coracle}
 - {name: CORACLE__NODE__STOP_DELAY, value: "{{ int $values.stopDelaySeconds }}s"}
+{{- with (($values.resources).requests).cpu }}
+{{- $cpu := toString . }}
+{{- $millicores := mulf (trimSuffix "m" $cpu) (ternary 1 1000 (hasSuffix "m" $cpu)) }}
+- {name: CORACLE__NODE__CPU_MILLICORES, value: "{{ ceil $millicores | int64 }}"}
+{{- end }}
 - {name: CORACLE__LISTEN__CLIENT, value: "{{ $any }}:7400"}
 - {name: CORACLE__LISTEN__PEER, value: "{{ $any }}:7500"}
 - {name: CORACLE__LISTEN__HTTP, value: "{{ $any }}:7600"}
