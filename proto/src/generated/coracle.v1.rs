@@ -3534,8 +3534,8 @@ pub struct NodeVitals {
     /// Shards led by this node in which one key takes so much load that no split can help.
     #[prost(uint64, repeated, tag = "11")]
     pub hot_shards: ::prost::alloc::vec::Vec<u64>,
-    /// Recent time in which the node's timers were overdue, in thousandths. Only a lateness of 50 ms or
-    /// more counts, and at most a second of each.
+    /// Recent time in which the node's timers were overdue, in thousandths. Only a lateness of 50 ms
+    /// or more counts, and at most a second of each.
     #[prost(uint64, tag = "12")]
     pub late_permille: u64,
     /// Recent scheduling periods in which its cgroup used up its CPU quota, in thousandths.

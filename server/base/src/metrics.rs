@@ -176,8 +176,8 @@ metrics! {
         process_cpu_seconds: CounterF64, "process_cpu_seconds_total", [],
             "Processor time of the process, in user and system mode";
         cpu_limit_cores: GaugeF64, "coracle_cpu_limit_cores", [],
-            "Cores that the machine, the container and `node.cpu_millicores` give the process; 0 if \
-             unknown";
+            "Cores that the machine, the container and `node.cpu_millicores` give the process; \
+             0 if unknown";
     }
     "Diagnosis" {
         problem: Family<GaugeF64, 3>, "coracle_problem", ["cluster_id", "problem", "subject"],
