@@ -9,7 +9,7 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, KnownNode};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::network::transport::{Address, Lane, LinkTest, ResponseFuture, SlowLink, Transport, TransportError};
 use coracle_raft::observer::{self, Observer};
 use coracle_raft::types::NodeId;
 use coracle_server_base::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};
@@ -47,6 +47,14 @@ impl Transport for GatedTransport {
 
     fn lease_of(&self, node: NodeId) -> std::time::Duration {
         self.transport.lease_of(node)
+    }
+
+    fn slow_links(&self) -> Vec<SlowLink> {
+        self.transport.slow_links()
+    }
+
+    fn test_link(&self, test: LinkTest) -> BoxFuture<'static, Option<bool>> {
+        self.transport.test_link(test)
     }
 }
 
