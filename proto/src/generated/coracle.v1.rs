@@ -1890,9 +1890,11 @@ pub mod feed_service_client {
         }
         /// Streams the changes of a range. The first request opens the watch; later ones carry only a
         /// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
-        /// active version 3. A stream left unread for five minutes ends with OVERLOADED. After any error,
-        /// resume from the last resolved version: later changes may come again, and none is missing. If
-        /// the history does not reach back that far, the error is VERSION_GONE with "oldest_version".
+        /// active version 3. A stream left unread for five minutes ends with OVERLOADED, and after a
+        /// second if the node needs its memory. A node that is cut off from leaders ends its watches with
+        /// NO_QUORUM. After any error, resume on another node from the last resolved version: later
+        /// changes may come again, and none is missing. If the history does not reach back that far, the
+        /// error is VERSION_GONE with "oldest_version".
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::WatchRequest>,
@@ -1966,9 +1968,11 @@ pub mod feed_service_server {
             + 'static;
         /// Streams the changes of a range. The first request opens the watch; later ones carry only a
         /// check. Closing the request stream does not end the watch. Needs the role scan and the cluster's
-        /// active version 3. A stream left unread for five minutes ends with OVERLOADED. After any error,
-        /// resume from the last resolved version: later changes may come again, and none is missing. If
-        /// the history does not reach back that far, the error is VERSION_GONE with "oldest_version".
+        /// active version 3. A stream left unread for five minutes ends with OVERLOADED, and after a
+        /// second if the node needs its memory. A node that is cut off from leaders ends its watches with
+        /// NO_QUORUM. After any error, resume on another node from the last resolved version: later
+        /// changes may come again, and none is missing. If the history does not reach back that far, the
+        /// error is VERSION_GONE with "oldest_version".
         async fn watch(
             &self,
             request: tonic::Request<tonic::Streaming<super::WatchRequest>>,

@@ -156,7 +156,7 @@ impl ReadIndex {
         // This comes last, because it fails once a transfer has begun, which overrides leases.
         let option = LinearizerOption::new(None, true);
         let checked = self.0.raft.get_read_linearizer(option).await.map_err(to_group_error)?;
-        let Position { term: read_term, index } = position(checked.read_log_id());
+        let Position { term: read_term, index } = position(checked.read_log_id().log_id());
         if read_term != term {
             return Err(GroupError::NotLeader { leader: None });
         }
