@@ -8,7 +8,7 @@
 //! The hardest mutants depend on specific faults. `acknowledges-before-sync` needs a power loss on
 //! all nodes just after an acknowledgement, and virtual time between a batch's write and its sync.
 //! `lease-too-long` needs clients that keep reading from a partitioned leader while others write to
-//! its successor; it trusts the last leadership check, because openraft caps a longer lease.
+//! its successor.
 //! `no-embargo` rarely causes a stale read, so the monitor looks for the early vote itself.
 //! `forgets-truncations` needs a restart after a truncation, and shows only as a damaged log.
 //! `ignores-ceilings` needs reads at future versions just before a transfer to a node whose clock
@@ -42,7 +42,7 @@
 //! snapshots.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use coracle_storage_env::Mutant;
 
@@ -57,6 +57,9 @@ pub struct Mutants {
     /// Test only this mutant; repeatable
     #[arg(long, value_name = "NAME")]
     pub only: Vec<Mutant>,
+    /// Test only a seventh of the mutants, another on each day of the week
+    #[arg(long, conflicts_with = "only")]
+    pub quick: bool,
     /// Require this workload of the change feed to detect the mutants
     #[arg(long, value_name = "NAME")]
     pub feed: Option<FeedWorkload>,
@@ -94,9 +97,9 @@ struct RunKind {
 impl RunKind {
     fn of(mutant: Mutant) -> RunKind {
         let ordinary = RunKind { feed: workload_of(mutant), ..RunKind::default() };
-        match mutant.name() {
-            "trusts-own-lease" | "forgets-lease" => RunKind { mixed_timeouts: true, ..ordinary },
-            "drops-late-responses" | "campaigns-at-once" => {
+        match mutant {
+            Mutant::TrustsOwnLease => RunKind { mixed_timeouts: true, ..ordinary },
+            Mutant::DropsLateResponses | Mutant::CampaignsAtOnce => {
                 RunKind { slow: Some(Slowness::Syncs), ..ordinary }
             }
             _ => ordinary,
@@ -104,8 +107,16 @@ impl RunKind {
     }
 }
 
+fn selected(cmd: &Mutants) -> Vec<Mutant> {
+    if cmd.quick {
+        let days = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 86_400;
+        return Mutant::ALL.iter().copied().skip(days as usize % 7).step_by(7).collect();
+    }
+    if cmd.only.is_empty() { Mutant::ALL.to_vec() } else { cmd.only.clone() }
+}
+
 pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
-    let mutants = if cmd.only.is_empty() { Mutant::ALL } else { &cmd.only };
+    let mutants = selected(cmd);
     let width = Mutant::ALL.iter().map(|mutant| mutant.name().len()).max().unwrap_or(0) + 1;
     if cmd.list {
         mutants

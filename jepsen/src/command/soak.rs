@@ -140,6 +140,7 @@ impl Soak {
             let (start, log) = (Instant::now(), dir.join(format!("{}.log", part.name)));
             let verdict = match self.start(part, dir, &log) {
                 Ok(mut child) => {
+                    let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
                     let verdict = tokio::select! {
                         status = child.wait() => status
                             .map_or(Verdict::Failed, |status| Verdict::of(status, part.is_control)),
@@ -147,7 +148,7 @@ impl Soak {
                         _ = interrupt.recv() => Verdict::Interrupted,
                         _ = terminate.recv() => Verdict::Interrupted,
                     };
-                    stop(child).await;
+                    stop(child, group).await;
                     verdict
                 }
                 Err(why) => {
@@ -190,16 +191,14 @@ impl Soak {
     }
 }
 
-/// Ends a part that still runs, with its servers.
-async fn stop(mut child: Child) {
-    let Some(group) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) else {
-        return;
-    };
+/// Ends a part and its servers, which may have outlived it.
+async fn stop(mut child: Child, group: Option<Pid>) {
+    let Some(group) = group else { return };
     // Each call fails only if the processes have ended already.
     let _ = kill_process_group(group, Signal::INT);
     let _ = timeout(STOP_TIMEOUT, child.wait()).await;
     let _ = kill_process_group(group, Signal::KILL);
-    let _ = child.wait().await;
+    let _ = timeout(STOP_TIMEOUT, child.wait()).await;
 }
 
 fn print_tail(log: &Path) {

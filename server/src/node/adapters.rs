@@ -9,7 +9,9 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, KnownNode};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
-use coracle_raft::network::transport::{Address, Lane, LinkTest, ResponseFuture, SlowLink, Transport, TransportError};
+use coracle_raft::network::transport::{
+    Address, Lane, LinkTest, ResponseFuture, SlowLink, Transport, TransportError,
+};
 use coracle_raft::observer::{self, Observer};
 use coracle_raft::types::NodeId;
 use coracle_server_base::metrics::{Metrics, ReadCounters, ReadServed, Stage, Stages};

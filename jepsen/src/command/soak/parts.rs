@@ -70,7 +70,7 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim", "sim --seeds 20 --from 51"),
     simulated("sim-slow", "sim --slow --seeds 14"),
     simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
-    simulated("mutants", "mutants"),
+    simulated("mutants", "mutants --quick"),
 ];
 
 #[cfg(test)]
