@@ -32,13 +32,18 @@ pub async fn retry_overloaded<T, E: Into<Failure>, F: IntoFuture<Output = Result
             Ok(answer) => return Ok(answer),
             Err(error) => error.into(),
         };
-        let is_refused =
-            failure.is(ErrorKind::Overloaded) && failure.outcome == Outcome::NotApplied;
-        if !is_refused || Instant::now() >= deadline {
-            return Err(failure);
-        }
-        sleep(RETRY_PAUSE).await;
+        pause_if_refused(failure, deadline).await?;
     }
+}
+
+/// Waits before the repeat of a refused call. Returns any other failure, and all after `deadline`.
+async fn pause_if_refused(failure: Failure, deadline: Instant) -> Result<(), Failure> {
+    let is_refused = failure.is(ErrorKind::Overloaded) && failure.outcome == Outcome::NotApplied;
+    if !is_refused || Instant::now() >= deadline {
+        return Err(failure);
+    }
+    sleep(RETRY_PAUSE).await;
+    Ok(())
 }
 
 /// A client of the register workload that repeats refused calls, and ignores short timeouts.
@@ -53,7 +58,13 @@ impl RegisterClient for Patient {
         _: Option<Duration>,
         trace: &Trace,
     ) -> Result<Response, Failure> {
-        retry_overloaded(|| RegisterClient::send(&self.0, key.clone(), action, None, trace)).await
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            match RegisterClient::send(&self.0, key.clone(), action, None, trace).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => pause_if_refused(failure, deadline).await?,
+            }
+        }
     }
 
     async fn close(self) {

@@ -2,7 +2,7 @@
 //! no virtual time, so a starved node is late but never has a backlog.
 
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use coracle_raft::gate::Gate;
@@ -54,7 +54,7 @@ impl SimCpu {
     /// Returns the gate for the machine's tasks.
     pub(super) fn gate(&self) -> Gate {
         let cpu = self.clone();
-        Arc::new(move |context| {
+        Arc::new(move |context: &mut Context<'_>| {
             let mut state = cpu.0.lock();
             if !state.is_withheld {
                 return Poll::Ready(());

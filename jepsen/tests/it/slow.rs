@@ -168,18 +168,25 @@ impl Scenario {
         written.unwrap_or_else(|error| panic!("put {key}: {error}"));
     }
 
+    async fn keep_writing(&self, key: &str, value_bytes: usize) {
+        loop {
+            self.put(key, vec![7; value_bytes]).await;
+            sleep(POLL).await;
+        }
+    }
+
     /// Has four callers write and read back, once in each round.
     async fn assert_serves(&self, rounds: u32) {
         for _ in 0..rounds {
             let began = Instant::now();
-            let value = self.trace.now_us().to_string().into_bytes();
-            let write_and_read = async |key: &'static str| {
+            let value = &self.trace.now_us().to_string().into_bytes();
+            let write_and_read = |key: &'static str| async move {
                 self.put(key, value.clone()).await;
                 let read = retry_overloaded(|| self.client.get(key)).await;
                 let entry = read.unwrap_or_else(|error| panic!("get {key}: {error}"));
                 assert_eq!(entry.map(|entry| entry.value.to_vec()), Some(value.clone()), "{key}");
             };
-            join_all(["a", "b", "c", "d"].map(|key| write_and_read(key))).await;
+            join_all(["a", "b", "c", "d"].map(write_and_read)).await;
             self.say(&format!("puts and gets took {:?}", began.elapsed()));
             sleep(SECOND / 2).await;
         }
@@ -189,14 +196,11 @@ impl Scenario {
     async fn assert_first_is_replaced(&self, slowness: Slowness, value_bytes: usize) {
         self.slow_down(slowness, &[0]);
         let is_replaced = || led_by(&self.cluster, 1) + led_by(&self.cluster, 2) >= 2;
-        let write = async |key: &'static str| loop {
-            self.put(key, vec![7; value_bytes]).await;
-            sleep(POLL).await;
-        };
+        let writers = ["w", "x", "y", "z"].map(|key| self.keep_writing(key, value_bytes));
         tokio::select! {
             biased;
             () = self.until("the others lead both groups", 5 * SECOND, is_replaced) => {}
-            _ = join_all(["w", "x", "y", "z"].map(|key| write(key))) => unreachable!("endless"),
+            _ = join_all(writers) => unreachable!("endless"),
         }
         self.assert_serves(10).await;
         assert!(is_replaced(), "the slow node leads again");

@@ -82,7 +82,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
                 let mut testbed = Testbed::with_faults(operator, case.settings).await?;
                 let steps =
                     measure(&mut testbed, case, LASTS[usize::from(opts.quick)], &mut row).await;
-                let healed = testbed.heal();
+                let healed = testbed.heal().await;
                 Ok(testbed.finish(steps.and(healed)))
             })?;
         rows.push(Row { passed, ..row });
@@ -129,7 +129,7 @@ async fn measure(
     let claim = format!("writes pause for at most {:?}: {:.1?}", case.gap_max, row.gap);
     testbed.require(&claim, row.gap <= case.gap_max);
     steps?;
-    testbed.heal()?;
+    testbed.heal().await?;
     row.terms = testbed.cluster.terms().await?.saturating_sub(terms);
     Ok(())
 }

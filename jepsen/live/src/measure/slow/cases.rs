@@ -230,7 +230,7 @@ async fn pause(testbed: &mut Testbed) -> Result<(), String> {
     testbed.cluster.pause(0, true)?;
     testbed.require_first_is_replaced().await?;
     sleep(PAUSE).await;
-    testbed.heal()?;
+    testbed.heal().await?;
     moves::caught_up(&mut testbed.cluster, 0).await
 }
 

@@ -65,8 +65,8 @@ impl Testbed {
     }
 
     /// Ends every slowness, except that of a log's reader.
-    pub(super) fn heal(&mut self) -> Result<(), String> {
-        self.extras.stutter.abort_all();
+    pub(super) async fn heal(&mut self) -> Result<(), String> {
+        self.extras.stutter.shutdown().await;
         self.extras.quota = None;
         self.extras.watches.clear();
         self.cluster.limit_links(Duration::ZERO, None);
@@ -129,7 +129,7 @@ impl Testbed {
         fs::rename(&aside, &log).map_err(failed)?;
         moves::caught_up(&mut self.cluster, at).await?;
         self.cluster.lead_all(at).await?;
-        while pipe.write(b"\n").is_ok() {}
+        while pipe.write_all(b"\n").is_ok() {}
         self.extras.pipe = Some(pipe);
         Ok(())
     }
