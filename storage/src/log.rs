@@ -449,7 +449,7 @@ impl Log {
         Ok(log.slot(index).map(|slot| slot.id).or(purged.map(|(_, id)| id)))
     }
 
-    /// Returns the number of completed syncs, and the duration of the last.
+    /// Returns the number of completed syncs, and the duration of the last batch's.
     pub fn syncs(&self) -> (u64, Duration) {
         let state = self.shared.state.lock();
         (state.syncs, state.last_sync)

@@ -122,7 +122,8 @@ pub(crate) struct LogState {
     /// Reason why the log has stopped.
     pub(crate) stopped: Option<String>,
     pub(crate) last_sync: Duration,
-    /// Syncs of batches since the log was opened.
+    /// Syncs since the log was opened. Those of segments count too, or a slow disk would seem to
+    /// stall at each new one.
     pub(crate) syncs: u64,
 }
 

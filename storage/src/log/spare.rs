@@ -52,13 +52,14 @@ impl Spare {
     }
 
     /// Turns the spare into a segment of at least `needed` bytes. File and directory entry are
-    /// durable when it returns.
+    /// durable when it returns. Calls `between_syncs` after the first of its two syncs.
     pub(crate) fn activate(
         &self,
         fs: &dyn Fs,
         dir: &Path,
         header: SegmentHeader,
         needed: u64,
+        between_syncs: impl FnOnce(),
     ) -> io::Result<Segment> {
         let capacity = self.capacity.max(needed);
         if capacity > self.capacity {
@@ -67,6 +68,7 @@ impl Spare {
         }
         self.file.write_at(&header.encode(), 0)?;
         self.file.sync()?;
+        between_syncs();
         let path = segment_path(dir, header.number);
         fs.rename(&self.path, &path)?;
         // Fatal even on a full disk: the header now records where the previous segment ends, so

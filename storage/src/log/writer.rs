@@ -407,6 +407,7 @@ impl Writer {
         let segment = begin_segment(shared, self.spare.take(), header, BLOCK + align(len))
             .map_err(|error| Error::io(&segment_path(&shared.dir, header.number), error))?;
         let mut state = shared.state.lock();
+        state.syncs += 1;
         state.waits_for_space = false;
         if let Some(used) = state.segments.get_mut(&self.active.number) {
             used.used = self.offset;
@@ -506,6 +507,7 @@ impl Writer {
         let mut removed = freed.iter().try_for_each(|segment| shared.fs.remove_file(&segment.path));
         if removed.is_ok() {
             removed = shared.fs.sync_dir(&shared.dir);
+            shared.state.lock().syncs += 1;
         }
         if let Err(error) = removed {
             // Harmless: the next open removes segments before the log start.
@@ -538,7 +540,7 @@ fn begin_segment(
     let (fs, dir) = (&*shared.fs, &shared.dir);
     let full_len = align(shared.options.segment_bytes).max(needed);
     if let Some(spare) = spare.or_else(|| Spare::reserve(fs, dir, full_len).ok()) {
-        match spare.activate(fs, dir, header, needed) {
+        match spare.activate(fs, dir, header, needed, || shared.state.lock().syncs += 1) {
             // The spare is too small, or preallocation has no effect (see `wait_for_space`).
             Err(error) if is_full(&error) => drop(spare.release(fs)),
             // Another process deleted the spare during a failed start.
