@@ -456,7 +456,7 @@ pub(crate) fn stored_reply(
     if !serves || state.is_frozen() || invalid_reason(request).is_some() {
         return Ok(None);
     }
-    let Some(bytes) = batch.get(&key::result(id.client, id.sequence, id.created_ms))? else {
+    let Some(bytes) = dedup::known_result(batch, &id)? else {
         return Ok(None);
     };
     let stored = StoredResult::decode(bytes)

@@ -587,6 +587,21 @@ fn end_of_minute(created_ms: u64) -> u64 {
     (created_ms / MINUTE_MS * MINUTE_MS).saturating_add(MINUTE_MS - 1)
 }
 
+/// Returns the result that [`Dedup::admit`] would find for `id` between entries. Changes nothing.
+pub(super) fn known_result(
+    batch: &mut IndexedBatch,
+    id: &RequestId,
+) -> Result<Option<Bytes>, Error> {
+    let Some(bytes) = batch.get(&key::watermark(id.client))? else {
+        return Ok(None);
+    };
+    let watermark = decode_watermark(bytes).map_err(|_| corruption("a client watermark"))?;
+    if id.sequence < watermark.lowest_unanswered {
+        return Ok(None);
+    }
+    batch.get(&key::result(id.client, id.sequence, id.created_ms))
+}
+
 fn decode_watermark(bytes: Bytes) -> Result<ClientWatermark, Malformed> {
     let mut reader = Reader::new(bytes);
     check_format(&mut reader)?;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_raft::apply::Outcome;
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::Host;
@@ -166,6 +167,18 @@ async fn late_write_is_acknowledged_to_its_retry() {
         assert!(written.reply.duplicate);
         assert_eq!(group.status().last_index, last_index.map(|index| index + 1), "one entry");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_write_below_the_client_watermark_is_refused_as_by_apply() {
+    let Node { group, delays, .. } = start(1).await.remove(0);
+    delays.sync_ms.store(500, Ordering::SeqCst);
+    let (first, mut second) = (put_request(1), put_request(2));
+    group.write(first.clone(), Instant::now() + SECOND / 4).await.expect_err("it is late");
+    second.id.lowest_unanswered = 2;
+    group.write(second, soon()).await.expect("a slow log still commits");
+    let retried = group.write(first, soon()).await.expect("a reply");
+    assert_eq!(retried.reply.outcome, Outcome::RetryWindowPassed);
 }
 
 #[tokio::test(start_paused = true)]
