@@ -402,3 +402,15 @@ fn dropped_log_releases_its_worker() {
         "queued entries were still written"
     );
 }
+
+#[test]
+fn syncs_of_a_new_segment_are_counted() {
+    let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+    let syncs_for = |index: u64| {
+        let before = harness.log.syncs().0;
+        harness.append(A, index..index + 1, 10);
+        harness.log.syncs().0 - before
+    };
+    let syncs = (1..100).map(syncs_for).find(|syncs| *syncs != 1);
+    assert!(syncs >= Some(3), "the header, the directory and the batch: {syncs:?}");
+}
