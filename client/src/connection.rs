@@ -43,7 +43,8 @@ const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// hangs on a node that vanished without closing the connection.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a ping may stay unanswered.
+/// How long a ping may stay unanswered. Any response or message postpones the next ping, so only a
+/// node that is silent for 2 s loses the connection. Its shards have new leaders by then.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// HTTP/2 receive windows per stream and per connection. Large enough for a fast link (4 MiB at 1
