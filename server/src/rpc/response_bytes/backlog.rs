@@ -136,19 +136,20 @@ impl Backlog {
     }
 
     /// Drops the responses that were not read for [`UNREAD_MAX`]. If room is needed, also drops
-    /// large ones that have used up their patience, longest overdue first.
+    /// those that have used up their patience: large ones first, and of those the longest overdue.
     fn sweep(&self, now: Instant) {
         let is_short = self.is_full() || !self.waiting.lock().is_empty();
         let bytes = self.bytes.load(Ordering::Acquire);
         let mut excess = if is_short { bytes.saturating_sub(self.bytes_max / 2) } else { 0 };
         let mut parked = self.parked.lock();
-        let overdue = parked.iter().map(|(id, it)| (it.taken_at + it.patience, *id));
-        let mut overdue: Vec<_> = overdue.filter(|(due_at, _)| now >= *due_at).collect();
+        let is_small = |it: &Parked| it.charge.bytes <= PIECE_BYTES as u64;
+        let overdue = parked.iter().map(|(id, it)| (is_small(it), it.taken_at + it.patience, *id));
+        let mut overdue: Vec<_> = overdue.filter(|(_, due_at, _)| now >= *due_at).collect();
         overdue.sort_unstable();
         let mut dropped = Vec::new();
-        for (_, id) in overdue {
+        for (_, _, id) in overdue {
             let Parked { charge, taken_at, .. } = &parked[&id];
-            if now >= *taken_at + UNREAD_MAX || (excess > 0 && charge.bytes > PIECE_BYTES as u64) {
+            if now >= *taken_at + UNREAD_MAX || excess > 0 {
                 excess = excess.saturating_sub(charge.bytes);
                 dropped.extend(parked.remove(&id));
             }

@@ -108,3 +108,12 @@ async fn many_stalled_watches_stop_neither_requests_nor_other_watches() {
     }
     assert_eq!(admission.in_flight(), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn stalled_watches_with_small_responses_make_room_too() {
+    let (_admission, backlog) = start();
+    let park = |_| backlog.park(vec![0; PIECE_BYTES].into(), Body::empty(), WATCH_PATIENCE);
+    let _stalled: Vec<Ticket> = (0..BUDGET / PIECE_BYTES as u64).map(park).collect();
+    let healthy = response(&backlog, Call::Watch, 1, &Arc::default());
+    assert_eq!(timeout(2 * SECOND, status(healthy)).await.unwrap().code(), tonic::Code::Ok);
+}
