@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::shard_map::{KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap};
+use coracle_raft::apply::history::{RETENTION_MS, RETENTION_MS_MIN};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use parking_lot::Mutex;
@@ -108,11 +109,12 @@ impl WatchHolds {
     }
 }
 
-/// Returns a keyspace's history, if it can be watched.
+/// Returns the history that shards keep of a keyspace, if it can be watched. One that the map lacks
+/// counts as watchable: a node that was down may lead before it has the map with it.
 pub(super) fn watchable_history_ms(map: &ShardMap, keyspace: u32) -> Option<u64> {
-    let found = map.keyspace_by_id(KeyspaceId(keyspace))?;
+    let Some(found) = map.keyspace_by_id(KeyspaceId(keyspace)) else { return Some(RETENTION_MS) };
     let has_log = found.id != SYSTEM_KEYSPACE && found.check_change_log().is_ok();
-    (has_log && !found.is_deleted()).then_some(found.history_ms)
+    (has_log && !found.is_deleted()).then_some(found.history_ms.max(RETENTION_MS_MIN))
 }
 
 #[cfg(test)]

@@ -267,7 +267,10 @@ impl Retention {
     async fn replicate(&self, group: &Group, mut holds: Vec<Hold>, read_at: u64) {
         let (router, shard, held) = (self.peers.router(), group.shard(), group.holds());
         let Ok(map) = router.current_map() else { return };
-        let history_ms = |keyspace| watchable_history_ms(&map, keyspace);
+        let history_ms = |keyspace: u32| {
+            let is_deleted = group.settings_revision(keyspace) == REVISION_DELETED;
+            watchable_history_ms(&map, keyspace).filter(|_| !is_deleted)
+        };
         let watches = &self.peers.leader.holds;
         let all = watches.add_to(holds.clone(), (shard, &held), history_ms, router.now_ms());
         if all != holds && !(self.is_short_of_space)(shard) {
