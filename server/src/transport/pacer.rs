@@ -85,7 +85,8 @@ impl Pacer {
         let next = waiting.iter().find(|(shard, _)| **shard > self.turn);
         if let Some((shard, at)) = next.or(waiting.first_key_value()) {
             // At least half an envelope, so that small requests cannot starve a large one.
-            let len = (budget - packer.bytes()).max(budget / 2) - MESSAGE_OVERHEAD_BYTES;
+            let room = budget.saturating_sub(packer.bytes());
+            let len = room.max(budget / 2) - MESSAGE_OVERHEAD_BYTES;
             let queued = &mut queue[*at];
             let body = &queued.message().expect("a waiting request is not cancelled").body;
             packer.add(pieces::piece(*shard, body.slice(queued.offset..queued.offset + len)));
@@ -140,5 +141,16 @@ mod tests {
         let rate_after = |secs| pacer.window.congested_rate(now + Duration::from_secs(secs));
         assert_eq!(rate_after(3), None, "the connection may carry nothing");
         assert!(rate_after(5).is_some());
+    }
+
+    #[test]
+    fn discards_may_exceed_an_envelope() {
+        let (now, body) = (Instant::now(), Bytes::from(vec![1; 1 << 20]));
+        let item = Some(Item::Group(GroupMessage { call: 1, body, ..Default::default() }));
+        let mut queue = VecDeque::from([QueuedCall { call: 1, lingers: false, item, offset: 0 }]);
+        let cancelled = (1..100).collect();
+        let mut pacer = Pacer { peer_joins: Some(true), cancelled, ..Pacer::new(now) };
+        pacer.take(&mut queue, now);
+        assert!((1..2048).contains(&queue[0].offset), "{}", queue[0].offset);
     }
 }
