@@ -45,8 +45,10 @@ struct Mark {
     is_alone: bool,
 }
 
-/// A time in which requests wait for the window. It ends when all have arrived.
+/// A time in which requests wait for the window. It ends when those have arrived.
 struct Backlog {
+    /// Bytes sent when a request last had to wait.
+    end: u64,
     /// Start of the current [`RATE_PERIOD`], and the bytes received by then.
     since: Instant,
     received: u64,
@@ -145,7 +147,9 @@ impl Window {
         if queue > QUEUE_TARGET / 2 {
             self.queue_at = Some(now);
         }
-        if self.marks.is_empty() && !more_waits {
+        // Steady traffic on a long route always has a mark in transit.
+        let is_past = self.backlog.as_ref().is_some_and(|backlog| self.received > backlog.end);
+        if (self.marks.is_empty() || is_past) && !more_waits {
             self.backlog = None;
         }
         let has_queue = self.has_queue(now);
@@ -154,7 +158,7 @@ impl Window {
         {
             let rate = per_second(self.received - backlog.received, now - backlog.since);
             let rate = has_queue.then_some(rate);
-            *backlog = Backlog { since: now, received: self.received, rate };
+            *backlog = Backlog { end: backlog.end, since: now, received: self.received, rate };
         }
     }
 
@@ -185,7 +189,8 @@ impl Window {
     }
 
     fn begin_backlog(&mut self, now: Instant) {
-        self.backlog.get_or_insert(Backlog { since: now, received: self.received, rate: None });
+        let new = Backlog { end: self.sent, since: now, received: self.received, rate: None };
+        self.backlog.get_or_insert(new).end = self.sent;
     }
 }
 
@@ -247,6 +252,20 @@ mod tests {
         assert!(used > 0.9 && queue < Duration::from_millis(100), "{used}, {queue:?}");
         let rate = path.window.congested_rate(path.now).expect("congested");
         assert!((110_000..140_000).contains(&rate), "{rate}");
+    }
+
+    #[test]
+    fn light_traffic_after_a_burst_is_no_congestion() {
+        let mut now = Instant::now();
+        let mut window = Window::new(now);
+        window.record_sent(BUDGET_MIN, true, now);
+        // Each receipt arrives after the next mark has left, and every tenth is 30 ms late.
+        for step in 1..=100 {
+            now += QUEUE_TARGET + Duration::from_millis(if step % 10 == 0 { 30 } else { 0 });
+            assert!(window.record_sent(100, false, now));
+            window.record_receipt(false, now);
+            assert_eq!(window.congested_rate(now), None, "step {step}");
+        }
     }
 
     #[test]
