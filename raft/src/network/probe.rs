@@ -7,13 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 
 use super::message::{PeerRequest, PeerResponse};
-use super::transport::{Address, Lane, Transport};
+use super::refusal_backoff;
+use super::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{Entry, LogId, TypeConfig};
 
 /// Bytes of entries that are sent without asking: half a second at 1 Mbit/s. Asking costs two round
@@ -41,10 +43,16 @@ impl Prober {
             let Some(mut first) = input.next().await else { return stream::empty().boxed() };
             if let Some(large) = last_large(&first.entries) {
                 let large_id = Some(first.entries[large].log_id);
-                if self.has(&first, large_id).await {
+                let response = self.ask(&first, large_id).await;
+                // A follower that takes no appends must not make the leader read these too often.
+                let pause = refusal_backoff(&response, first.entries.iter().map(size).sum());
+                if !pause.is_zero() {
+                    tokio::time::sleep(pause).await;
+                }
+                if confirms(response) {
                     first.prev_log_id = large_id;
                     first.entries.drain(..=large);
-                } else if !self.has(&first, first.prev_log_id).await {
+                } else if !confirms(self.ask(&first, first.prev_log_id).await) {
                     // openraft must see the refusal. The stream ends even if none comes, because
                     // openraft counts the entries as sent.
                     first.entries.clear();
@@ -56,23 +64,28 @@ impl Prober {
         stream::once(trimmed).flatten().boxed()
     }
 
-    /// Returns whether the follower confirms that its log has this entry.
-    async fn has(&self, append: &Append, prev_log_id: Option<LogId>) -> bool {
+    /// Asks the follower whether its log has this entry.
+    fn ask(&self, append: &Append, prev_log_id: Option<LogId>) -> ResponseFuture {
         let (vote, leader_commit) = (append.vote, append.leader_commit);
         let request = Append { vote, prev_log_id, entries: Vec::new(), leader_commit };
         let message = PeerRequest::Append { session: self.session, first: true, request }.encode();
-        let response = self.transport.ask(self.to, Lane::Appends, message, self.timeout).await;
-        matches!(response.map(PeerResponse::decode), Ok(Ok(PeerResponse::Append(Ok(_)))))
+        self.transport.ask(self.to, Lane::Appends, message, self.timeout)
     }
+}
+
+fn confirms(response: Result<Bytes, TransportError>) -> bool {
+    matches!(response.map(PeerResponse::decode), Ok(Ok(PeerResponse::Append(Ok(_)))))
+}
+
+fn size(entry: &Entry) -> usize {
+    if let EntryPayload::Normal(command) = &entry.payload { command.0.len() } else { 0 }
 }
 
 /// Returns the last position from which `entries` exceed [`UNASKED_BYTES_MAX`].
 fn last_large(entries: &[Entry]) -> Option<usize> {
     let mut bytes = 0;
     entries.iter().rposition(|entry| {
-        if let EntryPayload::Normal(command) = &entry.payload {
-            bytes += command.0.len();
-        }
+        bytes += size(entry);
         bytes > UNASKED_BYTES_MAX
     })
 }
@@ -80,11 +93,9 @@ fn last_large(entries: &[Entry]) -> Option<usize> {
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 mod tests {
-    use bytes::Bytes;
     use coracle_storage::ReplicaId;
     use openraft::raft::StreamAppendError;
 
-    use super::super::transport::ResponseFuture;
     use super::*;
     use crate::types::{EncodedCommand, NodeId, Position, ShardId, Vote, log_id};
 
