@@ -27,12 +27,14 @@ pub(super) struct Sample {
     wall_ms: u64,
     /// Width of the range; 0 if the delay is unknown.
     slack_ms: u64,
+    /// Whether the delay is known.
+    is_bounded: bool,
 }
 
 impl Sample {
     /// Takes a reading of unknown delay at its face value.
     pub(super) fn new(at: Instant, wall_ms: u64) -> Sample {
-        Sample { read_at: at, confirmed_at: at, wall_ms, slack_ms: 0 }
+        Sample { read_at: at, confirmed_at: at, wall_ms, slack_ms: 0, is_bounded: false }
     }
 
     /// Combines `previous` with a reading that is at most `delay_max` old. A reading that spans a
@@ -46,18 +48,20 @@ impl Sample {
         let delay_ms = millis(delay_max);
         let slack_ms = delay_ms.min(SLACK_MAX_MS);
         let Some(previous) = previous else {
-            return Sample { slack_ms, ..Sample::new(at, wall_ms) };
+            return Sample { slack_ms, is_bounded: true, ..Sample::new(at, wall_ms) };
         };
         let (low_ms, latest_ms) = (previous.earliest_ms(at), wall_ms.saturating_add(delay_ms));
         let agrees = low_ms <= latest_ms.saturating_add(ROUNDING_MS)
             && wall_ms <= low_ms.saturating_add(previous.slack_ms + ROUNDING_MS);
         let aged_ms = millis(at.saturating_duration_since(previous.read_at) / REPLACE_DIVISOR);
-        if agrees && delay_ms > previous.slack_ms + aged_ms {
+        // The first reading on a connection has no round trip, and only seems exact.
+        let error_ms = if previous.is_bounded { previous.slack_ms } else { SLACK_MAX_MS };
+        if agrees && delay_ms > error_ms + aged_ms {
             return Sample { confirmed_at: at, ..previous };
         }
         let centered_ms = low_ms.saturating_add(previous.slack_ms / 2).saturating_sub(slack_ms / 2);
         let wall_ms = centered_ms.min(latest_ms - slack_ms).max(wall_ms);
-        Sample { slack_ms, ..Sample::new(at, wall_ms) }
+        Sample { slack_ms, is_bounded: true, ..Sample::new(at, wall_ms) }
     }
 
     pub(super) fn age(&self, now: Instant) -> Duration {

@@ -160,6 +160,15 @@ fn only_an_offset_beyond_half_of_the_round_trip_counts() {
 }
 
 #[test]
+fn a_round_trip_replaces_a_first_reading_of_unknown_delay() {
+    let (node, start) = (clocks(), Instant::now());
+    for peer in [2, 3] {
+        node.1.record(start, NodeId(peer), START - 225, None);
+    }
+    assert_eq!(offset_after(&node, (start, 225), 0, (225, 450)), 0);
+}
+
+#[test]
 fn a_pause_of_any_length_neither_causes_nor_hides_an_offset() {
     for pause_ms in [400, 3_000, 60_000, 86_400_000] {
         // The reading waited out the pause, or the stamp did.
