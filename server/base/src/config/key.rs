@@ -89,7 +89,10 @@ pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("listen", "Listen addresses and advertised addresses."),
     ("tls", "Encryption and certificates."),
     ("cluster", "Cluster discovery."),
-    ("raft", "Raft timing. Use the same values on all nodes of a cluster."),
+    (
+        "raft",
+        "Raft timing. Use the same values on all nodes. You can change them one node at a time.",
+    ),
     ("storage", "Memory and disk."),
     ("backup", "Base backups. Use the same URLs and keys on all nodes of a cluster."),
     ("limits", "Limits on concurrent work. Requests over a limit are rejected with OVERLOADED."),
@@ -236,7 +239,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Duration(ms(10), ms(10_000)),
         default_value: DefaultValue::Fixed("100ms"),
         doc: "Interval between a leader's heartbeats. Raise it, together with the election \
-             timeouts, if messages between nodes take longer than 20 ms.",
+             timeouts, if round trips between nodes take longer than 200 ms.",
     },
     Key {
         name: "raft.election_timeout_min",
@@ -250,8 +253,9 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Duration(ms(50), ms(120_000)),
         default_value: DefaultValue::Fixed("500ms"),
         doc: "Maximum time that a follower waits before it campaigns, and the duration of the \
-             leader's lease. At least five times the heartbeat interval. A restarted node \
-             grants no votes for this long.",
+             leader's lease. At least five times the heartbeat interval. If nodes differ, \
+             a leader reads under the shortest lease. A restarted node grants no votes for this \
+             long, or for its earlier lease if that was longer.",
     },
     Key {
         name: "storage.memory_budget",

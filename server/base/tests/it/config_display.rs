@@ -81,8 +81,8 @@ fn explain_describes_a_key() {
         Config::explain("raft.heartbeat_interval").expect("a key"),
         "raft.heartbeat_interval\n\
          \n\
-        \x20 Interval between a leader's heartbeats. Raise it, together with the election timeouts, if messages\n\
-        \x20 between nodes take longer than 20 ms.\n\
+        \x20 Interval between a leader's heartbeats. Raise it, together with the election timeouts, if round\n\
+        \x20 trips between nodes take longer than 200 ms.\n\
          \n\
         \x20 is       a duration\n\
         \x20 allowed  a duration from 10ms to 10s\n\
