@@ -19,6 +19,9 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
         Problem::NoLeader,
         "voters that reach each other elect a leader within a second, unless Raft has a defect",
     ),
+    (Problem::ReplicaStalled, "./x jepsen slow provokes it, in the case hung-store"),
+    (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
+    (Problem::SettingsDiffer, "./x jepsen slow provokes it, in the case mixed-timeouts"),
     (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
 ];
 

@@ -60,7 +60,10 @@ pub(super) const CASES: &[Case] = &[
         name: "disk-slow",
         about: "a disk's syncs take 400 ms, and a spare node exists",
         layout: Layout::of(4, Equipment::SlowDisk),
-        expected: Expected { related: &["slow"], ..Expected::of(Problem::DiskSlow, "n3") },
+        expected: Expected {
+            related: &["slow", "replica_stalled", "cpu_starved"],
+            ..Expected::of(Problem::DiskSlow, "n3")
+        },
         needs: Needs::Nothing,
         steps: |drill| Box::pin(slow(drill)),
     },

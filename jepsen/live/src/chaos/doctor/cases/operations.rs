@@ -43,7 +43,10 @@ pub(super) const CASES: &[Case] = &[
         name: "half-upgraded",
         about: "one node claims the next minor version",
         layout: Layout::of(3, Equipment::Plain),
-        expected: Expected::of(Problem::VersionMismatch, ""),
+        expected: Expected {
+            related: &["settings_differ"],
+            ..Expected::of(Problem::VersionMismatch, "")
+        },
         needs: Needs::Nothing,
         steps: |drill| Box::pin(half_upgraded(drill)),
     },
