@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use clap::FromArgMatches;
 use coracle_cli::server;
-use coracle_cli_commands::args::{
-    Cert, Cli, Command, Global, Node, Operation, command, slips, tips,
-};
+use coracle_cli_commands::args::{Cert, Cli, Command, Global, Node, Operation, command, tips};
+use coracle_cli_commands::context::EnvVars;
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::{
     access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, restore,
-    top, watch,
+    slips, top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -41,8 +40,8 @@ fn main() -> ExitCode {
         }
     };
     let output = Output::new(&cli.global);
-    match slips::check(&parser, &matches, &words) {
-        Ok(warning) => warning.iter().for_each(|text| output.note(text)),
+    match slips::check(&parser, &matches, &words, &cli.global, &EnvVars::read()) {
+        Ok(warnings) => warnings.iter().for_each(|text| output.note(text)),
         Err(failure) => {
             output.failure(&failure);
             return code(failure.exit);

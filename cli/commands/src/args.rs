@@ -21,7 +21,6 @@ mod restore;
 mod doctor;
 mod upgrade;
 pub mod tips;
-pub mod slips;
 
 pub use crate::options::{ColorMode, Format, Global};
 pub use access::{

@@ -26,6 +26,9 @@ const ENDPOINT_DEFAULT: &str = "127.0.0.1:7400";
 /// Origin of the default endpoint. Also appears in JSON output.
 const ORIGIN_DEFAULT: &str = "default";
 
+/// Origin of a target that no flag or variable selected. Also appears in JSON output.
+const ORIGIN_CURRENT: &str = "current context";
+
 const ENDPOINTS_FLAG: &str = "--endpoints";
 const ENDPOINTS_VARIABLE: &str = "CORACLE_ENDPOINTS";
 
@@ -115,7 +118,7 @@ pub struct EnvVars {
 }
 
 impl EnvVars {
-    /// Reads the process environment. Empty variables count as unset, but see [`resolve`].
+    /// Reads the process environment. Empty variables count as unset.
     pub fn read() -> EnvVars {
         let os = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name: &str| os(name).and_then(|value| value.into_string().ok());
@@ -222,25 +225,27 @@ impl Contexts {
 }
 
 /// Resolves the target cluster and the credentials for it.
-///
-/// An empty variable never gives way to a context. A script that lost its value would otherwise act
-/// on its user's cluster, or with its user's rights.
 pub fn resolve(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     let target = resolve_cluster(global, env)?;
-    let is_given =
-        global.credentials.is_some() || global.token_file.is_some() || env.auth != Auth::default();
-    if let (Some(variable), Some(context)) = (env.empty_auth, &target.context)
-        && !is_given
-        && target.auth != Auth::default()
-    {
-        return Err(empty_variable(variable, &format!("the credentials of context {context}")));
-    }
     Ok(Target { auth: Auth::select(global, &env.auth, target.auth)?, ..target })
 }
 
-fn empty_variable(variable: &str, instead: &str) -> Failure {
-    Failure::usage(format!("{variable} is set but empty, so nothing was done"))
-        .next(format!("give it a value, or unset it to use {instead}"))
+/// Returns an empty variable in whose place the current context selects the cluster, and that
+/// context.
+pub fn replaced_cluster(global: &Global, env: &EnvVars) -> Option<(&'static str, String)> {
+    let variable = env.empty_cluster?;
+    let target = resolve_cluster(global, env).ok()?;
+    target.context.filter(|_| target.origin == ORIGIN_CURRENT).map(|name| (variable, name))
+}
+
+/// Returns an empty variable in whose place a context gives the credentials, and that context.
+pub fn replaced_auth(global: &Global, env: &EnvVars) -> Option<(&'static str, String)> {
+    let variable = env.empty_auth?;
+    let target = resolve_cluster(global, env).ok()?;
+    let is_given =
+        global.credentials.is_some() || global.token_file.is_some() || env.auth != Auth::default();
+    let is_replaced = !is_given && target.auth != Auth::default();
+    target.context.filter(|_| is_replaced).map(|name| (variable, name))
 }
 
 /// Resolves the target cluster. Precedence: flags, environment, current context, localhost.
@@ -269,10 +274,7 @@ fn resolve_cluster(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
     if let Ok(path) = env.path() {
         let contexts = Contexts::parse_optional(fs::read_to_string(&path), &path)?;
         if let Some(name) = &contexts.current {
-            return match env.empty_cluster {
-                Some(variable) => Err(empty_variable(variable, &format!("the context {name}"))),
-                None => context_target(name, "current context", &contexts),
-            };
+            return context_target(name, ORIGIN_CURRENT, &contexts);
         }
     }
     Ok(direct(vec![ENDPOINT_DEFAULT.to_owned()], ORIGIN_DEFAULT))
@@ -432,26 +434,6 @@ mod tests {
 
     fn environment(home: &Path) -> EnvVars {
         EnvVars { home: Some(home.as_os_str().to_owned()), ..EnvVars::default() }
-    }
-
-    #[test]
-    fn an_empty_variable_does_not_give_way_to_a_context() {
-        let dir = tempfile::tempdir().unwrap();
-        let (global, home) = (Global::default(), environment(dir.path()));
-        let no_cluster = EnvVars { empty_cluster: Some("CORACLE_CONTEXT"), ..home.clone() };
-        let no_token = EnvVars { empty_auth: Some("CORACLE_TOKEN"), ..home.clone() };
-        assert!(resolve(&global, &no_cluster).is_ok() && resolve(&global, &no_token).is_ok());
-        let (endpoints, credentials) = (vec!["n1:7400".to_owned()], Some("admin.pem".into()));
-        let entry = ContextEntry { endpoints, credentials, ..ContextEntry::default() };
-        let mut contexts = Contexts::default();
-        contexts.contexts.insert("prod".to_owned(), entry);
-        contexts.set_current("prod");
-        contexts.save(&home.path().unwrap()).unwrap();
-        for env in [&no_cluster, &no_token] {
-            assert!(resolve(&global, env).unwrap_err().what.contains("is set but empty"));
-        }
-        let selected = EnvVars { endpoints: Some("n2:7400".to_owned()), ..no_cluster };
-        assert_eq!(resolve(&global, &selected).unwrap().endpoints, ["n2:7400"]);
     }
 
     #[test]
