@@ -2,6 +2,8 @@
 //! and handles signals and shutdown.
 
 use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use coracle_cli_commands::args::Server;
@@ -59,7 +61,7 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
     let needs_init = !identity.exists() && config.cluster.bootstrap_expect == 0;
     let tls_flags = tls_flags(&config);
     let node = tokio::select! {
-        node = coracle_server::run(config) => node.map_err(|error| {
+        node = start(config) => node.map_err(|error| {
             Failure::failed(format!("cannot start the node: {error}"))
                 .next("nothing was changed; `coracle config show --origin` shows the settings")
         })?,
@@ -104,6 +106,21 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
         // No drain is needed: the data is in the temporary directory of a demo that has exited.
         () = orphaned(parent) => Ok(()),
     }
+}
+
+/// Starts the node. If that creates the data directory, only its owner may enter it.
+async fn start(config: Config) -> Result<RunningNode, String> {
+    let data_dir = config.node.data_dir.clone();
+    let is_new = !data_dir.exists();
+    // The node creates the directory durably. A failed start may leave it behind too.
+    let node = coracle_server::run(config).await;
+    if is_new
+        && data_dir.exists()
+        && let Err(error) = std::fs::set_permissions(&data_dir, Permissions::from_mode(0o700))
+    {
+        tracing::warn!(%error, dir = %data_dir.display(), "cannot make the data directory private");
+    }
+    node.map_err(|error| error.to_string())
 }
 
 /// Tells the service manager when the node is ready, and then that it is alive. Never returns.

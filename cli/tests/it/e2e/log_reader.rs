@@ -2,6 +2,7 @@
 //! log rotation.
 
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -41,6 +42,8 @@ async fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     };
     succeeds("init --nodes 1 --shards 2").await;
     succeeds("put a 1").await;
+    let mode = home.path().join("data").metadata().unwrap().mode();
+    assert_eq!(mode & 0o077, 0, "a new data directory is private");
     kill_process(pid, Signal::HUP).unwrap();
     succeeds("get a").await;
     kill_process(pid, Signal::TERM).unwrap();
