@@ -98,7 +98,7 @@ impl RunKind {
     fn of(mutant: Mutant) -> RunKind {
         let ordinary = RunKind { feed: workload_of(mutant), ..RunKind::default() };
         match mutant {
-            Mutant::TrustsOwnLease => RunKind { mixed_timeouts: true, ..ordinary },
+            Mutant::TrustsOwnLease | Mutant::ForgetsLease => RunKind { mixed_timeouts: true, ..ordinary },
             Mutant::DropsLateResponses | Mutant::CampaignsAtOnce => {
                 RunKind { slow: Some(Slowness::Syncs), ..ordinary }
             }
