@@ -98,7 +98,9 @@ impl RunKind {
     fn of(mutant: Mutant) -> RunKind {
         let ordinary = RunKind { feed: workload_of(mutant), ..RunKind::default() };
         match mutant {
-            Mutant::TrustsOwnLease | Mutant::ForgetsLease => RunKind { mixed_timeouts: true, ..ordinary },
+            Mutant::TrustsOwnLease | Mutant::ForgetsLease => {
+                RunKind { mixed_timeouts: true, ..ordinary }
+            }
             Mutant::DropsLateResponses | Mutant::CampaignsAtOnce => {
                 RunKind { slow: Some(Slowness::Syncs), ..ordinary }
             }

@@ -18,7 +18,9 @@ const MINOR_VERSIONS_APART_MAX: u64 = 1;
 pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     let mut shared: BTreeMap<(Problem, &str), (&NodeProblem, Vec<u64>)> = BTreeMap::new();
     for (node, status) in view.reports() {
-        for reported in status.problems.iter().chain(&status.warnings) {
+        // A warning about distance is mere information, which the rules on measurements add.
+        let warnings = status.warnings.iter().filter(|it| it.name != Problem::NetworkSlow.name());
+        for reported in status.problems.iter().chain(warnings) {
             let NodeProblem { name, detail, next, shards } = reported;
             match Problem::from_name(name) {
                 // Other rules weigh these against the other nodes' reports.

@@ -39,6 +39,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         let found = [
             disk_slow(view, node, vitals),
             is_starved(vitals).then(|| cpu_starved(view, node, vitals)),
+            distant_peers(view, node),
             memory_low(view, node, vitals),
             overloaded(view, node, vitals),
             hot_key(view, node, vitals),
@@ -55,8 +56,8 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     }
 }
 
-/// Returns the slowest disk among `nodes`, or else the latest timers, if they can explain why a
-/// shard has no working leader. Without such a shard they would need no action.
+/// Returns the slowest disk among `nodes`, or else the latest timers, or else long round trips, if
+/// they can explain why a shard has no working leader. Otherwise they would need no action.
 pub(super) fn mild_cause(view: &View<'_>, nodes: &[u64]) -> Option<Draft> {
     let all =
         || nodes.iter().filter_map(|node| Some((*node, view.status(*node)?.vitals.as_ref()?)));
@@ -65,7 +66,19 @@ pub(super) fn mild_cause(view: &View<'_>, nodes: &[u64]) -> Option<Draft> {
         return Some(draft.severity(Severity::Warning));
     }
     let (node, vitals) = all().max_by_key(|(_, vitals)| vitals.late_permille)?;
-    (vitals.late_permille >= LATE_SUSPECT_PERMILLE).then(|| cpu_starved(view, node, vitals))
+    if vitals.late_permille >= LATE_SUSPECT_PERMILLE {
+        return Some(cpu_starved(view, node, vitals));
+    }
+    let draft = nodes.iter().find_map(|node| distant_peers(view, *node))?;
+    Some(draft.severity(Severity::Warning))
+}
+
+/// Long round trips are only information, because a cluster may span a distance on purpose.
+fn distant_peers(view: &View<'_>, node: u64) -> Option<Draft> {
+    let warnings = &view.status(node)?.warnings;
+    let warning = warnings.iter().find(|it| it.name == Problem::NetworkSlow.name())?;
+    let draft = Draft::new(Problem::NetworkSlow, node, &warning.detail);
+    Some(draft.advice(&warning.next).severity(Severity::Info))
 }
 
 /// Pressure alone proves nothing: on a busy machine, some task always waits.

@@ -149,6 +149,11 @@ impl Gossip {
             || self.voter_disks(shard).iter().any(|(_, disk)| *disk == Disk::Full)
     }
 
+    /// Returns the peers whose shortest recent round trip took `least` or longer, with that time.
+    pub(crate) fn distant_peers(&self, least: Duration) -> Vec<(NodeId, Duration)> {
+        self.round_trips.lock().distant_peers(Instant::now(), least)
+    }
+
     /// Returns how long a message can have waited for this node, if it has just paused.
     fn backlog_age(&self) -> Option<Duration> {
         let paused = self.lateness.recent_pauses(BACKLOG_TIME);

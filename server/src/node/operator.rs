@@ -135,6 +135,7 @@ impl Operator for NodeContext {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
                 let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
+                let own = own.chain(self.distance_warning());
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
             vitals: Some(self.all_vitals()),

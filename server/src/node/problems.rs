@@ -25,6 +25,9 @@ const CLOCK_SKEW_MS: u64 = 100;
 /// Time without contact after which a peer counts as down or partitioned.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
+/// Shortest round trip from which a peer is reported as distant.
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(150);
+
 /// Inputs of the diagnosis.
 #[derive(Clone, Debug, Default)]
 struct Diagnostics {
@@ -177,6 +180,22 @@ impl NodeContext {
     pub(super) fn subscription_warnings(&self) -> Vec<NodeProblem> {
         let subscriptions = self.member().map(|member| member.retention.subscriptions());
         subscriptions.iter().flatten().filter_map(subscription_warning).collect()
+    }
+
+    /// Returns a warning if some peers always answer late. It is no problem of the node, because a
+    /// cluster may span a distance on purpose.
+    pub(super) fn distance_warning(&self) -> Option<NodeProblem> {
+        let peers = self.gossip.distant_peers(DISTANT_ROUND_TRIP);
+        let trips: Vec<String> = peers
+            .iter()
+            .map(|(peer, trip)| format!("{} ms to n{}", trip.as_millis(), peer.0))
+            .collect();
+        (!trips.is_empty()).then(|| NodeProblem {
+            name: Problem::NetworkSlow.name().to_owned(),
+            detail: format!("round trips take at least {}", trips.join(", ")),
+            next: "check the network between these nodes, unless they are far apart".to_owned(),
+            shards: Vec::new(),
+        })
     }
 
     fn diagnostics(&self) -> Diagnostics {

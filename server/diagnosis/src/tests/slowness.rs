@@ -101,6 +101,20 @@ fn a_slow_link_is_blamed_on_the_end_that_has_more_of_them() {
 }
 
 #[test]
+fn long_round_trips_are_information_until_a_shard_suffers() {
+    let mut snapshot = cluster(3);
+    let detail = "round trips take at least 200 ms to n3";
+    status(&mut snapshot, 2).warnings.push(node_problem("network_slow", detail));
+    assert_eq!(found(&snapshot), ["network_slow n2"]);
+    assert_eq!(first(&snapshot).evidence, detail);
+    assert_eq!(first(&snapshot).severity(), Severity::Info);
+    assert_eq!(alerts(&snapshot), NOTHING);
+    depose(&mut snapshot);
+    assert_eq!(found(&snapshot), ["network_slow n2: no_leader"]);
+    assert_eq!(first(&snapshot).severity(), Severity::Warning);
+}
+
+#[test]
 fn differing_settings_warn_once_no_rollout_goes_on() {
     let mut snapshot = cluster(4);
     let set = |snapshot: &mut Snapshot, node, value: &str| {
