@@ -101,9 +101,11 @@ impl RunKind {
             Mutant::TrustsOwnLease | Mutant::ForgetsLease => {
                 RunKind { mixed_timeouts: true, ..ordinary }
             }
-            Mutant::DropsLateResponses | Mutant::CampaignsAtOnce => {
+            Mutant::DropsLateResponses | Mutant::CampaignsAtOnce | Mutant::ProposesRetriesAgain => {
                 RunKind { slow: Some(Slowness::Syncs), ..ordinary }
             }
+            Mutant::TimesOutByAge => RunKind { slow: Some(Slowness::ThinLinks), ..ordinary },
+            Mutant::KeepsStalledLeader => RunKind { slow: Some(Slowness::HungStore), ..ordinary },
             _ => ordinary,
         }
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
+use coracle_storage_env::Mutant;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -112,6 +113,9 @@ fn successor(group: &Group, faster: &BTreeSet<NodeId>, round: usize) -> Option<N
 }
 
 async fn hand_over(group: &Group, to: Option<NodeId>, reason: &'static str) {
+    if Mutant::KeepsStalledLeader.enabled() {
+        return;
+    }
     // Without a voter that accepts, it stays leader until the next check.
     if let Ok(leader) = group.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT).await {
         tracing::warn!(shard = %group.shard(), %leader, "{reason}: transferred leadership");

@@ -76,6 +76,7 @@ impl Proposer {
     pub(crate) fn has_unanswered(&self, requests: &[Write]) -> bool {
         let unanswered = self.unanswered.lock();
         requests.iter().any(|request| unanswered.contains(&request.id))
+            && !Mutant::ProposesRetriesAgain.enabled()
     }
 
     /// Waits until an unanswered attempt with this id has ended, if there is one. Fails with an

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage};
 use coracle_raft::network::transport::TransportError;
+use coracle_storage_env::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -427,6 +428,9 @@ impl LaneState {
     /// arrived. The time in transit needs no limit: the peer closes a connection that carries
     /// nothing.
     fn later_deadline(&self, call: u64, timeout: Duration, now: Instant) -> Option<Instant> {
+        if Mutant::TimesOutByAge.enabled() {
+            return None;
+        }
         let (pacer, pending) = (self.pacer.as_ref()?, self.pending.get(&call)?);
         let since = if pacer.window.is_in_transit(pending.end) { now } else { pending.moved_at };
         Some(since + timeout).filter(|deadline| *deadline > now)

@@ -65,6 +65,12 @@ mutants! {
     DropsLateResponses = "drops-late-responses",
     /// A replica campaigns after every election timeout, however long elections take.
     CampaignsAtOnce = "campaigns-at-once",
+    /// A request to a peer times out by its age, even while its bytes still move.
+    TimesOutByAge = "times-out-by-age",
+    /// A leader that is slow or cannot apply keeps its leadership.
+    KeepsStalledLeader = "keeps-stalled-leader",
+    /// A retry is proposed again instead of waiting for its earlier attempt.
+    ProposesRetriesAgain = "proposes-retries-again",
     /// A restarted replica votes immediately, ignoring the lease it granted.
     NoEmbargo = "no-embargo",
     /// A replica reports a vote embargo but votes anyway.
