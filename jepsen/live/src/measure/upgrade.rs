@@ -1,5 +1,6 @@
 //! Checks the promise of `coracle upgrade finalize` with the binary of the previous release: until
 //! it is called, that release can come back on the same data, and afterwards it refuses to start.
+//! If both releases know the same formats, there is nothing to finalize, and those steps are omitted.
 //!
 //! A checked load runs throughout, and every key is read back after each phase. A fourth node has
 //! no replica at first, so that one can move between the releases, by a snapshot in each direction.
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Client, Entry, Error, ShardId};
+use coracle_proto::formats;
 
 use super::checked_load::{CheckedLoad, LoadShape};
 use super::moves;
@@ -57,13 +59,18 @@ pub fn run(options: &Options) -> Result<bool, String> {
 async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), String> {
     let client = testbed.cluster.client().clone();
     let shard = load.run_phase("old release", split(&client, ShardId(1))).await?;
-    load.run_phase("roll forward", roll_forward(testbed, shard)).await?;
+    // 0.1.0 does not know this call.
+    let upgrade = client.admin().upgrade().await;
+    let must_finalize = !upgrade.is_ok_and(|it| it.active_version == formats::NEWEST);
+    load.run_phase("roll forward", roll_forward(testbed, shard, must_finalize)).await?;
     let (child, kept) = load.run_phase("new release", use_new_release(testbed, shard)).await?;
     load.run_phase("roll back", roll_back(testbed, child)).await?;
     load.run_phase("old release again", check_expiring(&client, &kept)).await?;
     load.run_phase("roll forward again", testbed.roll(&[N1, N2, N3, N4], Release::New)).await?;
-    load.run_phase("finalize", gates::finalize(testbed)).await?;
-    load.run_phase("old release is refused", refuse_old_release(testbed)).await?;
+    if must_finalize {
+        load.run_phase("finalize", gates::finalize(testbed)).await?;
+        load.run_phase("old release is refused", refuse_old_release(testbed)).await?;
+    }
     check_expiring(&client, &kept).await?;
     gates::check_watch_works(&client).await
 }
@@ -78,15 +85,24 @@ async fn split(client: &Client, shard: ShardId) -> Result<ShardId, String> {
     child.ok_or_else(|| format!("the split of shard {shard} has left no new shard"))
 }
 
-/// Upgrades all nodes. Meanwhile an old leader sends a snapshot to a new node.
-async fn roll_forward(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
+/// Upgrades all nodes. Meanwhile the leaderships move between the releases in both directions, and
+/// an old leader sends a snapshot to a new node.
+async fn roll_forward(
+    testbed: &mut Testbed,
+    shard: ShardId,
+    must_finalize: bool,
+) -> Result<(), String> {
+    testbed.roll(&[N3], Release::New).await?;
+    testbed.cluster.lead_all(N3).await?;
     testbed.switch(N4, Release::New).await?;
     testbed.move_replica(shard, N1, N4).await?;
-    testbed.roll(&[N2, N3], Release::New).await?;
-    gates::check_finalize_is_refused(testbed, N2, N1).await?;
-    gates::check_watch_is_refused(testbed, N2).await?;
+    testbed.roll(&[N2], Release::New).await?;
+    if must_finalize {
+        gates::check_finalize_is_refused(testbed, N2, N1).await?;
+        gates::check_watch_is_refused(testbed, N2).await?;
+    }
     testbed.roll(&[N1], Release::New).await?;
-    gates::check_watch_is_refused(testbed, N1).await
+    if must_finalize { gates::check_watch_is_refused(testbed, N1).await } else { Ok(()) }
 }
 
 /// Has the new release write a keyspace, TTLs and a split, and recover from a kill. Returns the
