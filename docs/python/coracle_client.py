@@ -9,10 +9,12 @@ Needs the packages in requirements.txt, and the stubs from `example.py --stubs D
 path. For calls that have no method here, pass a request from kv.proto to `read` or `write`.
 """
 
+import os
 import random
 import secrets
 import threading
 import time
+import weakref
 
 import grpc
 from google.rpc import error_details_pb2, status_pb2
@@ -21,12 +23,19 @@ from coracle.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 
 # Timeouts in seconds: per attempt, and per call including retries.
 ATTEMPT_TIMEOUT, CALL_TIMEOUT = 2.0, 20.0
+# Reasons that a request id with another creation time can cure.
+BAD_BIRTH = ("RETRY_WINDOW_PASSED", "CLOCK_OUT_OF_BOUND")
+
+# A forked child that kept its parent's client ids would get the results of the parent's writes.
+_clients = weakref.WeakSet()
+os.register_at_fork(after_in_child=lambda: [client.draw_id() for client in _clients])
 
 
 class Failure(Exception):
     """A failed call, with the reason that the server reported.
 
-    For a write, `outcome` is "not_applied", "applied" or "unknown".
+    For a write, `outcome` is "not_applied", "applied" or "unknown". It covers all attempts, while
+    `reason` and `metadata` describe only the last.
     """
 
     def __init__(self, error):
@@ -59,14 +68,28 @@ class Client:
         self.channels = [grpc.insecure_channel(address, options) for address in addresses]
         self.nodes = [kv_pb2_grpc.KvServiceStub(channel) for channel in self.channels]
         self.clusters = [cluster_pb2_grpc.ClusterServiceStub(channel) for channel in self.channels]
-        # A request id consists of a random client id and a sequence number per write.
+        self.draw_id()
+        _clients.add(self)
+        # The cluster's time in milliseconds was `birth` when this machine's was `birth_read`.
+        self.birth, self.birth_read = 0, time.monotonic()
+        shard_map = self.call(self.clusters, "GetMap", cluster_pb2.GetMapRequest()).map
+        self.observe_time(shard_map.server_time_ms)
+
+    def draw_id(self) -> None:
+        """Starts a new series of request ids: a random client id, and a number for each write."""
         self.id, self.sequence = secrets.randbits(63) + 1, 0
         # Unanswered sequence numbers. The lowest is the client watermark: the cluster may drop
         # results below it.
         self.open, self.lock = set(), threading.Lock()
-        # A request id's creation time (`birth`) is based on the server's clock.
-        shard_map = self.call(self.clusters, "GetMap", cluster_pb2.GetMapRequest()).map
-        self.birth, self.birth_read = shard_map.server_time_ms, time.monotonic()
+
+    def now_ms(self) -> int:
+        """Estimates the cluster's time, on which a request id's creation time is based."""
+        return self.birth + int((time.monotonic() - self.birth_read) * 1000)
+
+    def observe_time(self, server_time_ms: int) -> None:
+        """Corrects the estimate. This machine's clock drifts, and stops during a suspend."""
+        if server_time_ms:
+            self.birth = server_time_ms - int((time.monotonic() - self.birth_read) * 1000)
 
     def close(self):
         for channel in self.channels:
@@ -96,34 +119,52 @@ class Client:
         return self.call(self.nodes, method, request, first)
 
     def write(self, method, request, first=None):
-        """Sends a write. All attempts share one request id, so the cluster applies it once."""
-        with self.lock:
-            self.sequence += 1
-            sequence = self.sequence
-            self.open.add(sequence)
-            lowest = min(self.open)
-        request.request_id.client = self.id
-        request.request_id.sequence = sequence
-        request.request_id.birth = self.birth + int((time.monotonic() - self.birth_read) * 1000)
-        request.request_id.lowest_unanswered = lowest
+        """Sends a write. Attempts that may apply share one request id, so it is applied once."""
+        request_id = request.request_id
+
+        def renew() -> None:
+            with self.lock:
+                self.open.discard(request_id.sequence)
+                self.sequence += 1
+                self.open.add(self.sequence)
+                request_id.client, request_id.sequence = self.id, self.sequence
+                request_id.birth, request_id.lowest_unanswered = self.now_ms(), min(self.open)
+
+        request_id.Clear()
+        renew()
         try:
-            return self.call(self.nodes, method, request, first)
+            return self.call(self.nodes, method, request, first, renew)
         finally:
             with self.lock:
-                self.open.remove(sequence)
+                self.open.discard(request_id.sequence)
 
-    def call(self, stubs, method, request, first=None):
-        """Calls node `first`, or a random node, and retries transient failures on the next."""
+    def call(self, stubs, method, request, first=None, renew=None):
+        """Calls node `first`, or a random node, and retries transient failures on the next.
+
+        `renew` gives the request a new id.
+        """
         deadline, attempt = time.monotonic() + CALL_TIMEOUT, 0
         first = random.randrange(len(stubs)) if first is None else first
+        # The outcome of the attempts so far. A later refusal does not undo an earlier attempt.
+        outcome = "not_applied"
         while True:
             stub = stubs[(first + attempt) % len(stubs)]
             try:
                 answer = getattr(stub, method)(request, timeout=ATTEMPT_TIMEOUT)
+                if hasattr(answer, "served"):
+                    self.observe_time(answer.served.server_time_ms)
                 return list(answer) if method == "Scan" else answer
             except grpc.RpcError as error:
                 failure = Failure(error)
-                if not failure.passes() or time.monotonic() > deadline:
+                self.observe_time(int(failure.metadata.get("server_time_ms", 0)))
+                # After an attempt that may have been applied, a new id could apply the write twice.
+                renews = renew and failure.reason in BAD_BIRTH and outcome == "not_applied"
+                if not renews and failure.outcome != "not_applied" and outcome != "applied":
+                    outcome = failure.outcome
+                failure.outcome = outcome
+                if not (renews or failure.passes()) or time.monotonic() > deadline:
                     raise failure from error
             attempt += 1
             time.sleep(random.uniform(0, min(0.01 * 2**attempt, 1.0)))
+            if renews:
+                renew()

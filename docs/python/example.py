@@ -146,6 +146,7 @@ def errors(client, prefix):
                 client.write(method, request, node)
                 sys.exit(f"{reason}: was not refused")
             except client.Failure as failure:
+                # Of the last attempt. `failure.outcome` is unknown if an earlier one got no answer.
                 outcome = failure.metadata.get("outcome")
                 expect(f"{failure}", (failure.reason, outcome), (reason, "not_applied"))
                 if node == 0:

@@ -1,0 +1,117 @@
+"""Tests the retries of coracle_client.py against a scripted node.
+
+    python test_coracle_client.py
+
+Needs the packages in requirements.txt, and no cluster.
+"""
+
+import importlib
+import os
+import sys
+import tempfile
+import unittest
+from typing import Any
+from unittest import mock
+
+# The stubs exist only once they are generated, so the imports cannot be static.
+with tempfile.TemporaryDirectory() as stubs:
+    importlib.import_module("example").generate(stubs)
+    sys.path.insert(0, stubs)
+    model = importlib.import_module("coracle_client")
+
+NOW_MS = 1_800_000_000_000
+LATER_MS = NOW_MS + 15 * 60_000
+
+
+def refusal(code: str, reason: str = "", **metadata: object) -> Any:
+    """Returns the error of an attempt. Without a reason, it comes from gRPC itself."""
+    facts = {name: str(fact) for name, fact in metadata.items()}
+    status = model.status_pb2.Status()
+    info = model.error_details_pb2.ErrorInfo(domain="coracle", reason=reason, metadata=facts)
+    status.details.add().Pack(info)
+    trailers = [("grpc-status-details-bin", status.SerializeToString())] if reason else []
+    error = model.grpc.RpcError()
+    error.code, error.details = lambda: model.grpc.StatusCode[code], lambda: reason
+    error.trailing_metadata = lambda: trailers
+    return error
+
+
+def written(server_time_ms: int = NOW_MS) -> Any:
+    served = model.kv_pb2.Served(server_time_ms=server_time_ms)
+    return model.kv_pb2.PutResponse(applied=True, version=7, served=served)
+
+
+UNKNOWN = refusal("DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", outcome="unknown")
+BROKEN = refusal("UNAVAILABLE")
+NO_QUORUM = refusal("UNAVAILABLE", "NO_QUORUM", outcome="not_applied")
+DISK_FULL = refusal("RESOURCE_EXHAUSTED", "DISK_FULL", outcome="not_applied")
+TOO_OLD = refusal(
+    "FAILED_PRECONDITION", "RETRY_WINDOW_PASSED", outcome="unknown", server_time_ms=LATER_MS
+)
+TOO_NEW = refusal(
+    "UNAVAILABLE", "CLOCK_OUT_OF_BOUND", outcome="not_applied", server_time_ms=NOW_MS - 900_000
+)
+
+
+class Retries(unittest.TestCase):
+    def setUp(self) -> None:
+        node = mock.Mock()
+        node.GetMap.return_value.served.server_time_ms = 0
+        node.GetMap.return_value.map.server_time_ms = NOW_MS
+        self.enterContext(mock.patch.object(model.grpc, "insecure_channel"))
+        for module, stub in [
+            (model.kv_pb2_grpc, "KvServiceStub"),
+            (model.cluster_pb2_grpc, "ClusterServiceStub"),
+        ]:
+            self.enterContext(mock.patch.object(module, stub, return_value=node))
+        self.node, self.client = node, model.Client(["scripted"])
+
+    def put(self, *answers: Any) -> tuple[str, list[tuple[int, int, int]]]:
+        """Returns the outcome of a put, and each attempt's client id, sequence number and birth."""
+        ids: list[tuple[int, int, int]] = []
+
+        def answer(request: Any, timeout: float) -> Any:
+            sent = request.request_id
+            ids.append((sent.client, sent.sequence, sent.birth))
+            if isinstance(answers[len(ids) - 1], Exception):
+                raise answers[len(ids) - 1]
+            return answers[len(ids) - 1]
+
+        self.node.Put = answer
+        try:
+            self.client.put(b"k", b"v")
+        except model.Failure as failure:
+            return failure.outcome, ids
+        finally:
+            self.assertEqual(self.client.open, set())
+        return "applied", ids
+
+    def test_an_unknown_attempt_keeps_the_write_unknown(self) -> None:
+        for first in (UNKNOWN, BROKEN):
+            self.assertEqual(self.put(first, NO_QUORUM, DISK_FULL)[0], "unknown")
+        self.assertEqual(self.put(NO_QUORUM, DISK_FULL)[0], "not_applied")
+        self.assertEqual(self.put(UNKNOWN, NO_QUORUM, written())[0], "applied")
+
+    def test_a_refused_birth_is_corrected_under_a_new_id(self) -> None:
+        for error, now_ms in [(TOO_OLD, LATER_MS), (TOO_NEW, NOW_MS - 900_000)]:
+            outcome, (first, second) = self.put(error, written())
+            self.assertEqual((outcome, second[1]), ("applied", first[1] + 1))
+            self.assertAlmostEqual(second[2], now_ms, delta=60_000)
+
+    def test_a_write_that_may_be_applied_keeps_its_id(self) -> None:
+        outcome, ids = self.put(UNKNOWN, TOO_NEW, TOO_OLD)
+        self.assertEqual((outcome, len(ids), len(set(ids))), ("unknown", 3, 1))
+
+    def test_responses_correct_the_clock(self) -> None:
+        self.put(written(LATER_MS))
+        self.assertAlmostEqual(self.put(written())[1][0][2], LATER_MS, delta=60_000)
+
+    def test_a_forked_child_has_its_own_client_id(self) -> None:
+        parent_id = self.client.id
+        if (child := os.fork()) == 0:
+            os._exit(int(self.client.id == parent_id))
+        self.assertEqual((os.waitpid(child, 0)[1], self.client.id), (0, parent_id))
+
+
+if __name__ == "__main__":
+    unittest.main()
