@@ -22,7 +22,7 @@ settings.configure(
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
     ROOT_URLCONF=__name__,
     SECRET_KEY=secrets.token_hex(),
-    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    SESSION_ENGINE="coracle_kv.django_sessions",
 )
 application = get_wsgi_application()
 

@@ -4,6 +4,7 @@ import asyncio
 import pickle
 import random
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 from urllib.parse import quote
@@ -53,7 +54,7 @@ class Cache(BaseCache):
     `LOCATION` holds the seeds as text or a list, or in tests a `MemoryCluster`. `OPTIONS` takes
     the keywords of `Client`, such as `keyspace` and `credentials`.
 
-    `add`, `incr`, `decr`, `touch` and `delete` are atomic. Nothing is evicted before its timeout.
+    `add`, `replace`, `incr`, `decr`, `touch` and `delete` are atomic. Nothing is evicted early.
     Keys are stored under `django/<KEY_PREFIX>/`, and `clear` deletes only those. Values other than
     integers are pickled, so any program that may write these keys can run code in yours.
     """
@@ -152,6 +153,27 @@ class Cache(BaseCache):
             return await self._async_client.get(key) is None
         return (await self._async_client.put(key, _encode(value), ttl=ttl, if_absent=True)).applied
 
+    def replace(
+        self,
+        key: Any,
+        value: Any,
+        timeout: float | None = DEFAULT_TIMEOUT,
+        version: int | None = None,
+    ) -> bool:
+        """Sets a key only if it exists, and returns whether it did."""
+        update = _replace(_encode(value), self.get_backend_timeout(timeout))
+        return self._update(self._key(key, version), update) is not None
+
+    async def areplace(
+        self,
+        key: Any,
+        value: Any,
+        timeout: float | None = DEFAULT_TIMEOUT,
+        version: int | None = None,
+    ) -> bool:
+        update = _replace(_encode(value), self.get_backend_timeout(timeout))
+        return await self._aupdate(self._key(key, version), update) is not None
+
     def touch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
@@ -181,9 +203,11 @@ class Cache(BaseCache):
         return await self._aupdate(self._key(key, version), _delete) is not None
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        _warn_of_text(keys)
         self._client.pipeline(map(Delete, self._keys(keys, version)))
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        _warn_of_text(keys)
         await self._async_client.pipeline(map(Delete, self._keys(keys, version)))
 
     def clear(self) -> None:
@@ -271,6 +295,19 @@ def _found(keys: list[Any], entries: list[Entry | None]) -> dict[Any, Any]:
 
 def _delete(key: str, entry: Entry) -> Operation:
     return Delete(key, if_version=entry.version)
+
+
+def _warn_of_text(keys: object) -> None:
+    if isinstance(keys, str):
+        message = "delete_many takes each character of a str as a key: pass a list, or use delete"
+        warnings.warn(message, FutureWarning, stacklevel=3)
+
+
+def _replace(value: bytes, ttl: float | None) -> _Update:
+    def update(key: str, entry: Entry) -> Operation:
+        return Put(key, value, ttl=ttl, if_version=entry.version)
+
+    return _delete if ttl == 0 else update
 
 
 def _touch(ttl: float | None) -> _Update:

@@ -161,3 +161,8 @@ def test_wrong_settings_are_named():
         Cache("", {})
     with pytest.raises(ImproperlyConfigured, match="OPTIONS.*pool_size"):
         Cache("a.invalid:1", {"OPTIONS": {"pool_size": 5}})
+
+
+def test_delete_many_warns_of_a_single_key(cache):
+    with pytest.warns(FutureWarning, match="each character"):
+        cache.delete_many("user")

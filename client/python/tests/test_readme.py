@@ -72,7 +72,7 @@ def test_the_django_example_runs(server):
     use = """
 from django.conf import settings
 settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SECRET_KEY="test")
-from django.contrib.sessions.backends.cache import SessionStore
+from coracle_kv.django_sessions import SessionStore
 session = SessionStore()
 session["user"] = 42
 session.save()
