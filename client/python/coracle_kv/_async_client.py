@@ -8,6 +8,7 @@ from ._errors import CoracleError, note_earlier_steps
 from ._mailboxes import answer, answer_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
+from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
 from ._types import UNSET, Consistency, Data, Duration, Unset
 
@@ -242,34 +243,42 @@ class AsyncClient(BaseClient):
 
     async def delete_range(
         self,
+        *bounds: Data | None,
         start: Data | None = None,
         end: Data | None = None,
-        *,
         prefix: Data | None = None,
+        all: bool = False,
         atomic: bool = False,
         step_keys: int | None = None,
         timeout: Duration | None = None,
     ) -> DeletedRange:
         """Deletes the keys of a range that exist now and are not written meanwhile.
 
+        Name the range: `delete_range(prefix="cache/")`. `delete_range("cache/")` deletes that key
+        and every later one, whatever its prefix, and issues a `FutureWarning` first.
+
         Args:
+            bounds: `start` and `end`, without their names.
             start: The first key of the range.
             end: The first key after the range.
-            prefix: Restricts the range to keys that begin with it. `""` selects all keys.
+            prefix: Restricts the range to keys that begin with it.
+            all: Selects the whole keyspace. Without it, a range that does so issues the warning.
             atomic: Deletes at one version. The range must lie within one entity, and hold at most
                 10,000 keys.
             step_keys: The most keys that one step deletes on a shard; 1,000 by default.
             timeout: The timeout of the whole call. Without it, each step has the client's.
         """
-        call = self._calls.delete_range((start, end, prefix), atomic, step_keys, timeout)
+        keys = range_to_delete(bounds, start, end, prefix, all)
+        call = self._calls.delete_range(keys, atomic, step_keys, timeout)
         return DeletedRange(*(await answer(call))[:2])
 
     async def delete_range_steps(
         self,
+        *bounds: Data | None,
         start: Data | None = None,
         end: Data | None = None,
-        *,
         prefix: Data | None = None,
+        all: bool = False,
         step_keys: int | None = None,
         resume: bytes | None = None,
         timeout: Duration | None = None,
@@ -278,8 +287,8 @@ class AsyncClient(BaseClient):
 
         The node runs ahead of the reports, and stops a second after the last one was taken.
         """
-        keys, deleted, done = (start, end, prefix), 0, False
-        may_have_deleted = False
+        keys = range_to_delete(bounds, start, end, prefix, all)
+        deleted, done, may_have_deleted = 0, False, False
         while not done:
             # A step without a token only fixes the version.
             has_token = bool(resume)
@@ -320,7 +329,8 @@ class AsyncClient(BaseClient):
     async def close(self) -> None:
         """Closes the connections. Pending and later calls, in all keyspaces, raise `ClosedError`.
 
-        A program need not call this before it exits.
+        A program need not call this before it exits. `with` calls it, except on a client from
+        `keyspace`, `with_consistency` or `copy`, which only borrows the connections.
         """
         await answer(self._calls.close())
 
@@ -328,4 +338,5 @@ class AsyncClient(BaseClient):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self.close()
+        if not self._is_borrowed:
+            await self.close()

@@ -14,7 +14,7 @@ from ._types import Consistency, Data, Duration
 # ones are sent when these have ended, so they do not spend their timeout in a queue.
 PIPELINE_PENDING_MAX = 1024
 # The attributes that a pickle leaves out.
-_NATIVE_PARTS = ("_calls", "_handle")
+_CONNECTION_PARTS = ("_calls", "_handle", "_is_borrowed")
 
 _JSON = "store JSON with put, and change it with if_version=entry.version"
 # What to write instead of a method of redis-py.
@@ -38,7 +38,7 @@ _INSTEAD = {
     "ttl": "get the entry, and read entry.expires_at_ms",
     "keys": "use scan(prefix=..., keys_only=True)",
     "scan_iter": "use scan(prefix=...)",
-    "flushdb": 'use delete_range(prefix="")',
+    "flushdb": "use delete_range(all=True)",
     "watch": "pass if_version=entry.version to the write",
     "transaction": "use batch with conditions",
     "lock": "use put(key, owner, if_absent=True, ttl=seconds) and delete(key, if_value=owner)",
@@ -61,6 +61,8 @@ class BaseClient:
     _settings: dict[str, Any] | None
     # The keyspace, and the default consistency, max_staleness and any_replica of reads.
     _view: tuple[str, Consistency | None, Duration | None, bool]
+    # Whether the connections belong to another client, so that `with` must leave them open.
+    _is_borrowed = False
 
     def __init__(
         self,
@@ -158,6 +160,7 @@ class BaseClient:
         client = object.__new__(type(self))
         vars(client).update(vars(self))
         client._attach(self._handle, self._settings, view)
+        client._is_borrowed = True
         return client
 
     def __repr__(self) -> str:
@@ -173,7 +176,7 @@ class BaseClient:
     def __getstate__(self) -> dict[str, Any]:
         if self._settings is None:
             raise TypeError("cannot pickle a client of a MemoryCluster: it exists in one process")
-        return {name: part for name, part in vars(self).items() if name not in _NATIVE_PARTS}
+        return {name: part for name, part in vars(self).items() if name not in _CONNECTION_PARTS}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)

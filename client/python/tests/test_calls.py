@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import json
 import tomllib
+import warnings
 from datetime import timedelta
 from pathlib import Path
 
@@ -189,10 +190,47 @@ def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
     orders.pipeline(Put(f"{entity}/{n}", "") for entity in "abcd" for n in range(5))
     assert orders.delete_range(prefix="a/").deleted == 5
     assert orders.delete_range("b/1", "b/3", atomic=True).deleted == 2
-    *earlier, last = orders.delete_range_steps("c", step_keys=2)
+    *earlier, last = orders.delete_range_steps(start="c", step_keys=2)
     assert earlier and last.done and last.deleted == 10
     assert [item.key for item in orders.scan()] == ["b/0", "b/3", "b/4"]
-    assert orders.delete_range(prefix="").deleted == 3
+    assert orders.delete_range(all=True).deleted == 3
+
+
+@pytest.mark.parametrize("call", ["delete_range", "delete_range_steps"])
+@pytest.mark.parametrize(
+    ("bounds", "named", "advice", "left"),
+    [
+        (["b"], {}, "ALL LATER KEYS", "a"),
+        (["b", None], {}, "ALL LATER KEYS", "a"),
+        (["b"], {"prefix": ""}, "ALL LATER KEYS", "a"),
+        ([""], {}, "all=True", ""),
+        ([], {"prefix": ""}, "all=True", ""),
+        ([], {"start": b""}, "all=True", ""),
+        ([], {"start": "b"}, None, "a"),
+        (["b", "c"], {}, None, "ac"),
+        (["b"], {"end": "c"}, None, "ac"),
+        (["b"], {"prefix": "b"}, None, "ac"),
+        ([], {"all": True}, None, ""),
+        ([], {"all": True, "prefix": "b"}, None, "ac"),
+    ],
+)
+def test_a_range_that_may_be_a_slip_warns_before_it_deletes(kv, call, bounds, named, advice, left):
+    def delete():
+        result = getattr(kv, call)(*bounds, **named)
+        return list(result) if call == "delete_range_steps" else result
+
+    kv.pipeline(Put(key, "") for key in "abc")
+    with warnings.catch_warnings(action="error", category=FutureWarning):
+        if advice:
+            with pytest.raises(FutureWarning, match=advice):
+                delete()
+            assert len(list(kv.scan())) == 3
+            with pytest.warns(FutureWarning) as issued:
+                delete()
+            assert issued[0].filename == __file__
+        else:
+            delete()
+    assert "".join(item.key for item in kv.scan()) == left
 
 
 @pytest.mark.parametrize(("reports", "outcome"), [(1, "not_applied"), (2, "unknown")])
@@ -273,6 +311,9 @@ def test_relaxed_reads_go_to_the_nearest_replica(kv, coracle):
         (lambda kv: kv.increment("k", 2**63), ValueError, "signed 64-bit"),
         (lambda kv: kv.multi_get("key"), TypeError, "list of keys"),
         (lambda kv: kv.delete_range(), TypeError, "needs start, end or prefix"),
+        (lambda kv: kv.delete_range(all="no"), TypeError, "True or False"),
+        (lambda kv: kv.delete_range("a", start="b"), TypeError, "one start and one end"),
+        (lambda kv: kv.delete_range("a", "b", "c"), TypeError, "one start and one end"),
         (lambda kv: kv.batch([("k", "v")]), TypeError, "not tuple"),
         (lambda kv: kv.pipeline([Check("k", if_absent=True)]), TypeError, "needs a batch"),
         (lambda kv: kv.keyspace("absent").get("k"), NotFoundError, "absent"),
@@ -293,6 +334,25 @@ def test_closing_ends_all_keyspaces(kv, coracle):
     with pytest.raises(ClosedError):
         kv.get("k")
     until(lambda: coracle.connections() == 0)
+
+
+def test_with_closes_only_the_client_that_owns_the_connections(coracle):
+    async def awaiting():
+        async with coracle.async_client() as kv:
+            async with kv.keyspace("default"), kv.with_consistency("any"):
+                pass
+            await kv.put("k", "v")
+        await kv.get("k")
+
+    with coracle.client() as kv:
+        with kv.keyspace("default"), kv.with_consistency("any"):
+            pass
+        kv.put("blocking", "v")
+    with pytest.raises(ClosedError):
+        kv.get("k")
+    with pytest.raises(ClosedError):
+        asyncio.run(awaiting())
+    assert coracle.client().get("k").text == "v"
 
 
 def test_unused_clients_release_their_connections(coracle):

@@ -177,7 +177,8 @@ def test_a_client_in_memory_is_not_pickled(coracle):
 def test_results_and_operations_are_pickled(coracle):
     kv = coracle.client()
     things = [kv.put("k", "v", ttl=60), kv.get("k"), kv.put("k", "", if_absent=True), kv.stats()]
-    things += [*kv.scan_pages(), kv.batch([Check("k", if_value="")]), kv.delete_range("k")]
+    things += [*kv.scan_pages(), kv.batch([Check("k", if_value="")])]
+    things += [kv.delete_range(prefix="k")]
     things += [Put("k", "v"), Delete("k", if_version=1), Increment("k", ttl=1)]
     assert pickle.loads(pickle.dumps(things)) == things
     assert things[1] != things[4].items[0]
