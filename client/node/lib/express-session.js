@@ -1,7 +1,8 @@
 // Stores the sessions of express-session.
 "use strict";
 
-const { Store } = require("express-session");
+const { setTimeout: pause } = require("node:timers/promises");
+const { Session, Store } = require("express-session");
 const {
   DURATION_MS_MAX,
   duration,
@@ -11,7 +12,7 @@ const {
   text,
   withOptions,
 } = require("./checks.js");
-const { invalid } = require("./errors.js");
+const { CoracleError, invalid } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 
 /** @import { SessionData } from "express-session" */
@@ -27,6 +28,10 @@ const { Keyspace } = require("./keyspace.js");
  */
 
 const DAY_MS = 86_400_000;
+/** Most attempts to save while other requests write first: about 12 s. Beyond: "Overloaded". */
+const SAVE_ATTEMPTS_MAX = 500;
+/** Longest pause between two attempts: several writes, so that few requests collide. */
+const PAUSE_MS_MAX = 50;
 const OPTIONS = rules({
   prefix: text,
   ttlMs: positiveDuration,
@@ -35,7 +40,8 @@ const OPTIONS = rules({
 });
 
 /**
- * A store for express-session. Sessions expire with their cookies.
+ * A store for express-session. Sessions expire with their cookies. A request that is still running
+ * cannot bring back a session that was destroyed, cleared or has expired.
  * @example
  * const store = new SessionStore(kv);
  * app.use(session({ store, secret, resave: false, saveUninitialized: false }));
@@ -43,6 +49,12 @@ const OPTIONS = rules({
 class SessionStore extends Store {
   #kv;
   #options;
+  /**
+   * The ids under which session objects are known to have been stored. If such a key is absent,
+   * the session has ended; for any other object, it is new.
+   * @type {WeakMap<object, string>}
+   */
+  #storedAs = new WeakMap();
 
   /**
    * @param {Keyspace} kv A client, or one of its keyspaces.
@@ -67,12 +79,27 @@ class SessionStore extends Store {
   get(id, callback) {
     report(callback, async () => {
       const entry = await this.#kv.get(this.#options.prefix + id);
-      return entry && /** @type {SessionData} */ (entry.json());
+      const session = entry && /** @type {SessionData} */ (entry.json());
+      if (session) this.#storedAs.set(session, id);
+      return session;
     });
   }
 
   /**
-   * Stores a session, or deletes it if its cookie has expired.
+   * Builds a request's session from the result of `get`. express-session calls it.
+   * @param {Parameters<Store["createSession"]>[0]} request
+   * @param {SessionData} data
+   * @returns {ReturnType<Store["createSession"]>}
+   */
+  createSession(request, data) {
+    const [session, id] = [super.createSession(request, data), this.#storedAs.get(data)];
+    if (id !== undefined) this.#storedAs.set(session, id);
+    return session;
+  }
+
+  /**
+   * Stores a session, or deletes it if its cookie has expired. Does nothing if the session has
+   * ended since it was read.
    * @param {string} id
    * @param {SessionData} session
    * @param {(error: Error | null) => void} [callback]
@@ -80,8 +107,15 @@ class SessionStore extends Store {
   set(id, session, callback) {
     report(callback, async () => {
       const [key, ttlMs] = [this.#options.prefix + id, this.#ttlMs(session)];
-      if (ttlMs > 0) await this.#kv.put(key, JSON.stringify(session), { ttlMs });
-      else await this.#kv.delete(key);
+      if (ttlMs <= 0) {
+        await this.#kv.delete(key);
+      } else if (this.#storedAs.get(session) === id) {
+        await this.#replace(key, JSON.stringify(session), ttlMs);
+      } else {
+        await this.#kv.put(key, JSON.stringify(session), { ttlMs });
+        // A request may save its new session early, and again when it ends.
+        if (session instanceof Session) this.#storedAs.set(session, id);
+      }
     });
   }
 
@@ -150,6 +184,25 @@ class SessionStore extends Store {
   clear(callback) {
     const { prefix } = this.#options;
     report(callback, async () => void (await this.#kv.deleteRange({ prefix })));
+  }
+
+  /**
+   * Writes a key only if it exists, for which the cluster has no condition.
+   * @param {string} key
+   * @param {string} value
+   * @param {number} ttlMs
+   */
+  async #replace(key, value, ttlMs) {
+    for (let attempt = 0; attempt < SAVE_ATTEMPTS_MAX; attempt += 1) {
+      const entry = await this.#kv.get(key);
+      if (!entry) return;
+      if ((await this.#kv.put(key, value, { ttlMs, ifVersion: entry.version })).applied) return;
+      await pause(Math.random() * Math.min(PAUSE_MS_MAX, 2 * 2 ** attempt));
+    }
+    const message =
+      `other requests wrote the session first, ${SAVE_ATTEMPTS_MAX} times in a row, so it was ` +
+      "not saved: set touchAfterMs, and resave: false";
+    throw new CoracleError({ kind: "Overloaded", message, outcome: "not_applied" });
   }
 
   /** @param {SessionData} session */

@@ -35,6 +35,28 @@ class Entry {
   json() {
     return JSON.parse(this.text);
   }
+
+  /**
+   * Gives `JSON.stringify` the value as text, or as bytes unless it is UTF-8. `Buffer.from` reads
+   * both forms back.
+   * @returns {{ value: string | Buffer, version: string, expiresAtMs: number | null }}
+   */
+  toJSON() {
+    return { ...this, value: utf8(this.value) ?? this.value };
+  }
+
+  /**
+   * Lets the entry stand for its value in `Number(entry)`, `entry > 3` and templates. As with any
+   * text, `entry + 1` appends.
+   * @param {string} hint
+   * @returns {string | number}
+   */
+  [Symbol.toPrimitive](hint) {
+    const text = this.value.toString();
+    // A larger counter stays text, so that `BigInt(entry)` loses no digits.
+    const isNumber = hint === "number" && Math.abs(Number(text)) <= Number.MAX_SAFE_INTEGER;
+    return isNumber ? Number(text) : text;
+  }
 }
 
 /** An entry with its key, from a scan. With `keysOnly`, the value is empty. */
@@ -58,6 +80,14 @@ class KeyValue extends Entry {
   get key() {
     return decode(this.keyBytes, "key", "keyBytes");
   }
+
+  /**
+   * Adds the key as text; null unless it is UTF-8.
+   * @returns {ReturnType<Entry["toJSON"]> & { key: string | null }}
+   */
+  toJSON() {
+    return { key: utf8(this.keyBytes), ...super.toJSON() };
+  }
 }
 
 /**
@@ -66,12 +96,19 @@ class KeyValue extends Entry {
  * @param {string} property
  */
 function decode(bytes, what, property) {
+  const text = utf8(bytes);
+  if (text !== null) return text;
+  throw new TypeError(`the ${what} is not UTF-8: read its bytes from .${property}`);
+}
+
+/**
+ * Returns null unless the bytes are UTF-8.
+ * @param {Buffer} bytes
+ */
+function utf8(bytes) {
   const text = bytes.toString();
   // Decoding puts U+FFFD in place of invalid bytes, but valid text may contain it too.
-  if (text.includes("\ufffd") && !Buffer.from(text).equals(bytes)) {
-    throw new TypeError(`the ${what} is not UTF-8: read its bytes from .${property}`);
-  }
-  return text;
+  return text.includes("\ufffd") && !Buffer.from(text).equals(bytes) ? null : text;
 }
 
 /**

@@ -20,6 +20,19 @@ test("a Redis URL is refused without showing its password", () => {
   assert.throws(() => new Client("redis://:secret@127.0.0.1:7400"), { ...INVALID, message });
 });
 
+test("an entry converts to its value, and shows text in JSON", async (t) => {
+  const { kv } = inMemory(t);
+  const values = { a: "10", b: "9", c: "9007199254740993", d: Buffer.from([0xff]) };
+  for (const [key, value] of Object.entries(values)) await kv.put(key, value);
+  const [ten, nine, large, bytes] = await kv.multiGet(Object.keys(values));
+  assert.deepEqual([Number(ten), ten > 3, ten > nine, `${ten}`], [10, true, true, "10"]);
+  assert.deepEqual([BigInt(large), `${bytes}`], [9007199254740993n, "\ufffd"]);
+  const parsed = JSON.parse(JSON.stringify([ten, bytes, ...(await collect(kv.scan()))]));
+  assert.deepEqual(parsed[0], { value: "10", version: ten.version, expiresAtMs: null });
+  assert.deepEqual(Buffer.from(parsed[1].value), values.d);
+  assert.deepEqual([parsed[2].key, parsed[2].value], ["a", "10"]);
+});
+
 test("values come back as bytes, text and JSON", async (t) => {
   const { kv } = inMemory(t);
   const values = ["", "a", "é", "abc😀\ufffd", "€".repeat(32), "x".repeat(33), "€".repeat(300_000)];

@@ -2,11 +2,13 @@
 "use strict";
 
 const assert = require("node:assert/strict");
+const { IncomingMessage, ServerResponse } = require("node:http");
 const { test } = require("node:test");
 const { promisify } = require("node:util");
 const { Keyspace } = require("coracle-kv");
 const { SessionStore } = require("coracle-kv/express-session");
 const { KeyvCoracle } = require("coracle-kv/keyv");
+const middleware = require("express-session");
 const { Keyv } = require("keyv");
 const { inMemory } = require("./support.js");
 
@@ -75,6 +77,64 @@ test("touch loses against a change between its read and its write", async (t) =>
     });
     await store.touch("a", session("old", 5));
     read.mock.restore();
+    assert.equal((await store.get("a"))?.user, user);
+  }
+});
+
+/**
+ * Passes a request through express-session, which gives it its session.
+ * @param {import("express").RequestHandler} handler
+ * @param {string} [cookie]
+ */
+async function begin(handler, cookie) {
+  const request = Object.assign(new IncomingMessage(null), { url: "/", headers: { cookie } });
+  const response = new ServerResponse(request);
+  await promisify(handler)(request, response);
+  const { session } = request;
+  const save = () => promisify(session.save).call(session);
+  const setCookie = () => response.writeHead(200).getHeader("set-cookie")[0].split(";")[0];
+  return { session, save, setCookie };
+}
+
+test("a running request does not bring back a session that has ended", async (t) => {
+  const { kv } = inMemory(t);
+  const store = new SessionStore(kv);
+  const handler = middleware({ store, secret: "s", resave: false, saveUninitialized: true });
+  for (const end of [(id, done) => store.destroy(id, done), (_, done) => store.clear(done)]) {
+    const login = await begin(handler);
+    login.session.user = "ada";
+    await login.save();
+    const cookie = login.setCookie();
+    const slow = await begin(handler, cookie);
+    slow.session.visits = 1;
+    await slow.save();
+    const { user, visits } = (await begin(handler, cookie)).session;
+    assert.deepEqual([user, visits], ["ada", 1]);
+    await promisify(end)(login.session.id);
+    await Promise.all([slow.save(), login.save()]);
+    assert.equal((await begin(handler, cookie)).session.user, undefined);
+  }
+});
+
+test("a save loses against a logout between its read and its write, not a touch", async (t) => {
+  const { kv } = inMemory(t);
+  const store = sessions(kv);
+  const { get } = Keyspace.prototype;
+  const changes = [
+    [() => store.destroy("a"), undefined],
+    [() => store.touch("a", session("old", 5)), "new"],
+  ];
+  for (const [change, user] of changes) {
+    await store.set("a", session("old", 1));
+    const loaded = Object.assign(await store.get("a"), { user: "new" });
+    const read = t.mock.method(Keyspace.prototype, "get", async function (key) {
+      read.mock.restore();
+      const entry = await get.call(this, key);
+      await change();
+      return entry;
+    });
+    await store.set("a", loaded);
+    assert.equal(read.mock.callCount(), 1);
     assert.equal((await store.get("a"))?.user, user);
   }
 });
