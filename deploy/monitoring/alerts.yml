@@ -158,6 +158,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's voters are far behind their leaders."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replica_lagging"
+      - alert: CoracleReplicaStalled
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="replica_stalled"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: replica_stalled
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has replicas that cannot apply their committed entries."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replica_stalled"
       - alert: CoracleReplicaDamaged
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="replica_damaged"}[2m])) > 0
         for: 1m
@@ -185,6 +194,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's disk takes too long to sync the log."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#disk_slow"
+      - alert: CoracleCpuStarved
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="cpu_starved"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: cpu_starved
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node gets too little processor time, so its timers run late."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#cpu_starved"
       - alert: CoracleClockStrays
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="clock_skew"}[2m])) > 0
         for: 3m
@@ -266,6 +284,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster lacks the disk space or processors to do without one node."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#capacity_low"
+      - alert: CoracleSettingsDiffer
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="settings_differ"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: settings_differ
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Nodes have different values of a setting that must be the same on all."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#settings_differ"
       - alert: CoracleNotInitialized
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="not_initialized"}[2m])) > 0
         for: 10m
