@@ -12,8 +12,10 @@ pub const FIRST: u32 = 1;
 pub const COUNTER_TTL: u32 = 2;
 /// Adds the change log: store format 2, and the log entries that start it and that hold history.
 pub const CHANGE_LOG: u32 = 3;
+/// Adds fields to the cluster's records that release 0.2.0 would ignore or drop.
+pub const FULLER_RECORDS: u32 = 4;
 /// The newest version that this program knows.
-pub const NEWEST: u32 = CHANGE_LOG;
+pub const NEWEST: u32 = FULLER_RECORDS;
 
 /// Reads a version from a message. The first release sends none, which arrives as 0.
 pub fn from_wire(version: u32) -> u32 {
