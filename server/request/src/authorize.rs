@@ -8,11 +8,12 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, Role};
 use coracle_proto::{entity, limits};
-use coracle_server_security::access::{Keys, Need, Rights};
+use coracle_server_security::access::{DataResult, Keys, Need, Rights};
 use coracle_server_security::limit::Turn;
 
 use super::admission::Permit;
 use super::context::{Origin, RequestContext};
+use super::quota::grows;
 use super::response::payload_bytes;
 use super::router::Router;
 use super::shard_request::{self, find_keyspace, is_write, name_of};
@@ -40,15 +41,23 @@ impl Router {
         if let Some(Some(id)) = shard_request::request_id(known) {
             rights.separate_id(id, ctx.id_secret);
         }
-        let is_audited = rights.audits(keyspace, is_write(known));
-        let audited = is_audited.then(|| PendingAudit::new(rights, known));
+        let audited = is_audited(rights, known, keyspace).then(|| PendingAudit::new(rights, known));
         let ctx = ctx.authorized_for(rights, keyspace);
         let served = self.admit_and_execute(bytes, operation, &ctx).await;
         if let Ok((response, _)) = &served {
             rights.charge_response(keyspace, (0, payload_bytes(response)));
         }
         if let Some(mut audited) = audited {
-            audited.error = served.as_ref().err().cloned();
+            audited.result = match &served {
+                Ok((
+                    Answer::Put(v1::PutResponse { applied: false, .. })
+                    | Answer::Delete(v1::DeleteResponse { applied: false, .. })
+                    | Answer::Write(v1::WriteResponse { applied: false, .. }),
+                    _,
+                )) => DataResult::ConditionFailed,
+                Ok(_) => DataResult::Served,
+                Err(fault) => DataResult::Failed(fault.clone()),
+            };
         }
         served
     }
@@ -141,7 +150,15 @@ pub(super) fn may_batch(rights: &Rights, operation: &Operation, keyspace: u32) -
     let granted = for_each_need(operation, |role, keys| {
         rights.passes(&Need { role, keyspace, keyspace_name: "", keys }).then_some(()).ok_or(())
     });
-    granted.is_ok() && !rights.audits(keyspace, is_write(operation))
+    granted.is_ok() && !is_audited(rights, operation, keyspace)
+}
+
+/// Returns whether a rule audits an operation. A write that needs `read` counts as a read too,
+/// because it can return values.
+pub fn is_audited(rights: &Rights, operation: &Operation, keyspace: u32) -> bool {
+    let stop_at_read = |role: Role, _: Keys<'_>| if role == Role::Read { Err(()) } else { Ok(()) };
+    rights.audits(keyspace, is_write(operation))
+        || (rights.audits(keyspace, false) && for_each_need(operation, stop_at_read).is_err())
 }
 
 /// Calls `check` with each role that an operation needs, and the keys that it needs it on.
@@ -188,44 +205,41 @@ pub fn charge(
     keyspace: u32,
     bytes: u64,
 ) -> Result<(), Fault> {
-    let adds_data = |part: &v1::Operation| {
-        use v1::operation::Kind::{Increment, IncrementKeepTtl, Put};
-        matches!(part.kind, Some(Put(_) | Increment(_) | IncrementKeepTtl(_)))
+    let operations = match operation {
+        Operation::Write(write) => write.operations.len(),
+        Operation::BatchGet(batch) => batch.keys.len(),
+        _ => 1,
     };
-    let (operations, grows) = match operation {
-        Operation::Put(_) => (1, true),
-        Operation::Write(write) => (write.operations.len(), write.operations.iter().any(adds_data)),
-        Operation::BatchGet(batch) => (batch.keys.len(), false),
-        _ => (1, false),
-    };
-    rights.charge(keyspace, (operations as u64, bytes), grows).map_err(|fault| {
-        rights.report_refusal(name_of(operation), keyspace_name(operation).unwrap_or(""), fault)
-    })
+    let name = keyspace_name(operation).unwrap_or("");
+    rights
+        .charge(keyspace, (operations as u64, bytes), grows(operation, name))
+        .map_err(|fault| rights.report_refusal(name_of(operation), name, fault))
 }
 
 /// An operation that is audited when this is dropped: a write outlives a caller that cancels it.
 struct PendingAudit<'a> {
     rights: &'a Rights,
     operation: Operation,
-    error: Option<Fault>,
+    result: DataResult,
 }
 
 impl<'a> PendingAudit<'a> {
     /// Boxed, to keep the future of every other operation small.
     fn new(rights: &'a Rights, operation: &Operation) -> Box<PendingAudit<'a>> {
-        let error = Some(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
-        Box::new(PendingAudit { rights, operation: operation.clone(), error })
+        let result =
+            DataResult::Failed(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
+        Box::new(PendingAudit { rights, operation: operation.clone(), result })
     }
 }
 
 impl Drop for PendingAudit<'_> {
     fn drop(&mut self) {
-        audit(self.rights, &self.operation, self.error.as_ref());
+        audit(self.rights, &self.operation, &self.result);
     }
 }
 
 /// Writes an operation's keys to the audit log; for a range, its start, end and prefix.
-pub fn audit(rights: &Rights, operation: &Operation, error: Option<&Fault>) {
+pub fn audit(rights: &Rights, operation: &Operation, result: &DataResult) {
     let of_scan = |scan: &v1::ScanRequest| [&scan.start, &scan.end, &scan.prefix].map(Bytes::clone);
     let keys = match operation {
         Operation::Get(v1::GetRequest { key, .. })
@@ -238,7 +252,7 @@ pub fn audit(rights: &Rights, operation: &Operation, error: Option<&Fault>) {
         Operation::DeleteRange(it) => [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec(),
         Operation::PinVersion(_) => Vec::new(),
     };
-    rights.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, error);
+    rights.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, result);
 }
 
 #[cfg(test)]

@@ -24,5 +24,7 @@ mod tests;
 pub use caller::Caller;
 pub use grant::{ALL_KEYSPACES, ALL_KEYSPACES_NAME, Keys, Need, explain};
 pub use prepared::Protection;
-pub use rights::{IdSecret, Rights};
+pub use principal::missing_credential;
+pub(crate) use principal::quoted;
+pub use rights::{DataResult, IdSecret, Rights};
 pub use state::{Access, AccessParts};

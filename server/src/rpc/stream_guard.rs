@@ -1,15 +1,15 @@
 //! Authorizes and limits each part of a scan, delete-range or watch, so that a revocation ends the
-//! stream.
+//! stream, and a new audit rule records it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
-use coracle_server_request::authorize::{audit, charge, check_grants, keyspace_name};
+use coracle_server_request::authorize::{audit, charge, check_grants, is_audited, keyspace_name};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::router::Router;
-use coracle_server_request::shard_request::is_write;
-use coracle_server_security::access::{Caller, Rights};
+use coracle_server_security::access::{Caller, DataResult, Rights};
 use coracle_server_security::limit::Turn;
 
 /// Longest pause of a stream that is over its rate limit. After a longer silence a client would
@@ -21,6 +21,8 @@ pub(super) struct StreamGuard {
     caller: Caller,
     operation: Operation,
     keyspace: u32,
+    /// Whether a rule audited the stream at its latest check.
+    was_audited: AtomicBool,
     /// The context under which the stream runs.
     pub(super) ctx: RequestContext,
 }
@@ -37,10 +39,10 @@ impl StreamGuard {
         let keyspace = router.authorize(&rights, &operation, &ctx).await?;
         let keyspace = keyspace.expect("scans and delete-ranges have a keyspace");
         charge(&rights, &operation, keyspace, bytes)?;
-        if rights.audits(keyspace, is_write(&operation)) {
-            audit(&rights, &operation, None);
-        }
-        Ok(StreamGuard { caller, operation, keyspace, ctx: ctx.authorized_for(&rights, keyspace) })
+        let (ctx, was_audited) = (ctx.authorized_for(&rights, keyspace), AtomicBool::new(false));
+        let guard = StreamGuard { caller, operation, keyspace, was_audited, ctx };
+        guard.audit_once(&rights);
+        Ok(guard)
     }
 
     /// Waits until the next part may be built. The turn lasts while it is built.
@@ -71,9 +73,18 @@ impl StreamGuard {
     }
 
     fn check_rights(&self, rights: &Rights) -> Result<(), Fault> {
-        match rights.is_restricted() {
-            true => check_grants(rights, &self.operation, self.keyspace),
-            false => Ok(()),
+        if rights.is_restricted() {
+            check_grants(rights, &self.operation, self.keyspace)?;
+        }
+        self.audit_once(rights);
+        Ok(())
+    }
+
+    /// Records the stream if a rule has begun to audit it.
+    fn audit_once(&self, rights: &Rights) {
+        let has_rule = is_audited(rights, &self.operation, self.keyspace);
+        if !self.was_audited.swap(has_rule, Ordering::Relaxed) && has_rule {
+            audit(rights, &self.operation, &DataResult::Streaming);
         }
     }
 

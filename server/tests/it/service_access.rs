@@ -203,6 +203,36 @@ async fn cancelled_writes_and_attempts_on_the_system_keyspace_are_audited() {
 }
 
 #[tokio::test]
+async fn a_write_that_can_return_a_value_is_audited_as_a_read() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let rule = v1::AuditRule { reads: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    setup.kv.put(setup.request(put(&key, "blind"))).await.unwrap();
+    let condition = Some(v1::Condition { kind: Some(v1::condition::Kind::IfAbsent(true)) });
+    let puts = setup.with_ids(vec![v1::PutRequest { condition, ..put(&key, "v") }; 2]);
+    assert_eq!(errors(setup.pipeline(vec![puts]).await).await, Vec::<String>::new());
+    let lines = setup.audit_lines().await;
+    let has_failed = |line: &String| line.contains("failure") && line.contains("CONDITION_FAILED");
+    assert!(lines.len() == 2 && lines.iter().all(has_failed), "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_audit_rule_records_an_open_stream_once() {
+    let setup = Setup::start().await;
+    let opened = setup.kv.scan(setup.request(v1::ScanRequest::default())).await;
+    let mut pages = opened.unwrap().into_inner();
+    let rule = v1::AuditRule { reads: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    while let Some(page) = pages.next().await {
+        page.unwrap();
+    }
+    let lines = setup.audit_lines().await;
+    assert!(lines.len() == 1 && lines[0].contains(r#""event.outcome":"unknown""#), "{lines:?}");
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
 async fn an_oversized_batch_leaves_no_debt() {
     let setup = Setup::start().await;
     let limit = v1::Limit { operations_per_second: 100, ..Default::default() };

@@ -1,6 +1,7 @@
 //! Validates the principals that grants and limits name, and matches callers against them.
 
 use coracle_proto::limits::PRINCIPAL_BYTES_MAX;
+use coracle_proto::v1;
 
 /// The principal of every caller, with or without a credential.
 pub(super) const ANYONE: &str = "anyone";
@@ -51,8 +52,31 @@ pub(super) fn matches(pattern: &str, principals: &[String]) -> bool {
     pattern == ANYONE || principals.iter().any(is_match)
 }
 
+/// Returns a warning if no token or issuer of the policy yields a checked principal. The policy
+/// does not list certificates.
+pub fn missing_credential(policy: &v1::Policy, pattern: &str) -> Option<String> {
+    let why = match pattern.split_once(':')? {
+        ("token", name) if name != "*" && policy.tokens.iter().all(|it| it.name != name) => {
+            format!("there is no token {name}; see coracle access token ls")
+        }
+        ("jwt", rest) => {
+            let (name, rest) = rest.split_once(':')?;
+            let claim = rest.split_once('=').map_or("sub", |(claim, _)| claim);
+            match policy.issuers.iter().find(|issuer| issuer.name == name) {
+                None => format!("there is no issuer {name}; see coracle access issuer ls"),
+                Some(issuer) if claim != "sub" && issuer.claims.iter().all(|it| it != claim) => {
+                    format!("issuer {name} does not list the claim {claim}; see its --claim")
+                }
+                Some(_) => return None,
+            }
+        }
+        _ => return None,
+    };
+    Some(format!("no credential has the principal {pattern}: {why}"))
+}
+
 /// Quotes a word for a POSIX shell, so that a suggested command can be pasted.
-pub(super) fn quoted(word: &str) -> String {
+pub(crate) fn quoted(word: &str) -> String {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || "_-.:/=@".contains(char);
     match word.chars().all(is_plain) {
         true => word.to_owned(),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Outcome};
 use coracle_server_base::metrics::Metrics;
 
 use crate::audit::{Audit, Event, Kind};
@@ -34,6 +34,7 @@ impl Subject<'_> {
             keys: Vec::new(),
             detail,
             error: error.map(|fault| fault.reason.as_str()),
+            is_uncertain: error.is_some_and(|fault| fault.outcome == Outcome::Unknown),
         }
     }
 }

@@ -179,11 +179,17 @@ impl Rights {
         &self,
         (action, keyspace): (&'static str, &str),
         keys: Vec<Bytes>,
-        error: Option<&Fault>,
+        result: &DataResult,
     ) {
+        let error = if let DataResult::Failed(fault) = result { Some(fault) } else { None };
         let mut event =
             self.subject(action, Some(keyspace)).event(Kind::Data, String::new(), error);
         event.keys = keys;
+        match result {
+            DataResult::ConditionFailed => event.error = Some("CONDITION_FAILED"),
+            DataResult::Streaming => event.is_uncertain = true,
+            DataResult::Served | DataResult::Failed(_) => {}
+        }
         self.refusals.audit.record(event);
     }
 
@@ -214,6 +220,18 @@ impl Rights {
             id.client = u64::from_be_bytes(short_hash(&input));
         }
     }
+}
+
+/// What the audit log says about the result of an access to data.
+pub enum DataResult {
+    /// It was served, and applied if it is a write.
+    Served,
+    /// Nothing was written, and the caller got the current values.
+    ConditionFailed,
+    /// It ended with this error.
+    Failed(Fault),
+    /// It is a stream that has not ended, and may never do so.
+    Streaming,
 }
 
 /// The hash of a random text that one client sends with all its calls, and shows to nobody else.

@@ -45,8 +45,10 @@ pub struct Event {
     pub keys: Vec<Bytes>,
     /// A description for people.
     pub detail: String,
-    /// The name of the error's reason; `None` for success.
+    /// The name of the error's reason, if there was an error.
     pub error: Option<&'static str>,
+    /// Whether it may or may not have taken effect, with or without an error.
+    pub is_uncertain: bool,
 }
 
 /// The content of one line.

@@ -55,11 +55,15 @@ impl Line<'_> {
 /// Formats an entry, with its newline.
 pub(super) fn of_entry(entry: &Entry, node: Option<u64>) -> String {
     let event = &entry.event;
-    let outcome = if event.error.is_some() { "failure" } else { "success" };
+    let outcome = match (event.is_uncertain, event.error) {
+        (true, _) => "unknown",
+        (false, Some(_)) => "failure",
+        (false, None) => "success",
+    };
     let refusal = if event.error == Some("UNAUTHENTICATED") { "authentication" } else { "api" };
     let (kind, category, outcome) = match event.kind {
         Kind::Admin => ("admin", "configuration", outcome),
-        Kind::Refusal => ("refusal", refusal, outcome),
+        Kind::Refusal => ("refusal", refusal, "failure"),
         // The request goes on, so its error is no failure.
         Kind::WouldRefuse => ("would_refuse", refusal, "unknown"),
         Kind::Data => ("data", "database", outcome),

@@ -102,6 +102,7 @@ fn event(kind: Kind, detail: &str) -> Event {
         keys: Vec::new(),
         detail: detail.to_owned(),
         error: matches!(kind, Kind::Refusal | Kind::WouldRefuse).then_some("NOT_ALLOWED"),
+        is_uncertain: false,
     }
 }
 

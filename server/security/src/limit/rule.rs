@@ -3,12 +3,14 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::{peer, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::bucket::Bucket;
+use crate::access::quoted;
 
 /// The keyspace id of a limit that applies to all keyspaces.
 pub(super) const ALL_KEYSPACES: u32 = 0;
@@ -63,15 +65,36 @@ impl Refusal<'_> {
     pub(super) fn to_fault(&self) -> Fault {
         let (name, rate) = (&self.limit.name, self.unit.rate_of(self.limit));
         let message = format!(
-            "limit {name} allows {rate} {} per second in the cluster: send less, or raise it \
-             with `coracle limit set {name}`",
-            self.unit.name()
+            "limit {name} allows {rate} {} per second in the cluster: send less, or run `{}` \
+             with a higher {}",
+            self.unit.name(),
+            command(self.limit),
+            self.unit.select("--ops", "--bytes")
         );
         Fault::new(Reason::RateLimited, message)
             .with(metadata::LIMIT, name)
             .with(metadata::MAX, rate)
             .with_retry_after(self.retry_after)
     }
+}
+
+/// Formats the command that sets a limit. It names every setting, because the command of release
+/// 0.2.0 drops those that it omits.
+fn command(limit: &v1::Limit) -> String {
+    let mut command = format!("coracle limit set {}", limit.name);
+    if !limit.principal.is_empty() {
+        command += &format!(" --to {}", quoted(&limit.principal));
+    }
+    if let Some(keyspace) = &limit.keyspace {
+        command += &format!(" --keyspace {}", quoted(&keyspace.name));
+    }
+    let amounts = [limit.operations_per_second, limit.bytes_per_second, limit.stored_bytes];
+    for (flag, amount) in ["--ops", "--bytes", "--stored"].into_iter().zip(amounts) {
+        if amount > 0 {
+            command += &format!(" {flag} {amount}");
+        }
+    }
+    command
 }
 
 /// One limit of the policy with its state, which all matching callers share.
@@ -138,10 +161,14 @@ impl Rule {
         }
         let v1::Limit { name, stored_bytes, keyspace, .. } = &self.limit;
         let keyspace = keyspace.as_ref().map_or("", |keyspace| keyspace.name.as_str());
+        let remedy = match keyspace {
+            QUEUES => "it takes no new tasks: let the workers catch up",
+            _ => "only reads and deletes pass: free space with `coracle delete-range`",
+        };
         let message = format!(
             "keyspace {keyspace} stores more than the {stored_bytes} bytes that limit {name} \
-             allows, so only reads and deletes pass: free space with `coracle delete-range`, or \
-             run `coracle limit set {name} --keyspace {keyspace} --stored SIZE`"
+             allows, so {remedy}, or run `{}` with a higher --stored",
+            command(&self.limit)
         );
         Err(Fault::new(Reason::QuotaExceeded, message)
             .with(metadata::LIMIT, name)

@@ -110,6 +110,16 @@ async fn only_a_changed_limit_loses_its_state() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refusal_advises_the_whole_command() {
+    let (_, account) = node(&[limit("batch", "cert:*", SHOP, 5, 900)], 1);
+    account.charge(SHOP, 100, 0, false).unwrap();
+    let fault = account.charge(SHOP, 1, 0, false).unwrap_err();
+    let advice = "`coracle limit set batch --to 'cert:*' --keyspace shop --ops 5 --bytes 900` \
+                  with a higher --ops";
+    assert!(fault.message.ends_with(advice), "{fault:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_quota_refuses_only_what_grows_its_keyspace() {
     let quota = |name, stored_bytes| v1::Limit { stored_bytes, ..limit(name, "", SHOP, 0, 0) };
     let node = Limits::new();
