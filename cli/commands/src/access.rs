@@ -9,8 +9,9 @@ pub mod revoke;
 pub mod limit;
 pub mod usage;
 pub mod erase;
+pub(crate) mod deletion;
 
-use coracle_client::admin::access::{AuditRule, Mode};
+use coracle_client::admin::access::{AuditUpdate, Mode};
 use serde::Serialize;
 
 use crate::args::{Access, Audited, Global};
@@ -54,11 +55,12 @@ async fn audit(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut rule = AuditRule::new(keyspace);
-    (rule.reads, rule.writes) = (what.reads, what.writes);
-    let result = Connection::open(global).await?.access.set_audit(&rule).await;
-    let change =
-        connection::changed(format!("set auditing of {}", keyspace_phrase(keyspace)), result);
-    let text = grant::audit_text(&rule);
-    change?.print(&text, &text, output)
+    let setting = |on: bool, off: bool| (on || off || what.off).then_some(on);
+    let mut update = AuditUpdate::new(keyspace);
+    update.reads = setting(what.reads, what.no_reads);
+    update.writes = setting(what.writes, what.no_writes);
+    let result = Connection::open(global).await?.access.update_audit(&update).await;
+    let subject = format!("auditing of {}", keyspace_phrase(keyspace));
+    let change = connection::changed(format!("set {subject}"), result)?;
+    change.print(&format!("{subject} set"), &format!("{subject} has these settings"), output)
 }

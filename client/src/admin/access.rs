@@ -2,6 +2,7 @@
 //! Every change is idempotent, so the client repeats it on another node.
 
 mod policy;
+mod update;
 mod usage;
 
 use std::sync::Arc;
@@ -17,10 +18,11 @@ pub use policy::{
     ALL_KEYSPACES, AuditRule, Explanation, Grant, Issuer, Limit, Mode, Policy, PolicyChanged,
     RevokedKey, Role, TokenInfo,
 };
+pub use update::{AuditUpdate, LimitUpdate};
 pub use usage::{CallerUsage, Erasure, ErasurePage, ErasureRecorded, NodeUsage, Usage};
 
 use super::{Admin, Effect, RpcFuture};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::pipeline::Pipeline;
 
 /// Timeout per node of a call that involves all nodes. The server waits up to 10 s for them.
@@ -99,6 +101,17 @@ impl Access {
         self.change(Change::SetLimit(limit.to_wire())).await
     }
 
+    /// Changes some settings of a limit, or adds it. With release 0.2.0 this reads the policy and
+    /// replaces the limit, which is not atomic and needs [`Role::Admin`] on all keyspaces.
+    pub async fn update_limit(&self, update: &LimitUpdate) -> Result<PolicyChanged, Error> {
+        match self.change(Change::UpdateLimit(update.to_wire())).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                self.set_limit(&update.complete(self.policy().await?.limits)).await
+            }
+            result => result,
+        }
+    }
+
     /// Removes a limit.
     pub async fn remove_limit(&self, name: &str) -> Result<PolicyChanged, Error> {
         self.change(Change::RemoveLimit(name.to_owned())).await
@@ -114,6 +127,17 @@ impl Access {
     /// Sets which data access is audited in a keyspace.
     pub async fn set_audit(&self, rule: &AuditRule) -> Result<PolicyChanged, Error> {
         self.change(Change::SetAudit(rule.to_wire())).await
+    }
+
+    /// Changes some of what is audited in a keyspace. With release 0.2.0 this reads the policy and
+    /// replaces the rule, which is not atomic.
+    pub async fn update_audit(&self, update: &AuditUpdate) -> Result<PolicyChanged, Error> {
+        match self.change(Change::UpdateAudit(update.to_wire())).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                self.set_audit(&update.complete(&self.policy().await?.audit_rules)).await
+            }
+            result => result,
+        }
     }
 
     /// Asks whether the policy allows what `wanted` would allow, and by which grant.

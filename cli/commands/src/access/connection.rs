@@ -44,18 +44,29 @@ pub(super) fn changed(
 }
 
 impl Change {
-    /// Prints `done`, or `as_before` if the policy was already as requested, and then finishes.
+    /// Prints `done` with the old and new settings, or `as_before` if the policy was already as
+    /// requested, and then finishes.
     pub(super) fn print(
         &self,
         done: &str,
         as_before: &str,
         output: &Output,
     ) -> Result<(), Failure> {
-        output.item("PolicyChange", self, || match self.0.changed {
-            true => printable(done),
-            false => format!("nothing changed: {}", printable(as_before)),
-        })?;
+        output.item("PolicyChange", self, || self.text(done, as_before))?;
         self.finish(output)
+    }
+
+    fn text(&self, done: &str, as_before: &str) -> String {
+        let PolicyChanged { changed, before, after, .. } = &self.0;
+        // A change also counts as one if it only drops what belonged to a deleted keyspace.
+        if !changed || (before.is_some() && before == after) {
+            return format!("nothing changed: {}", printable(as_before));
+        }
+        let mut lines = vec![printable(done)];
+        for (label, settings) in [("was", before), ("now", after)] {
+            lines.extend(settings.iter().map(|it| format!("  {label}: {}", printable(it))));
+        }
+        lines.join("\n")
     }
 
     /// Prints the warnings. Fails if the change has not reached every node.
@@ -126,6 +137,17 @@ mod tests {
         let failure = partial.finish(&output).unwrap_err();
         assert_eq!(failure.exit, Exit::Unhealthy);
         assert!(failure.what.ends_with("has not reached n2, n5"), "{failure:?}");
+    }
+
+    #[test]
+    fn a_change_shows_the_old_and_new_settings() {
+        let mut change = Change::default();
+        change.0.changed = true;
+        assert_eq!(change.text("set", "as it was"), "set");
+        (change.0.before, change.0.after) = (Some("open".to_owned()), Some("observe".to_owned()));
+        assert_eq!(change.text("set", "as it was"), "set\n  was: open\n  now: observe");
+        change.0.after = Some("open".to_owned());
+        assert_eq!(change.text("set", "as it was"), "nothing changed: as it was");
     }
 
     #[tokio::test]

@@ -37,6 +37,7 @@ struct ExplanationView {
     mode: &'static str,
     /// The command that adds the missing grant.
     next: Option<String>,
+    warnings: Vec<String>,
 }
 
 const COLUMNS: &[Column<GrantView>] = &[
@@ -128,7 +129,7 @@ fn view(grant: &Grant) -> GrantView {
     }
 }
 
-pub(super) fn audit_text(rule: &AuditRule) -> String {
+fn audit_text(rule: &AuditRule) -> String {
     let what = match (rule.reads, rule.writes) {
         (true, true) => "reads and writes",
         (true, false) => "reads",
@@ -161,10 +162,16 @@ pub(super) async fn explain(
         grant: answer.grant.as_ref().map(view),
         mode: answer.mode.as_str(),
         next: answer.grant.is_none().then(|| grant_command(&wanted)),
+        warnings: answer.warnings.clone(),
     };
     output.item("Explanation", &explanation, || {
         explanation_text(&wanted, answer.grant.as_ref(), answer.mode)
-    })
+    })?;
+    output.flush()?;
+    for warning in &answer.warnings {
+        output.note(&format!("warning: {}", printable(warning)));
+    }
+    Ok(())
 }
 
 fn explanation_text(wanted: &Grant, found: Option<&Grant>, mode: Mode) -> String {

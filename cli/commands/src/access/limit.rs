@@ -1,6 +1,6 @@
 //! Implements `coracle limit`.
 
-use coracle_client::admin::access::{Limit, Usage};
+use coracle_client::admin::access::{Limit, LimitUpdate, Usage};
 use serde::Serialize;
 
 use crate::args::{self, Global};
@@ -37,13 +37,13 @@ pub async fn run(command: args::Limit, global: &Global, output: &Output) -> Resu
     let connection = Connection::open(global).await?;
     match command {
         args::Limit::Set { name, to, keyspace, amounts } => {
-            let mut limit = Limit::new(&name);
-            limit.principal = to;
-            limit.keyspace = keyspace.unwrap_or(limit.keyspace);
-            limit.operations_per_second = amounts.ops.unwrap_or(0);
-            limit.bytes_per_second = amounts.bytes.unwrap_or(0);
-            limit.stored_bytes = amounts.stored.unwrap_or(0);
-            let result = connection.access.set_limit(&limit).await;
+            let mut update = LimitUpdate::new(&name);
+            update.principal = to.map(|to| if to == "*" { String::new() } else { to });
+            update.keyspace = keyspace;
+            update.operations_per_second = amounts.ops;
+            update.bytes_per_second = amounts.bytes;
+            update.stored_bytes = amounts.stored;
+            let result = connection.access.update_limit(&update).await;
             connection::changed(format!("set limit {name}"), result)?.print(
                 &format!("limit {name} set"),
                 &format!("limit {name} has these settings"),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use coracle_proto::credentials::{Bundle, CertificateInfo};
+use coracle_proto::credentials::{Bundle, CertificateInfo, Sha256};
 
 use crate::args::Global;
 use crate::context::read_bundle;
@@ -12,12 +12,26 @@ use crate::quote::printable;
 
 use super::connection::{self, Connection};
 
-/// Revokes the key of the certificate in a file.
-pub async fn run(file: &Path, global: &Global, output: &Output) -> Result<(), Failure> {
-    let holder = holder(&read_bundle(file)?, file)?;
-    let names = if holder.names.is_empty() { holder.subject } else { holder.names.join(", ") };
-    let what = format!("the certificate of {} (key {})", printable(&names), holder.key_hash);
-    let result = Connection::open(global).await?.access.revoke_key(holder.key_hash, &names).await;
+/// Revokes the key of the certificate in a file, or else the key with a hash.
+pub async fn run(
+    file: Option<&Path>,
+    key: Option<Sha256>,
+    global: &Global,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (key, names) = match file {
+        Some(file) => {
+            let CertificateInfo { key_hash, names, subject, .. } =
+                holder(&read_bundle(file)?, file)?;
+            (key_hash, if names.is_empty() { subject } else { names.join(", ") })
+        }
+        None => (key.expect("the parser requires a file or a key"), String::new()),
+    };
+    let what = match file {
+        Some(_) => format!("the certificate of {} (key {key})", printable(&names)),
+        None => format!("key {key}"),
+    };
+    let result = Connection::open(global).await?.access.revoke_key(key, &names).await;
     connection::changed(format!("revoke {what}"), result)?.print(
         &format!("revoked {what}"),
         &format!("{what} is revoked"),

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use coracle_client::ErrorKind;
 use coracle_client::admin::access::TokenInfo;
 use coracle_proto::credentials::{TOKEN_PREFIX, token_id};
 use rand::TryRng;
@@ -59,7 +60,9 @@ const COLUMNS: &[Column<TokenView>] = &[
 
 pub(super) async fn run(command: Token, global: &Global, output: &Output) -> Result<(), Failure> {
     match command {
-        Token::New { name, days, out } => create(&name, days, out.as_deref(), global, output).await,
+        Token::New { name, days, no_end, out } => {
+            create(&name, (days, no_end), out.as_deref(), global, output).await
+        }
         Token::Ls => {
             let mut tokens = Connection::open(global).await?.policy().await?.tokens;
             tokens.sort_by_key(|token| (token.name.clone(), token.created_at_ms));
@@ -90,7 +93,7 @@ fn without_secret(text: &str) -> &str {
 
 async fn create(
     name: &str,
-    days: Option<u32>,
+    (days, no_end): (Option<u32>, bool),
     out: Option<&Path>,
     global: &Global,
     output: &Output,
@@ -99,9 +102,18 @@ async fn create(
     let id = without_secret(&token);
     // The file comes first, so that the cluster accepts no token that could not be saved.
     let file = out.map(|path| TokenFile::create(path, &token)).transpose()?;
-    let expires_at_ms = days.map(|days| now_ms() + u64::from(days) * DAY_MS);
-    let result =
-        Connection::open(global).await?.access.add_token(name, &token, expires_at_ms).await;
+    let connection = Connection::open(global).await?;
+    let tokens = match connection.access.policy().await {
+        Ok(policy) => policy.tokens,
+        // Adding the token is refused too, and that error names the right role.
+        Err(error) if error.kind() == ErrorKind::NotAllowed => Vec::new(),
+        Err(error) => return Err(connection::failure("read the access policy", &error)),
+    };
+    let previous = tokens.iter().filter(|it| it.name == name).max_by_key(|it| it.created_at_ms);
+    let lifetime = previous.and_then(|it| Some(days_between(it.created_at_ms, it.expires_at_ms?)));
+    let days = days.map(u64::from).or(lifetime).filter(|_| !no_end);
+    let expires_at_ms = days.map(|days| now_ms().saturating_add(days.saturating_mul(DAY_MS)));
+    let result = connection.access.add_token(name, &token, expires_at_ms).await;
     let change = connection::changed(format!("create token {name}"), result).map_err(
         |failure| match failure.exit {
             Exit::Unknown => failure.next(format!("coracle access token rm {id}, then try again")),
@@ -118,14 +130,26 @@ async fn create(
     }
     let place = out
         .map_or("is shown only this once".to_owned(), |path| format!("is in {}", path.display()));
-    let end =
-        expires_at_ms.map_or("never expires".to_owned(), |at| format!("expires on {}", date(at)));
+    let end = ending(expires_at_ms);
+    if let Some(TokenInfo { id, expires_at_ms, .. }) = previous {
+        let end = ending(*expires_at_ms);
+        output.note(&format!("the previous token {name} (ID {id}) stays, and {end}"));
+    }
     output.note(&format!(
         "token {name} (ID {id}) {place}, and {end}. Next: coracle access grant ROLES KEYSPACE \
          --to {}",
         shell_word(&format!("token:{name}"))
     ));
     change.finish(output)
+}
+
+fn ending(expires_at_ms: Option<u64>) -> String {
+    expires_at_ms.map_or("never expires".to_owned(), |at| format!("expires on {}", date(at)))
+}
+
+/// Returns a token's lifetime in days. Rounds, because two clocks have set its start and end.
+fn days_between(start_ms: u64, end_ms: u64) -> u64 {
+    (end_ms.saturating_sub(start_ms).saturating_add(DAY_MS / 2) / DAY_MS).max(1)
 }
 
 /// Returns a new token of the form `coracle_ID_SECRET`.
@@ -182,6 +206,12 @@ mod tests {
         assert!(!generate().unwrap().ends_with(parts[2]));
         assert_eq!(without_secret(&token), parts[1]);
         assert_eq!(without_secret("coracle_ci_job"), "coracle_ci_job");
+    }
+
+    #[test]
+    fn a_lifetime_is_the_same_whichever_clock_was_ahead() {
+        assert_eq!([0, 2_000].map(|start| days_between(start, 90 * DAY_MS + 1_000)), [90, 90]);
+        assert_eq!(days_between(7, 5), 1);
     }
 
     #[test]

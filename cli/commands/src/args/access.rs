@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use coracle_client::admin::access::{Mode, Role};
+use coracle_proto::credentials::Sha256;
 use coracle_proto::units::parse_size;
 
 use super::values::Encoding;
@@ -20,12 +21,18 @@ pub enum Cert {
     #[command(flatten)]
     Local(CertCommand),
     /// Make the cluster refuse a certificate, and all others of its key
-    #[command(after_help = "Example:\n  \
-        coracle cert revoke checkout.pem\n\nThis cannot be undone. A node's certificate can be \
+    #[command(after_help = "Examples:\n  \
+        coracle cert revoke checkout.pem\n  \
+        coracle cert revoke --key 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08\
+        \n\nThis cannot be undone. A node's certificate can be \
         revoked once no node uses it.\nTo replace a CA: coracle cert rotate")]
     Revoke {
         /// Credentials, or a PEM file with only the certificate
-        file: PathBuf,
+        #[arg(required_unless_present = "key")]
+        file: Option<PathBuf>,
+        /// Hash of the key instead of a file, as coracle access ls prints it
+        #[arg(long, value_name = "HASH", value_parser = parse_hash, conflicts_with = "file")]
+        key: Option<Sha256>,
     },
 }
 
@@ -94,7 +101,7 @@ pub enum Access {
     /// Record a keyspace's reads or writes in the audit log
     #[command(after_help = "Examples:\n  \
         coracle access audit shop --reads --writes\n  \
-        coracle access audit shop --off\n\nReplaces the keyspace's setting. The audit log then \
+        coracle access audit shop --off\n\nWhat you omit stays as it is. The audit log then \
         contains keys, which coracle erase does\nnot remove.")]
     Audit {
         /// Keyspace name, or '*' for all
@@ -148,12 +155,18 @@ pub struct Explain {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct Audited {
-    /// Record reads and scans
+    /// Record reads, scans, and writes that can return values
     #[arg(long)]
     pub reads: bool,
     /// Record writes
     #[arg(long)]
     pub writes: bool,
+    /// Stop recording reads
+    #[arg(long, conflicts_with = "reads")]
+    pub no_reads: bool,
+    /// Stop recording writes
+    #[arg(long, conflicts_with = "writes")]
+    pub no_writes: bool,
     /// Record neither
     #[arg(long, conflicts_with_all = ["reads", "writes"])]
     pub off: bool,
@@ -171,10 +184,13 @@ pub enum Token {
     New {
         /// Token name
         name: String,
-        /// Days until it expires (default: never)
+        /// Days until it expires (default: as the last token of this name, else never)
         #[arg(long, value_name = "N")]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=TOKEN_DAYS_MAX))]
         days: Option<u32>,
+        /// Let it never expire, even if the last token of this name does
+        #[arg(long, conflicts_with = "days")]
+        no_end: bool,
         /// Write it to this new file, which only you can read, instead of standard output
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
@@ -237,19 +253,21 @@ pub struct IssuerArgs {
 /// See [`Command::Limit`](super::Command::Limit).
 #[derive(Debug, Subcommand)]
 pub enum Limit {
-    /// Add or replace a rate limit or quota
+    /// Add or change a rate limit or quota
     #[command(after_help = "Examples:\n  \
         coracle limit set batch --to cert:analytics --ops 500 --bytes 10MiB\n  \
+        coracle limit set batch --ops 800 --bytes none\n  \
         coracle limit set shop-size --keyspace shop --stored 50GiB\n\nA limit holds for the \
-        whole cluster, and all callers that match it share it.")]
+        whole cluster, and all callers that match it share it. Settings that\nyou \
+        omit stay as they are; a new limit is for all callers and keyspaces unless you name them.")]
     Set {
         /// Limit name
         name: String,
-        /// Principal to limit (default: all)
+        /// Principal to limit, or '*' for all
         #[arg(long, value_name = "PRINCIPAL", conflicts_with = "stored")]
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         to: Option<String>,
-        /// Keyspace to limit (default: all)
+        /// Keyspace to limit, or '*' for all
         #[arg(short, long, value_name = "NAME")]
         keyspace: Option<String>,
         /// What to limit.
@@ -267,18 +285,17 @@ pub enum Limit {
     },
 }
 
-/// See [`Limit::Set`].
+/// See [`Limit::Set`]. 0 stands for `none`.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true)]
 pub struct Amounts {
-    /// Operations per second
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Operations per second, or none
+    #[arg(long, value_name = "N", value_parser = parse_rate)]
     pub ops: Option<u64>,
-    /// Bytes of requests and responses per second
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    /// Bytes of requests and responses per second, or none
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub bytes: Option<u64>,
-    /// Size of one replica of the keyspace, above which only reads and deletes pass
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "keyspace")]
+    /// Size of one replica of the keyspace, above which only reads and deletes pass, or none
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub stored: Option<u64>,
 }
 
@@ -305,6 +322,25 @@ pub struct Erase {
     pub list: bool,
 }
 
+fn parse_rate(text: &str) -> Result<u64, String> {
+    match (text, text.parse::<u64>()) {
+        ("none", _) => Ok(0),
+        (_, Ok(rate @ 1..)) => Ok(rate),
+        _ => Err("write a number above 0, or none".to_owned()),
+    }
+}
+
+fn parse_size_or_none(text: &str) -> Result<u64, String> {
+    if text == "none" { Ok(0) } else { parse_size(text) }
+}
+
+fn parse_hash(text: &str) -> Result<Sha256, String> {
+    let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
+    let digits = digits.filter(|digits| digits.len() == 64);
+    let digits = digits.ok_or("a key's hash has 64 hexadecimal digits")?;
+    Ok(Sha256(std::array::from_fn(|at| (digits[2 * at] * 16 + digits[2 * at + 1]) as u8)))
+}
+
 /// Builds a parser for the names of `values`, which help and completions then list.
 fn one_of<T: Copy + Send + Sync + 'static>(
     values: &'static [T],
@@ -314,4 +350,17 @@ fn one_of<T: Copy + Send + Sync + 'static>(
         let value = values.iter().copied().find(|value| name_of(*value) == name);
         value.expect("the parser accepts only these names")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_named_by_its_whole_hash() {
+        let hash = Sha256::of(b"key");
+        assert_eq!(parse_hash(&hash.to_string()), Ok(hash));
+        assert!(parse_hash(&hash.to_string()[1..]).is_err());
+        assert!(parse_hash(&"g".repeat(64)).is_err());
+    }
 }

@@ -134,7 +134,7 @@ pub struct RevokedKey {
 pub struct AuditRule {
     /// The keyspace's name, or [`ALL_KEYSPACES`].
     pub keyspace: String,
-    /// Whether reads and scans are logged.
+    /// Whether reads and scans are logged, and writes that need [`Role::Read`].
     pub reads: bool,
     /// Whether writes are logged.
     pub writes: bool,
@@ -175,6 +175,11 @@ pub struct PolicyChanged {
     pub unreached_nodes: Vec<NodeId>,
     /// Advice, such as other grants that still allow what was revoked.
     pub warnings: Vec<String>,
+    /// For people: the mode, limit, audit rule or removed tokens before the change. `None` for
+    /// other changes, and from release 0.2.0.
+    pub before: Option<String>,
+    /// The same after the change.
+    pub after: Option<String>,
 }
 
 /// Result of [`Access::explain`](super::Access::explain).
@@ -185,6 +190,8 @@ pub struct Explanation {
     pub grant: Option<Grant>,
     /// The mode. Only [`Mode::Enforced`] refuses requests without a grant.
     pub mode: Mode,
+    /// Advice, such as that no credential can have the principal.
+    pub warnings: Vec<String>,
 }
 
 impl Mode {
@@ -397,21 +404,29 @@ impl Policy {
 
 impl PolicyChanged {
     pub(super) fn from_wire(response: v1::ChangePolicyResponse) -> PolicyChanged {
-        let v1::ChangePolicyResponse { revision, changed, unreached_nodes, warnings } = response;
+        let v1::ChangePolicyResponse {
+            revision,
+            changed,
+            unreached_nodes,
+            warnings,
+            before,
+            after,
+        } = response;
         let unreached_nodes = unreached_nodes.into_iter().map(NodeId).collect();
-        PolicyChanged { revision, changed, unreached_nodes, warnings }
+        let [before, after] = [before, after].map(|text| Some(text).filter(|it| !it.is_empty()));
+        PolicyChanged { revision, changed, unreached_nodes, warnings, before, after }
     }
 }
 
 impl Explanation {
     pub(super) fn from_wire(response: v1::ExplainResponse) -> Explanation {
-        let v1::ExplainResponse { grant, mode } = response;
-        Explanation { grant: grant.map(Grant::from_wire), mode: Mode::from_wire(mode) }
+        let v1::ExplainResponse { grant, mode, warnings } = response;
+        Explanation { grant: grant.map(Grant::from_wire), mode: Mode::from_wire(mode), warnings }
     }
 }
 
 /// Refers to a keyspace by name. The cluster sets the id.
-fn keyspace_ref(name: &str) -> Option<v1::KeyspaceRef> {
+pub(super) fn keyspace_ref(name: &str) -> Option<v1::KeyspaceRef> {
     Some(v1::KeyspaceRef { name: name.to_owned(), id: 0 })
 }
 

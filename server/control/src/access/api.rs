@@ -1,6 +1,7 @@
 //! Reads and changes the policy, collects usage, and records erasures. The node that a request
 //! entered has authorized it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +42,8 @@ impl AccessControl {
         let (mut policy, _) = self.records.load_policy().await.map_err(failed)?;
         match call.kind {
             Some(Call::GetPolicy(_)) => {
+                let is_live = self.live_keyspaces().await?;
+                change::drop_deleted(&mut policy, &is_live);
                 policy.tokens.iter_mut().for_each(|token| token.hash.clear());
                 encode(&v1::GetPolicyResponse { policy: Some(policy) })
             }
@@ -86,19 +89,18 @@ impl AccessControl {
     ) -> Reply<v1::ChangePolicyResponse> {
         let failed = |error: RecordsError| self.failure(&error);
         let mut warnings = self.prepare_change(before, &mut change).await?;
-        let records = self.records.load().await.map_err(failed)?;
-        // A keyspace that was created after this read is live too.
-        let is_live = |id: u32| {
-            let is_deleted = |name: &str| name.starts_with(DELETED_KEYSPACE_PREFIX);
-            let mut keyspaces = records.map.keyspaces.iter();
-            id >= records.ids.next_keyspace
-                || keyspaces.any(|it| it.id == id && !is_deleted(&it.name))
-        };
+        let is_live = self.live_keyspaces().await?;
         let now_ms = self.records.now_ms();
         let circumstances = Circumstances { now_ms, is_live: &is_live, within_keyspace };
-        let apply = |policy: &mut v1::Policy| change::apply(policy, &change, &circumstances);
+        let apply = |policy: &mut v1::Policy| {
+            let mut old = policy.clone();
+            change::drop_deleted(&mut old, &is_live);
+            let warnings = change::apply(policy, &change, &circumstances);
+            warnings.map(|warnings| (change::settings(&old, &change), warnings))
+        };
         let result = self.records.change_policy(apply).await.map_err(failed)?.map_err(refusal)?;
-        warnings.extend(result.output);
+        let (old_settings, advice) = result.output;
+        warnings.extend(advice);
         let revision = result.policy.revision;
         let nodes = self.usage_of_nodes(&result.policy).await;
         let unreached = nodes.iter().filter(|node| node.revision < Some(revision));
@@ -108,7 +110,20 @@ impl AccessControl {
             changed: result.changed,
             unreached_nodes,
             warnings,
+            before: old_settings,
+            after: change::settings(&result.policy, &change),
         })
+    }
+
+    /// Returns a test of whether a keyspace id exists and is not deleted.
+    async fn live_keyspaces(&self) -> Reply<impl Fn(u32) -> bool + Send + Sync> {
+        let records = self.records.load().await.map_err(|error| self.failure(&error))?;
+        let keyspaces = records.map.keyspaces.iter();
+        let live = keyspaces.filter(|it| !it.name.starts_with(DELETED_KEYSPACE_PREFIX));
+        let live: BTreeSet<u32> = live.map(|keyspace| keyspace.id).collect();
+        let next = records.ids.next_keyspace;
+        // A keyspace that was created after this read is live too.
+        Ok(move |id: u32| id >= next || live.contains(&id))
     }
 
     /// Checks a change against the nodes, and completes it. Returns warnings.
@@ -125,6 +140,11 @@ impl AccessControl {
                 if let Some(node) = nodes.iter().find(|it| it.previous_key_hash == key.key_hash) {
                     let id = node.node;
                     return Err(refused(format!("n{id} is replacing its connections: try again")));
+                }
+                if nodes.iter().any(|node| node.trusted.contains(&key.key_hash)) {
+                    let warning = "this is the key of a CA, whose certificates stay valid: replace \
+                                   it with coracle cert rotate";
+                    return Ok(vec![warning.to_owned()]);
                 }
             }
             Change::SetIssuer(issuer) if !issuer.fixed_keys => {

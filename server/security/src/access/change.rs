@@ -1,6 +1,10 @@
 //! Validates, describes and applies changes of the policy. All functions are pure, and every change
 //! is idempotent.
 
+mod advice;
+mod settings;
+mod update;
+
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::{
     GRANTS_MAX, ISSUERS_MAX, KEY_BYTES_MAX, LIMITS_MAX, POLICY_BYTES_MAX, TOKENS_MAX,
@@ -13,6 +17,8 @@ use prost::Message;
 use super::grant::{ALL_KEYSPACES, Keys, Need, explain, id_of, role_name};
 use super::principal::{self, quoted};
 use crate::jwt;
+
+pub use settings::settings;
 
 /// Maximum length of the name of a token or limit, which appears in metrics and logs.
 const NAME_BYTES_MAX: usize = 64;
@@ -27,11 +33,13 @@ pub fn keyspaces_mut(change: &mut Change) -> Vec<&mut Option<v1::KeyspaceRef>> {
         }
         Change::SetLimit(limit) => vec![&mut limit.keyspace],
         Change::SetAudit(rule) => vec![&mut rule.keyspace],
+        Change::UpdateLimit(update) if update.keyspace.is_some() => vec![&mut update.keyspace],
+        Change::UpdateAudit(update) => vec![&mut update.keyspace],
         _ => Vec::new(),
     }
 }
 
-/// Returns what the caller of a change needs. `policy` supplies the keyspace of a limit to remove.
+/// Returns what the caller of a change needs. `policy` supplies the keyspace of an existing limit.
 pub fn needs<'a>(change: &'a Change, policy: &'a v1::Policy) -> Vec<Need<'a>> {
     let admin = |keyspace: &'a Option<v1::KeyspaceRef>, prefix| need(Role::Admin, keyspace, prefix);
     match change {
@@ -45,7 +53,10 @@ pub fn needs<'a>(change: &'a Change, policy: &'a v1::Policy) -> Vec<Need<'a>> {
             grants.grants.iter().map(|grant| admin(&grant.keyspace, &grant.prefix[..])).collect()
         }
         Change::SetLimit(limit) => vec![admin(&limit.keyspace, b"")],
-        Change::RemoveLimit(name) => {
+        Change::UpdateLimit(update) if update.keyspace.is_some() => {
+            vec![admin(&update.keyspace, b"")]
+        }
+        Change::RemoveLimit(name) | Change::UpdateLimit(v1::LimitUpdate { name, .. }) => {
             let limit = policy.limits.iter().find(|limit| limit.name == *name);
             vec![limit.map_or(Need::cluster(Role::Admin), |limit| admin(&limit.keyspace, b""))]
         }
@@ -81,7 +92,11 @@ pub fn check(change: &Change) -> Result<(), Fault> {
         Change::RemoveToken(name) | Change::RemoveIssuer(name) | Change::RemoveLimit(name) => {
             check_name(name)
         }
-        Change::RevokeKey(_) | Change::SetAudit(_) => Ok(()),
+        Change::UpdateLimit(update) => {
+            let named = update.principal.as_deref().filter(|it| !it.is_empty());
+            check_name(&update.name).and_then(|()| named.map_or(Ok(()), principal::check))
+        }
+        Change::RevokeKey(_) | Change::SetAudit(_) | Change::UpdateAudit(_) => Ok(()),
     };
     checked.map_err(|why| Fault::invalid("change", why))
 }
@@ -152,22 +167,36 @@ pub fn apply(
     change: &Change,
     circumstances: &Circumstances<'_>,
 ) -> Result<Vec<String>, Fault> {
-    let is_live = |keyspace: &Option<v1::KeyspaceRef>| match id_of(keyspace.as_ref()) {
-        ALL_KEYSPACES => true,
-        id => (circumstances.is_live)(id),
-    };
-    if !keyspaces_mut(&mut change.clone()).into_iter().all(|keyspace| is_live(keyspace)) {
+    let is_deleted = |keyspace: Option<&v1::KeyspaceRef>| !exists(keyspace, circumstances.is_live);
+    if keyspaces_mut(&mut change.clone()).into_iter().any(|it| is_deleted(it.as_ref())) {
         return Err(Fault::new(Reason::UnknownKeyspace, "the keyspace was deleted"));
     }
-    policy.grants.retain(|grant| is_live(&grant.keyspace));
-    policy.limits.retain(|limit| is_live(&limit.keyspace));
-    policy.audit_rules.retain(|rule| is_live(&rule.keyspace));
-    let warnings = edit(policy, change, circumstances)?;
-    let adds = matches!(change, Change::Grant(_) | Change::SetLimit(_));
+    if let Change::UpdateLimit(v1::LimitUpdate { name, keyspace: None, .. }) = change
+        && policy.limits.iter().any(|it| it.name == *name && is_deleted(it.keyspace.as_ref()))
+    {
+        let message = format!("limit {name} ended with its keyspace: give all its settings again");
+        return Err(Fault::new(Reason::UnknownKeyspace, message));
+    }
+    drop_deleted(policy, circumstances.is_live);
+    let mut warnings = edit(policy, change, circumstances)?;
+    warnings.extend(advice::warnings(policy, change));
+    let adds = matches!(change, Change::Grant(_) | Change::SetLimit(_) | Change::UpdateLimit(_));
     // The last quarter of each bound is for the administrators of the whole cluster.
     let is_delegated = adds && circumstances.within_keyspace != ALL_KEYSPACES;
     check_bounds(policy, if is_delegated { 3 } else { 4 })?;
     Ok(warnings)
+}
+
+/// Drops the grants, limits and audit rules of deleted keyspaces. They apply to nothing, but bear
+/// names that new keyspaces may have.
+pub fn drop_deleted(policy: &mut v1::Policy, is_live: &(dyn Fn(u32) -> bool + Sync)) {
+    policy.grants.retain(|grant| exists(grant.keyspace.as_ref(), is_live));
+    policy.limits.retain(|limit| exists(limit.keyspace.as_ref(), is_live));
+    policy.audit_rules.retain(|rule| exists(rule.keyspace.as_ref(), is_live));
+}
+
+fn exists(keyspace: Option<&v1::KeyspaceRef>, is_live: &(dyn Fn(u32) -> bool + Sync)) -> bool {
+    id_of(keyspace) == ALL_KEYSPACES || is_live(id_of(keyspace))
 }
 
 fn edit(
@@ -189,21 +218,53 @@ fn edit(
             check_owner(policy, &limit.name, circumstances.within_keyspace)?;
             replace(&mut policy.limits, limit.clone(), |other| other.name == limit.name);
         }
+        Change::UpdateLimit(update) => {
+            return update_limit(policy, update, circumstances.within_keyspace);
+        }
         Change::RemoveLimit(name) => {
             check_owner(policy, name, circumstances.within_keyspace)?;
             policy.limits.retain(|limit| limit.name != *name);
         }
+        // A hash alone keeps the names that are known.
+        Change::RevokeKey(key)
+            if key.names.is_empty()
+                && policy.revoked.iter().any(|other| other.key_hash == key.key_hash) => {}
         Change::RevokeKey(key) => {
             let names = &key.names[..key.names.floor_char_boundary(REVOKED_NAMES_BYTES_MAX)];
             let revoked = v1::RevokedKey { names: names.to_owned(), ..key.clone() };
             replace(&mut policy.revoked, revoked, |other| other.key_hash == key.key_hash);
         }
-        Change::SetAudit(rule) => {
-            replace(&mut policy.audit_rules, rule.clone(), |other| other.keyspace == rule.keyspace);
-            policy.audit_rules.retain(|rule| rule.reads || rule.writes);
+        Change::SetAudit(rule) => set_audit(policy, rule),
+        Change::UpdateAudit(update) => {
+            let rule = update::audit_rule(policy, update);
+            set_audit(policy, &rule);
         }
     }
     Ok(Vec::new())
+}
+
+fn set_audit(policy: &mut v1::Policy, rule: &v1::AuditRule) {
+    replace(&mut policy.audit_rules, rule.clone(), |other| other.keyspace == rule.keyspace);
+    policy.audit_rules.retain(|rule| rule.reads || rule.writes);
+}
+
+/// Changes or adds a limit. Warns if a new one binds everything, since its name may be mistyped.
+fn update_limit(
+    policy: &mut v1::Policy,
+    update: &v1::LimitUpdate,
+    within: u32,
+) -> Result<Vec<String>, Fault> {
+    let name = &update.name;
+    check_owner(policy, name, within)?;
+    let old = policy.limits.iter().find(|limit| limit.name == *name);
+    let has_no_scope = old.is_none() && update.principal.is_none() && update.keyspace.is_none();
+    let limit = update::limit(old, update);
+    check_limit(&limit).map_err(|why| Fault::invalid("change", why))?;
+    replace(&mut policy.limits, limit, |other| other.name == *name);
+    // The limit by which the caller was authorized may have been removed since.
+    check_owner(policy, name, within)?;
+    let warning = format!("limit {name} is new, and binds all callers in all keyspaces");
+    Ok(if has_no_scope { vec![warning] } else { Vec::new() })
 }
 
 /// Replaces the first item that `is_same` selects, or else appends.
@@ -331,12 +392,21 @@ pub fn describe(change: &Change) -> String {
         Change::Mode(mode) => {
             format!("set {}", AccessMode::try_from(*mode).unwrap_or_default().as_str_name())
         }
-        Change::AddToken(token) => format!("add token {} with id {}", token.name, token.id),
+        Change::AddToken(token) => format!("add token {}", settings::of_token(token)),
         // This may be a whole token, given by mistake.
         Change::RemoveToken(name) if check_name(name).is_err() => "remove token".to_owned(),
         Change::RemoveToken(name) => format!("remove token {name}"),
-        Change::SetIssuer(v1::Issuer { name, url, audience, claims, .. }) => {
-            format!("set issuer {name}: {url}, audience {audience}, claims {claims:?}")
+        Change::SetIssuer(issuer) => {
+            let hash = |text: &str| match text {
+                "" => String::new(),
+                text => format!("sha256:{}", Sha256::of(text.as_bytes())),
+            };
+            let (jwks, ca_pem) = (hash(&issuer.jwks), hash(&issuer.ca_pem));
+            format!(
+                "set issuer {}: {:?}",
+                issuer.name,
+                v1::Issuer { jwks, ca_pem, ..issuer.clone() }
+            )
         }
         Change::RemoveIssuer(name) => format!("remove issuer {name}"),
         Change::SetLimit(limit) => format!(
@@ -348,6 +418,8 @@ pub fn describe(change: &Change) -> String {
             limit.bytes_per_second,
             limit.stored_bytes
         ),
+        Change::UpdateLimit(update) => update::describe_limit(update),
+        Change::UpdateAudit(update) => update::describe_audit(update),
         Change::RemoveLimit(name) => format!("remove limit {name}"),
         Change::RevokeKey(key) => {
             let hash = Sha256::from_bytes(&key.key_hash).map(|hash| hash.to_string());

@@ -1,4 +1,4 @@
-//! Tests the audit file, observe mode and `coracle erase` on one node.
+//! Tests the audit file, observe mode, changes of the policy and `coracle erase` on one node.
 
 use coracle_proto::credentials::Sha256;
 use coracle_proto::reason::Reason;
@@ -26,7 +26,9 @@ async fn acts_and_refusals_are_audited_without_secrets() {
     observe(&cluster).await;
     erase(&cluster).await;
     data_access(&cluster, &token).await;
+    omitted_settings(&cluster).await;
     acts(&cluster).await;
+    successor(&cluster).await;
 
     let hash = Sha256::of(token.as_bytes()).to_string();
     for file in ["node1.audit", "node1.log"] {
@@ -145,7 +147,7 @@ async fn data_access(cluster: &Cluster, token: &str) {
     let ci = cluster.wire(0, Login::Token(token));
     ci.get(UNLOGGED_KEY).await.unwrap();
     ci.put("order/1", VALUE).await.unwrap();
-    cluster.admin("access audit shop --reads").await;
+    cluster.admin("access audit shop --reads --no-writes").await;
     ci.put(UNLOGGED_KEY, VALUE).await.unwrap();
     ci.get("order/1").await.unwrap();
     for action in ["put", "get"] {
@@ -157,6 +159,27 @@ async fn data_access(cluster: &Cluster, token: &str) {
         });
         logged(cluster, &access, "").await;
     }
+}
+
+async fn omitted_settings(cluster: &Cluster) {
+    cluster.admin("access grant admin shop --to cert:checkout").await;
+    cluster.admin("limit set own --to token:ci --keyspace shop --ops 500").await;
+    // This caller cannot read the policy.
+    let raised = cluster.expect(CHECKOUT, "limit set own --ops 800", 0, &[]).await;
+    let scope = "operations/s for token:ci in keyspace shop";
+    assert_eq!(raised.out, format!("limit own set\n  was: 500 {scope}\n  now: 800 {scope}\n"));
+    assert_eq!(cluster.json("access audit shop --writes").await["after"], "reads and writes");
+    cluster.admin("access token new job --days 90").await;
+    assert!(cluster.json("access token new job").await["expiresAtMs"].is_u64());
+    assert!(cluster.json("access token new job --no-end").await["expiresAtMs"].is_null());
+}
+
+/// A new keyspace under the name of a deleted one is not shown with that one's settings.
+async fn successor(cluster: &Cluster) {
+    cluster.admin("keyspace create shop").await;
+    let policy = cluster.json("access ls").await;
+    assert_eq!((&policy["items"], &policy["audited"]), (&json!([]), &json!([])));
+    assert_eq!(cluster.json("limit ls").await["items"], json!([]));
 }
 
 async fn acts(cluster: &Cluster) {

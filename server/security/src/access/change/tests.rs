@@ -154,3 +154,102 @@ fn a_whole_token_is_never_described() {
     let token = format!("coracle_1_{}", "7".repeat(64));
     assert_eq!(describe(&Change::RemoveToken(token)), "remove token");
 }
+
+fn update(keyspace: Option<v1::KeyspaceRef>) -> v1::LimitUpdate {
+    let name = "batch".to_owned();
+    v1::LimitUpdate { name, keyspace, operations_per_second: Some(9), ..Default::default() }
+}
+
+#[test]
+fn an_update_of_a_limit_keeps_what_it_omits() {
+    let old = v1::Limit { principal: "cert:a".to_owned(), bytes_per_second: 2048, ..limit(1) };
+    let mut policy = v1::Policy { limits: vec![old.clone()], ..Default::default() };
+    let raise = Change::UpdateLimit(update(None));
+    assert_eq!(needs(&raise, &policy)[0].keyspace, 1);
+    assert_eq!(settings(&policy, &raise), "5 operations/s, 2KiB/s for cert:a in keyspace k1");
+    assert!(run(&mut policy, raise.clone(), 1).unwrap().is_empty());
+    assert_eq!(policy.limits, [v1::Limit { operations_per_second: 9, ..old }]);
+
+    let (principal, bytes_per_second) = (Some(String::new()), Some(0));
+    let widen = v1::LimitUpdate { principal, bytes_per_second, ..update(keyspace(0)) };
+    let widen = Change::UpdateLimit(widen);
+    assert_eq!(needs(&widen, &policy)[0].keyspace, ALL_KEYSPACES);
+    run(&mut policy, widen, 0).unwrap();
+    assert_eq!(settings(&policy, &raise), "9 operations/s for all callers in all keyspaces");
+    let empty = v1::LimitUpdate { operations_per_second: Some(0), ..update(None) };
+    let fault = run(&mut policy, Change::UpdateLimit(empty), 0).unwrap_err();
+    assert!(fault.message.contains("restricts nothing"), "{fault}");
+}
+
+#[test]
+fn an_update_of_a_limit_that_is_gone_does_not_bind_everyone_silently() {
+    let raise = || Change::UpdateLimit(update(None));
+    let warnings = run(&mut v1::Policy::default(), raise(), 0).unwrap();
+    assert!(warnings[0].contains("binds all callers"), "{warnings:?}");
+    assert_eq!(run(&mut v1::Policy::default(), raise(), 1).unwrap_err().reason, Reason::NotAllowed);
+    let mut policy = v1::Policy { limits: vec![limit(3)], ..Default::default() };
+    let fault = run(&mut policy.clone(), raise(), 0).unwrap_err();
+    assert!(fault.message.contains("ended with its keyspace"), "{fault}");
+    run(&mut policy, Change::UpdateLimit(update(keyspace(2))), 2).unwrap();
+    let foreign = run(&mut policy, Change::UpdateLimit(update(keyspace(1))), 1);
+    assert_eq!(foreign.unwrap_err().reason, Reason::NotAllowed);
+}
+
+#[test]
+fn an_update_of_an_audit_rule_keeps_what_it_omits() {
+    let mut policy = v1::Policy::default();
+    for (id, reads, writes, audited, warnings) in [
+        (1, None, Some(true), "writes", 0),
+        (1, Some(true), None, "reads and writes", 0),
+        (1, None, Some(false), "reads", 0),
+        (0, Some(true), None, "reads", 0),
+        (1, Some(false), None, "none", 1),
+    ] {
+        let change = Change::UpdateAudit(v1::AuditUpdate { keyspace: keyspace(id), reads, writes });
+        assert_eq!(run(&mut policy, change.clone(), 0).unwrap().len(), warnings);
+        assert_eq!(settings(&policy, &change), audited);
+    }
+}
+
+#[test]
+fn a_key_revoked_again_by_its_hash_keeps_its_names() {
+    let key = v1::RevokedKey { key_hash: vec![1; 32].into(), names: "bob".to_owned() };
+    let mut policy = v1::Policy { revoked: vec![key.clone()], ..Default::default() };
+    run(&mut policy, Change::RevokeKey(v1::RevokedKey { names: String::new(), ..key }), 0).unwrap();
+    assert_eq!(policy.revoked[0].names, "bob");
+}
+
+#[test]
+fn principals_that_no_credential_has_cause_warnings() {
+    let claims = vec!["groups".to_owned()];
+    let issuers = vec![v1::Issuer { name: "sso".to_owned(), claims, ..Default::default() }];
+    let (mode, tokens) = (AccessMode::Enforced.into(), vec![token("1", 1)]);
+    let mut policy = v1::Policy { mode, issuers, tokens, ..Default::default() };
+    for (principal, why) in [
+        ("cert:a", None),
+        ("token:*", None),
+        ("token:ci", None),
+        ("jwt:sso:*", None),
+        ("jwt:sso:groups=a=b", None),
+        ("token:cd", Some("no token cd")),
+        ("jwt:k8s:sub=a", Some("no issuer k8s")),
+        ("jwt:sso:roles=a", Some("the claim roles")),
+    ] {
+        let mut grant = grants(Role::Read, 1, "");
+        grant.grants[0].principal = principal.to_owned();
+        let limit = v1::Limit { principal: principal.to_owned(), ..limit(1) };
+        for change in [Change::Grant(grant), Change::SetLimit(limit)] {
+            let warnings = run(&mut policy, change, 0).unwrap().concat();
+            assert!(why.map_or(warnings.is_empty(), |why| warnings.contains(why)), "{warnings}");
+        }
+    }
+    assert_eq!(run(&mut policy, Change::RemoveIssuer("sso".to_owned()), 0).unwrap().len(), 3);
+}
+
+#[test]
+fn the_keys_of_an_issuer_are_described_by_their_hash() {
+    let issuer = v1::Issuer { jwks: "these".to_owned(), fixed_keys: true, ..Default::default() };
+    let (text, hash) = (describe(&Change::SetIssuer(issuer)), Sha256::of(b"these").to_string());
+    assert!(text.contains(&hash) && text.contains("fixed_keys: true"), "{text}");
+    assert!(!text.contains("these"), "{text}");
+}
