@@ -95,6 +95,7 @@ impl Written {
 
 /// Result of a conditional write. A failed condition is not an error.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[must_use = "the condition may have failed: check `is_applied`"]
 pub enum Cas {
     /// The condition held, and the write was applied.
     Applied(Written),
@@ -116,6 +117,7 @@ impl Cas {
 
 /// Result of an atomic batch.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[must_use = "a condition may have failed: check `applied`"]
 pub struct BatchOutcome {
     /// The version of all its writes; `None` when a condition failed and nothing was changed.
     pub applied: Option<Version>,

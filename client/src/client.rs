@@ -45,6 +45,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Default connect timeout with TLS, whose handshake adds round trips and signatures.
 const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Prefixes that a seed may have. None of them decides whether the client uses TLS.
+const SEED_SCHEMES: [&str; 3] = ["coracle://", "grpc://", "http://"];
+
 /// A handle to a Coracle cluster. Create one per process and clone it: clones share connections,
 /// shard map and retry budget. Dropping the last handle stops the background tasks.
 ///
@@ -323,8 +326,13 @@ impl Keyspace {
 
 impl Builder {
     /// Sets the first nodes to contact, at least one `host:port`. The client discovers the others.
+    /// A seed may begin with `coracle://`, `grpc://` or `http://`.
+    ///
+    /// A seed may be a tunnel or a load balancer. Calls go through it while the addresses that the
+    /// nodes advertise are unreachable. All seeds must lead to one cluster: the client uses the
+    /// cluster that answers first.
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
-        self.seeds = seeds.into_iter().map(Into::into).collect();
+        self.seeds = seeds.into_iter().map(|seed| without_scheme(seed.into())).collect();
         self
     }
 
@@ -555,6 +563,13 @@ impl Builder {
             return Err(Error::invalid("name must be visible ASCII"));
         }
         Ok(())
+    }
+}
+
+fn without_scheme(seed: String) -> String {
+    match SEED_SCHEMES.iter().find_map(|scheme| seed.strip_prefix(*scheme)) {
+        Some(address) => address.trim_end_matches('/').to_owned(),
+        None => seed,
     }
 }
 

@@ -199,7 +199,9 @@ impl Dialer {
         let valid_port = address
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-        valid_port && Endpoint::from_shared(format!("http://{address}")).is_ok()
+        // A URL would parse too, with its scheme as the host.
+        let is_url = address.contains("://");
+        valid_port && !is_url && Endpoint::from_shared(format!("http://{address}")).is_ok()
     }
 
     /// Creates a lazy connection. Returns `None` if `address` is not a `host:port`.

@@ -350,8 +350,8 @@ impl<'a> RetryLoop<'a> {
         let usable = |node| table.address(node).is_some_and(accepts);
         let node =
             self.next_node.take().or_else(|| route.choose_node(self.rotation, avoid, usable));
-        let pipeline =
-            node.and_then(|node| table.address(node)).and_then(|address| watcher.pool.get(address));
+        let address = node.and_then(|node| table.address(node));
+        let pipeline = address.and_then(|address| watcher.pipeline_towards(address));
         let (Some(node), Some(pipeline)) = (node, pipeline) else {
             let message = match node {
                 Some(node) => format!("the address of node {node} is not known"),

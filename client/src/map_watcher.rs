@@ -55,6 +55,8 @@ pub(crate) struct MapWatcher {
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
+    /// The last seed that delivered a map in which it is missing: a tunnel or a load balancer.
+    gateway: Mutex<Option<String>>,
     /// The cluster of an earlier client. It matters only until the first map.
     earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
@@ -93,6 +95,7 @@ impl MapWatcher {
             session,
             era: RwLock::default(),
             seeds,
+            gateway: Mutex::default(),
             earlier: None,
             attempt_timeout,
             random: Mutex::new(StdRng::seed_from_u64(seed)),
@@ -158,6 +161,27 @@ impl MapWatcher {
     /// Returns whether the address is believed reachable and, once a map exists, is in the map.
     pub(crate) fn is_healthy(&self, table: &RouteTable, address: &str) -> bool {
         (!table.is_ready() || table.has_address(address)) && self.pool.is_usable(address)
+    }
+
+    /// Returns the pipeline to the node at `address`. While that node is unreachable, returns the
+    /// gateway's instead, if there is one: any node forwards a request.
+    pub(crate) fn pipeline_towards(&self, address: &str) -> Option<Arc<Pipeline>> {
+        let direct = self.pool.get(address)?;
+        if direct.connection().is_usable() {
+            return Some(direct);
+        }
+        let gateway = self.gateway.lock().clone();
+        let gateway = gateway.and_then(|seed| self.pool.get(&seed));
+        Some(gateway.filter(|it| it.connection().is_usable()).unwrap_or(direct))
+    }
+
+    /// Records `address`, which has delivered the map, as the gateway if it is a seed that the map
+    /// lacks.
+    fn observe_source(&self, address: &str) {
+        let is_seed = self.seeds.iter().any(|seed| seed == address);
+        if is_seed && !self.routes.table().has_address(address) {
+            *self.gateway.lock() = Some(address.to_owned());
+        }
     }
 
     pub(crate) fn seeds(&self) -> &[String] {
@@ -312,8 +336,12 @@ impl MapWatcher {
                 Ok(Some(response)) => {
                     let Some(map) = response.map else { continue };
                     pipeline.connection().record_response();
+                    let is_initialized = !map.cluster_id.is_empty();
                     if let Err(status) = self.install(map) {
                         return status;
+                    }
+                    if is_initialized {
+                        self.observe_source(pipeline.connection().address());
                     }
                     *got_map = true;
                     self.rejection.send_if_modified(|rejection| rejection.take().is_some());

@@ -1,4 +1,5 @@
-//! Tests that a client neither reads nor changes another cluster that takes over a node's address.
+//! Tests addresses that lead elsewhere than the shard map says. A client neither reads nor changes
+//! another cluster that takes over a node's address, and reaches its own through a tunnel.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,4 +69,40 @@ async fn a_write_that_only_the_other_cluster_could_take_is_not_applied() {
     let rejected = kv.admin().node_status("n3:7400").await.expect_err("wrong cluster");
     assert!(rejected.to_string().contains("another"), "{rejected}");
     assert_eq!(rejected.reason(), Some("WRONG_CLUSTER"));
+}
+
+/// A network in which only the address `tunnel:1` leads to a node.
+struct Tunnel(FakeCluster);
+
+impl Net for Tunnel {
+    fn connect(&self, address: &str) -> Connecting {
+        match address {
+            "tunnel:1" => self.0.connect("n2:7400"),
+            _ => Box::pin(async { Err(std::io::ErrorKind::ConnectionRefused.into()) }),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_go_through_a_seed_while_the_advertised_addresses_are_unreachable() {
+    let cluster = FakeCluster::shape().led_by(N1).start();
+    let builder = cluster.client_builder().net(Arc::new(Tunnel(cluster.clone())));
+    let kv = builder.seeds(["tunnel:1"]).connect().await.expect("a client");
+    for expected in 1..=3 {
+        assert_eq!(kv.increment("n", 1).await.expect("an increment").value, expected);
+    }
+    for consistency in [Consistency::Linearizable, Consistency::Session] {
+        let entry = kv.with_consistency(consistency).get("n").await.expect("a get");
+        assert_eq!(&entry.expect("present").value[..], b"3");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_seed_may_be_a_url_unless_it_asks_for_tls() {
+    let cluster = FakeCluster::start();
+    for seed in ["http://n1:7400", "grpc://n1:7400/", "coracle://n1:7400"] {
+        cluster.client_builder().seeds([seed]).connect().await.expect(seed);
+    }
+    let refused = cluster.client_builder().seeds(["https://n1:7400"]).connect_lazy();
+    assert_eq!(refused.err().map(|error| error.kind()), Some(ErrorKind::InvalidArgument));
 }

@@ -31,7 +31,7 @@ async fn one_entity(cluster: &FakeCluster, kv: &Client, count: u32) -> Keyspace 
     for first in (0..count).step_by(1_000) {
         let keys = first..count.min(first + 1_000);
         let puts = keys.map(|n| Operation::put(format!("l/{n:05}"), format!("{n}")));
-        lists.batch(puts).await.expect("a batch");
+        assert!(lists.batch(puts).await.expect("a batch").applied.is_some());
     }
     cluster.take_requests();
     lists
