@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
+use crate::quote::printable;
 
 pub use credentials::{Auth, Secret, read_bundle, read_file};
 
@@ -39,7 +40,8 @@ pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// a longer wait would only delay the error.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for asking each endpoint whether it is in a cluster, after the client found none: a running node answers at once.
+/// Timeout for asking each endpoint for its cluster. A running node answers at once, and a silent
+/// one delays the command by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Contents of the contexts file.
@@ -352,18 +354,51 @@ impl Target {
         })
     }
 
-    /// Connects to a bootstrapped cluster. Fails quickly if no node responds.
+    /// Connects to a bootstrapped cluster. Fails quickly if no node responds, or if the endpoints
+    /// belong to several clusters.
     pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let probe = self.builder()?.operation_timeout(timeout.min(CONNECT_TIMEOUT));
         // A client has one timeout for all requests, so the connection probe needs a separate
         // client.
         let client = self.client_lazy(global)?;
-        let Err(error) = probe.connect().await else { return Ok(client) };
+        let Err(error) = probe.connect().await else {
+            self.check_one_cluster(&client).await?;
+            return Ok(client);
+        };
         Err(match self.uninitialized_endpoint(&client).await {
             Some(node) => no_cluster(&node),
             None => self.unreachable(&error),
         })
+    }
+
+    /// Fails if two responding endpoints belong to different clusters. Each command would use
+    /// whichever answers first.
+    pub async fn check_one_cluster(&self, client: &Client) -> Result<(), Failure> {
+        if self.endpoints.len() < 2 {
+            return Ok(());
+        }
+        let probes = self.endpoints.iter().map(|endpoint| {
+            let admin = client.admin();
+            async move {
+                let map = tokio::time::timeout(PROBE_TIMEOUT, admin.map_of(endpoint)).await;
+                Some((endpoint, map.ok()?.ok()?.cluster_id))
+            }
+        });
+        let responses: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        let Some((first, cluster)) = responses.first() else { return Ok(()) };
+        let Some((second, other)) = responses.iter().find(|(_, other)| other != cluster) else {
+            return Ok(());
+        };
+        let what = format!(
+            "the endpoints {} belong to different clusters: {first} to {cluster}, {second} to \
+             {other}",
+            self.describe()
+        );
+        Err(Failure::usage(printable(&what)).next(
+            "pass the nodes of one cluster in --endpoints; to form one cluster, start empty nodes \
+             with --join and run coracle init once",
+        ))
     }
 
     /// Returns a running endpoint if none of the responding endpoints belongs to a cluster.
@@ -425,8 +460,39 @@ fn no_cluster(node: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+    use std::sync::Arc;
+
+    use coracle_client::net::{Connecting, Net};
+    use coracle_client::testing::FakeCluster;
 
     use super::*;
+
+    /// Two clusters. The second has the address `n3:7400`.
+    struct TwoClusters(FakeCluster, FakeCluster);
+
+    impl Net for TwoClusters {
+        fn connect(&self, address: &str) -> Connecting {
+            if address == "n3:7400" { self.1.connect(address) } else { self.0.connect(address) }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endpoints_of_two_clusters_are_refused() {
+        let start = |id: &str| FakeCluster::shape().cluster_id(id).start();
+        let net = Arc::new(TwoClusters(start("one"), start("two")));
+        let client = net.0.client_builder().net(net.clone()).connect().await.unwrap();
+        let target = |endpoints: &str| {
+            let global = Global { endpoints: vec![endpoints.to_owned()], ..Global::default() };
+            resolve(&global, &EnvVars::default()).unwrap()
+        };
+        assert_eq!(target("n1:7400,n2:7400").check_one_cluster(&client).await, Ok(()));
+        net.0.stop(coracle_client::NodeId(1));
+        assert_eq!(target("n1:7400,n2:7400").check_one_cluster(&client).await, Ok(()));
+        let all = target("n1:7400,n2:7400,n3:7400");
+        let failure = all.check_one_cluster(&client).await.unwrap_err();
+        assert_eq!(failure.exit, Exit::Usage);
+        assert!(failure.what.ends_with("n2:7400 to one, n3:7400 to two"), "{failure:?}");
+    }
 
     fn entry(endpoint: &str) -> ContextEntry {
         ContextEntry { endpoints: vec![endpoint.to_owned()], ..ContextEntry::default() }

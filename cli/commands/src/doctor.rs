@@ -83,6 +83,7 @@ pub async fn run(
     }
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
+    target.check_one_cluster(&client).await?;
     let Round { survey, diagnosis } = match args.wait {
         Some(limit) => wait(limit, &client, &target, global, output).await?,
         None => current(&client, &target, global).await?,

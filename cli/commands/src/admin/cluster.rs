@@ -253,6 +253,7 @@ struct StatusView {
 pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let (cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
+    check_reached(&cluster)?;
     let health = Health::of(&cluster);
     // This fails without the meta group. The rest of the status is still worth printing.
     let admin = client.admin();
@@ -312,6 +313,20 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         None => Ok(()),
         Some((what, next)) => Err(Failure::new(Exit::Unhealthy, what).next(next)),
     }
+}
+
+/// Fails if no node answered at its advertised address. An endpoint has sent the map, so the silence
+/// says nothing about the cluster's health.
+fn check_reached(cluster: &ClusterState) -> Result<(), Failure> {
+    let Some(node) = cluster.map.nodes.first().filter(|_| cluster.nodes.is_empty()) else {
+        return Ok(());
+    };
+    let what = format!(
+        "an endpoint answers, but no node does at its advertised address, such as {}",
+        printable(&node.address)
+    );
+    Err(Failure::new(Exit::Unreachable, what)
+        .next("coracle doctor works through a tunnel or a load balancer"))
 }
 
 /// Returns the names of the closed keyspaces, or none if no node lists them in time.
@@ -428,6 +443,14 @@ mod tests {
         );
         let leaders = InitBlocker::NoLeaders { endpoint: "n1:7400".to_owned() };
         assert!(leaders.message().contains("leader"), "{}", leaders.message());
+    }
+
+    #[test]
+    fn status_gives_no_verdict_if_it_reaches_no_advertised_address() {
+        use super::super::health::tests::cluster;
+        assert_eq!(check_reached(&cluster(&[4])), Ok(()));
+        let failure = check_reached(&cluster(&[])).unwrap_err();
+        assert!(failure.exit == Exit::Unreachable && failure.what.ends_with("x:1"), "{failure:?}");
     }
 
     #[test]
