@@ -140,11 +140,12 @@ async fn connection(
     let _ = tokio::time::timeout(GRACE, serving).await;
 }
 
+/// The probes answer `OPTIONS` too, which HAProxy's checks send by default.
 fn router(probe: Arc<dyn Probe>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
-        .route("/livez", get(livez))
-        .route("/readyz", get(readyz))
+        .route("/livez", get(livez).options(livez))
+        .route("/readyz", get(readyz).options(readyz))
         .fallback(|| async {
             plain(
                 StatusCode::NOT_FOUND,

@@ -111,7 +111,9 @@ async fn health_and_metrics_are_answered() {
         ),
         ("/", "HTTP/1.1 404 Not Found", "available paths: /metrics, /livez and /readyz?verbose\n"),
     ] {
-        assert_eq!(parts(&server.ask("GET", path).await), (status, body), "{path}");
+        for method in ["GET", "OPTIONS"] {
+            assert_eq!(parts(&server.ask(method, path).await), (status, body), "{method} {path}");
+        }
     }
     assert_eq!(parts(&server.ask("HEAD", "/livez").await), ("HTTP/1.1 200 OK", ""));
     let post = server.ask("POST", "/livez").await;

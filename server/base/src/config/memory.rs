@@ -1,4 +1,4 @@
-//! Reads the process's memory limit (the lower of the machine's memory and the cgroup limit) and
+//! Reads the process's memory limit (the lowest of the machine's memory and the cgroup limits) and
 //! its resident size.
 
 use std::path::Path;
@@ -47,7 +47,10 @@ fn kilobytes(text: &str, name: &str) -> Option<u64> {
 }
 
 /// Lists the limit files of the process's cgroup and its ancestors, for v2 (`0::/a/b`) and v1
-/// (`4:memory:/a/b`). In a container the path is often the host's, so only the topmost file exists.
+/// (`4:memory:/a/b`). In a container the path is often the host's, so only the topmost files exist.
+///
+/// `memory.high` counts, because the kernel throttles a process above it. The soft limit of v1 does
+/// not: it applies only when the machine is short of memory.
 fn cgroup_limit_files(cgroup: &str) -> Vec<String> {
     let mut files = Vec::new();
     for line in cgroup.lines() {
@@ -57,16 +60,16 @@ fn cgroup_limit_files(cgroup: &str) -> Vec<String> {
         else {
             continue;
         };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        let (root, names): (&str, &[&str]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             names if names.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
         let mut path = path.trim_end_matches('/');
         loop {
-            files.push(format!("{root}{path}/{file}"));
+            files.extend(names.iter().map(|name| format!("{root}{path}/{name}")));
             match path.rfind('/') {
                 Some(at) => path = &path[..at],
                 None => break,
@@ -99,8 +102,11 @@ mod tests {
             cgroup_limit_files("0::/a/b\n"),
             [
                 "/sys/fs/cgroup/a/b/memory.max",
+                "/sys/fs/cgroup/a/b/memory.high",
                 "/sys/fs/cgroup/a/memory.max",
-                "/sys/fs/cgroup/memory.max"
+                "/sys/fs/cgroup/a/memory.high",
+                "/sys/fs/cgroup/memory.max",
+                "/sys/fs/cgroup/memory.high",
             ]
         );
         assert_eq!(
