@@ -91,6 +91,15 @@ struct Node {
 
 impl Node {
     fn start(home: &Path, dir: &Path) -> Node {
+        Node::start_as("own", home, dir)
+    }
+
+    /// Takes a directory of the first release through the next one, which no upgrade may skip.
+    fn pass_second_release(home: &Path, dir: &Path) {
+        Node::start_as("0.2.0", home, dir).stop();
+    }
+
+    fn start_as(release: &str, home: &Path, dir: &Path) -> Node {
         let endpoint = free_ports().client.to_string();
         let name = home.join(format!("notify-{}", endpoint.replace(':', "-")));
         let notify = UnixDatagram::bind(&name).unwrap();
@@ -100,6 +109,7 @@ impl Node {
         let rest = ["--peer-listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", SEGMENT, MEMORY];
         let mut server = coracle(home, &["server", &data, &listen]);
         server.arg(format!("--set=backup.allow={}", home.join("bucket").display()));
+        server.arg(format!("--set=test.version={release}"));
         server.args(rest).env("NOTIFY_SOCKET", &name);
         let child = server.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let node = Node { child, home: home.to_owned(), endpoint, notify };
@@ -166,6 +176,7 @@ fn first_release_data_is_served_and_keeps_its_formats() {
     unpack(&packed, &dir);
     let first = formats(&dir);
     assert!(first.contains_key("log") && first.contains_key("IDENTITY"), "{first:?}");
+    Node::pass_second_release(home.path(), &dir);
     // The formats never change, so the first release can read whatever each round writes.
     for turn in 0..3 {
         let node = Node::start(home.path(), &dir);
@@ -196,6 +207,7 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     unpack(&fs::read_to_string(golden()).unwrap(), &dir);
+    Node::pass_second_release(home.path(), &dir);
     let node = Node::start(home.path(), &dir);
     let json = |args: &[&str]| -> serde_json::Value {
         serde_json::from_str(&node.run(&[args, &["-o", "json"]].concat())).unwrap()

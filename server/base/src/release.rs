@@ -11,6 +11,13 @@ use coracle_proto::formats;
 /// major version.
 const LAST_MINORS: &[u32] = &[];
 
+/// The newest version of [`formats`] that each earlier release knows, oldest first. Append a release
+/// before raising the minor version.
+const KNOWN_VERSIONS: &[(Release, u32)] = &[
+    (Release::FIRST, formats::FIRST),
+    (Release { major: 0, minor: 2, patch: 0 }, formats::CHANGE_LOG),
+];
+
 /// A software version. Not to be confused with the version of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release {
@@ -53,10 +60,10 @@ impl Release {
         (self.major, self.minor) > (other.major, other.minor)
     }
 
-    /// Returns the newest version of [`formats`] for a node that claims this release. Claiming the
-    /// first release lets a test create a cluster that is not finalized.
+    /// Returns the newest version of [`formats`] for a node that claims this release. Claiming an
+    /// earlier release lets a test create a cluster that is not finalized.
     pub fn newest_version(self) -> u32 {
-        if self.is_later_minor_than(Release::FIRST) { formats::NEWEST } else { formats::FIRST }
+        newest_version(self, Release::CURRENT)
     }
 
     /// Returns the version to install after `self` on the way to `target`, such as `0.2`, or `None`
@@ -76,6 +83,14 @@ const fn number(text: &str) -> u32 {
     match u32::from_str_radix(text, 10) {
         Ok(number) => number,
         Err(_) => panic!("Cargo supplies decimal numbers"),
+    }
+}
+
+fn newest_version(claimed: Release, own: Release) -> u32 {
+    let earlier = KNOWN_VERSIONS.iter().find(|(release, _)| !claimed.is_later_minor_than(*release));
+    match earlier {
+        Some((_, version)) if own.is_later_minor_than(claimed) => *version,
+        _ => formats::NEWEST,
     }
 }
 
@@ -135,6 +150,15 @@ mod tests {
             let found = step(parse(from), parse(target), &[7]);
             assert_eq!(found.as_deref(), expected, "{from} to {target}");
         }
+    }
+
+    #[test]
+    fn an_earlier_release_knows_only_its_own_formats() {
+        let parse = |text| Release::parse(text).unwrap();
+        let claims = ["0.1.0", "0.2.0", "0.2.7", "0.3.0", "0.4.0"];
+        let known = claims.map(|claimed| newest_version(parse(claimed), parse("0.3.0")));
+        assert_eq!(known, [1, 3, 3, formats::NEWEST, formats::NEWEST]);
+        assert_eq!(Release::CURRENT.newest_version(), formats::NEWEST);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_proto::formats::NEWEST;
+use coracle_proto::formats::{CHANGE_LOG, NEWEST};
 use coracle_proto::v1;
 use coracle_raft::types::NodeId;
 use coracle_server::node::data_dir::DataDir;
@@ -96,12 +96,12 @@ fn crash_while_marking_leaves_a_directory_that_opens_and_loses_no_confirmed_mark
             let mut identity = start(&fs, "0.2.0").unwrap();
             identity.record_start(7, 100).unwrap();
             fs.crash_at(fs.ops() + op);
-            let is_confirmed = identity.mark_version(NEWEST).is_ok();
-            assert_eq!(identity.marked_version() == NEWEST, is_confirmed, "{op}, {loss:?}");
+            let is_confirmed = identity.mark_version(CHANGE_LOG).is_ok();
+            assert_eq!(identity.marked_version() == CHANGE_LOG, is_confirmed, "{op}, {loss:?}");
             let (has_crashed, fs) = (fs.crashed(), fs.crash(loss));
             let mut identity = start(&fs, "0.2.0").unwrap();
-            assert!(identity.marked_version() == NEWEST || !is_confirmed, "{op}, {loss:?}");
-            identity.mark_version(NEWEST).unwrap();
+            assert!(identity.marked_version() == CHANGE_LOG || !is_confirmed, "{op}, {loss:?}");
+            identity.mark_version(CHANGE_LOG).unwrap();
             let before = files(&fs);
             assert!(matches!(start(&fs, "0.1.0"), Err(Error::Format { newest: 1, .. })));
             assert_eq!(files(&fs), before, "a refused start changes nothing");
@@ -116,9 +116,10 @@ fn crash_while_marking_leaves_a_directory_that_opens_and_loses_no_confirmed_mark
 #[test]
 fn restored_directory_is_marked_before_it_stores_a_finalized_map() {
     let fs = FaultyFs::new(1);
-    start(&fs, "0.1.0").unwrap();
+    let own = env!("CARGO_PKG_VERSION");
+    assert_eq!(start(&fs, own).unwrap().marked_version(), 1);
     let data_dir = DataDir::open(Arc::new(fs.clone()), Path::new("/data"), Locking::None).unwrap();
     data_dir.record_start(7, 100, &[]).unwrap();
     assert!(data_dir.save_map(&v1::ShardMap { active_version: NEWEST, ..Default::default() }));
-    assert_eq!(start(&fs.crash(Loss::All), "0.2.0").unwrap().marked_version(), NEWEST);
+    assert_eq!(start(&fs.crash(Loss::All), own).unwrap().marked_version(), NEWEST);
 }

@@ -10,6 +10,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::admin_service_client::AdminServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_server::node::Node;
+use coracle_server_base::release::Release;
 use coracle_storage_env::Fs;
 use coracle_storage_env::fs::read_file;
 use tokio::time::Instant;
@@ -21,6 +22,11 @@ use crate::node_pods::Pods;
 const LONG: Duration = Duration::from_secs(30);
 const OLD: (&str, &str) = ("test.version", "0.1.0");
 const NEW: (&str, &str) = ("test.version", "0.2.0");
+
+/// Returns the newest version that a node of the release [`NEW`] knows.
+fn newest() -> u32 {
+    Release::parse(NEW.1).unwrap().newest_version()
+}
 
 async fn admin(pods: &Pods) -> AdminServiceClient<Channel> {
     AdminServiceClient::connect(pods.url(0)).await.unwrap()
@@ -114,10 +120,10 @@ async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
     }
     nodes[2] = pods.start(2, NEW).await.unwrap();
     assert!(nodes.iter().all(|node| change_logs(node) == 0));
-    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
-    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [NEWEST; 3]);
+    finalize_until(&pods, |result| *result == Ok(newest())).await;
+    assert_eq!([0, 1, 2].map(|pod| marked(&pods, pod)), [newest(); 3]);
     for node in &nodes {
-        expect_active(node, NEWEST).await;
+        expect_active(node, newest()).await;
         until("only the data shard has a change log", || (change_logs(node) == 1).then_some(()))
             .await;
     }
@@ -128,7 +134,7 @@ async fn finalizing_waits_for_every_node_and_then_keeps_older_programs_out() {
     let refused = pods.start(2, OLD).await.err().unwrap();
     assert!(refused.contains("start the newer release"), "{refused}");
     let again = admin(&pods).await.finalize_upgrade(v1::FinalizeUpgradeRequest::default()).await;
-    assert_eq!(again.unwrap().into_inner().active_version, NEWEST, "even with a silent node");
+    assert_eq!(again.unwrap().into_inner().active_version, newest(), "even with a silent node");
     pods.write(0).await;
     stop_all(&pods, &nodes[..2]).await;
 }
@@ -142,14 +148,14 @@ async fn failed_mark_leaves_the_version_and_finalizing_can_be_repeated() {
     until("the node serves", || nodes[2].map()).await;
     pods.volumes[2].fail_writes_as_full(u64::MAX);
     expect_refusal(&pods, "finalizing is incomplete").await;
-    assert_eq!([0, 2].map(|pod| marked(&pods, pod)), [NEWEST, FIRST]);
+    assert_eq!([0, 2].map(|pod| marked(&pods, pod)), [newest(), FIRST]);
     assert_eq!(nodes[0].map().unwrap().active_version(), FIRST);
 
     pods.volumes[2].fail_writes_as_full(0);
     pods.stop(0, &nodes[0]).await;
     nodes[0] = pods.start(0, NEW).await.unwrap();
-    finalize_until(&pods, |result| *result == Ok(NEWEST)).await;
-    assert_eq!(marked(&pods, 2), NEWEST);
+    finalize_until(&pods, |result| *result == Ok(newest())).await;
+    assert_eq!(marked(&pods, 2), newest());
     stop_all(&pods, &nodes).await;
 }
 
@@ -157,14 +163,14 @@ async fn failed_mark_leaves_the_version_and_finalizing_can_be_repeated() {
 async fn new_cluster_starts_at_the_newest_version_and_admits_only_nodes_that_know_it() {
     let pods = Pods::new(1);
     let mut nodes = cluster(&pods, &[NEW, NEW]).await;
-    expect_active(&nodes[0], NEWEST).await;
-    assert_eq!([0, 1].map(|pod| marked(&pods, pod)), [NEWEST; 2]);
+    expect_active(&nodes[0], newest()).await;
+    assert_eq!([0, 1].map(|pod| marked(&pods, pod)), [newest(); 2]);
 
     // The old node starts first, so it has had its chance once the new one has joined.
     let old = pods.start(3, OLD).await.unwrap();
     nodes.push(pods.start(2, NEW).await.unwrap());
-    expect_active(&nodes[2], NEWEST).await;
-    assert_eq!(marked(&pods, 2), NEWEST);
+    expect_active(&nodes[2], newest()).await;
+    assert_eq!(marked(&pods, 2), newest());
     assert_eq!(nodes[2].map().unwrap().nodes().count(), 3);
     assert!(!pods.volumes[3].exists(Path::new("/data/IDENTITY")));
     pods.stop(3, &old).await;
