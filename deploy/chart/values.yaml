@@ -70,6 +70,7 @@ priorityClassName: ""
 
 podAnnotations: {}
 podLabels: {}
+# On OpenShift, the chart omits each id that is 10001.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

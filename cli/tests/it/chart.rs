@@ -190,6 +190,17 @@ fn pods_match_the_image_and_stop_one_at_a_time() {
 }
 
 #[test]
+fn openshift_assigns_the_ids() {
+    let openshift = "--api-versions=security.openshift.io/v1";
+    let args = ["template", openshift, &values("trial"), "coracle"];
+    let rendered = stdout(&helm(&args, &checkout("deploy/chart")));
+    assert!(rendered.contains("runAsNonRoot: true"), "{rendered}");
+    for id in ["runAsUser:", "runAsGroup:", "fsGroup:"] {
+        assert!(!rendered.contains(id), "{id}");
+    }
+}
+
+#[test]
 fn monitoring_files_arrive_whole() {
     let rendered = Rendered::new("production", "");
     let read = |name: &str| fs::read_to_string(checkout("deploy/monitoring").join(name)).unwrap();
@@ -220,6 +231,11 @@ fn bad_values_are_refused_with_a_remedy() {
         ("config.limit.connections=99", "config.limit is no section. There are: backup, "),
         ("config.limits.conections=99", "In limits there are: connections, "),
         ("config.node.stop_delay=1s", "Use the value stopDelaySeconds"),
+        ("config.observability.audit=false", "Put the word in quotes"),
+        ("config.storage.memory_budget=2Gi", "is 2Gi. Write a size from 64MiB to 16TiB"),
+        ("config.storage.memory_budget=4294967296", "one of the units B, GiB"),
+        ("config.raft.heartbeat_interval=1m", "Write a duration from 10ms to 10s"),
+        ("config.limits.connections=1", "Write a whole number from 16"),
         ("extraEnv[0].name=CORACLE__LISTEN__PEER", "which the chart sets"),
         ("replicaCount=5", "replicaCount"),
         ("replicas=three", "want integer"),

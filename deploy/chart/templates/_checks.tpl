@@ -26,7 +26,7 @@
 {{- end -}}
 {{- end -}}
 
-{{/* A node refuses an unknown setting too, but only after its predecessor has stopped. */}}
+{{/* A node refuses an unknown setting or a bad value too, but only after its predecessor has stopped. */}}
 {{- define "coracle.checkConfig" -}}
 {{- $owned := dict
   "cluster.bootstrap_expect" "Use the value bootstrap"
@@ -44,22 +44,58 @@
   "tls.credentials" "Use the value credentials"
 -}}
 {{- $known := dict -}}
+{{- $texts := dict -}}
 {{- range splitList "\n[" (.Files.Get "settings.toml") | rest -}}
   {{- $keys := list -}}
   {{- range regexFindAll "\n#[a-z_]+ =" . -1 }}{{ $keys = append $keys (regexFind "[a-z_]+" .) }}{{ end -}}
   {{- $_ := set $known (regexFind "[a-z_]+" .) $keys -}}
+  {{- $_ := set $texts (regexFind "[a-z_]+" .) . -}}
 {{- end -}}
 {{- range $section, $settings := .Values.config -}}
   {{- if not (hasKey $known $section) -}}
     {{- fail (printf "config.%s is no section. There are: %s" $section (keys $known | sortAlpha | join ", ")) -}}
   {{- end -}}
-  {{- range $key, $_ := $settings -}}
+  {{- range $key, $value := $settings -}}
     {{- if not (has $key (get $known $section)) -}}
       {{- fail (printf "config.%s.%s is no setting. In %s there are: %s" $section $key $section (get $known $section | join ", ")) -}}
     {{- end -}}
     {{- with get $owned (print $section "." $key) -}}
       {{- fail (printf "config.%s.%s is set by the chart. %s" $section $key .) -}}
     {{- end -}}
+    {{- $allowed := get $texts $section | splitList (printf "\n#%s =" $key) | first | splitList "# Allowed: " | last -}}
+    {{- include "coracle.checkSetting" (list (printf "config.%s.%s" $section $key) $value $allowed) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Takes a setting's name, its value, and what settings.toml says that it allows. */}}
+{{- define "coracle.checkSetting" -}}
+{{- $name := index . 0 -}}
+{{- $value := index . 1 -}}
+{{- $allowed := index . 2 | splitList "\n" | first | trimSuffix "." -}}
+{{- $text := kindIs "float64" $value | ternary (int64 $value) $value | toString -}}
+{{- $units := get (dict
+  "size" (dict "B" 1 "KiB" 1024 "MiB" 1048576 "GiB" 1073741824 "TiB" 1099511627776)
+  "duration" (dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000 "d" 86400000)
+  "whole number" (dict "" 1)
+) (splitList " from " $allowed | first | trimPrefix "a ") -}}
+{{- if eq $allowed "true or false" -}}
+  {{- if not (has $text (list "true" "false")) -}}
+    {{- fail (printf "%s is %s. Write true or false" $name $text) -}}
+  {{- end -}}
+{{- else if kindIs "bool" $value -}}
+  {{- fail (printf "%s is %s, which is how YAML reads on, off, yes and no. Put the word in quotes" $name $text) -}}
+{{- else if $units -}}
+  {{- /* The value, the minimum and the maximum. An unknown unit makes the value too small. */ -}}
+  {{- $amounts := list -}}
+  {{- range prepend (regexFindAll "[0-9]+[A-Za-z]*" $allowed 2) (nospace $text | replace "_" "") -}}
+    {{- $number := regexFind "^[0-9]+" . -}}
+    {{- $factor := get $units (trimPrefix $number .) -}}
+    {{- $amounts = append $amounts (and $number $factor | empty | ternary -1.0 (mulf (atoi $number) $factor)) -}}
+  {{- end -}}
+  {{- if or (lt (index $amounts 0) (index $amounts 1)) (gt (index $amounts 0) (index $amounts 2)) -}}
+    {{- $hint := hasKey $units "" | ternary "" (print ", as a whole number with one of the units " (keys $units | sortAlpha | join ", ")) -}}
+    {{- fail (printf "%s is %s. Write %s%s" $name $text $allowed $hint) -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}

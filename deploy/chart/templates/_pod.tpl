@@ -15,7 +15,7 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   terminationGracePeriodSeconds: {{ add $values.stopDelaySeconds 20 }}
-  securityContext: {{- $values.podSecurityContext | default dict | toYaml | nindent 4 }}
+  securityContext: {{- include "coracle.podSecurityContext" . | nindent 4 }}
   {{- include "coracle.scheduling" . | nindent 2 }}
   containers:
     - name: coracle
@@ -65,6 +65,17 @@ spec:
     {{- if $values.credentials }}{{ include "coracle.credentials" . | nindent 4 }}{{ end }}
     {{- with $values.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
   {{- end }}
+{{- end -}}
+
+{{/* OpenShift assigns the ids itself, and refuses a pod that asks for those of the image. */}}
+{{- define "coracle.podSecurityContext" -}}
+{{- $context := deepCopy (.Values.podSecurityContext | default dict) -}}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
+  {{- range list "runAsUser" "runAsGroup" "fsGroup" -}}
+    {{- if eq (get $context . | int) 10001 }}{{ $_ := unset $context . }}{{ end -}}
+  {{- end -}}
+{{- end -}}
+{{- toYaml $context -}}
 {{- end -}}
 
 {{/* Differs between two pods if a rollout would replace one by the other. */}}
