@@ -48,6 +48,8 @@ pub struct ObservedState {
     pub settings: BalancerSettings,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
+    /// Unreachable nodes whose peer address belongs to a node that joined later.
+    pub replaced: BTreeSet<u64>,
     /// Last reported disk usage of each node.
     pub disks: BTreeMap<u64, Disk>,
     /// Nodes whose free disk space is below the reserve.
@@ -222,12 +224,33 @@ impl ObservedState {
         since.is_some_and(|since| now.duration_since(*since) >= REPLICA_LOST_AFTER)
     }
 
+    /// Finds the nodes that a new one has replaced, as when a pod returns with an empty volume.
+    pub fn note_replaced(&mut self, map: &v1::ShardMap, now: Instant) {
+        let is_replaced = |old: &&v1::Node| {
+            let succeeds = |new: &v1::Node| {
+                new.id > old.id
+                    && new.join_nonce != 0
+                    && new.peer_address == old.peer_address
+                    && self.is_available(new.id)
+            };
+            self.unreachable.contains_key(&old.id)
+                && !self.may_have_contact(old.id, now)
+                && map.nodes.iter().any(succeeds)
+        };
+        self.replaced = map.nodes.iter().filter(is_replaced).map(|node| node.id).collect();
+    }
+
+    /// Returns whether a node has been unreachable for as long as the cluster waits for one.
+    pub(crate) fn is_overdue(&self, node: u64, operations: &Operations, now: Instant) -> bool {
+        let down_after = Duration::from_millis(operations.down_after_ms());
+        self.unreachable.get(&node).is_some_and(|since| now.duration_since(*since) >= down_after)
+    }
+
     /// Returns whether a node counts as permanently lost.
     pub fn is_node_lost(&self, node: &v1::Node, operations: &Operations, now: Instant) -> bool {
-        let down_after = Duration::from_millis(operations.down_after_ms());
-        let unreachable = self.unreachable.get(&node.id);
         node.state() == NodeState::Gone
-            || unreachable.is_some_and(|since| now.duration_since(*since) >= down_after)
+            || self.replaced.contains(&node.id)
+            || self.is_overdue(node.id, operations, now)
     }
 
     pub(crate) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {

@@ -17,7 +17,7 @@ use v1::{NodeState, OperationKind, OperationState};
 use super::operations::OperationSpec;
 use super::planning::{make_plan, moves_of, settings, transfers_of};
 use crate::observed::ObservedState;
-use crate::operations_record::is_active;
+use crate::operations_record::{Operations, is_active};
 use crate::placement::model::Goal;
 use crate::record_set::RecordSet;
 use repair::{RepairContext, cancel_needless, evacuate_node, replace_voters};
@@ -35,17 +35,9 @@ pub fn schedule(
     now_ms: u64,
 ) -> bool {
     let mut changed = cancel_needless(records, observed);
-    let leaving: Vec<(u64, OperationKind)> = records
-        .map
-        .nodes
-        .iter()
-        .filter_map(|node| match node.state() {
-            NodeState::Decommissioning => Some((node.id, OperationKind::Decommission)),
-            _ if observed.is_node_lost(node, &records.operations, now) => {
-                Some((node.id, OperationKind::Repair))
-            }
-            _ => None,
-        })
+    let nodes = records.map.nodes.iter();
+    let leaving: Vec<(u64, OperationKind)> = nodes
+        .filter_map(|node| Some((node.id, evacuation(node, &records.operations, observed, now)?)))
         .collect();
     let context = RepairContext::new(records, observed, now);
     for departure in leaving {
@@ -53,12 +45,33 @@ pub fn schedule(
     }
     changed |= replace_voters(records, &context, now_ms);
     changed |= full_disks::relieve(records, &context, now_ms);
+    changed |= prune_nodes::mark_replaced_gone(records, observed, now);
     changed |= prune_nodes::prune(records, observed, now);
     let is_idle = records.operations.active().next().is_none();
     if is_idle && !records.operations.balancing_off && observed.is_stable(records, now) {
         changed |= balance(records, observed, now, now_ms);
     }
     changed
+}
+
+/// Returns the kind of operation that must empty a node, if any. A running decommission replaces
+/// the voters of a lost node as a repair would, but a paused one does not.
+fn evacuation(
+    node: &v1::Node,
+    operations: &Operations,
+    observed: &ObservedState,
+    now: Instant,
+) -> Option<OperationKind> {
+    let is_lost = observed.is_node_lost(node, operations, now);
+    let is_paused = |operation: &v1::ClusterOperation| {
+        (operation.kind(), operation.node, operation.state())
+            == (OperationKind::Decommission, node.id, OperationState::Paused)
+    };
+    let needs_repair = is_lost && operations.active().any(is_paused);
+    match node.state() {
+        NodeState::Decommissioning if !needs_repair => Some(OperationKind::Decommission),
+        _ => is_lost.then_some(OperationKind::Repair),
+    }
 }
 
 /// Starts an automatic rebalance. Leader-only rebalances need load and are rate-limited.

@@ -25,6 +25,7 @@ impl Controller {
             observed.nodes = Some((nodes, Instant::now()));
         }
         observed.prune(map);
+        observed.note_replaced(map, Instant::now());
         // Rediscover the leaders of these shards.
         for shard in std::mem::take(&mut observed.to_recheck) {
             state.last_turn.remove(&shard);

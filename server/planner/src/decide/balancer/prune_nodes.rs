@@ -1,6 +1,7 @@
-//! Prunes departed nodes from the shard map, oldest first, so that new nodes always fit.
+//! Marks replaced nodes as gone, and prunes departed nodes from the shard map, oldest first, so
+//! that new nodes always fit.
 //!
-//! Every node then disconnects from them. Their ids are never reused.
+//! Every node disconnects from pruned nodes. Their ids are never reused.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,6 +23,29 @@ const RE_MAX: usize = 50;
 const UNREACHABLE_MAX: usize = NODES_MAX / 2;
 /// Minimum time without contact before a node is pruned.
 const PRUNE_AFTER: Duration = Duration::from_secs(60);
+
+/// Marks the replaced nodes that hold no replicas as gone. Returns whether there were any.
+///
+/// That is final, so it waits as long as for any lost node: the successor may be the same machine,
+/// started once without its volume.
+pub(super) fn mark_replaced_gone(
+    records: &mut RecordSet,
+    observed: &ObservedState,
+    now: Instant,
+) -> bool {
+    let is_due = |node: &u64| {
+        observed.is_overdue(*node, &records.operations, now) && !hosts_replicas(&records.map, *node)
+    };
+    let due: BTreeSet<u64> = observed.replaced.iter().copied().filter(is_due).collect();
+    let mut changed = false;
+    for node in records.map.nodes.iter_mut().filter(|node| due.contains(&node.id)) {
+        if matches!(node.state(), NodeState::Active | NodeState::Draining) {
+            node.state = NodeState::Gone.into();
+            changed = true;
+        }
+    }
+    changed
+}
 
 /// Prunes the oldest departed nodes. Returns whether there were too many.
 pub(super) fn prune(records: &mut RecordSet, observed: &ObservedState, now: Instant) -> bool {

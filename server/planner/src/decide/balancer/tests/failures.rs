@@ -378,3 +378,55 @@ fn repair_preempts_decommission_without_churn() {
     assert!(schedule(&mut records, &observed, now, NOW_MS));
     assert_eq!(only_active(&records).kind(), OperationKind::Decommission);
 }
+
+#[test]
+fn lost_node_is_repaired_while_its_decommission_is_paused() {
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    records.map.nodes[2].state = NodeState::Decommissioning.into();
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    records.operations.list[0].state = OperationState::Paused.into();
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "the pause holds while n3 runs");
+    observed.unreachable.insert(3, now - Duration::from_secs(301));
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "no change");
+    let reach = Reachability { unreachable: [3].into(), lost: [3].into(), ..Default::default() };
+    advance(&mut records, &reach, NOW_MS);
+    let repair = &records.operations.list[1];
+    assert_eq!((repair.kind(), repair.node, repair.moves.len()), (OperationKind::Repair, 3, 7));
+    assert!(records.operations.running_moves().next().is_some());
+    // The paused decommission ends once the node is empty.
+    records.map.shards.iter_mut().for_each(|it| it.replicas.retain(|replica| replica.node != 3));
+    advance(&mut records, &reach, NOW_MS);
+    assert_eq!(records.map.nodes[2].state(), NodeState::Decommissioned);
+}
+
+#[test]
+fn replaced_node_is_repaired_at_once_and_gone_after_the_usual_wait() {
+    let (mut records, mut observed, now) = world(1);
+    records.operations.balancing_off = true;
+    records.map.nodes.iter_mut().for_each(|node| node.peer_address = format!("n{}:1", node.id));
+    records.map.nodes[3].join_nonce = 7;
+    observed.unreachable.insert(3, now);
+    observed.note_replaced(&records.map, now);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "n3 may return");
+    records.map.nodes[3].peer_address = "n3:1".to_owned();
+    observed.last_contact.insert(3, now);
+    observed.note_replaced(&records.map, now);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "another node still hears n3");
+    observed.last_contact.clear();
+    observed.note_replaced(&records.map, now);
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let repair = only_active(&records);
+    assert_eq!((repair.kind(), repair.node, repair.moves.len()), (OperationKind::Repair, 3, 7));
+
+    let later = now + Duration::from_secs(300);
+    assert!(!prune_nodes::mark_replaced_gone(&mut records, &observed, later), "it has voters");
+    let replicas = records.map.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
+    replicas.filter(|replica| replica.node == 3).for_each(|replica| replica.node = 4);
+    end(&mut records, OperationState::Done, NOW_MS);
+    assert!(!schedule(&mut records, &observed, now, NOW_MS), "its volume may come back");
+    assert!(schedule(&mut records, &observed, later, NOW_MS));
+    assert_eq!(records.map.nodes[2].state(), NodeState::Gone);
+    assert!(!schedule(&mut records, &observed, later, NOW_MS), "no change");
+}
