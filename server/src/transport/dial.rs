@@ -27,6 +27,11 @@ use super::socket;
 /// Reconnect backoff, doubling with each failure up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Silence after which a node whose address a later one has taken counts as replaced.
+const REPLACED_AFTER: Duration = Duration::from_secs(10);
+/// Backoff for a replaced node, since each attempt only disturbs its successor. If the node
+/// returns, it dials this one, which ends the backoff.
+const REPLACED_BACKOFF: Duration = Duration::from_secs(60);
 /// Interval for sending node status, above all the clock, between nodes that share no shard and so
 /// exchange no heartbeats. It is attached to the next message; an idle connection sends one every
 /// half second.
@@ -110,9 +115,15 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
         // Contact from the peer shortens the backoff, but never to zero: a connection that breaks
         // immediately would cause a busy loop.
         tokio::time::sleep(BACKOFF_MIN / 2).await;
-        lane.back_off(backoff(failures, rng.random_range(0.5..1.0))).await;
+        let pause = backoff(failures, rng.random_range(0.5..1.0));
+        lane.back_off(if is_replaced(hub, peer) { REPLACED_BACKOFF } else { pause }).await;
         failures += 1;
     }
+}
+
+fn is_replaced(hub: &Hub, peer: &Peer) -> bool {
+    peer.since_contact().unwrap_or_else(|| peer.age()) >= REPLACED_AFTER
+        && hub.directory(|directory| directory.has_successor(peer.node))
 }
 
 /// Computes the exponential backoff between `BACKOFF_MIN` and `BACKOFF_MAX`. The jitter `jitter` keeps
@@ -131,13 +142,19 @@ async fn connect(
     if hub.is_partitioned(peer.node) {
         return Err(LinkError::Cut);
     }
-    let address =
-        hub.directory(|directory| directory.get(peer.node).map(|known| known.peer_address.clone()));
-    let Some(address) = address else {
+    let advertised = || {
+        hub.directory(|directory| directory.get(peer.node).map(|known| known.peer_address.clone()))
+    };
+    let Some(address) = advertised() else {
         return Err(LinkError::Refused("the node was forgotten".into()));
     };
     let link = handshake::dial(hub, &address, peer.node.0, connection).await?;
     let closed = check_link(hub, peer, &link, &address)?;
+    // A restarted node may answer at its old address. A connection to that would hide a wrong new
+    // one until it breaks.
+    if advertised() != Some(address) {
+        return Err(LinkError::Replaced);
+    }
     Ok((link, closed))
 }
 

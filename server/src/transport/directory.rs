@@ -142,6 +142,13 @@ impl Directory {
         self.nodes.values().map(|entry| &entry.known)
     }
 
+    /// Returns whether a later node, possibly this one, advertises the peer address of `node`.
+    pub(crate) fn has_successor(&self, node: NodeId) -> bool {
+        let Some(old) = self.get(node) else { return false };
+        let mut nodes = self.nodes().chain([&self.local]);
+        nodes.any(|new| new.node > old.node && new.peer_address == old.peer_address)
+    }
+
     pub(crate) fn unjoined(&self, now: Instant) -> Vec<KnownNode> {
         self.unjoined
             .values()
@@ -534,6 +541,17 @@ mod tests {
             directory.learn_all(&[with("")], now, &mut DirectoryChanges::default());
             assert_eq!(directory.get(NodeId(2)), Some(&with(recorded)));
         }
+    }
+
+    #[test]
+    fn a_later_node_at_the_same_address_is_a_successor() {
+        let mut directory = directory(9);
+        let at =
+            |id, address: &str| KnownNode { peer_address: address.to_owned(), ..node(id, 1, id) };
+        let known = [at(2, "a:1"), at(3, "n9:1"), at(4, "b:1"), at(5, "a:1")];
+        directory.learn_all(&known, Instant::now(), &mut DirectoryChanges::default());
+        let found = [2, 3, 4, 5, 6].map(|id| directory.has_successor(NodeId(id)));
+        assert_eq!(found, [true, true, false, false, false]);
     }
 
     #[test]

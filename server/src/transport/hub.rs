@@ -122,7 +122,7 @@ pub(crate) struct Hub {
     pub(crate) gates: Gates,
     pub(crate) leases: Leases,
     partition: Mutex<BTreeSet<NodeId>>,
-    refusals: Mutex<BTreeMap<String, String>>,
+    refusals: Mutex<BTreeSet<(String, String)>>,
     /// Peers' start histories loaded at startup.
     pub(crate) restored_starts: Mutex<Vec<(NodeId, Start)>>,
 }
@@ -150,7 +150,7 @@ impl Hub {
             gates: Gates::default(),
             leases: Leases::default(),
             partition: Mutex::new(BTreeSet::new()),
-            refusals: Mutex::new(BTreeMap::new()),
+            refusals: Mutex::default(),
             restored_starts: Mutex::default(),
         }
     }
@@ -346,22 +346,22 @@ impl Hub {
         if self.is_partitioned(node) { LinkError::Cut } else { LinkError::Replaced }
     }
 
-    /// Logs a refusal, once for each reason.
+    /// Logs a refusal, once for each party and reason. One host can alternate between reasons.
     pub(crate) fn log_refusal(&self, who: &str, why: &LinkError) {
         let LinkError::Refused(why) = why else { return };
-        let mut refusals = self.refusals.lock();
-        if refusals.get(who) == Some(why) {
+        let (mut refusals, refusal) = (self.refusals.lock(), (who.to_owned(), why.clone()));
+        if refusals.contains(&refusal) {
             return;
         }
         if refusals.len() >= REFUSALS_MAX {
             refusals.clear();
         }
-        refusals.insert(who.to_owned(), why.clone());
+        refusals.insert(refusal);
         tracing::warn!(who, why, "a connection between nodes was refused");
     }
 
     pub(crate) fn clear_refusal(&self, who: &str) {
-        self.refusals.lock().remove(who);
+        self.refusals.lock().retain(|(party, _)| party != who);
     }
 }
 

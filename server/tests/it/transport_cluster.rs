@@ -75,6 +75,21 @@ async fn peers_learn_a_restarted_nodes_address() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn wrong_advertised_address_shows_although_the_old_one_works() {
+    let net = MemoryNet::default();
+    let nodes = cluster(&net, 2).await;
+    nodes[1].stop().await;
+    // The node knows no peer, so node 1 reaches it first.
+    let host = net.host("n2");
+    let listener = host.listen("n2:1").await.unwrap();
+    let _back = Node::start_on(host, listener, settings(moved(2, 2), &[]));
+    until("the new address is known", || nodes[0].transport.peers().contains(&moved(2, 2))).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let status = nodes[0].transport.status().remove(0);
+    assert!(status.dialled.is_empty() && !status.accepted.is_empty(), "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn cluster_reconnects_after_all_addresses_change() {
     let net = MemoryNet::default();
     for node in cluster(&net, 3).await {
