@@ -363,6 +363,7 @@ pub async fn join_cluster(
     nonce: u64,
     stop: CancellationToken,
 ) {
+    let mut logged = String::new();
     while store.identity().is_none() {
         let local = peer::KnownNode { node: 0, start_count: nonce, ..commands.local_node() };
         for member in commands.seed_members() {
@@ -370,6 +371,11 @@ pub async fn join_cluster(
             let target = CommandTarget::Address(member.peer_address);
             let reply = commands.command(target, kind, COMMAND_TIMEOUT).await;
             let Ok(reply) = reply else { continue };
+            // Every member but the controller refuses, without a reason.
+            if !reply.reason.is_empty() && reply.error != logged {
+                logged.clone_from(&reply.error);
+                tracing::warn!(why = logged, "the cluster does not admit this node yet");
+            }
             if reply.error.is_empty()
                 && let Ok(adopt) = peer::Adopt::decode(reply.body)
             {

@@ -14,13 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, NodeId};
+use coracle_proto::reason::Reason;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId};
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
 use coracle_server_base::load::Loads;
 use coracle_server_base::release::Release;
+use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordsError;
@@ -44,7 +46,7 @@ use super::nodes::run_on_peer;
 use super::parts::ControllerParts;
 use super::publisher::Publisher;
 use super::records::Records;
-use super::reply::{records_failure, refused};
+use super::reply::{records_failure, refused, refused_for};
 use super::reporter::Reporter;
 use super::restore::RestoreControl;
 
@@ -73,6 +75,8 @@ pub struct Controller {
     pub map: Arc<MapCache>,
     /// Request rates of the local replicas.
     pub loads: Arc<Loads>,
+    /// The node's background rounds that fail.
+    pub rounds: Arc<Rounds>,
     /// Distribution of the access policy.
     pub access: AccessControl,
     /// Scheduling and progress of backups.
@@ -104,6 +108,7 @@ impl Controller {
             backup: BackupControl::new(&parts, reporter.clone()),
             restore: RestoreControl::new(&parts, publisher.clone(), observed.clone()),
             failpoints: Failpoints::new(parts.hold_steps, parts.exec.clone()),
+            rounds: parts.metrics.rounds.clone(),
             host: parts.host,
             records: parts.records,
             map: parts.map,
@@ -206,6 +211,13 @@ impl Controller {
         }
     }
 
+    /// Records the result of a round's access to the records. A node that is no longer the
+    /// controller has not failed.
+    pub(super) fn note_round<T>(&self, task: &'static str, result: &Result<T, RecordsError>) {
+        let error = result.as_ref().err().filter(|it| !matches!(it, RecordsError::NotLeader));
+        self.rounds.record(task, &error.map_or(Ok(()), Err));
+    }
+
     pub(super) async fn create_replica(&self, create: peer::CreateReplica) -> Result<(), String> {
         let shard = v1::Shard::decode(create.descriptor).map_err(|error| error.to_string())?;
         let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
@@ -235,6 +247,14 @@ impl Controller {
         let Some(from) = join.from else {
             return refused("join request has no sender".to_owned());
         };
+        if let Some(node) = self.address_holder(&from) {
+            let why = format!(
+                "n{node} runs at the peer address {}: unless it has just stopped, start this node \
+                 with another --peer-advertise",
+                from.peer_address
+            );
+            return refused_for(Reason::Conflict, &why);
+        }
         let changed = self.records.change(|map, ids| {
             // The handshake may have preceded `coracle upgrade finalize`.
             let (newest, active) = (formats::from_wire(from.newest_version), map.active_version);
@@ -277,6 +297,17 @@ impl Controller {
         }
     }
 
+    /// Returns the running node whose peer address a joining node claims.
+    fn address_holder(&self, joining: &peer::KnownNode) -> Option<NodeId> {
+        let holds = |node: &&Node| {
+            node.peer_address == joining.peer_address
+                && node.join_nonce != joining.start_count
+                && self.commands.has_contact_with(node.id)
+        };
+        let map = self.map.current()?;
+        map.nodes().find(holds).map(|node| node.id)
+    }
+
     /// Refreshes the cached map from the local meta replica. On the controller, also creates
     /// initial replicas and distributes the map. The other meta voters relay it.
     pub async fn reconcile(&self, stop: CancellationToken) {
@@ -306,7 +337,9 @@ impl Controller {
             let Some(records) = self.records.load_local().await else {
                 continue;
             };
-            if let Err(error) = self.map.update_from_proto(&records.map) {
+            let cached = self.map.update_from_proto(&records.map);
+            self.rounds.record("use the recorded shard map", &cached);
+            if let Err(error) = cached {
                 tracing::error!(%error, "recorded shard map is invalid");
                 continue;
             }
@@ -400,7 +433,9 @@ impl Controller {
             }
             Ok(changed)
         });
-        if let Err(error) = formed.await {
+        let formed = formed.await;
+        self.note_round("record formed shards", &formed);
+        if let Err(error) = formed {
             tracing::info!(%error, "failed to record formed shards");
         }
     }
@@ -499,7 +534,9 @@ impl Controller {
             }
             Ok(changed)
         });
-        if let Err(error) = changed.await {
+        let changed = changed.await;
+        self.note_round("record the nodes' addresses", &changed);
+        if let Err(error) = changed {
             tracing::info!(%error, "failed to record node addresses");
         }
     }

@@ -46,22 +46,32 @@ pub(crate) async fn run(controller: Arc<Controller>, router: Arc<Router>, stop: 
             map.keyspaces().filter(|keyspace| keyspace.is_deleted()).cloned().collect()
         });
         cleanups.retain(|id, _| deleted.iter().any(|keyspace| keyspace.id == *id));
+        // Only the reason is kept, because an error's message can contain keys.
+        let mut outcome: Result<(), &str> = Ok(());
         for keyspace in deleted {
             let new = || KeyspaceCleanup { since: Instant::now(), token: Bytes::new() };
             let cleanup = cleanups.entry(keyspace.id).or_insert_with(new);
             if cleanup.since.elapsed() < WRITE_GRACE {
                 continue;
             }
+            let before = cleanup.token.clone();
             tokio::select! {
                 () = stop.cancelled() => return,
                 done = delete_keys(&router, &keyspace, &mut cleanup.token) => match done {
                     Ok(()) => remove_from_map(&controller, keyspace.id).await,
-                    Err(fault) => tracing::debug!(
-                        keyspace = keyspace.id.0, %fault, "a deleted keyspace still has keys"
-                    ),
+                    Err(fault) => {
+                        // A large keyspace outlasts the deadline of one attempt.
+                        if cleanup.token == before {
+                            outcome = Err(fault.reason.as_str());
+                        }
+                        tracing::debug!(
+                            keyspace = keyspace.id.0, %fault, "a deleted keyspace still has keys"
+                        );
+                    }
                 }
             }
         }
+        controller.rounds.record("delete the keys of a deleted keyspace", &outcome);
     }
 }
 
@@ -90,7 +100,9 @@ async fn delete_keys(
 }
 
 async fn remove_from_map(controller: &Controller, id: KeyspaceId) {
-    match controller.forget_keyspace(id).await {
+    let forgotten = controller.forget_keyspace(id).await;
+    controller.rounds.record("remove a deleted keyspace from the shard map", &forgotten);
+    match forgotten {
         Ok(()) => tracing::info!(keyspace = id.0, "all keys of a deleted keyspace are gone"),
         Err(error) => {
             tracing::debug!(keyspace = id.0, %error, "a deleted keyspace is still in the map");

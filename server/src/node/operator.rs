@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::context::NodeContext;
 use super::member::Member;
 use super::planned_stops::PlannedStops;
+use super::problems::rounds_warning;
 use crate::rpc::admin::{Operator, not_initialized};
 
 #[tonic::async_trait]
@@ -136,6 +137,7 @@ impl Operator for NodeContext {
                 let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
                 let own = own.chain(self.distance_warning());
+                let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
             vitals: Some(self.all_vitals()),
@@ -228,6 +230,7 @@ fn peer_status(status: crate::transport::PeerStatus, stops: &PlannedStops) -> v1
         version: status.known.version,
         // The other lanes are dialled when they are first needed.
         connected: status.dialled.contains(&crate::transport::Connection::Control),
+        dials_in: status.accepted.contains(&crate::transport::Connection::Control),
         silent_ms: status.since_contact.map_or(u64::MAX, |silence| silence.as_millis() as u64),
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_proto::peer;
 use coracle_raft::types::NodeId;
 use coracle_server_base::identity::{PeerStarts, Start};
+use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
 use coracle_storage_env::exec::Exec;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 impl NodeContext {
     /// Persists the shard map whenever its epoch changes.
     pub(crate) async fn persist_maps(&self) {
-        save_maps(&self.map, &self.data_dir, &self.parts.exec, &self.stop).await;
+        save_maps(&self.map, &self.data_dir, &self.parts.exec, &self.metrics.rounds, &self.stop)
+            .await;
     }
 
     /// Announces each increase of this node's start count to its peers.
@@ -70,6 +72,7 @@ async fn save_maps(
     cache: &MapCache,
     data_dir: &Arc<DataDir>,
     exec: &Arc<dyn Exec>,
+    rounds: &Rounds,
     stop: &CancellationToken,
 ) {
     let mut changes = cache.watch();
@@ -84,7 +87,9 @@ async fn save_maps(
                 let _ = done.send(data_dir.save_map(&proto));
             }));
             // Write one at a time, so that the newest map is written last.
-            if !written.await.unwrap_or(false) {
+            let written = written.await.unwrap_or(false).then_some(()).ok_or("its log says why");
+            rounds.record("store the shard map", &written);
+            if written.is_err() {
                 tokio::select! {
                     () = stop.cancelled() => return,
                     () = tokio::time::sleep(RETRY_AFTER) => {}
@@ -139,7 +144,8 @@ mod tests {
             }
             stop.cancel();
         };
-        tokio::join!(save_maps(&cache, &data_dir, &exec, &stop), written);
+        let rounds = Rounds::default();
+        tokio::join!(save_maps(&cache, &data_dir, &exec, &rounds, &stop), written);
         assert_eq!(data_dir.map().map(|map| map.epoch), Some(2));
     }
 }

@@ -11,6 +11,7 @@ use coracle_proto::v1::NodeProblem;
 use coracle_raft::host::StalledApply;
 use coracle_raft::types::NodeId;
 use coracle_server_base::config::{self, FdUsage};
+use coracle_server_base::rounds::FailingRound;
 use coracle_server_diagnosis::{Problem, span};
 use coracle_server_request::feed::retention::SubscriptionLag;
 use coracle_server_request::router::WriteGate;
@@ -152,6 +153,20 @@ fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
              changes for {keep}"
         ),
         next: format!("coracle doctor --explain {problem}"),
+        shards: Vec::new(),
+    })
+}
+
+/// Returns one warning about all rounds that keep failing, if there are any.
+pub(super) fn rounds_warning(failing: &[FailingRound]) -> Option<NodeProblem> {
+    let describe = |FailingRound { task, lasted, error }: &FailingRound| {
+        let lasted = span(u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX));
+        format!("has failed to {task} for {lasted}: {error}")
+    };
+    (!failing.is_empty()).then(|| NodeProblem {
+        name: Problem::RoundFailing.name().to_owned(),
+        detail: failing.iter().map(describe).collect::<Vec<_>>().join("; "),
+        next: format!("coracle doctor --explain {}", Problem::RoundFailing),
         shards: Vec::new(),
     })
 }
@@ -323,6 +338,17 @@ mod tests {
         for lag_minutes in [1, 50] {
             assert_eq!(warning(lag_minutes, true).unwrap().name, "subscription_gap");
         }
+    }
+
+    #[test]
+    fn failing_rounds_are_one_warning() {
+        assert_eq!(rounds_warning(&[]), None);
+        let lasted = Duration::from_mins(20);
+        let round = |task| FailingRound { task, lasted, error: "no".to_owned() };
+        let warning = rounds_warning(&[round("read"), round("write")]).unwrap();
+        assert_eq!(warning.name, "round_failing");
+        let expected = "has failed to read for 20 min: no; has failed to write for 20 min: no";
+        assert_eq!(warning.detail, expected);
     }
 
     #[test]

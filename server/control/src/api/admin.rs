@@ -12,7 +12,7 @@ use coracle_server_planner::decide::planning::{
     self, make_plan, plan_within, settings, to_proto, view,
 };
 use coracle_server_planner::decide::{merge_step, reshape, reshape_records};
-use coracle_server_planner::observed::UNREACHABLE_AFTER;
+use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
 use coracle_server_planner::placement::truncate_plan;
@@ -66,8 +66,13 @@ impl Controller {
 
     async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
         let request: v1::PlanRebalanceRequest = decode(bytes)?;
-        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let mut records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
         let (observed, now) = (self.observed.lock().clone(), Instant::now());
+        if request.decommission != 0 {
+            let checked = decommission(&mut records, request.decommission, &observed, now);
+            checked.map_err(|(reason, why)| refused_for(reason, &why))?;
+            return encode(&v1::PlanRebalanceResponse { plan: None });
+        }
         let mut view = view(&records, &observed, now, false);
         for weight in &request.weights {
             check_weight(weight)?;
@@ -182,24 +187,11 @@ impl Controller {
         let mut node = v1::Node::default();
         let mut started = None;
         let changed = self.records.change_all(|records| {
-            let refusal = set_node_state(records, &request, is_reachable).err();
-            if let Some(refusal) = refusal {
-                return Err(pack_refusal(refusal));
-            }
-            if request.state() == NodeState::Decommissioning {
-                let plan = make_plan(records, &observed, Goal::Repair, now);
-                let is_blocked = |stall: &&Stall| {
-                    matches!(stall, Stall::NotEmptied { node, .. } if node.0 == request.node)
-                };
-                if plan.stalls.iter().any(|stall| is_blocked(&stall)) {
-                    let why: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
-                    return Err(pack_refusal(conflict(format!(
-                        "n{} can't be emptied: {}",
-                        request.node,
-                        why.join("; ")
-                    ))));
-                }
-            }
+            let set = match request.state() {
+                NodeState::Decommissioning => decommission(records, request.node, &observed, now),
+                _ => set_node_state(records, &request, is_reachable),
+            };
+            set.map_err(pack_refusal)?;
             schedule(records, &observed, now, now_ms);
             node = find_node(records, request.node).cloned().unwrap_or_default();
             started = records.operations.active().find(|it| it.node == request.node).cloned();
@@ -384,6 +376,23 @@ fn set_node_state(
                 && operation.kind() == OperationKind::Decommission
         });
         decommissions.for_each(|operation| operation.cancelling = true);
+    }
+    Ok(())
+}
+
+/// Records that a node is decommissioning, unless the other nodes cannot take its replicas.
+fn decommission(
+    records: &mut RecordSet,
+    id: u64,
+    observed: &ObservedState,
+    now: Instant,
+) -> Result<(), Refusal> {
+    let request = v1::SetNodeStateRequest { node: id, state: NodeState::Decommissioning.into() };
+    set_node_state(records, &request, true)?;
+    let stalls = make_plan(records, observed, Goal::Repair, now).stalls;
+    if stalls.iter().any(|stall| matches!(stall, Stall::NotEmptied { node, .. } if node.0 == id)) {
+        let why: Vec<String> = stalls.iter().map(ToString::to_string).collect();
+        return Err(conflict(format!("n{id} can't be emptied: {}", why.join("; "))));
     }
     Ok(())
 }

@@ -44,7 +44,13 @@ impl Controller {
                     ));
                 }
             }
-            futures_util::future::join_all(adopting).await;
+            let results = futures_util::future::join_all(adopting).await;
+            let failed = results.iter().filter(|it| !matches!(it, Ok(Ok(())))).count();
+            let result = match failed {
+                0 => Ok(()),
+                _ => Err(format!("{failed} of the shards that it leads did not commit them")),
+            };
+            self.rounds.record("apply the keyspaces' settings", &result);
         }
     }
 }

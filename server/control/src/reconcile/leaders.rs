@@ -133,7 +133,9 @@ impl Controller {
         }
         let recorded =
             self.records.change_all(|records| Ok(operations::forget_transfers(records, &finished)));
-        if let Err(error) = recorded.await {
+        let recorded = recorded.await;
+        self.note_round("record leadership transfers", &recorded);
+        if let Err(error) = recorded {
             tracing::info!(%error, "transfers could not be recorded");
         }
     }

@@ -97,9 +97,9 @@ impl Controller {
     }
 
     async fn reconcile_round<'a>(&'a self, state: &mut Reconciler, turns: &mut ShardTurns<'a>) {
-        let Ok(records) = self.records.load().await else {
-            return;
-        };
+        let loaded = self.records.load().await;
+        self.note_round("read the cluster's records", &loaded);
+        let Ok(records) = loaded else { return };
         self.observed.lock().note_settings(&records.operations);
         self.refresh_observed(&records.map, state);
         state.forget_gone(&records.leaving);
@@ -113,7 +113,9 @@ impl Controller {
             joining.collect()
         };
         state.backoff.track(Instant::now(), &joining);
-        let records = match self.record_plan(records, state).await {
+        let planned = self.record_plan(records, state).await;
+        self.note_round("record repairs and moves", &planned);
+        let records = match planned {
             Ok(records) => records,
             Err(error) => {
                 tracing::info!(%error, "read replicas could not be planned");
@@ -404,7 +406,9 @@ impl Controller {
             }
             Ok(changed)
         });
-        match recorded.await {
+        let recorded = recorded.await;
+        self.note_round("record changed replicas", &recorded);
+        match recorded {
             Ok(records) => Some(records.map),
             Err(error) => {
                 tracing::info!(%error, "replicas could not be recorded");

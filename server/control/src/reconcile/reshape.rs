@@ -158,7 +158,9 @@ impl Controller {
             records.leaving.retain(|leaving| !removed.contains(&leaving.replica));
             Ok(records.leaving.len() < before)
         });
-        if let Err(error) = forgotten.await {
+        let forgotten = forgotten.await;
+        self.note_round("record destroyed replicas", &forgotten);
+        if let Err(error) = forgotten {
             tracing::info!(%error, "failed to record destroyed replicas");
             return;
         }
@@ -316,7 +318,9 @@ impl Controller {
             applied = reshape_records::apply_change(records, id, (expected, change), now_ms);
             Ok(applied)
         });
-        match changed.await {
+        let changed = changed.await;
+        self.note_round("record a step of a split or merge", &changed);
+        match changed {
             Ok(records) if applied => {
                 self.reshape_failpoints(operation, change, &records).await;
                 let cached = self.map.update_from_proto(&records.map);

@@ -115,3 +115,15 @@ fn cancelled_operation_does_not_restart() {
     assert_eq!(records.map.nodes[2].state(), NodeState::Active);
     assert!(!records.operations.balancing_off);
 }
+
+#[test]
+fn a_decommission_needs_a_node_that_takes_the_replicas() {
+    let verdict = |nodes: u64, node: u64| {
+        let mut records = testing::records([1].into_iter().map(testing::shard), nodes);
+        let checked = decommission(&mut records, node, &ObservedState::default(), Instant::now());
+        checked.map_err(|(reason, _)| reason)
+    };
+    assert_eq!(verdict(4, 3), Ok(()));
+    assert_eq!(verdict(3, 3), Err(Reason::Conflict));
+    assert_eq!(verdict(4, 9), Err(Reason::UnknownNode));
+}
