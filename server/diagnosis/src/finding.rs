@@ -6,10 +6,10 @@ use coracle_proto::v1::{self, Severity};
 
 use super::problem::Problem;
 use super::problem::Problem::{
-    AuditLost, CapacityLow, ClockSkew, CpuStarved, DiskFull, DiskSlow, Isolated, LeaderFlapping,
-    MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy, OperationStuck, Overloaded, QuorumLost,
-    RebalanceStalled, ReplicaDamaged, ReplicaLagging, ReplicaStalled, UnderReplicated,
-    WritesRefused,
+    AddressUnreachable, AuditLost, CapacityLow, ClockSkew, CpuStarved, DiskFull, DiskSlow,
+    Isolated, LeaderFlapping, MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy, OperationStuck,
+    Overloaded, QuorumLost, RebalanceStalled, ReplicaDamaged, ReplicaLagging, ReplicaStalled,
+    RoundFailing, UnderReplicated, WritesRefused,
 };
 
 /// Stands for the cluster where a node id is expected. No member has this id.
@@ -46,11 +46,16 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
             ReplicaStalled,
             NetworkSlow,
         ],
-        Isolated => &[OldCopy, NodeDown],
-        NetworkSlow => &[Isolated, DiskSlow, DiskFull, CpuStarved, ReplicaStalled],
+        NodeDown => &[AddressUnreachable],
+        Isolated => &[OldCopy, AddressUnreachable, NodeDown],
+        RoundFailing => &[Isolated, DiskFull, QuorumLost, NoLeader, WritesRefused],
+        NetworkSlow => {
+            &[AddressUnreachable, Isolated, DiskSlow, DiskFull, CpuStarved, ReplicaStalled]
+        }
         ReplicaStalled => &[DiskFull, DiskSlow, ReplicaDamaged, CpuStarved],
         ReplicaLagging => &[
             NodeDown,
+            AddressUnreachable,
             OldCopy,
             Isolated,
             DiskFull,

@@ -14,11 +14,13 @@ mod reported;
 mod vitals;
 mod replicas;
 mod capacity;
+mod zones;
 mod settings;
 mod operations;
 mod outcome;
 mod health;
 mod notices;
+mod readiness;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +28,8 @@ pub use health::{Health, SickNode};
 pub use notices::{replacement_notices, running_gone_nodes};
 pub use outcome::{Diagnosis, diagnose};
 pub use problem::Problem;
+pub use readiness::stop_obstacle;
 pub use remedy::COMMAND_EXAMPLES;
 pub use snapshot::Snapshot;
 pub use text::{shards_with_verb, span};
+pub use zones::zone_warning;

@@ -1,4 +1,5 @@
-//! Finds a stalled balancer, and operations that make no progress.
+//! Finds a stalled balancer, operations that make no progress, and nodes that run on after their
+//! decommission.
 
 use coracle_proto::v1::{
     BalancerState, ClusterOperation, OperationKind, OperationMove, OperationState, Severity,
@@ -7,7 +8,7 @@ use coracle_proto::v1::{
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
 use super::text::span;
-use super::view::View;
+use super::view::{View, has_left};
 
 /// Age from which a blocked operation is stuck. The controller retries several times meanwhile.
 const STUCK_MS: u64 = 20_000;
@@ -15,6 +16,8 @@ const STUCK_MS: u64 = 20_000;
 const RESHAPE_STUCK_MS: u64 = 10 * 60_000;
 /// Age from which a paused operation has probably been forgotten.
 const PAUSED_MS: u64 = 60 * 60_000;
+/// Time after its decommission in which a node's operator is probably about to stop it.
+const UNUSED_MS: u64 = 60 * 60_000;
 /// Starts of one move from which it counts as failing.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -22,9 +25,30 @@ const ATTEMPTS_MAX: u32 = 3;
 pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     let operations = view.snapshot.operations.iter();
     let stuck = operations.filter_map(|operation| stuck(view, operation));
-    for draft in stalled(view).into_iter().chain(stuck) {
+    let unused = view.all_nodes().filter(|it| has_left(it)).filter_map(|it| unused(view, it.id));
+    for draft in stalled(view).into_iter().chain(stuck).chain(unused) {
         findings.add(draft);
     }
+}
+
+/// Reports a node that has left, if it was started again or has been forgotten.
+fn unused(view: &View<'_>, node: u64) -> Option<Draft> {
+    // The operations are known only together with the balancer's state.
+    let status = view.status(node).filter(|_| view.snapshot.balancing.is_some())?;
+    let is_recent = |operation: &ClusterOperation| {
+        let age_ms = view.snapshot.now_ms.saturating_sub(operation.ended_ms);
+        (operation.kind(), operation.node) == (OperationKind::Decommission, node)
+            && age_ms < UNUSED_MS.min(status.uptime_ms)
+    };
+    if view.snapshot.operations.iter().any(is_recent) {
+        return None;
+    }
+    let advice = match view.shards_on(node) {
+        [] => format!("stop n{node}; to use its machine, start it with an empty data directory"),
+        _ => format!("stop n{node} once its replicas are replaced. See coracle operation ls"),
+    };
+    let evidence = "has left the cluster and gets no replicas, but is running";
+    Some(Draft::new(Problem::NodeUnused, node, evidence).advice(advice))
 }
 
 fn is_open(state: OperationState) -> bool {

@@ -10,7 +10,7 @@ use super::finding::{Draft, Findings, Group};
 use super::problem::Problem;
 use super::snapshot::Snapshot;
 use super::view::View;
-use super::{capacity, operations, reach, replicas, reported, settings, vitals};
+use super::{capacity, operations, reach, replicas, reported, settings, vitals, zones};
 
 /// Causes per response. Nobody reads more, and it bounds the response's size.
 const FINDINGS_MAX: usize = 100;
@@ -72,6 +72,7 @@ fn find(view: &View<'_>) -> Findings {
     replicas::find_by_node(view, &mut findings);
     replicas::find_by_shard(view, &mut findings);
     capacity::find(view, &mut findings);
+    zones::find(view, &mut findings);
     settings::find(view, &mut findings);
     operations::find(view, &mut findings);
     findings

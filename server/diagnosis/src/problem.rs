@@ -62,6 +62,8 @@ problems! {
         "A node runs, but reaches no majority of the nodes."
     NetworkSlow "network_slow" Warning 5
         "A node's messages reach other nodes late or never."
+    AddressUnreachable "address_unreachable" Warning 3
+        "A node runs, but the others cannot dial the peer address that it advertises."
     OldCopy "old_copy" Critical 3
         "A node runs on a copy of its data directory, and waits for the others to verify it."
     UnderReplicated "under_replicated" Warning 10
@@ -96,8 +98,14 @@ problems! {
         "Replicas need to move, but the balancer cannot move them."
     OperationStuck "operation_stuck" Warning 15
         "An operation has been blocked or failing for a long time."
+    RoundFailing "round_failing" Warning 5
+        "A node's background work fails every time."
     CapacityLow "capacity_low" Warning 30
         "The cluster lacks the disk space or processors to do without one node."
+    ZoneToleranceLost "zone_tolerance_lost" Warning 30
+        "The cluster has several zones, but shards would lose their quorum with one of them."
+    NodeUnused "node_unused" Warning 30
+        "A node that has left the cluster is running."
     VersionMismatch "version_mismatch" Info 60
         "Nodes run different versions."
     SettingsDiffer "settings_differ" Warning 10

@@ -1,4 +1,5 @@
-//! Finds nodes that are down, starting or cut off, and broken or slow links between nodes.
+//! Finds nodes that are down, starting or cut off, addresses that cannot be dialled, and broken or
+//! slow links between nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
 use super::remedy;
 use super::text::{count, node_list, span};
-use super::view::{CONTACT_MS, DOWN_MS, Presence, View, is_in_contact};
+use super::view::{CONTACT_MS, DOWN_MS, Presence, View, is_in_contact, share_address};
 
 /// Time that a planned restart may take before it raises an alert.
 const RESTART_MS: u64 = 5 * 60_000;
@@ -75,8 +76,38 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
             findings.add(draft.shards(view.shards_on(node)));
         }
     }
+    undialable(view, findings);
     isolated(view, findings);
     broken_links(view, findings);
+}
+
+/// Finds members that dial other nodes, but that none can dial.
+fn undialable(view: &View<'_>, findings: &mut Findings) {
+    let mut witnesses: BTreeMap<(u64, &str), Vec<u64>> = BTreeMap::new();
+    for (node, status) in view.reports() {
+        let calling = status.peers.iter().filter(|it| it.dials_in && it.silent_ms <= CONTACT_MS);
+        let one_way: Vec<_> = calling.filter(|peer| !peer.connected).collect();
+        // A node that can dial none of several others is more likely at fault itself.
+        if one_way.len() == 1 || status.peers.iter().any(is_in_contact) {
+            for peer in one_way {
+                witnesses.entry((peer.node, peer.address.as_str())).or_default().push(node);
+            }
+        }
+    }
+    for ((node, address), others) in witnesses {
+        if view.members.contains_key(&node) && !view.contact(node).is_connected {
+            let others = node_list(&others);
+            let evidence = format!("advertises {address}, which {others} cannot dial");
+            findings.add(remedy::for_node(view, Problem::AddressUnreachable, node, &evidence));
+        }
+    }
+}
+
+/// Returns the later member that has the peer address of `node`.
+fn successor(view: &View<'_>, node: u64) -> Option<u64> {
+    let old = view.members.get(&node)?;
+    let mut later = view.members.range(node..);
+    later.find(|(_, new)| share_address(old, new)).map(|(id, _)| *id)
 }
 
 fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
@@ -87,15 +118,19 @@ fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
         Some(silence) => format!("does not answer, and was last heard {silence} ago"),
         None => "does not answer, and no running node has heard it".to_owned(),
     };
-    let draft = Draft::new(Problem::NodeDown, node, evidence)
+    let successor = successor(view, node);
+    let replaced = successor.map(|new| format!("; the new node n{new} has its address"));
+    let draft = Draft::new(Problem::NodeDown, node, evidence + &replaced.unwrap_or_default())
         .shards(view.shards_on(node))
         .quiet_if(silent_ms < if contact.announced_stop { RESTART_MS } else { DOWN_MS });
     let start = format!("start n{node} with its data directory, or repair its network");
     if !can_replace {
         draft.advice(format!("{start}: it may hold the only copy of acknowledged writes"))
-    } else if view.shards_on(node).is_empty() && silent_ms >= RESTART_MS {
+    } else if view.shards_on(node).is_empty() && (silent_ms >= RESTART_MS || successor.is_some()) {
         let advice = format!("it holds no replicas; to keep the node, {start} instead");
         draft.advice(advice).command(format!("coracle node gone n{node}"))
+    } else if successor.is_some() {
+        draft.advice("wait while the controller replaces its replicas. See coracle operation ls")
     } else {
         draft.advice(format!(
             "{start}. Only if it is permanently lost: start another node with --join, then run \

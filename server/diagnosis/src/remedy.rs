@@ -4,7 +4,7 @@
 
 use coracle_proto::v1::NodeState;
 
-use super::finding::Draft;
+use super::finding::{CLUSTER, Draft};
 use super::problem::Problem;
 use super::view::View;
 
@@ -24,6 +24,15 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
     let draft = Draft::new(problem, node, evidence);
     let advice = match problem {
         Problem::DiskFull | Problem::DiskSlow => return for_disk(view, draft, problem, node),
+        Problem::RoundFailing => {
+            let advice = format!("remove the cause, and read the log of n{node}; it keeps trying");
+            // A shard without a quorum fails the rounds of other nodes than its own.
+            return draft.advice(advice).suspect([CLUSTER]);
+        }
+        Problem::AddressUnreachable => format!(
+            "unless n{node} has just started, correct its --peer-advertise and restart it, or let \
+             the other nodes reach that address"
+        ),
         Problem::Isolated => {
             format!("start nodes that are down, or repair the network between n{node} and them")
         }
@@ -75,8 +84,13 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         ),
         _ => format!("see coracle doctor --explain {problem}"),
     };
-    let comes_with_restart =
-        matches!(problem, Problem::Isolated | Problem::NetworkSlow | Problem::ReplicaLagging);
+    let comes_with_restart = matches!(
+        problem,
+        Problem::Isolated
+            | Problem::NetworkSlow
+            | Problem::AddressUnreachable
+            | Problem::ReplicaLagging
+    );
     draft.advice(advice).quiet_if(comes_with_restart && view.is_restarting(node))
 }
 

@@ -5,6 +5,8 @@ mod resources;
 mod slowness;
 mod reports;
 mod tolerance;
+mod membership;
+mod readiness;
 
 use coracle_proto::v1::{self, NodeState, ReplicaRole, Severity};
 
@@ -31,6 +33,7 @@ fn cluster_with(nodes: u64, shards: u64, voters: impl Fn(u64) -> Vec<u64>) -> Sn
             zone: ["c", "a", "b"][id as usize % 3].to_owned(),
             state: NodeState::Active.into(),
             version: "0.2.0".to_owned(),
+            peer_address: format!("n{id}:7500"),
             ..Default::default()
         };
         map.nodes.push(node.clone());
@@ -60,7 +63,14 @@ fn cluster_with(nodes: u64, shards: u64, voters: impl Fn(u64) -> Vec<u64>) -> Sn
 }
 
 fn healthy_status(node: v1::Node, nodes: u64) -> v1::NodeStatusResponse {
-    let peer = |node| v1::PeerStatus { node, connected: true, silent_ms: 90, ..Default::default() };
+    let peer = |node| v1::PeerStatus {
+        node,
+        address: format!("n{node}:7500"),
+        connected: true,
+        dials_in: true,
+        silent_ms: 90,
+        ..Default::default()
+    };
     v1::NodeStatusResponse {
         peers: (1..=nodes).filter(|other| *other != node.id).map(peer).collect(),
         node: Some(node),
@@ -105,7 +115,7 @@ fn report<'a>(snapshot: &'a mut Snapshot, node: u64, name: &str) -> &'a mut v1::
 /// Lets `from` have no connection to `to`.
 fn silence(snapshot: &mut Snapshot, from: u64, to: u64, silent_ms: u64) {
     for peer in status(snapshot, from).peers.iter_mut().filter(|peer| peer.node == to) {
-        (peer.connected, peer.silent_ms) = (false, silent_ms);
+        (peer.connected, peer.dials_in, peer.silent_ms) = (false, false, silent_ms);
     }
 }
 
@@ -120,6 +130,20 @@ fn kill(snapshot: &mut Snapshot, node: u64, silent_ms: u64) {
     for other in snapshot.nodes.keys().copied().collect::<Vec<_>>() {
         silence(snapshot, other, node, silent_ms);
     }
+}
+
+/// Lets `from` fail to dial `to`, which still dials it.
+fn fail_dial(snapshot: &mut Snapshot, from: u64, to: u64) {
+    let peers = status(snapshot, from).peers.iter_mut();
+    peers.filter(|peer| peer.node == to).for_each(|peer| peer.connected = false);
+}
+
+/// Lets `new` advertise the peer address of `old`.
+fn take_address(snapshot: &mut Snapshot, new: u64, old: u64) {
+    let node = &mut map(snapshot).nodes[new as usize - 1];
+    node.peer_address = format!("n{old}:7500");
+    let node = node.clone();
+    status(snapshot, new).node = Some(node);
 }
 
 /// Lets the voter on `node` lag in every shard that n1 leads.

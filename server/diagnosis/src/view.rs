@@ -39,7 +39,8 @@ pub(super) struct Contact {
     pub(super) heard_ms: Option<u64>,
     /// The longest time that one of them has run without ever hearing it.
     unheard_ms: u64,
-    is_connected: bool,
+    /// Whether any of them has dialled it, and hears it.
+    pub(super) is_connected: bool,
     pub(super) announced_stop: bool,
 }
 
@@ -197,6 +198,12 @@ impl<'a> View<'a> {
         self.members.values().filter(move |node| node.state() == state).map(|node| node.id)
     }
 
+    /// Returns the nodes of the map, also those that have left.
+    pub(super) fn all_nodes(&self) -> impl Iterator<Item = &'a v1::Node> + use<'a> {
+        let snapshot = self.snapshot;
+        snapshot.map.iter().flat_map(|map| &map.nodes)
+    }
+
     /// Returns the configured number of voters per shard.
     pub(super) fn voters_configured(&self) -> usize {
         match self.snapshot.map.as_ref().map_or(0, |map| map.replicas) {
@@ -217,7 +224,12 @@ pub(super) fn is_in_contact(peer: &v1::PeerStatus) -> bool {
     peer.connected && peer.silent_ms <= CONTACT_MS
 }
 
-fn has_left(node: &v1::Node) -> bool {
+/// Returns whether two different nodes advertise one peer address.
+pub(super) fn share_address(one: &v1::Node, other: &v1::Node) -> bool {
+    one.id != other.id && !one.peer_address.is_empty() && one.peer_address == other.peer_address
+}
+
+pub(super) fn has_left(node: &v1::Node) -> bool {
     matches!(node.state(), NodeState::Decommissioned | NodeState::Gone)
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::elastic;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1::{self, NodeState};
 use coracle_server_base::activity::Activity;
 use coracle_server_diagnosis::{Snapshot, diagnose};
@@ -143,7 +144,7 @@ impl NodeContext {
     }
 
     /// Takes a snapshot of what this node knows without asking.
-    fn local_snapshot(&self) -> Snapshot {
+    pub(super) fn local_snapshot(&self) -> Snapshot {
         let local = self.transport.local_node().node;
         Snapshot {
             observer: Some(local),
@@ -162,7 +163,8 @@ impl NodeContext {
         let (commands, mut asked) = (self.commands(), Vec::new());
         for node in &map.nodes {
             let has_left = matches!(node.state(), NodeState::Gone | NodeState::Decommissioned);
-            if !has_left && Some(node.id) != snapshot.observer {
+            let is_asked = !has_left || commands.has_contact_with(NodeId(node.id));
+            if is_asked && Some(node.id) != snapshot.observer {
                 let answer = peer_statuses::ask(&*commands, &map.cluster_id, node);
                 asked.push(async move { (node.id, answer.await) });
             }

@@ -1,12 +1,13 @@
 //! Evaluates the node's health for both HTTP and gRPC.
 //!
 //! *Liveness* fails if a restart would help. *Readiness* says whether to send requests to this
-//! node.
+//! node. *Strict* readiness also says whether another node may stop.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeState;
+use coracle_server_diagnosis::stop_obstacle;
 
 use super::catch_up::CATCH_UP_MAX;
 use super::context::{NodeContext, NodeParts};
@@ -174,7 +175,7 @@ impl Probe for NodeHealth {
         let knows_cluster =
             || ctx.data_dir.node_identity().is_some() || !ctx.transport.join_targets().is_empty();
         let obstacle = match ctx.member().map(|member| member.catch_up.behind()) {
-            Some(0) => None,
+            Some(0) => stop_obstacle(&ctx.local_snapshot()),
             Some(behind) => Some(format!("{behind} replicas are behind or reach no leader")),
             None => knows_cluster().then(|| "not yet a member of its cluster".to_owned()),
         };

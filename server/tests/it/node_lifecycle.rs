@@ -160,6 +160,35 @@ async fn full_disk_stays_ready_and_log_replay_stays_live() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pod_with_an_empty_volume_is_not_strictly_ready_until_it_has_the_voters() {
+    let (mut pods, setting) = (Pods::new(1), ("node.zone", "a"));
+    let probed =
+        |node: &Node| Machine { http: node.addresses().http.parse().unwrap(), ..Machine::new() };
+    let mut nodes = Vec::new();
+    for pod in 0..3 {
+        nodes.push(pods.start(pod, setting).await.unwrap());
+    }
+    until("the nodes meet", || (nodes[0].status().peers.len() == 2).then_some(())).await;
+    let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3, ..Default::default() };
+    AdminServiceClient::connect(pods.url(0)).await.unwrap().init(init).await.unwrap();
+    for node in &nodes {
+        probed(node).until("/readyz?strict&verbose", "[+] strict").await;
+    }
+
+    pods.stop(2, &nodes[2]).await;
+    pods.volumes[2] = FaultyFs::new(9);
+    nodes[2] = pods.start(2, setting).await.unwrap();
+    let empty = probed(&nodes[2]);
+    assert_eq!(empty.until("/readyz?strict", "have not been replaced yet").await, UNAVAILABLE);
+    assert_eq!(empty.until("/readyz?strict&verbose", "[+] strict").await, OK);
+    let map = nodes[2].map().unwrap();
+    assert!(map.all_shards().all(|shard| shard.voters().any(|voter| voter.node.0 == 4)));
+    for (pod, node) in nodes.iter().enumerate() {
+        pods.stop(pod, node).await;
+    }
+}
+
 /// A failing liveness probe would cause a restart loop, because a restart frees no space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_waiting_for_disk_space_stays_live() {

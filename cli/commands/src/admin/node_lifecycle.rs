@@ -7,6 +7,7 @@ use std::time::Instant;
 use coracle_client::admin::ClusterOperation;
 use coracle_client::topology::{NodeState, Replica};
 use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId};
+use coracle_server_diagnosis::zone_warning;
 use serde::Serialize;
 
 use crate::args::{Global, Node};
@@ -14,6 +15,7 @@ use crate::context::Target;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes, duration, plural};
 use crate::prompt;
+use crate::quote::printable;
 
 use super::cluster_state::{self, ClusterState, STATUS_TIMEOUT};
 use super::operation::{OperationView, start_failure, view};
@@ -83,12 +85,16 @@ pub(super) async fn run(command: Node, global: &Global, output: &Output) -> Resu
             })
         }
         Node::Decommission { node, dry_run: true, .. } => {
-            preview_decommission(&ClusterState::fetch(&client).await?, node, output)
+            preview_decommission(&client, node, output).await
         }
         Node::Decommission { node, wait, .. } => {
+            let warning = decommission_warning(&client, node).await;
             let started = client.admin().decommission(node).await;
             let what = format!("decommission n{node}");
             let (updated, operation) = started.map_err(|error| start_failure(what, &error))?;
+            if let Some(warning) = warning {
+                output.note(&format!("{warning}. To cancel: coracle node undrain n{node}"));
+            }
             follow_decommission(&client, (node, updated.state, operation), wait, global, output)
                 .await
         }
@@ -178,12 +184,32 @@ fn leader_count(cluster: &ClusterState, node: NodeId) -> usize {
     cluster.map.shards.iter().filter(leads).count()
 }
 
-fn preview_decommission(
-    cluster: &ClusterState,
+/// Returns a warning if the cluster needs `node` to tolerate the loss of a zone.
+async fn decommission_warning(client: &Client, node: NodeId) -> Option<String> {
+    let (_, map) = client.admin().diagnosis().map_with_wire().await.ok()?;
+    zone_warning(map, node.0).map(|warning| printable(&format!("warning: {warning}")))
+}
+
+async fn preview_decommission(
+    client: &Client,
     node: NodeId,
     output: &Output,
 ) -> Result<(), Failure> {
+    let cluster = &ClusterState::fetch(client).await?;
     let member = cluster.map.node(node).ok_or_else(|| unknown_node(node))?;
+    match client.admin().check_decommission(node).await {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            return Err(start_failure(format!("decommission n{node}"), &error));
+        }
+        // What the node holds is known even without a controller.
+        Err(error) => {
+            output.note(&printable(&format!("warning: cannot check that n{node} may go: {error}")));
+        }
+    }
+    if let Some(warning) = decommission_warning(client, node).await {
+        output.note(&warning);
+    }
     let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
     let hosted = replicas.filter(|replica| replica.node == node).copied();
     let (voters, learners): (Vec<Replica>, Vec<Replica>) =

@@ -111,6 +111,7 @@ fn measurements_have_thresholds_and_floors() {
 fn filled(nodes: u64, percent: u64) -> Snapshot {
     let spread = |shard: u64| (0..3).map(|at| (shard + at) % nodes + 1).collect::<Vec<u64>>();
     let mut snapshot = cluster_with(nodes, 3, spread);
+    map(&mut snapshot).nodes.iter_mut().for_each(|node| node.zone = format!("z{}", node.id));
     for status in snapshot.nodes.values_mut() {
         status.disk_free_bytes = (100 - percent) * GIB;
         status.groups[0].state_bytes = percent * GIB;

@@ -1,0 +1,90 @@
+//! Finds shards that would lose their quorum with one zone, now or after a decommission.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::v1::{self, NodeState, OperationState, Severity};
+
+use super::finding::{CLUSTER, Draft, Findings};
+use super::problem::Problem;
+use super::snapshot::Snapshot;
+use super::text::shards_with_verb;
+use super::view::{ShardView, View};
+
+/// Zones, and voters, that a shard needs to outlast the loss of any one.
+const SPREAD_MIN: usize = 3;
+
+/// Adds `zone_tolerance_lost`, once the placement has settled. Until then, moves may restore the
+/// tolerance, or a node that is down has its own finding.
+pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
+    let Snapshot { operations, balancing, .. } = view.snapshot;
+    let is_settled = balancing.is_some()
+        && operations.iter().all(|operation| operation.state() != OperationState::Running)
+        && view.hosts().all(|node| !view.is_down(node));
+    // The zone of a decommissioned node counts, so that losing a zone that way is reported.
+    let nodes = view.all_nodes().filter(|node| node.state() != NodeState::Gone);
+    let zones: BTreeSet<&str> = nodes.map(|node| node.zone.as_str()).collect();
+    if !is_settled || zones.len() < 2 {
+        return;
+    }
+    let exposed = view.shards.values().filter_map(|it| Some((it.id, vital_zone(view, it)?)));
+    let (shards, vital): (Vec<u64>, BTreeSet<&str>) = exposed.unzip();
+    if shards.is_empty() {
+        return;
+    }
+    let needs = shards_with_verb(&shards, "needs", "need");
+    let vital = Vec::from_iter(vital).join(" or ");
+    let evidence = format!("{needs} zone {vital} for a quorum");
+    let advice = match can_spread(view, None) {
+        true => "spread the voters over the zones: see coracle rebalance plan",
+        false => {
+            "start a node in another zone with --join; to accept the risk, see coracle doctor \
+             --explain zone_tolerance_lost"
+        }
+    };
+    let draft =
+        Draft::new(Problem::ZoneToleranceLost, CLUSTER, evidence).shards(&shards).advice(advice);
+    // A cluster that was given only two zones has lost nothing.
+    findings.add(if zones.len() < SPREAD_MIN { draft.severity(Severity::Info) } else { draft });
+}
+
+/// Returns a warning if the cluster can lose any zone, but no longer could without `node`.
+pub fn zone_warning(map: v1::ShardMap, node: u64) -> Option<String> {
+    let snapshot = Snapshot { map: Some(map), ..Snapshot::default() };
+    let view = View::new(&snapshot);
+    let zone = &view.members.get(&node)?.zone;
+    let is_needed =
+        view.voters_max >= SPREAD_MIN && can_spread(&view, None) && !can_spread(&view, Some(node));
+    is_needed.then(|| {
+        format!(
+            "without n{node}, the loss of one zone makes keys unavailable; to prevent that, start \
+             another node in zone {zone} first"
+        )
+    })
+}
+
+/// Returns a zone without which the shard has no majority of its voters.
+fn vital_zone<'a>(view: &View<'a>, shard: &ShardView<'_>) -> Option<&'a str> {
+    if shard.is_forming || shard.voters.len() < SPREAD_MIN {
+        return None;
+    }
+    let spare = shard.voters.len() - shard.majority();
+    let counts = count_by_zone(shard.voters.iter().filter_map(|it| view.members.get(it).copied()));
+    counts.into_iter().find(|(_, voters)| *voters > spare).map(|(zone, _)| zone)
+}
+
+/// Returns whether the nodes that stay can hold a shard with only a minority in each zone.
+fn can_spread(view: &View<'_>, without: Option<u64>) -> bool {
+    let stays =
+        |node: &&v1::Node| node.state() != NodeState::Decommissioning && Some(node.id) != without;
+    let voters = view.voters_configured();
+    let counts = count_by_zone(view.members.values().copied().filter(stays));
+    counts.into_values().map(|nodes| nodes.min((voters - 1) / 2)).sum::<usize>() >= voters
+}
+
+fn count_by_zone<'a>(nodes: impl Iterator<Item = &'a v1::Node>) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
+    for node in nodes {
+        *counts.entry(node.zone.as_str()).or_default() += 1;
+    }
+    counts
+}
