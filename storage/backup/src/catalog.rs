@@ -69,13 +69,38 @@ pub async fn list(bucket: &dyn Bucket) -> Result<Vec<BaseName>, Error> {
     }
     let series = stream::iter(folders).map(|series| bases_of(bucket, series));
     let found: Vec<_> = series.buffered(CALLS_MAX).try_concat().await?;
-    let checked = stream::iter(found).map(|base| async move {
-        let complete = bucket.size(&layout::manifest(&base.folder)).await?.is_some();
-        Ok::<_, Error>(BaseName { complete, ..base })
-    });
-    let mut bases: Vec<_> = checked.buffered(CALLS_MAX).try_collect().await?;
+    let examined = stream::iter(found).map(|base| examine(bucket, base));
+    let examined: Vec<_> = examined.buffered(CALLS_MAX).try_collect().await?;
+    let mut bases: Vec<BaseName> = examined.into_iter().flatten().collect();
     bases.sort_by_key(|base| base.version);
     Ok(bases)
+}
+
+/// Finds out whether a base is complete. Returns `None` if only its empty folder is left.
+async fn examine(bucket: &dyn Bucket, base: BaseName) -> Result<Option<BaseName>, Error> {
+    match bucket.size(&layout::manifest(&base.folder)).await {
+        Ok(Some(_)) => return Ok(Some(BaseName { complete: true, ..base })),
+        // Ceph denies access to a missing object if the right to list is limited to a prefix.
+        Ok(None) | Err(Error::Denied { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let objects = bucket.list(&base.folder).await?.objects;
+    let complete = objects.iter().any(|(name, _)| name == layout::MANIFEST);
+    // Azure's hierarchical namespaces keep empty folders. In a file system, one that seems empty
+    // may hold temporary files, which only the removal of the base deletes.
+    let exists = !objects.is_empty() || bucket.url().is_folder();
+    Ok(exists.then_some(BaseName { complete, ..base }))
+}
+
+/// Returns whether a series has a base, complete or not.
+pub(crate) async fn has_bases(bucket: &dyn Bucket, series: String) -> Result<bool, Error> {
+    // Old bases go first, so a remaining one is likely among the newest.
+    for base in bases_of(bucket, series).await?.into_iter().rev() {
+        if examine(bucket, base).await?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn has_series(folders: &[String]) -> bool {
@@ -83,7 +108,7 @@ fn has_series(folders: &[String]) -> bool {
 }
 
 /// Lists the bases of one series, all as incomplete.
-pub(crate) async fn bases_of(bucket: &dyn Bucket, series: String) -> Result<Vec<BaseName>, Error> {
+async fn bases_of(bucket: &dyn Bucket, series: String) -> Result<Vec<BaseName>, Error> {
     let Some(cluster_id) = layout::parse_series(&series) else { return Ok(Vec::new()) };
     let folders = bucket.list(&layout::bases(&series)).await?.folders;
     let versions = folders.iter().filter_map(|folder| layout::parse_version(folder));

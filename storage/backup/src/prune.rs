@@ -92,7 +92,8 @@ fn month(ms: u64) -> u64 {
 }
 
 /// Removes the bases of [`plan`], for one cluster or all, and returns them. Also removes outdated
-/// probes and records of verification. A dry run makes the same checks and removes nothing.
+/// probes and records of verification. The bases with the versions `in_use` stay whatever their
+/// age. A dry run makes the same checks and removes nothing.
 ///
 /// Fails before removing anything if an object of an affected cluster's newest complete base is
 /// missing or has the wrong size; the error names it. After an interruption, call it again.
@@ -101,12 +102,14 @@ pub async fn prune(
     keys: &Keys,
     retention: Retention,
     cluster_id: Option<&str>,
+    in_use: &[u64],
     now_ms: u64,
     dry_run: bool,
 ) -> Result<Vec<BaseName>, Error> {
     let mut bases = catalog::list(&*bucket).await?;
     bases.retain(|base| cluster_id.is_none_or(|id| base.cluster_id == id));
-    let expired = plan(&bases, retention, now_ms);
+    let mut expired = plan(&bases, retention, now_ms);
+    expired.retain(|base| !in_use.contains(&base.version));
     let newest = newest_complete(&bases, now_ms);
     for base in &newest {
         if expired.iter().any(|old| old.cluster_id == base.cluster_id) {
@@ -161,7 +164,7 @@ async fn check_present(base: &Base) -> Result<(), Error> {
 /// records of verification with it. After an interruption, call it again.
 pub async fn remove(bucket: &dyn Bucket, base: &BaseName) -> Result<(), Error> {
     remove_objects(bucket, base).await?;
-    if catalog::bases_of(bucket, base.series.clone()).await?.is_empty() {
+    if !catalog::has_bases(bucket, base.series.clone()).await? {
         empty_folder(bucket, &layout::probes(&base.series)).await?;
         empty_folder(bucket, &layout::verifications(&base.series)).await?;
     }

@@ -31,8 +31,8 @@ pub(super) async fn prune(args: &PruneBackup, output: &Output) -> Result<(), Fai
         keep_ms: u64::try_from(args.keep.as_millis()).unwrap_or(u64::MAX),
         keep_monthly: args.keep_monthly.unwrap_or(0),
     };
-    let bucket = location.bucket.clone();
-    let removed = prune::prune(bucket, &location.keys, retention, None, now_ms(), args.dry_run);
+    let (bucket, keys) = (location.bucket.clone(), &location.keys);
+    let removed = prune::prune(bucket, keys, retention, None, &[], now_ms(), args.dry_run);
     let removed = removed.await.map_err(|error| failure("prune the backup", &error))?;
     print(&location, &removed, args.dry_run, output)
 }

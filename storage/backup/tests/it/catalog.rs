@@ -1,7 +1,11 @@
 //! Tests the listing and selection of bases.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use coracle_backup::catalog::{self, Choice, Chosen};
-use coracle_backup::{BucketUrl, Buckets, Error, layout, verify};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Listing, layout, prune, verify};
+use futures_util::future::BoxFuture;
 
 use crate::fixture::{Backup, sendable};
 
@@ -58,4 +62,68 @@ async fn the_latest_verification_counts_per_cluster() {
     }
     assert_eq!(sendable(catalog::verified_ms(&*backup.bucket, "a")).await, Ok(Some(100)));
     assert_eq!(catalog::verified_ms(&*backup.bucket, "c").await, Ok(None));
+}
+
+/// Ways in which a server differs from S3.
+#[derive(Clone, Copy, PartialEq)]
+enum Quirk {
+    /// Like Ceph, if the right to list is limited to a prefix.
+    DeniesMissingObjects,
+    /// Like Azure with hierarchical namespaces. The folder is that of version 1.
+    KeepsAnEmptyFolder,
+}
+
+struct Quirky(Arc<dyn Bucket>, Quirk);
+
+impl Bucket for Quirky {
+    fn url(&self) -> &BucketUrl {
+        self.0.url()
+    }
+
+    fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
+        self.0.put(name, bytes)
+    }
+
+    fn get<'a>(&'a self, name: &'a str, bytes_max: u64) -> BoxFuture<'a, Result<Bytes, Error>> {
+        self.0.get(name, bytes_max)
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Listing, Error>> {
+        Box::pin(async move {
+            let mut listing = self.0.list(folder).await?;
+            if self.1 == Quirk::KeepsAnEmptyFolder && folder.ends_with("/base") {
+                listing.folders.insert(0, format!("{:020}", 1));
+            }
+            Ok(listing)
+        })
+    }
+
+    fn size<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<u64>, Error>> {
+        Box::pin(async move {
+            let size = self.0.size(name).await?;
+            if self.1 == Quirk::DeniesMissingObjects && size.is_none() {
+                return Err(Error::Denied { object: name.to_owned(), why: "HTTP 403".to_owned() });
+            }
+            Ok(size)
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+        self.0.delete(name)
+    }
+}
+
+#[tokio::test]
+async fn denied_missing_objects_and_empty_folders_change_nothing() {
+    for quirk in [Quirk::DeniesMissingObjects, Quirk::KeepsAnEmptyFolder] {
+        let backup = Backup::new();
+        let bases = vec![backup.write("a", 1), backup.write_incomplete("a", 2)];
+        let bucket = Quirky(Arc::clone(&backup.bucket), quirk);
+        verify::record(&bucket, &bases[0], 9).await.unwrap();
+        assert_eq!(catalog::list(&bucket).await.unwrap(), bases);
+        for base in &bases {
+            prune::remove(&bucket, base).await.unwrap();
+        }
+        assert!(backup.store.objects().is_empty());
+    }
 }

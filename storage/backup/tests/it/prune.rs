@@ -14,7 +14,8 @@ const NOW_MS: u64 = 1000;
 /// Keeps only the newest two bases of cluster `a`.
 async fn run(backup: &Backup, dry_run: bool) -> Result<Vec<BaseName>, Error> {
     let (bucket, keys) = (Arc::clone(&backup.bucket), Keys::default());
-    sendable(prune::prune(bucket, &keys, Retention::default(), Some("a"), NOW_MS, dry_run)).await
+    let retention = Retention::default();
+    sendable(prune::prune(bucket, &keys, retention, Some("a"), &[], NOW_MS, dry_run)).await
 }
 
 #[tokio::test]
@@ -32,6 +33,16 @@ async fn only_the_old_bases_of_the_cluster_go() {
     assert_eq!(backup.store.objects(), all);
     assert_eq!(run(&backup, false).await, Ok(old));
     assert_eq!(backup.store.objects(), kept);
+}
+
+#[tokio::test]
+async fn a_base_in_use_stays() {
+    let backup = Backup::new();
+    let [used, old, _, _] = [1, 2, 3, 4].map(|ms| backup.write("a", ms));
+    let (bucket, keys, in_use) = (Arc::clone(&backup.bucket), Keys::default(), [used.version]);
+    let removed = prune::prune(bucket, &keys, Retention::default(), None, &in_use, NOW_MS, false);
+    assert_eq!(removed.await, Ok(vec![old]));
+    assert_eq!(backup.bases().await[0], used);
 }
 
 #[tokio::test]
