@@ -3,9 +3,11 @@
 //! Each call runs on a detached thread. A call into a hung mount cannot be interrupted, and on
 //! tokio's blocking pool it would starve other work and delay the process's exit for ever.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+mod ownership;
+
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +17,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 
+use self::ownership::Ownership;
 use crate::bucket::{
     Bucket, CALL_TIMEOUT, LIST_TIMEOUT, Listing, check_size, folder_name, transfer_timeout, within,
 };
@@ -27,17 +30,16 @@ pub(crate) const FOLDER_THREADS_MAX: usize = 8;
 /// Threads of all folders. Up to three hung folders leave room for the others.
 pub(crate) const THREADS_MAX: usize = 4 * FOLDER_THREADS_MAX;
 
-/// Attempts of a put whose directory a concurrent delete removes. Then the put fails.
+/// Attempts of a put whose directory another writer removes or still creates. Then the put fails.
 const PUT_ATTEMPTS_MAX: u32 = 16;
+
+/// Wait for another user to set the permissions of a directory that it has just created.
+const PERMISSIONS_WAIT: Duration = Duration::from_millis(50);
 
 /// Age at which a temporary file counts as abandoned: twice the deadline of a full data file.
 const TEMPORARY_AGE_MAX: Duration = Duration::from_secs(600);
 
 const TEMPORARY_PREFIX: &str = ".coracle-tmp-";
-
-/// Backups hold all data, so only the owner and the group may read them.
-const FILE_MODE: u32 = 0o640;
-const DIRECTORY_MODE: u32 = 0o750;
 
 /// Permits to start a thread. A thread holds one of each until it ends, even after its deadline.
 pub(crate) struct Threads {
@@ -146,28 +148,25 @@ struct Root {
 
 impl Root {
     fn put(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let mut attempts = 1;
-        loop {
-            match self.try_put(path, bytes) {
-                // `create_dir_all` reports a directory that came and went as `AlreadyExists`.
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists)
-                        && attempts < PUT_ATTEMPTS_MAX =>
-                {
-                    attempts += 1;
-                }
-                result => return result,
+        for _ in 1..PUT_ATTEMPTS_MAX {
+            let Err(error) = self.try_put(path, bytes) else { return Ok(()) };
+            match error.kind() {
+                // A directory that came and went shows as `AlreadyExists`.
+                ErrorKind::NotFound | ErrorKind::AlreadyExists => {}
+                ErrorKind::PermissionDenied => std::thread::sleep(PERMISSIONS_WAIT),
+                _ => return Err(error),
             }
         }
+        self.try_put(path, bytes)
     }
 
     fn try_put(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let directory = path.parent().expect("an object lies below the root");
         let is_durable = self.is_durable.load(Ordering::Acquire) && self.path.is_dir();
-        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
+        let ownership = Ownership::of(&self.path)?;
+        ownership.create_directories(directory)?;
         let temporary = directory.join(format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()));
-        let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(&temporary)?;
+        let mut file = ownership.create_file(&temporary)?;
         let written = file.write_all(bytes).and_then(|()| file.sync_all());
         drop(file);
         if let Err(error) = written.and_then(|()| fs::rename(&temporary, path)) {
@@ -302,6 +301,7 @@ fn classify(object: String, error: &io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::{PermissionsExt, chown};
     use std::sync::atomic::AtomicUsize;
     use std::time::SystemTime;
 
@@ -319,12 +319,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_cannot_read_and_the_group_cannot_write() {
-        let scratch = tempfile::tempdir().unwrap();
-        open(&scratch.path().join("main")).put("a/b", Bytes::new()).await.unwrap();
-        for name in ["main", "main/a", "main/a/b"] {
-            assert_eq!(fs::metadata(scratch.path().join(name)).unwrap().mode() & 0o027, 0);
+    async fn the_group_gets_the_permissions_of_the_root_and_others_get_none() {
+        for (root, directory, file) in
+            [(0o755, 0o750, 0o640), (0o777, 0o770, 0o640), (0o700, 0o700, 0o600)]
+        {
+            let scratch = tempfile::tempdir().unwrap();
+            fs::set_permissions(scratch.path(), fs::Permissions::from_mode(root)).unwrap();
+            open(&scratch.path().join("main")).put("a/b", Bytes::new()).await.unwrap();
+            let mode = |name: &str| fs::metadata(scratch.path().join(name)).unwrap().mode() & 0o777;
+            assert_eq!(["main", "main/a", "main/a/b"].map(mode), [directory, directory, file]);
         }
+    }
+
+    #[tokio::test]
+    async fn what_root_writes_belongs_to_the_owner_of_the_bucket() {
+        let scratch = tempfile::tempdir().unwrap();
+        // Fails for other users, whose files then need no change of owner.
+        let _ = chown(scratch.path(), Some(65_534), Some(65_533));
+        open(scratch.path()).put("verified/a", Bytes::new()).await.unwrap();
+        let owner = |name: &str| {
+            let found = fs::metadata(scratch.path().join(name)).unwrap();
+            (found.uid(), found.gid())
+        };
+        assert_eq!([owner("verified"), owner("verified/a")], [owner("."); 2]);
     }
 
     #[tokio::test]

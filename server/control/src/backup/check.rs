@@ -126,7 +126,10 @@ impl Check {
     }
 
     async fn write_and_read(&self) -> Result<(), Fault> {
-        let writes = join_all(self.nodes.iter().map(|&node| self.ask(node, None))).await;
+        // One node creates a folder alone: the others copy its permissions, which it sets last.
+        let (first, rest) = self.nodes.split_at(usize::from(self.url.is_folder()));
+        let mut writes = join_all(first.iter().map(|&node| self.ask(node, None))).await;
+        writes.extend(join_all(rest.iter().map(|&node| self.ask(node, None))).await);
         let mut keys = Vec::new();
         for (&node, written) in self.nodes.iter().zip(writes) {
             if written.is_ok() || !self.is_recheck {
