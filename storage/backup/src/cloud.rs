@@ -6,7 +6,7 @@ mod errors;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -56,8 +56,16 @@ impl Clouds {
         let store = settings::build(url, &self.variables, self.options.clone()).map_err(|why| {
             Error::Invalid(format!("cannot open {url}: {}", self.variables.redact(&why)))
         })?;
-        let variables = Arc::clone(&self.variables);
-        let cloud = Arc::new(Cloud { url: url.clone(), store, variables });
+        if let Some(hint) = self.variables.profile_hint(&url.to_string()) {
+            tracing::warn!(%url, "{hint}");
+        }
+        let cloud = Arc::new(Cloud {
+            url: url.clone(),
+            store,
+            checksummed: OnceLock::new(),
+            variables: Arc::clone(&self.variables),
+            options: self.options.clone(),
+        });
         if cached.len() < CACHED_MAX {
             cached.insert(url.clone(), (Instant::now(), Arc::clone(&cloud)));
         }
@@ -68,7 +76,10 @@ impl Clouds {
 struct Cloud {
     url: BucketUrl,
     store: Arc<dyn ObjectStore>,
+    /// The client for puts, once the server has accepted one only with a checksum.
+    checksummed: OnceLock<Arc<dyn ObjectStore>>,
     variables: Arc<Variables>,
+    options: ClientOptions,
 }
 
 impl Cloud {
@@ -93,6 +104,29 @@ impl Cloud {
         let result = within(timeout, &object, request.map(Ok)).await?;
         result.map_err(|error| classify(object, &error, &self.variables))
     }
+
+    async fn put_with(
+        &self,
+        store: Arc<dyn ObjectStore>,
+        name: &str,
+        bytes: Bytes,
+    ) -> Result<(), Error> {
+        let (key, timeout) = (self.object_key(name)?, transfer_timeout(bytes.len() as u64));
+        let put = async move { store.put(&key, bytes.into()).await.map(drop) };
+        match self.call(name, timeout, start_off_runtime(put.boxed())).await {
+            // A put needs no earlier object, so the bucket or the endpoint is wrong.
+            Err(Error::Missing { object }) => {
+                Err(Error::Denied { object, why: errors::NO_BUCKET.to_owned() })
+            }
+            result => result,
+        }
+    }
+
+    /// Builds a client that sends checksums, if the usual one leaves them out.
+    fn build_checksummed(&self) -> Option<Arc<dyn ObjectStore>> {
+        let variables = self.variables.with_checksums(&self.url)?;
+        settings::build(&self.url, &variables, self.options.clone()).ok()
+    }
 }
 
 impl Bucket for Cloud {
@@ -102,15 +136,22 @@ impl Bucket for Cloud {
 
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            let (store, key) = (Arc::clone(&self.store), self.object_key(name)?);
-            let timeout = transfer_timeout(bytes.len() as u64);
-            let put = async move { store.put(&key, bytes.into()).await.map(drop) };
-            match self.call(name, timeout, start_off_runtime(put.boxed())).await {
-                // A put needs no earlier object, so the bucket or the endpoint is wrong.
-                Err(Error::Missing { object }) => {
-                    Err(Error::Denied { object, why: errors::NO_BUCKET.to_owned() })
+            if let Some(store) = self.checksummed.get() {
+                return self.put_with(Arc::clone(store), name, bytes).await;
+            }
+            let refusal = match self.put_with(Arc::clone(&self.store), name, bytes.clone()).await {
+                Err(error) if errors::is_bad_request(&error) => error,
+                result => return result,
+            };
+            // Object Lock needs a checksum, and each server words that differently.
+            let Some(store) = self.build_checksummed() else { return Err(refusal) };
+            match self.put_with(Arc::clone(&store), name, bytes).await {
+                Ok(()) => {
+                    self.checksummed.get_or_init(|| store);
+                    Ok(())
                 }
-                result => result,
+                Err(Error::Denied { .. }) => Err(refusal),
+                Err(error) => Err(error),
             }
         })
     }

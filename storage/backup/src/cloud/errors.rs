@@ -24,10 +24,11 @@ pub(super) fn classify(
     variables: &Variables,
 ) -> Error {
     let text = variables.redact(&error.to_string());
+    let hint = variables.profile_hint(&object).map(|hint| format!("; {hint}")).unwrap_or_default();
     if METADATA_PATHS.iter().any(|path| text.contains(path)) {
         let why = "no credentials: the environment has none, and the instance metadata service \
                    gave none";
-        return Error::Unavailable { object, why: why.to_owned() };
+        return Error::Unavailable { object, why: format!("{why}{hint}") };
     }
     if text.contains("redirect without LOCATION") {
         let why = "the bucket is in another region: set AWS_REGION".to_owned();
@@ -49,9 +50,15 @@ pub(super) fn classify(
     // The body's other elements can repeat the request's credentials.
     let details = [code, element(&text, "Message")].into_iter().flatten();
     let why = shorten(&details.fold(format!("HTTP {status}"), |why, more| why + ": " + more));
+    let why = if status == 403 { format!("{why}{hint}") } else { why };
     let is_transient = matches!(status, 408 | 409 | 429 | 500 | 502..)
         || matches!(code, Some("RequestTimeout" | "IncompleteBody" | "BadDigest"));
     if is_transient { Error::Unavailable { object, why } } else { Error::Denied { object, why } }
+}
+
+/// Returns whether the server refused the form of a request.
+pub(super) fn is_bad_request(error: &Error) -> bool {
+    matches!(error, Error::Denied { why, .. } if why.starts_with("HTTP 400"))
 }
 
 /// Finds the HTTP status of a response, or of a part of an Azure batch.

@@ -34,6 +34,11 @@ const ALIASES: [(&str, &str); 3] = [
     ("IDENTITY_ENDPOINT", "AZURE_IDENTITY_ENDPOINT"),
 ];
 
+/// The variables that name an S3 server, in order of precedence.
+const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
+const S3_CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
+
 /// Shorter values are not redacted, since they would match ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 
@@ -69,6 +74,26 @@ impl Variables {
             }
         }
         message
+    }
+
+    /// Returns variables with which puts to `url` carry a checksum, if these give S3 none.
+    pub(super) fn with_checksums(&self, url: &BucketUrl) -> Option<Variables> {
+        let has = |name: &str| self.0.contains_key(name);
+        let has_endpoint = S3_ENDPOINTS.into_iter().any(has);
+        (url.components().0 == Scheme::S3 && has_endpoint && !has(S3_CHECKSUM)).then(|| {
+            let mut all = self.0.clone();
+            all.insert(S3_CHECKSUM.to_owned(), Checksum::SHA256.to_string());
+            Variables(all)
+        })
+    }
+
+    /// Returns a hint if the user probably expects a profile's credentials to be used for `url`.
+    pub(super) fn profile_hint(&self, url: &str) -> Option<&'static str> {
+        let has = |name: &str| self.0.contains_key(name);
+        (url.starts_with("s3://") && has("AWS_PROFILE") && !has("AWS_ACCESS_KEY_ID")).then_some(
+            "AWS_PROFILE is ignored: set the variables that `aws configure export-credentials \
+             --format env` prints",
+        )
     }
 
     /// Returns the settings of one cloud.
@@ -156,14 +181,14 @@ fn s3(
     variables: &Variables,
     options: ClientOptions,
 ) -> Result<Arc<dyn ObjectStore>, String> {
-    let endpoint =
-        variables.endpoint(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])?;
+    let endpoint = variables.endpoint(&S3_ENDPOINTS)?;
     // Some S3-compatible servers lack bulk deletes.
     let mut builder = AmazonS3Builder::new()
         .with_client_options(options_for(endpoint.as_ref(), options))
         .with_disable_bulk_delete(true);
     if endpoint.is_none() {
-        // Object Lock requires a checksum. Some S3-compatible servers refuse it.
+        // Object Lock requires a checksum. Some S3-compatible servers refuse it, so an endpoint
+        // gets one only after it has refused a put without.
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     for (key, value) in variables.settings::<AmazonS3ConfigKey>("AWS_")? {

@@ -228,6 +228,41 @@ async fn a_full_file_is_one_put_and_is_retried() {
 }
 
 #[tokio::test]
+async fn an_endpoint_gets_checksums_once_it_needs_them() {
+    let mock = Mock::start().await;
+    let bucket = mock.open("s3://bk");
+    let checksums = || -> Vec<bool> {
+        mock.take().iter().map(|seen| !seen.header("x-amz-checksum-sha256").is_empty()).collect()
+    };
+    mock.refuse(400, "InvalidArgument");
+    mock.refuse(400, "NotImplemented");
+    let message = bucket.put("a", Bytes::new()).await.unwrap_err().to_string();
+    assert!(message.contains("InvalidArgument"), "{message}");
+    bucket.put("a", Bytes::new()).await.unwrap();
+    assert_eq!(checksums(), [false, true, false]);
+
+    // The answer of a bucket with Object Lock.
+    mock.refuse(400, "InvalidRequest");
+    bucket.put("a", Bytes::new()).await.unwrap();
+    bucket.put("b", Bytes::new()).await.unwrap();
+    assert_eq!(checksums(), [false, true, true]);
+}
+
+#[test]
+fn a_refusal_says_that_a_profile_is_ignored() {
+    let has_hint = |object: &str, text: &str, names: &[&str]| {
+        let variables = Variables::new(names.iter().map(|it| ((*it).to_owned(), "x".to_owned())));
+        let error = object_store::Error::Generic { store: "S3", source: text.into() };
+        classify(object.to_owned(), &error, &variables).to_string().contains("AWS_PROFILE")
+    };
+    for text in ["status code: 403 Forbidden", "PUT /latest/api/token - status code: 404"] {
+        assert!(has_hint("s3://bk/a", text, &["AWS_PROFILE"]), "{text}");
+        assert!(!has_hint("s3://bk/a", text, &["AWS_PROFILE", "AWS_ACCESS_KEY_ID"]), "{text}");
+        assert!(!has_hint("gs://bk/a", text, &["AWS_PROFILE"]), "{text}");
+    }
+}
+
+#[tokio::test]
 async fn a_missing_bucket_is_not_a_missing_object() {
     let mock = Mock::start().await;
     for (url, no_object, no_bucket) in [
