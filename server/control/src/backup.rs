@@ -22,6 +22,7 @@ mod store;
 mod check;
 mod api;
 mod rounds;
+mod departure;
 mod begin;
 mod finish;
 mod tasks;

@@ -22,8 +22,11 @@ impl BackupControl {
             return Ok(v1::CreateBackupResponse { backup: Some(retried) });
         }
         let keyspaces = self.records.load().await?.map.keyspaces;
-        settings::check_without(&valid.settings.without, &keyspaces)?;
         let existing = backups.entries.get(&valid.settings.name);
+        // A keyspace that is left out already may have been deleted since.
+        let mut added = valid.settings.without.clone();
+        added.retain(|name| existing.is_none_or(|entry| !entry.settings.without.contains(name)));
+        settings::check_without(&added, &keyspaces)?;
         let created_ms = existing.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
         let created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
         let id = self.records.next_operation_id().await?;
@@ -64,13 +67,16 @@ impl BackupControl {
         self.change_backups(|backups| jobs::cancel(backups, id, now_ms)).await
     }
 
-    /// Returns the warnings about scheduled backups, if this node is the controller.
+    /// Returns the warnings about scheduled backups and restores, if this node is the controller.
     pub fn warnings(&self) -> Vec<v1::NodeProblem> {
         if self.confirmed_term().is_none() {
             return Vec::new();
         }
         let backups = self.with_progress(&self.cached());
-        health::warnings(&backups, &self.unreadable.lock(), self.records.now_ms())
+        let now_ms = self.records.now_ms();
+        let mut warnings = health::warnings(&backups, &self.unreadable.lock(), now_ms);
+        warnings.extend(self.restores.lock().iter().filter_map(health::paused));
+        warnings
     }
 
     /// Returns a copy of the record whose running jobs include the nodes' latest reports.

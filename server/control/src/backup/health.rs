@@ -1,4 +1,5 @@
-//! Derives the warnings and gauges of backups. The diagnosis reports the warnings as problems.
+//! Derives the warnings and gauges of backups and restores. The diagnosis reports the warnings as
+//! problems.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,7 @@ pub(super) fn warnings(
     let mut warnings = Vec::new();
     for (name, entry) in backups.entries.iter().filter(|(_, it)| it.settings.every_ms > 0) {
         warnings.extend(late(entry, now_ms));
+        warnings.extend(partial(entry));
         warnings.extend(unverified(entry, unreadable.get(name), now_ms));
     }
     warnings
@@ -44,6 +46,28 @@ fn late(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {
         detail = format!("{detail}: {}", entry.job.message);
     }
     Some(problem("backup_late", detail, "coracle backup status".to_owned()))
+}
+
+fn partial(entry: &Entry) -> Option<v1::NodeProblem> {
+    // The only message of a complete base names the keyspaces that it left out unasked.
+    let base = entry.complete.as_ref().filter(|base| !base.message.is_empty())?;
+    let name = &entry.settings.name;
+    let detail = format!("the latest base of backup {name} lacks keyspaces: {}", base.message);
+    Some(problem("backup_partial", detail, format!("coracle backup now {name}")))
+}
+
+/// Returns the warning about a restore that no client runs.
+pub(super) fn paused(restore: &v1::Job) -> Option<v1::NodeProblem> {
+    if restore.state() != v1::OperationState::Paused {
+        return None;
+    }
+    let keyspaces = match restore.keyspaces.as_slice() {
+        [name] => format!("keyspace {name}"),
+        names => format!("{} keyspaces", names.len()),
+    };
+    let id = restore.id;
+    let detail = format!("restore {id} into {keyspaces} is paused");
+    Some(problem("restore_paused", detail, format!("coracle operation cancel {id}")))
 }
 
 fn unverified(entry: &Entry, unreadable: Option<&String>, now_ms: u64) -> Option<v1::NodeProblem> {
@@ -144,6 +168,29 @@ mod tests {
         let expected =
             "backup main has no complete base after 5 hours: attempt 1 failed: n2 is down";
         assert_eq!(warning.detail, expected);
+    }
+
+    #[test]
+    fn only_a_keyspace_that_is_left_out_unasked_makes_a_backup_partial() {
+        let plan = coracle_proto::peer::BasePlan { without: vec!["users".to_owned()], ..plan() };
+        for (without, expected) in [("users", vec![]), ("cache", vec!["backup_partial"])] {
+            let mut backups = created(DAY_MS);
+            backups.entries.get_mut("main").unwrap().settings.without = vec![without.to_owned()];
+            jobs::fix(&mut backups, FIRST, HybridTime::at_ms(NOW).0, &plan);
+            jobs::complete(&mut backups, FIRST, &plan, NOW);
+            assert_eq!(names(&backups, 0), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_paused_restore_gets_a_warning() {
+        use v1::OperationState::{Cancelled, Done, Paused, Running};
+        let warning = |state: v1::OperationState| {
+            let (state, keyspaces) = (state.into(), vec!["users".to_owned()]);
+            paused(&v1::Job { id: 9, state, keyspaces, ..Default::default() })
+        };
+        assert_eq!([Running, Done, Cancelled].map(warning), [None, None, None]);
+        assert_eq!(warning(Paused).unwrap().detail, "restore 9 into keyspace users is paused");
     }
 
     #[test]

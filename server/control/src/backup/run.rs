@@ -49,10 +49,12 @@ impl BackupControl {
             self.record.send_replace(Arc::default());
             self.progress.lock().clear();
             self.unreadable.lock().clear();
+            self.restores.lock().clear();
             self.clear_job_gauges();
         }
     }
 
+    /// Keeps the gauges current, and the copy of the restores from which warnings are derived.
     async fn export_job_gauges(&self) {
         let mut changes = self.record.subscribe();
         loop {
@@ -64,6 +66,7 @@ impl BackupControl {
                     if is_restoring || backups.running().next().is_some() {
                         pause = BUSY_INTERVAL;
                     }
+                    *self.restores.lock() = restores;
                 }
                 // Another node may be the controller by now.
                 _ => self.clear_job_gauges(),

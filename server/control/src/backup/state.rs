@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use coracle_proto::reason::Fault;
+use coracle_proto::v1;
 use coracle_raft::host::Host;
 use coracle_server_base::metrics::Metrics;
 use coracle_server_base::shard_map::MapCache;
@@ -42,6 +43,8 @@ pub struct BackupControl {
     pub(super) progress: Mutex<BTreeMap<u64, Progress>>,
     /// Why the results of `coracle backup verify` cannot be read, by the backup's name.
     pub(super) unreadable: Mutex<BTreeMap<String, String>>,
+    /// The restores as this controller last read them.
+    pub(super) restores: Mutex<Vec<v1::Job>>,
     /// Changes when an operator lists the backups.
     pub(super) listed: watch::Sender<()>,
     /// Running checks of buckets, by URL and request id.
@@ -68,6 +71,7 @@ impl BackupControl {
             writing: tokio::sync::Mutex::new(()),
             progress: Mutex::default(),
             unreadable: Mutex::default(),
+            restores: Mutex::default(),
             listed: watch::Sender::new(()),
             checks: Mutex::default(),
             rounds: AtomicU64::new(0),

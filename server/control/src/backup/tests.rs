@@ -7,15 +7,19 @@ mod cluster;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::{BucketUrl, Buckets, Keys, catalog};
+use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{self, OperationState};
+use prost::Message;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::record::{AttemptId, Backups};
 use crate::controller::Controller;
+use crate::records::{RESTORES, put};
 use cluster::{ALLOWED, FOLDER, Nodes, TIMEOUT, next_controller, start};
 
 fn single() -> v1::BackupSettings {
@@ -195,4 +199,78 @@ async fn the_files_of_a_failed_attempt_go_before_a_base_is_complete() {
     nodes.stuck_shard.store(0, SeqCst);
     complete(&controller).await;
     assert_eq!(bases(&nodes).await.len(), 1);
+}
+
+/// Makes a base, and waits for the pruning that follows it. Returns the base's version.
+async fn back_up_and_prune(controller: &Controller) -> u64 {
+    create(controller, v1::BackupSettings { keep_ms: 1, ..single() }).await.unwrap();
+    let is_pruned = async || {
+        let backups = controller.backup.load_backups().await.unwrap();
+        let entry = &backups.entries["main"];
+        !entry.is_running() && !entry.prune_due
+    };
+    run_until(controller, is_pruned).await;
+    latest(controller).await.version
+}
+
+/// Records a restore in place as the only one.
+async fn record_restore(controller: &Controller, version: u64, state: OperationState) {
+    let (kind, state) = (v1::JobKind::RestoreInPlace.into(), state.into());
+    let job = v1::Job { id: 900, kind, state, version, ..Default::default() };
+    let restore = peer::RestoreRecord { job: job.encode_to_vec().into(), ..Default::default() };
+    let record = peer::RestoreRecords { restores: vec![restore], ..Default::default() };
+    let write = put(Bytes::from_static(RESTORES), &record, None);
+    assert!(controller.records.commit(vec![write]).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_paused_restore_is_reported_and_keeps_its_base() {
+    let (controller, nodes) = start().await;
+    let used = back_up_and_prune(&controller).await;
+    record_restore(&controller, used, OperationState::Paused).await;
+    let is_reported =
+        async || controller.backup.warnings().iter().any(|it| it.name == "restore_paused");
+    run_until(&controller, is_reported).await;
+    for _ in 0..3 {
+        back_up_and_prune(&controller).await;
+    }
+    let kept = bases(&nodes).await;
+    assert_eq!((kept.len(), kept[0].manifest().version), (3, used));
+
+    record_restore(&controller, used, OperationState::Cancelled).await;
+    back_up_and_prune(&controller).await;
+    assert_eq!(bases(&nodes).await.len(), 2);
+}
+
+#[tokio::test]
+async fn a_departing_node_is_needed_until_its_arcs_are_recorded() {
+    let (controller, nodes) = start().await;
+    let mut emptied = controller.records.load().await.unwrap().map;
+    emptied.shards.clear();
+    for node in &mut emptied.nodes {
+        node.set_state(v1::NodeState::Decommissioning);
+    }
+    nodes.stuck_shard.store(2, SeqCst);
+    create(&controller, single()).await.unwrap();
+    run_until(&controller, async || latest(&controller).await.parts_done == 1).await;
+    let controller = next_controller(&controller, &nodes);
+    assert_eq!(controller.backup.departing_uploaders(&emptied).await.len(), 1);
+    nodes.stuck_shard.store(0, SeqCst);
+    complete(&controller).await;
+    assert!(controller.backup.departing_uploaders(&emptied).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_keyspace_that_is_left_out_may_have_been_deleted_since() {
+    let (controller, _nodes) = start().await;
+    let without = v1::BackupSettings { without: vec!["cache".to_owned()], ..single() };
+    let fault = create(&controller, without.clone()).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::UnknownKeyspace);
+    let id = create(&controller, single()).await.unwrap().id;
+    controller.backup.cancel_backup_job(id).await.unwrap();
+    let leave_out = |backups: &mut Backups| {
+        backups.entries.get_mut("main").unwrap().settings.without = vec!["cache".to_owned()];
+    };
+    controller.backup.change_backups(leave_out).await.unwrap();
+    create(&controller, without).await.unwrap();
 }
