@@ -11,7 +11,7 @@ mod verify;
 mod export;
 mod remove;
 
-use crate::args::{Backup, Global};
+use crate::args::{Backup, CreateBackup, Global};
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -19,6 +19,9 @@ use crate::output::Output;
 pub async fn run(command: Backup, global: &Global, output: &Output) -> Result<(), Failure> {
     match command {
         Backup::Create(args) => create::run(args, global, output).await,
+        Backup::Now { name, no_wait } => {
+            create::run(CreateBackup { name, no_wait, ..Default::default() }, global, output).await
+        }
         Backup::Status { name } => status::run(name.as_deref(), global, output).await,
         Backup::End { name } => status::end(&name, global, output).await,
         Backup::Ls(args) => list::run(&args, output).await,

@@ -19,14 +19,26 @@ pub enum Backup {
         coracle backup create main --to s3://b/prod --every 1d --keep 30d --keep-monthly 12\n  \
         coracle backup create main --to s3://bucket/prod --without cache --no-wait\n\nThe nodes \
         write to URL/NAME, which their setting backup.allow must cover. All nodes must\nshare a \
-        folder. Each run makes a base: a full copy. Repeating the command makes another base\nand \
-        replaces all settings. Ctrl-C and --timeout end only the wait.")]
+        folder. Each run makes a base: a full copy. For an existing backup, it changes only the\n\
+        settings that you name. Ctrl-C and --timeout end only the wait.")]
     Create(CreateBackup),
+    /// Make another base of an existing backup, with its settings
+    #[command(after_help = "Example:\n  \
+        coracle backup now main\n\nA schedule counts its interval from this base. Ctrl-C and \
+        --timeout end only the wait.")]
+    Now {
+        /// Backup name
+        name: String,
+        /// Return as soon as the base has started
+        #[arg(long)]
+        no_wait: bool,
+    },
     /// Show the cluster's backups and their latest bases
     #[command(after_help = "Examples:\n  \
         coracle backup status\n  \
         coracle backup status main -o json\n\nExits with code 4 if a backup's latest base failed, \
-        or if it is late: without a complete base\nfor 1.5 intervals and 10 minutes.")]
+        if it lacks a keyspace whose restore was\nunfinished, or if the backup is late: without a \
+        complete base for 1.5 intervals and 10 minutes.")]
     Status {
         /// Only this backup
         name: Option<String>,
@@ -83,25 +95,34 @@ pub enum Backup {
 }
 
 /// See [`Backup::Create`].
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct CreateBackup {
     /// Backup name: a to z, 0 to 9, _ and -
     pub name: String,
-    /// Bucket or folder: s3://bucket/prefix, gs://…, az://… or a path
+    /// Bucket or folder of a new backup: s3://bucket/prefix, gs://…, az://… or a path
     #[arg(long, value_name = "URL")]
-    pub to: String,
-    /// Make a new base at this interval (default: only once)
+    pub to: Option<String>,
+    /// Make a new base at this interval
     #[arg(long, value_name = "TIME", value_parser = parse_positive)]
     pub every: Option<Duration>,
-    /// Delete bases that are older than this (default: keep all)
+    /// Make no further bases (default for a new backup)
+    #[arg(long, conflicts_with = "every")]
+    pub once: bool,
+    /// Delete bases that are older than this
     #[arg(long, value_name = "TIME", value_parser = parse_positive)]
     pub keep: Option<Duration>,
-    /// Also keep the first base of each of the last N months
-    #[arg(long, value_name = "N", requires = "keep")]
+    /// Besides those of --keep, keep the first base of each of the last N months
+    #[arg(long, value_name = "N")]
     pub keep_monthly: Option<u32>,
-    /// Leave out this keyspace; can be repeated
+    /// Delete no bases (default for a new backup)
+    #[arg(long, conflicts_with_all = ["keep", "keep_monthly"])]
+    pub keep_all: bool,
+    /// Leave out this keyspace; can be repeated, and replaces the earlier list
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
     pub without: Vec<String>,
+    /// Leave out no keyspace (default for a new backup)
+    #[arg(long, conflicts_with = "without")]
+    pub all_keyspaces: bool,
     /// Return as soon as the base has started
     #[arg(long)]
     pub no_wait: bool,

@@ -1,4 +1,5 @@
-//! Implements `coracle backup create`: records the backup, and waits for the base that it starts.
+//! Implements `coracle backup create` and `coracle backup now`: records the backup, and waits for
+//! the base that this starts.
 
 use coracle_backup::BucketUrl;
 use coracle_client::admin::{Backup, BackupSettings, Job};
@@ -24,18 +25,23 @@ struct CreatedView {
     base: OperationView,
 }
 
-/// Runs `coracle backup create`.
+/// Runs `coracle backup create`. `coracle backup now` is the same without settings.
 pub(super) async fn run(
     args: CreateBackup,
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let settings = settings(&args, &parse_url(&args.to)?);
-    let name = &settings.name;
+    let (name, to) = (&args.name, args.to.as_deref().map(parse_url).transpose()?);
     let (_, client) = client(global).await?;
     let backups = client.admin().backups();
-    let find = async || backups.list().await.ok()?.into_iter().find(|it| it.settings.name == *name);
-    let before = find().await;
+    let find = async || {
+        let all = backups.list().await;
+        all.map(|all| all.into_iter().find(|it| it.settings.name == *name))
+    };
+    // The request replaces all settings, so it must not be sent without the present ones.
+    let before = find().await.map_err(|error| Failure::call("list the backups", &error))?;
+    let before = before.map(|backup| backup.settings);
+    let settings = settings(&args, to.as_ref(), before.as_ref())?;
     let backup = backups.create(&settings).await.map_err(|error| {
         let failure = Failure::change(format!("create backup {name:?}"), &error);
         match failure.exit {
@@ -43,7 +49,7 @@ pub(super) async fn run(
             _ => failure,
         }
     })?;
-    if let Some(note) = before.and_then(|it| replaced_note(&it.settings, &backup.settings)) {
+    if let Some(note) = before.and_then(|it| change_note(&it, &backup.settings)) {
         output.note(&note);
     }
     let Some(started) = backup.latest.clone() else {
@@ -66,24 +72,39 @@ pub(super) async fn run(
         output.note(&printable(&format!("warning: {}", base.message)));
     }
     // Only the record says whether the base is encrypted.
-    let after = find().await;
+    let after = find().await.ok().flatten();
     output.item("Backup", &view(&base), || done_text(after.as_ref().unwrap_or(&backup), &base))
 }
 
-fn settings(args: &CreateBackup, to: &BucketUrl) -> BackupSettings {
-    let mut settings = BackupSettings::new(&args.name, to.to_string());
-    settings.every = args.every;
-    settings.keep = args.keep;
-    settings.keep_monthly = args.keep_monthly.unwrap_or(0);
-    settings.without.clone_from(&args.without);
-    settings
+/// Applies the flags to the settings of the existing backup, or else to those of a single base.
+fn settings(
+    args: &CreateBackup,
+    to: Option<&BucketUrl>,
+    before: Option<&BackupSettings>,
+) -> Result<BackupSettings, Failure> {
+    let name = &args.name;
+    let mut settings = before.cloned().unwrap_or_else(|| BackupSettings::new(name, ""));
+    if let Some(to) = to {
+        settings.url = to.to_string();
+    } else if before.is_none() {
+        return Err(Failure::usage(format!("the cluster has no backup {name:?}"))
+            .next(format!("create it: coracle backup create {} --to URL", shell_word(name))));
+    }
+    settings.every = args.every.or(settings.every).filter(|_| !args.once);
+    (settings.keep, settings.keep_monthly) = match args.keep_all {
+        true => (None, 0),
+        false => (args.keep.or(settings.keep), args.keep_monthly.unwrap_or(settings.keep_monthly)),
+    };
+    if args.all_keyspaces || !args.without.is_empty() {
+        settings.without.clone_from(&args.without);
+    }
+    Ok(settings)
 }
 
-/// Returns a warning if the command changed an existing backup, for example by omitting `--every`.
-fn replaced_note(before: &BackupSettings, after: &BackupSettings) -> Option<String> {
+/// Returns the old and the new settings, if the command changed an existing backup.
+fn change_note(before: &BackupSettings, after: &BackupSettings) -> Option<String> {
     let (name, before, after) = (&after.name, schedule_text(before), schedule_text(after));
-    (before != after)
-        .then(|| format!("warning: backup {name} was \"{before}\" and is now \"{after}\""))
+    (before != after).then(|| format!("backup {name} was \"{before}\" and is now \"{after}\""))
 }
 
 fn done_text(backup: &Backup, base: &Job) -> String {
@@ -106,14 +127,49 @@ mod tests {
 
     use super::*;
 
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn daily() -> BackupSettings {
+        let mut daily = BackupSettings::new("main", "/b");
+        (daily.every, daily.keep, daily.keep_monthly) = (Some(DAY), Some(30 * DAY), 12);
+        daily.without = vec!["cache".to_owned()];
+        daily
+    }
+
     #[test]
-    fn dropping_a_schedule_is_reported() {
+    fn an_existing_backup_keeps_what_the_command_does_not_name() {
+        let changed = |edit: fn(&mut CreateBackup)| {
+            let mut args = CreateBackup::default();
+            edit(&mut args);
+            schedule_text(&settings(&args, None, Some(&daily())).unwrap())
+        };
+        assert_eq!(settings(&CreateBackup::default(), None, Some(&daily())).unwrap(), daily());
+        let shorter = changed(|it| it.keep = Some(7 * DAY));
+        assert_eq!(shorter, "every 1d, keep 7d, keep 12 monthly, without cache");
+        assert_eq!(changed(|it| it.keep_monthly = Some(0)), "every 1d, keep 30d, without cache");
+        assert_eq!(changed(|it| it.keep_all = true), "every 1d, without cache");
+        assert_eq!(changed(|it| it.once = true), "once, keep 30d, keep 12 monthly, without cache");
+        assert_eq!(changed(|it| it.all_keyspaces = true), "every 1d, keep 30d, keep 12 monthly");
+        assert!(changed(|it| it.without = vec!["a".to_owned()]).ends_with("monthly, without a"));
+    }
+
+    #[test]
+    fn a_new_backup_needs_a_url() {
+        let args = CreateBackup { name: "main".to_owned(), ..CreateBackup::default() };
+        assert_eq!(settings(&args, None, None).unwrap_err().exit, Exit::Usage);
+        let to = BucketUrl::parse("s3://b/prod").unwrap();
+        let single = BackupSettings::new("main", "s3://b/prod");
+        assert_eq!(settings(&args, Some(&to), None).unwrap(), single);
+    }
+
+    #[test]
+    fn a_change_shows_the_old_and_the_new_settings() {
         let once = BackupSettings::new("main", "/b");
         let mut daily = once.clone();
-        daily.every = Some(Duration::from_secs(86_400));
-        assert_eq!(replaced_note(&daily, &daily), None);
-        let note = replaced_note(&daily, &once).unwrap();
-        assert_eq!(note, r#"warning: backup main was "every 1d" and is now "once""#);
+        daily.every = Some(DAY);
+        assert_eq!(change_note(&daily, &daily), None);
+        let note = change_note(&daily, &once).unwrap();
+        assert_eq!(note, r#"backup main was "every 1d" and is now "once""#);
     }
 
     #[test]

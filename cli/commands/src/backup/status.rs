@@ -45,6 +45,8 @@ impl SettingsView {
 enum State {
     /// The latest base is complete.
     Ok,
+    /// The latest base is complete, but lacks a keyspace whose restore was unfinished.
+    Partial,
     /// A base is in progress.
     Running,
     /// The latest base was cancelled.
@@ -60,6 +62,7 @@ impl State {
         match backup.latest.as_ref().map(|latest| latest.state) {
             Some(OperationState::Failed) => State::Failed,
             _ if backup.late_after_ms.is_some_and(|after_ms| now_ms > after_ms) => State::Late,
+            Some(OperationState::Done) if omission(backup).is_some() => State::Partial,
             Some(OperationState::Done) => State::Ok,
             Some(OperationState::Cancelled) => State::Cancelled,
             _ => State::Running,
@@ -69,6 +72,7 @@ impl State {
     fn name(self) -> &'static str {
         match self {
             State::Ok => "ok",
+            State::Partial => "partial",
             State::Running => "running",
             State::Cancelled => "cancelled",
             State::Late => "late",
@@ -82,7 +86,7 @@ impl State {
 struct BackupView {
     #[serde(flatten)]
     settings: SettingsView,
-    /// One of ok, running, cancelled, late, failed.
+    /// One of ok, partial, running, cancelled, late, failed.
     state: &'static str,
     created_ms: u64,
     /// The running base, or else the latest one.
@@ -212,6 +216,11 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Returns the message about the keyspaces that the latest complete base left out unasked.
+fn omission(backup: &Backup) -> Option<&str> {
+    backup.complete.as_ref().map(|base| base.message.as_str()).filter(|text| !text.is_empty())
+}
+
 /// Returns what the table has no room for: progress, and the reasons for failures.
 fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
     let name = &backup.settings.name;
@@ -225,6 +234,9 @@ fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
         }
         _ => {}
     }
+    if let Some(omission) = omission(backup) {
+        notes.push(format!("warning: {name}: {omission}"));
+    }
     if !backup.prune_error.is_empty() {
         notes.push(format!("warning: {name}: old bases are not deleted: {}", backup.prune_error));
     }
@@ -235,6 +247,9 @@ fn verdict(backups: &[Backup], now_ms: u64) -> Result<(), Failure> {
     let problem = |backup: &Backup| match State::of(backup, now_ms) {
         State::Late => Some(format!("backup {} is late", backup.settings.name)),
         State::Failed => Some(format!("the latest base of {} failed", backup.settings.name)),
+        State::Partial => {
+            Some(format!("the latest base of {} lacks keyspaces", backup.settings.name))
+        }
         State::Ok | State::Running | State::Cancelled => None,
     };
     let problems: Vec<String> = backups.iter().filter_map(problem).collect();
@@ -242,7 +257,7 @@ fn verdict(backups: &[Backup], now_ms: u64) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(Exit::Unhealthy, problems.join("; "))
-        .next("coracle operation ls shows why; repeat coracle backup create to start a base now"))
+        .next("coracle operation ls shows why; coracle backup now NAME starts a base"))
 }
 
 #[cfg(test)]
@@ -258,7 +273,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_late_or_failed_backup_is_unhealthy() {
+    fn a_base_that_lacks_a_keyspace_is_unhealthy() {
+        let (mut backup, mut base) = (backup(None, OperationState::Done), Job::default());
+        base.message = "left out: users".to_owned();
+        backup.complete = Some(base);
+        assert_eq!(State::of(&backup, 0), State::Partial);
+        assert_eq!(notes(&backup, 0), ["warning: main: left out: users"]);
+        assert_eq!(verdict(&[backup], 0).unwrap_err().exit, Exit::Unhealthy);
+    }
+
+    #[test]
+    fn a_late_or_failed_backup_is_unhealthy() {
         use OperationState::{Cancelled, Done, Failed, Running};
         let daily = Some(2 * DAY_MS);
         for (late_after_ms, latest, days, state) in [

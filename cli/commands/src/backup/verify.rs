@@ -151,7 +151,7 @@ fn verdict(bases: &[Checked], location: &str) -> Result<(), Failure> {
     if damaged > 0 {
         let what = format!("{} damaged", plural(damaged, "base is", "bases are"));
         return Err(Failure::new(Exit::Unhealthy, what).next(format!(
-            "make a new base with coracle backup create; to find an intact one: coracle backup \
+            "make a new base with coracle backup now NAME; to find an intact one: coracle backup \
              verify {location} --all"
         )));
     }
