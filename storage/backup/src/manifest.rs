@@ -243,6 +243,9 @@ impl ArcEntry {
 pub struct Manifest {
     /// The cluster that wrote the base.
     pub cluster_id: String,
+    /// The lost cluster that it replaces; empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub continues: String,
     /// The version at which all shards were read.
     #[serde(with = "json::decimal")]
     pub version: u64,
@@ -266,9 +269,16 @@ pub struct Manifest {
     pub keyspaces: Vec<v1::Keyspace>,
     /// Names of the keyspaces that were left out.
     pub without: Vec<String>,
+    /// The settings of those among them that the backup leaves out on request.
+    #[serde(with = "json::messages", default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<v1::Keyspace>,
     /// The cluster's grants.
     #[serde(with = "json::messages")]
     pub grants: Vec<v1::Grant>,
+    /// The cluster's whole access policy, as an encoded [`v1::Policy`], so that no field of it can
+    /// be forgotten here. Empty if the cluster has none, or if release 0.2.0 wrote the manifest.
+    #[serde(with = "json::binary", default, skip_serializing_if = "Bytes::is_empty")]
+    pub policy: Bytes,
     /// The cluster's recorded erasures.
     #[serde(with = "json::messages")]
     pub erasures: Vec<v1::Erasure>,
@@ -308,7 +318,8 @@ impl Manifest {
             return Err(format!("its version, {}, is not that of its folder", self.version));
         }
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
-        for v1::Keyspace { id, name, entity_rule, .. } in &self.keyspaces {
+        for v1::Keyspace { id, name, entity_rule, .. } in self.keyspaces.iter().chain(&self.omitted)
+        {
             if !ids.insert(*id) || !names.insert(name) {
                 return Err(format!("it repeats the id or name of keyspace {name:?}"));
             }
@@ -316,6 +327,7 @@ impl Manifest {
                 format!("keyspace {name:?} has an invalid entity rule: {error}")
             })?;
         }
+        let ids: BTreeSet<u32> = self.keyspaces.iter().map(|keyspace| keyspace.id).collect();
         let (mut arcs, mut lists) = (Vec::new(), BTreeSet::new());
         for ArcEntry { shard, start, end, list, keyspaces, .. } in &self.arcs {
             let arc = ring::Arc::new(*start, *end);

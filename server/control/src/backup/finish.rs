@@ -12,6 +12,7 @@ use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
+use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -55,8 +56,13 @@ impl BackupControl {
         // Erasures are read last, so that a restore repeats those that ran during the upload too.
         let (policy, _) = self.records.load_policy().await?;
         let erasures = self.all_erasures().await?;
+        // The others that are left out are partly restored, and must not come back empty and open.
+        let (mut omitted, _) = self.records.load_keyspaces().await?;
+        let requested = &entry.settings.without;
+        omitted.retain(|it| plan.without.contains(&it.name) && requested.contains(&it.name));
         Ok(Manifest {
             cluster_id: map.cluster_id().to_owned(),
+            continues: map.continues().unwrap_or_default().to_owned(),
             version: entry.job.version,
             taken_at_ms: plan.fixed_ms,
             completed_at_ms: self.records.now_ms(),
@@ -66,6 +72,8 @@ impl BackupControl {
             nodes: members(&map).len() as u32,
             keyspaces: planned_keyspaces(&plan)?,
             without: plan.without,
+            omitted,
+            policy: policy.encode_to_vec().into(),
             grants: policy.grants,
             erasures,
             arcs,

@@ -91,6 +91,8 @@ pub(crate) struct Keyspace {
     fence: u64,
     #[serde(with = "decimal")]
     retries_from_ms: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    change_log_off: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -105,8 +107,7 @@ impl Message for v1::Keyspace {
     type Shape = Keyspace;
 
     fn into_shape(self) -> Keyspace {
-        // The format omits `readable_from`: a base holds no older versions. It also omits
-        // `change_log_off`, which the restoring cluster may not allow.
+        // The format omits `readable_from`: a base holds no older versions.
         let v1::Keyspace {
             id,
             name,
@@ -116,19 +117,36 @@ impl Message for v1::Keyspace {
             fence,
             retries_from_ms,
             readable_from: _,
-            change_log_off: _,
+            change_log_off,
         } = self;
         let entity_rule = entity_rule.and_then(|rule| rule.kind).map(|kind| match kind {
             Kind::Whole(_) => EntityRule::Whole,
             Kind::Delimiter(byte) => EntityRule::Delimiter { byte },
             Kind::Prefix(length) => EntityRule::Prefix { length },
         });
-        Keyspace { id, name, entity_rule, history_ms, revision, fence, retries_from_ms }
+        Keyspace {
+            id,
+            name,
+            entity_rule,
+            history_ms,
+            revision,
+            fence,
+            retries_from_ms,
+            change_log_off,
+        }
     }
 
     fn from_shape(shape: Keyspace) -> v1::Keyspace {
-        let Keyspace { id, name, entity_rule, history_ms, revision, fence, retries_from_ms } =
-            shape;
+        let Keyspace {
+            id,
+            name,
+            entity_rule,
+            history_ms,
+            revision,
+            fence,
+            retries_from_ms,
+            change_log_off,
+        } = shape;
         let kind = entity_rule.map(|rule| match rule {
             EntityRule::Whole => Kind::Whole(v1::WholeKey {}),
             EntityRule::Delimiter { byte } => Kind::Delimiter(byte),
@@ -144,7 +162,7 @@ impl Message for v1::Keyspace {
             fence,
             retries_from_ms,
             readable_from: 0,
-            change_log_off: false,
+            change_log_off,
         }
     }
 }

@@ -113,6 +113,7 @@ fn manifest() -> Manifest {
             erased_at_ms: 10,
         }],
         arcs: vec![arc("list", 0, 0)],
+        ..Manifest::default()
     }
 }
 
@@ -147,6 +148,22 @@ fn the_json_is_pinned() {
 }
 
 #[test]
+fn the_optional_fields_are_pinned() {
+    let added = r#""continues": "b", "policy": "CAE=", "omitted": [
+        {"id": 4, "name": "cache", "entity_rule": {"kind": "whole"}, "history_ms": "6",
+         "revision": "7", "fence": "8", "retries_from_ms": "9", "change_log_off": true}],
+        "without""#;
+    let json = MANIFEST_JSON.replace(r#""without""#, added);
+    let mut full =
+        Manifest { continues: "b".to_owned(), policy: Bytes::from_static(&[8, 1]), ..manifest() };
+    let (name, first) = ("cache".to_owned(), full.keyspaces[0].clone());
+    full.omitted.push(v1::Keyspace { id: 4, name, change_log_off: true, ..first });
+    let value = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap();
+    assert_eq!(value(&to_json(&full)), value(json.as_bytes()));
+    assert_eq!(open_manifest(json.as_bytes()), Ok(full));
+}
+
+#[test]
 fn unknown_fields_are_ignored() {
     let extend = |json: &str| json.replace('{', r#"{"new": [1, null], "#).into_bytes();
     assert_eq!(open_manifest(&extend(MANIFEST_JSON)), Ok(manifest()));
@@ -176,7 +193,9 @@ fn totals_add_up_and_saturate() {
 
 #[test]
 fn inconsistent_manifests_are_damage() {
-    let cases: [Case<Manifest>; 13] = [
+    let cases: [Case<Manifest>; 15] = [
+        (|it| it.omitted = it.keyspaces.clone(), "repeats"),
+        (|it| it.omitted = it.keyspaces.split_off(1), "unlisted keyspace 2"),
         (|it| it.version = 43, "not that of its folder"),
         (|it| it.keyspaces[2].id = 1, "repeats"),
         (|it| it.keyspaces[2].name = "a".to_owned(), "repeats"),
