@@ -1,7 +1,8 @@
 //! Implements `coracle restore`, an ordinary client that writes a base's records to a cluster.
 //!
 //! `prepare` chooses the base and refuses what cannot work, and `run` records the restore as a job.
-//! `copy` passes the records of `files` to `writer`; for `--exact`, `sweep` then deletes new keys.
+//! `copy` passes the records of `files` to `writer`; for `--exact` and `--replace`, `sweep` then
+//! deletes new keys. `subscriptions` and `policy` carry over what refers to keyspaces by their ids.
 //!
 //! - The recorded position covers only complete files, so a continued run misses nothing.
 //! - Every write is conditional, so repeating one is harmless, and so is one that arrives late.
@@ -12,12 +13,14 @@ mod retry;
 mod decide;
 mod position;
 mod plan;
+mod subscriptions;
 mod files;
 mod key_index;
 mod writer;
 mod copy;
 mod sweep;
 mod control;
+mod policy;
 mod prepare;
 mod summary;
 mod run;
@@ -49,7 +52,7 @@ pub async fn run(args: RestoreArgs, global: &Global, output: &Output) -> Result<
         let backup = Location::open(&args.source.location).await?;
         let (_, client) = admin::client(global).await?;
         let prepared = prepare::prepare(&client, &client, &backup, &options, output).await?;
-        if options.mode == Mode::Exact && !options.dry_run && !args.yes {
+        if options.deletes_new_keys() && !options.dry_run && !args.yes {
             confirm(&prepared.plan, output).await?;
         }
         Ok::<_, Failure>((client, prepared))
@@ -90,6 +93,7 @@ fn options(args: &RestoreArgs) -> Result<Options, Failure> {
             (true, false) => Mode::InPlace,
             (true, true) => Mode::Exact,
         },
+        replace: args.replace,
         bytes_per_second: args.rate,
         renew_ttl: args.renew_ttl,
         lower_versions: args.lower_versions,
@@ -98,7 +102,7 @@ fn options(args: &RestoreArgs) -> Result<Options, Failure> {
     })
 }
 
-/// Asks before `--exact` discards writes.
+/// Asks before `--exact` or `--replace` discards writes.
 async fn confirm(plan: &Plan, output: &Output) -> Result<(), Failure> {
     let names = plan.names();
     let keys = match &plan.options.prefix[..] {
@@ -112,7 +116,10 @@ async fn confirm(plan: &Plan, output: &Output) -> Result<(), Failure> {
     let name = &names[0];
     let what = format!("this takes back every change to {keys} in {others}keyspace {name}");
     let mismatch = "nothing was changed: that is not the keyspace's name";
-    let next = "see the changes with --dry-run, or pass --yes";
+    let next = match plan.options.replace {
+        true => "pass --yes",
+        false => "see the changes with --dry-run, or pass --yes",
+    };
     prompt::confirm_name(name, &what, next, mismatch, output).await
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::{limits, v1};
 
 use super::access::Erasure;
@@ -250,6 +251,27 @@ impl BackupAdmin {
             async move { node.connection().backup().set_keyspace_closed(request).await }
         });
         KeyspaceState::from_wire(&response.await?.keyspace.unwrap_or_default())
+    }
+
+    /// Fetches the access policy as the API's message, to compare it with that of a backup.
+    /// [`Admin::access`] is for all other uses.
+    pub async fn policy_message(&self) -> Result<v1::Policy, Error> {
+        let admin = &self.admin;
+        let response = admin.call_any(admin.timeout(), false, |node: Arc<Pipeline>| async move {
+            node.connection().access().get_policy(v1::GetPolicyRequest {}).await
+        });
+        Ok(response.await?.policy.unwrap_or_default())
+    }
+
+    /// Adds an entry of a backup's access policy, and returns the cluster's warnings. It takes the
+    /// API's message, so that every field arrives, the hash of a token too. Waits for all nodes.
+    pub async fn restore_policy(&self, change: &Change) -> Result<Vec<String>, Error> {
+        let request = v1::ChangePolicyRequest { change: Some(change.clone()) };
+        let response = self.on_all_nodes(Effect::IdempotentChange, |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().access().change_policy(request).await }
+        });
+        Ok(response.await?.warnings)
     }
 
     /// Sends a request that the controller answers after it has heard from the other nodes.

@@ -198,3 +198,14 @@ async fn a_watch_does_not_resume_in_the_new_cluster() {
     let error = events.try_next().await.expect_err("its version means nothing there");
     assert_eq!(error.kind(), ErrorKind::VersionGone);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_keyspace_is_closed_while_the_cluster_awaits_its_restore() {
+    let cluster = start(3, 4);
+    cluster.close_keyspace("default", 1);
+    let kv = cluster.client().await;
+    let orders = kv.keyspace("orders");
+    assert_eq!(orders.get("a").await.expect_err("closed").kind(), ErrorKind::KeyspaceClosed);
+    let error = orders.scan(..).stream().try_next().await.expect_err("closed");
+    assert_eq!(error.kind(), ErrorKind::KeyspaceClosed);
+}

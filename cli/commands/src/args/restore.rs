@@ -14,8 +14,9 @@ use super::values::Encoding;
         coracle restore s3://b/prod/main --all\n  \
         coracle restore s3://b/prod/main -k users --as users-then --rate 16MiB\n  \
         coracle restore s3://b/prod/main -k users --prefix order/ --in-place --dry-run\n\n\
-        Without --in-place, the keyspaces must be empty or missing. They are closed until every\n\
-        record has been written and read back. If a restore stops, the same command continues it."
+        Without --in-place or --replace, the keyspaces must be empty or missing. Unless in place,\n\
+        they are closed until every record has been written and read back. If a restore stops,\n\
+        the same command continues it."
 )]
 pub struct RestoreArgs {
     /// The backup and its base.
@@ -45,9 +46,12 @@ pub struct RestoreArgs {
     /// Restore although the cluster's clock is behind the backup, so that versions go down
     #[arg(long)]
     pub lower_versions: bool,
-    /// Also add the backup's grants on these keyspaces; with --all, the cluster-wide ones too
+    /// Also add the backup's access policy for these keyspaces; with --all, the whole of it
     #[arg(long)]
     pub with_grants: bool,
+    /// Accept keyspaces that hold keys: close them, and make them equal to the backup
+    #[arg(long, conflicts_with_all = ["in_place", "dry_run"])]
+    pub replace: bool,
     /// Keep the keyspaces open, and bring back only the keys that are absent
     #[arg(long)]
     pub in_place: bool,
@@ -57,7 +61,7 @@ pub struct RestoreArgs {
     /// Count what would change and show a few keys, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask for confirmation of --exact
+    /// Do not ask for confirmation of --exact or --replace
     #[arg(long)]
     pub yes: bool,
 }

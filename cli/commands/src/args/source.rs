@@ -15,6 +15,9 @@ pub struct LocationArgs {
     /// File with a key that decrypts the backup; can be repeated [env: CORACLE_BACKUP_KEYS]
     #[arg(long = "key-file", value_name = "FILE")]
     pub key_files: Vec<PathBuf>,
+    /// With a key, also read bases from before encryption, which anyone can have forged
+    #[arg(long)]
+    pub allow_unencrypted: bool,
 }
 
 /// One base of a backup; by default the newest.
@@ -29,4 +32,7 @@ pub struct SourceArgs {
     /// Use the base with this version, from coracle backup ls (default: the newest)
     #[arg(long, value_name = "VERSION")]
     pub base: Option<u64>,
+    /// Restore or export although the key of a newer base is lost, and with it its erasures
+    #[arg(long)]
+    pub ignore_lost_keys: bool,
 }

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::manifest::Manifest;
@@ -21,6 +22,10 @@ use coracle_backup::{Bucket, Error, Keys};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
+
+use super::source;
+use crate::args::SourceArgs;
+use crate::failure::Failure;
 
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;
@@ -46,6 +51,9 @@ pub(crate) struct Erasures {
     known: BTreeSet<Known>,
     /// Why newer manifests could not be read.
     unread: Vec<Error>,
+    /// The cluster and the encoded access policy of each newer manifest that was read. Like an
+    /// erasure, a revocation holds for older bases too.
+    pub(crate) newer_policies: Vec<(String, Bytes)>,
 }
 
 /// The erased prefixes of one keyspace: by length and hash, the time before which records are
@@ -62,7 +70,7 @@ impl Erasures {
     /// Returns an empty set for a base of this cluster and time.
     pub(crate) fn new(cluster_id: &str, taken_at_ms: u64) -> Erasures {
         let (cluster_id, known, unread) = (cluster_id.to_owned(), BTreeSet::new(), Vec::new());
-        Erasures { cluster_id, taken_at_ms, known, unread }
+        Erasures { cluster_id, taken_at_ms, known, unread, newer_policies: Vec::new() }
     }
 
     /// Reads the erasures of `base`, and of each cluster's newest readable manifest after it, which
@@ -86,6 +94,8 @@ impl Erasures {
             match Base::open(bucket.clone(), &name.folder, keys.clone()).await {
                 Ok(newer) => {
                     erasures.add_manifest(newer.manifest());
+                    let policy = newer.manifest().policy.clone();
+                    erasures.newer_policies.push((name.cluster_id.clone(), policy));
                     read_clusters.insert(name.cluster_id.clone());
                 }
                 Err(error @ Error::Unavailable { .. }) => return Err(error),
@@ -112,6 +122,16 @@ impl Erasures {
                 erased_at_ms: erasure.erased_at_ms,
             })
         }));
+    }
+
+    /// Fails if a newer manifest is intact and only its key is missing.
+    pub(crate) fn check_keys(&self, args: &SourceArgs) -> Result<(), Failure> {
+        let locked = self.unread.iter().find(|error| matches!(error, Error::NoKey { .. }));
+        let Some(error) = locked.filter(|_| !args.ignore_lost_keys) else { return Ok(()) };
+        Err(source::failure("read the erasures of a newer base", error).next(
+            "pass its key with --key-file FILE, and --allow-unencrypted if the selected base has \
+             none; if the key is lost, --ignore-lost-keys goes on, and erased keys may return",
+        ))
     }
 
     /// Returns one line for each manifest whose erasures may be missing.

@@ -64,6 +64,7 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let keyspace = find_keyspace(source.base.manifest(), &args.keyspace)?;
     let erasures = Erasures::read(&source.bucket, &source.keys, &source.bases, &source.base).await;
     let erasures = erasures.map_err(|error| failure("read the erasures", &error))?;
+    erasures.check_keys(&args.source)?;
     erasures.warnings().iter().for_each(|warning| output.note(&printable(warning)));
     let erased = erasures.of(keyspace, None);
     let selection = Selection { keyspace: keyspace.id, prefix: &prefix, erased, now_ms: now_ms() };

@@ -47,7 +47,38 @@ pub struct Source {
 pub async fn open(args: &SourceArgs, output: &Output) -> Result<Source, Failure> {
     let location = Location::open(&args.location).await?;
     let name = location.choose(args, output)?;
-    location.into_source(name).await
+    let source = location.into_source(name).await?;
+    check_current(&source.bases, &source.base, args)?;
+    Ok(source)
+}
+
+/// Refuses a base that was selected by its time if another cluster wrote bases while its own
+/// existed, unless it continues that one. A lost cluster that returns resumes its schedule, so the
+/// newest bases hold stale data. Its successor is not taken instead: that may have been a drill.
+pub fn check_current(bases: &[BaseName], base: &Base, args: &SourceArgs) -> Result<(), Failure> {
+    let manifest = base.manifest();
+    let own = bases.iter().filter(|name| name.cluster_id == manifest.cluster_id);
+    let Some(first_series) = own.map(|name| &name.series).min() else { return Ok(()) };
+    let is_rival = |name: &&BaseName| {
+        name.complete
+            && name.version < manifest.version
+            && name.cluster_id != manifest.cluster_id
+            && name.cluster_id != manifest.continues
+            // The names of series sort by time.
+            && layout::series(name.time_ms(), "") > *first_series
+    };
+    let Some(rival) = bases.iter().rfind(is_rival).filter(|_| args.base.is_none()) else {
+        return Ok(());
+    };
+    let what = format!(
+        "two clusters have written to this backup at the same time, so the newest base may be \
+         stale: the last of cluster {} is {}, and the last of cluster {} is {}",
+        manifest.cluster_id, manifest.version, rival.cluster_id, rival.version
+    );
+    Err(Failure::new(Exit::Precondition, printable(&what)).next(
+        "select one with --base VERSION; stop the cluster that is out of use, and delete its \
+         bases with coracle backup rm",
+    ))
 }
 
 /// Parses a URL from the command line. A relative folder becomes absolute.
@@ -85,6 +116,7 @@ impl Location {
     pub async fn open(args: &LocationArgs) -> Result<Location, Failure> {
         let url = parse_url(&args.url)?;
         let keys = read_keys(&key_files(args, std::env::var_os(KEYS_VARIABLE)))?;
+        let keys = if args.allow_unencrypted { keys.allowing_unencrypted() } else { keys };
         Location::list(&url, keys).await
     }
 
@@ -167,7 +199,8 @@ impl Source {
 
     /// Formats the arguments that select this base in a suggested command, even after newer ones.
     pub fn words(&self, args: &LocationArgs) -> String {
-        format!("{} --base {}", words(self.url(), &args.key_files), self.name.version)
+        let allow = if args.allow_unencrypted { " --allow-unencrypted" } else { "" };
+        format!("{}{allow} --base {}", words(self.url(), &args.key_files), self.name.version)
     }
 }
 

@@ -1,13 +1,17 @@
 //! Defines a restore's calls to the controller as a trait, because the client's in-memory cluster
 //! has no jobs, fences or access policy, and implements it for real clusters.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use coracle_client::admin::access::Grant;
 use coracle_client::admin::{
     BeginRestore, Job, JobKind, OperationId, OperationState, RestoreStep, UpdateRestore,
 };
-use coracle_client::{Client, ErrorKind, Keyspace};
+use coracle_client::{Client, Error, ErrorKind, Keyspace};
 use coracle_proto::credentials::Sha256;
+use coracle_proto::v1;
+use coracle_proto::v1::change_policy_request::Change;
 
 use crate::backup::erasures::Known;
 use crate::failure::Failure;
@@ -19,6 +23,8 @@ pub(super) struct Recorded {
     pub(super) id: OperationId,
     /// What an earlier run recorded; empty if there is none.
     pub(super) position: Bytes,
+    /// The ids of its keyspaces by name, which a node's map may still lack.
+    pub(super) ids: BTreeMap<String, u32>,
 }
 
 /// The controller's part in a restore.
@@ -37,6 +43,15 @@ pub(super) trait Control {
 
     /// Adds grants. Returns the cluster's warnings.
     async fn grant(&self, grants: &[Grant]) -> Result<Vec<String>, Failure>;
+
+    /// Fetches the access policy; `None` if the caller may not.
+    async fn policy(&self) -> Result<Option<v1::Policy>, Failure>;
+
+    /// Changes the access policy. Returns the cluster's warnings.
+    async fn change_policy(&self, change: &Change) -> Result<Vec<String>, Error>;
+
+    /// Switches a keyspace's change log off.
+    async fn switch_log_off(&self, name: &str) -> Result<(), Error>;
 
     /// Returns the handle of a keyspace that is closed with this fence.
     fn fenced(&self, name: &str, fence: u64) -> Keyspace;
@@ -67,7 +82,8 @@ impl Control for Client {
                 _ => failure,
             }
         })?;
-        Ok(begun.job.map(|job| Recorded { id: job.id, position: begun.position }))
+        let ids = begun.keyspaces.into_iter().map(|it| (it.info.name, it.info.id)).collect();
+        Ok(begun.job.map(|job| Recorded { id: job.id, position: begun.position, ids }))
     }
 
     async fn update(&self, update: &UpdateRestore) -> Result<(), Stop> {
@@ -115,6 +131,25 @@ impl Control for Client {
             Failure::change("add the backup's grants", &error).next("leave out --with-grants")
         })?;
         Ok(changed.warnings)
+    }
+
+    async fn policy(&self) -> Result<Option<v1::Policy>, Failure> {
+        let backups = self.admin().backups();
+        match call(|| backups.policy_message()).await {
+            Ok(policy) => Ok(Some(policy)),
+            Err(error) if error.kind() == ErrorKind::NotAllowed => Ok(None),
+            Err(error) => Err(Failure::call("read the access policy", &error)),
+        }
+    }
+
+    async fn change_policy(&self, change: &Change) -> Result<Vec<String>, Error> {
+        let backups = self.admin().backups();
+        call(|| backups.restore_policy(change)).await
+    }
+
+    async fn switch_log_off(&self, name: &str) -> Result<(), Error> {
+        let admin = self.admin();
+        call(|| admin.set_change_log(name, false, false)).await.map(drop)
     }
 
     fn fenced(&self, name: &str, fence: u64) -> Keyspace {

@@ -18,6 +18,7 @@ use super::files::{Download, downloads};
 use super::plan::Plan;
 use super::position::{Counts, Cursor, Position};
 use super::retry::Stop;
+use super::subscriptions::Renumbering;
 use super::task::{blocking, spawn};
 use super::writer::Writer;
 
@@ -43,6 +44,7 @@ pub(super) struct Pass {
     pub(super) writer: Arc<Writer>,
     /// In the order of the plan's keyspaces.
     pub(super) erased: Vec<Erased>,
+    pub(super) renumbering: Renumbering,
     /// Bytes of keys and values done, including those of files in progress.
     pub(super) bytes_done: Arc<AtomicU64>,
 }
@@ -133,6 +135,7 @@ impl Pass {
             bytes += (key.len() + value.len()) as u64;
             let is_erased = self.erased[keyspace].covers(&key, version);
             let expiry = Expiry::of(expires_at_ms, renew_from);
+            let value = self.renumbering.apply(id, &key, value);
             items.push(Item { key, value, expiry, is_erased });
             let continues = matches!(
                 records.peek(),

@@ -49,7 +49,7 @@ pub(super) enum Fate {
     Unchanged,
     /// It keeps another value, because the restore is not exact.
     Changed,
-    /// It keeps what was written during the restore.
+    /// It keeps what was written or deleted during the restore.
     Kept,
     /// Its record has expired since the backup.
     Expired,
@@ -148,6 +148,11 @@ pub(super) fn in_place(
         Some(_) if left_out.is_some() => Step::Delete(entry.version),
         Some(_) => Step::Put(Some(entry.version)),
     }
+}
+
+/// Returns whether a key that is absent now was deleted, given its entry when the restore began.
+pub(super) fn was_deleted(at_start: Option<&Entry>, now_ms: u64) -> bool {
+    at_start.is_some_and(|entry| entry.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms))
 }
 
 impl Step {

@@ -10,6 +10,7 @@ use coracle_client::EntityRule;
 use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_client::admin::{BeginRestore, RestoreKeyspace};
 use coracle_proto::credentials::Sha256;
+use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
 use coracle_proto::v1;
 
 use crate::args::SourceArgs;
@@ -23,7 +24,7 @@ const ORDER_VERSION: u32 = 1;
 /// How a restore treats its keyspaces.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Mode {
-    /// They are empty, and closed until they equal the backup.
+    /// They are closed until they equal the backup.
     Closed,
     /// They stay open, and absent keys come back.
     InPlace,
@@ -40,6 +41,8 @@ pub(super) struct Options {
     pub(super) new_name: Option<String>,
     pub(super) prefix: Bytes,
     pub(super) mode: Mode,
+    /// Whether closed keyspaces may hold keys.
+    pub(super) replace: bool,
     pub(super) bytes_per_second: Option<u64>,
     pub(super) renew_ttl: bool,
     pub(super) lower_versions: bool,
@@ -47,10 +50,27 @@ pub(super) struct Options {
     pub(super) dry_run: bool,
 }
 
+impl Options {
+    /// Returns whether the keys that the backup lacks are deleted.
+    pub(super) fn deletes_new_keys(&self) -> bool {
+        self.mode == Mode::Exact || self.replace
+    }
+
+    /// Returns whether `--all` passes over a keyspace. In place, these would bring back finished
+    /// tasks and removed subscriptions, and double the tasks that are leased.
+    fn skips(&self, name: &str) -> bool {
+        self.keyspace.is_none()
+            && self.mode != Mode::Closed
+            && [QUEUES, SUBSCRIPTIONS].contains(&name)
+    }
+}
+
 /// A keyspace of the backup, and the one that it fills.
 pub(super) struct Selected {
     pub(super) source: v1::Keyspace,
     pub(super) target: RestoreKeyspace,
+    /// Whether the base has only its settings. Keys that it holds here stay.
+    pub(super) is_omitted: bool,
 }
 
 /// The options, applied to one base.
@@ -84,6 +104,18 @@ impl Plan {
             None => self.base.manifest().without.clone(),
             Some(_) => Vec::new(),
         }
+    }
+
+    /// Returns the names of the base's keyspaces that are restored in place only if they are named.
+    pub(super) fn skipped(&self) -> Vec<String> {
+        let names = self.base.manifest().keyspaces.iter().map(|keyspace| keyspace.name.clone());
+        names.filter(|name| self.options.skips(name)).collect()
+    }
+
+    /// Returns whether a closed keyspace must be empty before it is filled.
+    pub(super) fn needs_empty(&self, name: &str) -> bool {
+        let is_filled = |it: &Selected| it.target.name == name && !it.is_omitted;
+        !self.options.replace && self.keyspaces.iter().any(is_filled)
     }
 
     /// Finds a selected keyspace by its id in the backup.
@@ -149,7 +181,7 @@ impl Plan {
     fn fingerprint(&self) -> Sha256 {
         let options = &self.options;
         let choice = (options.source.base, options.source.at_ms);
-        let mode = (options.mode != Mode::Closed, options.mode == Mode::Exact, options.renew_ttl);
+        let mode = (options.mode != Mode::Closed, options.deletes_new_keys(), options.renew_ttl);
         let ids: Vec<u32> = self.keyspaces.iter().map(|selected| selected.source.id).collect();
         let (base, prefix) = (self.base.folder(), &options.prefix[..]);
         let work = (ORDER_VERSION, base, choice, ids, self.names(), prefix, mode);
@@ -174,9 +206,13 @@ impl Plan {
 
 fn select(manifest: &Manifest, options: &Options) -> Result<Vec<Selected>, Failure> {
     let held = || manifest.keyspaces.iter().filter(|it| !manifest.without.contains(&it.name));
+    let is_named =
+        |it: &&v1::Keyspace| options.keyspace.as_ref().is_none_or(|name| *name == it.name);
+    let filled = held().filter(is_named).filter(|it| !options.skips(&it.name));
+    let is_whole = options.keyspace.is_none() && options.mode == Mode::Closed;
+    let omitted = manifest.omitted.iter().filter(|_| is_whole);
     let mut selected = Vec::new();
-    for source in held().filter(|it| options.keyspace.as_ref().is_none_or(|name| *name == it.name))
-    {
+    for (source, is_omitted) in filled.map(|it| (it, false)).chain(omitted.map(|it| (it, true))) {
         let entity_rule =
             EntityRule::from_request(source.entity_rule.as_ref()).map_err(|error| {
                 Failure::failed(printable(&format!(
@@ -187,14 +223,14 @@ fn select(manifest: &Manifest, options: &Options) -> Result<Vec<Selected>, Failu
         let name = options.new_name.clone().unwrap_or_else(|| source.name.clone());
         let history = Duration::from_millis(source.history_ms);
         let target = RestoreKeyspace { name, entity_rule, history };
-        selected.push(Selected { source: source.clone(), target });
+        selected.push(Selected { source: source.clone(), target, is_omitted });
     }
     if selected.is_empty() {
         let names: Vec<&str> = held().map(|keyspace| keyspace.name.as_str()).collect();
         let what = match &options.keyspace {
             Some(name) if manifest.without.contains(name) => format!("leaves out keyspace {name}"),
             Some(name) => format!("has no keyspace {name}, only: {}", names.join(", ")),
-            None => "has no keyspaces".to_owned(),
+            None => "has no keyspaces that --all restores".to_owned(),
         };
         let failure = Failure::failed(printable(&format!("base {} {what}", manifest.version)));
         return Err(failure.next("coracle backup ls lists other bases; choose one with --base"));

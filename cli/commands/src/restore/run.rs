@@ -2,6 +2,7 @@
 //! and finishes or pauses it. A dry run takes the same steps without a job.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +13,7 @@ use coracle_client::admin::access::Erasure;
 use coracle_client::admin::{OperationId, RestoreStep, UpdateRestore};
 use coracle_client::{Client, Version};
 use coracle_proto::credentials::Sha256;
+use coracle_proto::feed_keys::SUBSCRIPTIONS;
 
 use crate::backup::erasures::{Erased, Erasures};
 use crate::failure::{Exit, Failure};
@@ -21,9 +23,11 @@ use crate::quote::printable;
 use super::control::{Control, Recorded};
 use super::copy::{Pass, copy};
 use super::plan::{Mode, Plan};
+use super::policy::{self, Destination};
 use super::position::Position;
 use super::prepare::{Prepared, not_empty, probe};
 use super::retry::{Stop, call};
+use super::subscriptions::Renumbering;
 use super::summary::{self, Stopped, Summary};
 use super::sweep::sweep;
 use super::writer::{Target, Writer};
@@ -48,6 +52,8 @@ struct Run<'a, C> {
     plan: Arc<Plan>,
     /// `None` for a dry run.
     id: Option<OperationId>,
+    /// See [`Recorded::ids`].
+    ids: BTreeMap<String, u32>,
     fence: Cell<u64>,
     position: RefCell<Position>,
     /// Whether the position may be recorded, which tells later runs that the keyspaces were empty.
@@ -105,7 +111,7 @@ impl<'a, C: Control> Run<'a, C> {
     ) -> Result<Self, Failure> {
         let position = match &recorded {
             None => None,
-            Some(Recorded { id, position }) => Position::decode(position).map_err(|error| {
+            Some(Recorded { id, position, .. }) => Position::decode(position).map_err(|error| {
                 let what = format!("cannot read the position of restore {id}: {error}");
                 Failure::failed(what).next("continue it with the release that began it")
             })?,
@@ -116,7 +122,8 @@ impl<'a, C: Control> Run<'a, C> {
             control,
             output,
             plan,
-            id: recorded.map(|recorded| recorded.id),
+            id: recorded.as_ref().map(|recorded| recorded.id),
+            ids: recorded.map(|recorded| recorded.ids).unwrap_or_default(),
             fence: Cell::new(fence),
             bytes_done: Arc::new(AtomicU64::new(position.bytes)),
             position: RefCell::new(position),
@@ -138,26 +145,29 @@ impl<'a, C: Control> Run<'a, C> {
             self.report(RestoreStep::Abandon, &refusal.what).await?;
             return Ok(Err(refusal));
         }
-        let began = Version(self.position.borrow().began);
+        // No other client writes to a closed keyspace, so nothing in it is kept as newer.
+        let began = Version(if self.is_fenced() { u64::MAX } else { self.position.borrow().began });
+        let ids = self.keyspace_ids().await?;
         let writer = Arc::new(Writer::new(&self.plan.options, targets, began));
         tokio::select! {
-            result = self.write(&writer, &mut erasures) => result?,
+            result = self.write(&writer, &ids, &mut erasures) => result?,
             stop = self.keep_reporting() => return Err(stop),
             never = self.show_progress() => match never {},
         }
         let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
-        if with_grants && !grants.is_empty() && self.id.is_some() {
-            for warning in self.control.grant(&grants).await? {
-                self.output.note(&format!("warning: {}", printable(&warning)));
-            }
-        }
+        let cluster_id = self.client.admin().cached_map().cluster_id;
+        let here = Destination { cluster_id: &cluster_id, ids: &ids };
+        let newer = &erasures.newer_policies;
+        let entries = policy::restore(self.control, &self.plan, newer, here, self.output).await?;
         if self.is_fenced() {
+            self.switch_logs_off().await;
             self.hand_over(&erasures).await?;
             if writer.may_write_late() {
                 self.replace_fence().await?;
             }
         }
         self.report(RestoreStep::Finish, "").await?;
+        let subscriptions = self.restored_subscriptions().await;
         let has_new_erasures = self.position.borrow().erasures != self.erased(&erasures).1;
         Ok(Ok(Summary {
             operation: self.id.map(|id| id.0),
@@ -165,13 +175,53 @@ impl<'a, C: Control> Run<'a, C> {
             base: self.plan.version().to_string(),
             keyspaces: self.plan.names(),
             keyspaces_left_out: self.plan.left_out(),
+            keyspaces_skipped: self.plan.skipped(),
+            subscriptions,
             counts: self.position.borrow().counts,
             grants_added: if with_grants { grants.len() } else { 0 },
             grants_left_out: if with_grants { 0 } else { grants.len() },
+            policy_entries_added: if with_grants { entries } else { 0 },
+            policy_entries_left_out: if with_grants { 0 } else { entries },
+            may_have_undone_deletions: writer.may_undo_deletions(),
             erased_meanwhile: has_new_erasures && self.id.is_some(),
             samples: summary::samples(writer.samples()),
             seconds: started.elapsed().as_secs_f64(),
         }))
+    }
+
+    /// Returns the ids of all keyspaces of this cluster by name.
+    async fn keyspace_ids(&self) -> Result<BTreeMap<String, u32>, Failure> {
+        let admin = self.client.admin();
+        let listed = call(|| admin.keyspaces()).await;
+        let listed = listed.map_err(|error| Failure::call("list the keyspaces", &error))?;
+        let mut ids: BTreeMap<_, _> = listed.into_iter().map(|it| (it.name, it.id)).collect();
+        ids.extend(self.ids.clone());
+        Ok(ids)
+    }
+
+    /// Switches off the change logs that were off in the backup. One that stays on loses nothing,
+    /// so a refusal does not keep the keyspaces closed.
+    async fn switch_logs_off(&self) {
+        for selected in self.plan.keyspaces.iter().filter(|it| it.source.change_log_off) {
+            let name = &selected.target.name;
+            if let Err(error) = self.control.switch_log_off(name).await {
+                self.output.note(&printable(&format!(
+                    "warning: the change log of keyspace {name} stays on: {error}"
+                )));
+            }
+        }
+    }
+
+    /// Lists the subscriptions that now miss changes: all if they were restored themselves, and
+    /// otherwise those of the keyspaces that were closed. It is only advice, so errors are ignored.
+    async fn restored_subscriptions(&self) -> Vec<String> {
+        let names = self.plan.names();
+        let has_all = names.iter().any(|name| name == SUBSCRIPTIONS);
+        if !self.is_fenced() || !(has_all || self.plan.options.replace) {
+            return Vec::new();
+        }
+        let listed = self.client.subscriptions().await.unwrap_or_default().into_iter();
+        listed.filter(|it| has_all || names.contains(&it.keyspace)).map(|it| it.name).collect()
     }
 
     fn is_fenced(&self) -> bool {
@@ -206,7 +256,7 @@ impl<'a, C: Control> Run<'a, C> {
                 // All keyspaces share the shards' clocks.
                 self.position.borrow_mut().began = found.version.0;
                 break;
-            } else if found.has_keys {
+            } else if found.has_keys && self.plan.needs_empty(&target.name) {
                 return Ok(Some(not_empty(&target.name)));
             }
         }
@@ -216,7 +266,12 @@ impl<'a, C: Control> Run<'a, C> {
     }
 
     /// Makes all changes to the keys.
-    async fn write(&self, writer: &Arc<Writer>, erasures: &mut Erasures) -> Result<(), Stop> {
+    async fn write(
+        &self,
+        writer: &Arc<Writer>,
+        ids: &BTreeMap<String, u32>,
+        erasures: &mut Erasures,
+    ) -> Result<(), Stop> {
         loop {
             let (erased, hash) = self.erased(erasures);
             if self.is_fenced() && self.position.borrow().erasures != hash {
@@ -224,16 +279,18 @@ impl<'a, C: Control> Run<'a, C> {
                 self.position.replace(Position { erasures: hash.clone(), ..Position::default() });
             }
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
-            copy(Pass { plan, writer: writer.clone(), erased, bytes_done }, &self.position).await?;
+            let renumbering = Renumbering::new(plan.base.manifest(), ids);
+            let pass = Pass { plan, writer: writer.clone(), erased, renumbering, bytes_done };
+            copy(pass, &self.position).await?;
             erasures.add(self.control.erasures().await?.unwrap_or_default());
             // In place, a key with an erased prefix may be a client's by now, and must stay.
             if !self.is_fenced() || self.erased(erasures).1 == hash {
                 break;
             }
         }
-        match self.plan.options.mode {
-            Mode::Exact => sweep(&self.plan, writer, &self.position).await,
-            Mode::Closed | Mode::InPlace => Ok(()),
+        match self.plan.options.deletes_new_keys() {
+            true => sweep(&self.plan, writer, &self.position).await,
+            false => Ok(()),
         }
     }
 
@@ -311,8 +368,8 @@ impl<'a, C: Control> Run<'a, C> {
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             let done = self.bytes_done.load(Ordering::Relaxed);
-            progress.update(|| match self.plan.options.mode {
-                Mode::Exact if done >= all => "looking for keys that the backup lacks".to_owned(),
+            progress.update(|| match self.plan.options.deletes_new_keys() {
+                true if done >= all => "looking for keys that the backup lacks".to_owned(),
                 _ => format!("{} of {}", bytes(done), bytes(all)),
             });
         }

@@ -28,10 +28,22 @@ pub(super) struct Summary {
     /// With `--all`, the keyspaces that the base's cluster had and the base lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) keyspaces_left_out: Vec<String>,
+    /// With `--all` in place, the keyspaces that are restored only if they are named.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) keyspaces_skipped: Vec<String>,
+    /// The subscriptions whose unacknowledged changes are lost.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) subscriptions: Vec<String>,
     #[serde(flatten)]
     pub(super) counts: Counts,
     pub(super) grants_added: usize,
     pub(super) grants_left_out: usize,
+    /// Entries of the access policy besides grants.
+    pub(super) policy_entries_added: usize,
+    pub(super) policy_entries_left_out: usize,
+    /// Whether absent keys came back after the start of a restore in place had left the history.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) may_have_undone_deletions: bool,
     /// Whether keys were erased after the first run of a restore in place began.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) erased_meanwhile: bool,
@@ -89,6 +101,10 @@ impl Summary {
             (counts.expired, format!("{} skipped", count_of(counts.expired, "expired record"))),
             (counts.erased, format!("{} left out", count_of(counts.erased, "erased record"))),
             (self.grants_added as u64, format!("{}{would} added", grants(self.grants_added))),
+            (
+                self.policy_entries_added as u64,
+                format!("{}{would} added", access_settings(self.policy_entries_added)),
+            ),
         ] {
             if number > 0 {
                 text.push_str(&format!(", {what}"));
@@ -132,12 +148,51 @@ impl Summary {
             let grants = grants(self.grants_left_out);
             notes.push(format!("the backup has {grants} that only --with-grants restores"));
         }
+        notes.extend(self.consequences());
+        notes
+    }
+
+    /// Describes what the restore means for access and for the clients that went on working.
+    fn consequences(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.policy_entries_left_out > 0 {
+            notes.push(format!(
+                "warning: the backup has {}, such as revoked keys and audit rules, that only \
+                 --with-grants restores",
+                access_settings(self.policy_entries_left_out)
+            ));
+        }
+        if !self.keyspaces_skipped.is_empty() {
+            notes.push(format!(
+                "skipped {}, where finished tasks and removed subscriptions would return; -k NAME \
+                 restores one",
+                self.keyspaces_skipped.join(" and ")
+            ));
+        }
+        if !self.subscriptions.is_empty() {
+            notes.push(printable(&format!(
+                "warning: a base holds no changes, so these subscriptions have a gap: {}. Catch up \
+                 their consumers by a scan, and for each: coracle subscription seek NAME --now",
+                self.subscriptions.join(", ")
+            )));
+        }
+        if self.may_have_undone_deletions {
+            notes.push(
+                "warning: the restore took longer than the keyspace's history, so keys that were \
+                 deleted meanwhile may be back"
+                    .to_owned(),
+            );
+        }
         notes
     }
 }
 
 fn grants(number: usize) -> String {
     count_of(number as u64, "grant")
+}
+
+fn access_settings(number: usize) -> String {
+    count_of(number as u64, "access setting")
 }
 
 /// A run that has stopped.
@@ -190,13 +245,8 @@ impl Stopped<'_> {
         let repair = "put back a good copy of the object and run the same command";
         let Some(older) = self.older else { return format!("{repair}; there is no older base") };
         let cancel = self.id.map_or(String::new(), |id| format!("coracle operation cancel {id}, "));
-        let empty = match (self.id, self.mode) {
-            (Some(_), Mode::Closed) => {
-                "remove what was written (coracle keyspace delete NAME; for default, coracle \
-                 keyspace open and coracle delete-range), "
-            }
-            _ => "",
-        };
-        format!("{repair}. Or use the base before it: {cancel}{empty}restore with --base {older}")
+        let replace =
+            if self.id.is_some() && self.mode == Mode::Closed { "--replace " } else { "" };
+        format!("{repair}. Or use the base before it: {cancel}restore with {replace}--base {older}")
     }
 }

@@ -1,5 +1,5 @@
-//! Deletes the keys that the backup lacks, for `--exact`, by comparing one scan with the backup's
-//! keys.
+//! Deletes the keys that the backup lacks, for `--exact` and `--replace`, by comparing one scan
+//! with the backup's keys.
 //!
 //! Nothing is deleted before every file has passed its checks. A continued run sweeps from the
 //! start, which is harmless.
@@ -33,7 +33,9 @@ pub(super) async fn sweep(
     let mut index = index_keys(plan).await?;
     // Counted at the end, because a continued run finds these keys again.
     let mut kept = 0;
-    for (selected, target) in plan.keyspaces.iter().zip(&writer.targets) {
+    for (selected, target) in
+        plan.keyspaces.iter().zip(&writer.targets).filter(|(it, _)| !it.is_omitted)
+    {
         let mut scan = KeyScan { target, prefix: &plan.options.prefix, pages: None, last: None };
         while let Some(entries) = scan.next_page().await? {
             let id = selected.source.id;

@@ -3,6 +3,7 @@
 mod fixture;
 mod closed;
 mod in_place;
+mod replacement;
 
 use fixture::parse;
 
@@ -15,6 +16,7 @@ fn incomplete_or_conflicting_arguments_are_rejected() {
         ("-k a --as b-2", "-k a --as b@2"),
         ("-k a --in-place --exact", "-k a --exact"),
         ("-k a --prefix=b", "-k a --prefix="),
+        ("--all --replace", "--all --replace --in-place"),
         ("--all --rate 1MiB", "--all --rate 0"),
     ] {
         assert!(parse(right).is_some(), "{right}");

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Cas, Entry, Error, Keyspace, Outcome, Version};
+use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Outcome, Version};
 use futures_util::future::try_join_all;
 use tokio::sync::Semaphore;
 
@@ -55,6 +55,7 @@ pub(super) struct Writer {
     pacer: Pacer,
     permits: Semaphore,
     may_write_late: AtomicBool,
+    may_undo_deletions: AtomicBool,
     samples: Mutex<Samples>,
 }
 
@@ -109,6 +110,7 @@ impl Writer {
             pacer: Pacer::new(options.bytes_per_second),
             permits: Semaphore::new(WRITES_IN_FLIGHT_MAX),
             may_write_late: AtomicBool::new(false),
+            may_undo_deletions: AtomicBool::new(false),
             samples: Mutex::default(),
         }
     }
@@ -116,6 +118,11 @@ impl Writer {
     /// Returns whether a write had an unknown outcome, so that it may still be on its way.
     pub(super) fn may_write_late(&self) -> bool {
         self.may_write_late.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether absent keys came back after the restore's start had left the history.
+    pub(super) fn may_undo_deletions(&self) -> bool {
+        self.may_undo_deletions.load(Ordering::Relaxed)
     }
 
     /// Returns the keys that a dry run has collected.
@@ -138,10 +145,51 @@ impl Writer {
                 let (began, now_ms) = (self.began, target.now_ms());
                 let began = (self.mode == Mode::Exact).then_some(began);
                 let pairs = items.iter().zip(&entries);
-                pairs.map(|(item, it)| decide::in_place(item, it.as_ref(), began, now_ms)).collect()
+                let mut steps: Vec<Step> = pairs
+                    .map(|(item, it)| decide::in_place(item, it.as_ref(), began, now_ms))
+                    .collect();
+                self.keep_deletions(target, &items, &mut steps).await?;
+                steps
             }
         };
         self.apply_all(target, &items, &steps).await
+    }
+
+    /// Leaves absent the keys that were deleted since the restore began. An absent key has no
+    /// version, so only a read at the start shows that.
+    async fn keep_deletions(
+        &self,
+        target: &Target,
+        items: &[Item],
+        steps: &mut [Step],
+    ) -> Result<(), Failure> {
+        let absent: Vec<usize> =
+            (0..steps.len()).filter(|at| steps[*at] == Step::Put(None)).collect();
+        if absent.is_empty() {
+            return Ok(());
+        }
+        let keys: Vec<Bytes> = absent.iter().map(|at| items[*at].key.clone()).collect();
+        let mut retries = Retries::new();
+        let entries = loop {
+            let error = match target.handle.multi_get(keys.clone()).at(self.began).await {
+                Ok(entries) => break entries,
+                Err(error) => error,
+            };
+            if error.kind() == ErrorKind::VersionGone {
+                self.may_undo_deletions.store(true, Ordering::Relaxed);
+                return Ok(());
+            }
+            if let Err(error) = retries.after(error).await {
+                return Err(Failure::call(format!("read keyspace {}", target.name), &error));
+            }
+        };
+        let now_ms = target.now_ms();
+        for (at, entry) in absent.into_iter().zip(entries) {
+            if decide::was_deleted(entry.as_ref(), now_ms) {
+                steps[at] = Step::Done(Fate::Kept);
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the rate allows these records.

@@ -159,8 +159,8 @@ pub(super) fn cancel(restores: &mut Restores, id: u64, now_ms: u64) -> Option<v1
     let message = match restore.job.keyspaces.as_slice() {
         _ if restore.is_in_place() => "cancelled; the keys restored so far stay".to_owned(),
         [name] if name == DEFAULT_KEYSPACE_NAME => format!(
-            "cancelled; keyspace {name} stays closed and incomplete: {again}, or coracle keyspace \
-             open {name} and delete its keys"
+            "cancelled; keyspace {name} stays closed and incomplete: {again}, or restore \
+             another base with --replace"
         ),
         [name] => format!(
             "cancelled; keyspace {name} stays closed and incomplete: {again}, or: coracle keyspace \

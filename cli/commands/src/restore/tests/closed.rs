@@ -84,7 +84,7 @@ async fn a_damaged_file_is_named_and_the_same_base_is_continued_after_its_repair
     fixture.add_base(2, users(100, "wanted"));
     let file = fixture.file(2, 9);
     let good = fixture.buckets.object(&file).unwrap();
-    fixture.buckets.insert(&file, good.slice(1..));
+    fixture.buckets.insert(&file, vec![0_u8; good.len()]);
     let failure = fixture.restore("-k users").await.unwrap_err();
     assert!(failure.what.contains(&file) && failure.what.ends_with("stays closed"), "{failure:?}");
     assert!(failure.next.unwrap().ends_with(&format!("--base {}", fixture.hour(1) << 16)));
@@ -97,6 +97,36 @@ async fn a_damaged_file_is_named_and_the_same_base_is_continued_after_its_repair
     assert_eq!(fixture.restore("-k users").await.unwrap().counts.restored, 100);
     let values: Vec<String> = fixture.contents("users").await.into_values().collect();
     assert_eq!(values, ["wanted"; 100]);
+}
+
+#[tokio::test]
+async fn a_missing_or_cut_file_is_found_before_anything_changes() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(100, "older"));
+    fixture.add_base(2, users(100, "newer"));
+    let (file, older) = (fixture.file(2, 9), format!("--base {}", fixture.hour(1) << 16));
+    let good = fixture.buckets.remove(&file).unwrap();
+    for _ in ["missing", "cut"] {
+        let failure = fixture.restore("--all").await.unwrap_err();
+        assert!(failure.exit == Exit::Unhealthy && failure.what.contains(&file), "{failure:?}");
+        assert!(failure.next.unwrap().ends_with(&older) && fixture.fences.borrow().is_empty());
+        fixture.buckets.insert(&file, good.slice(1..));
+    }
+    fixture.restore("-k orders").await.expect("it needs no such file");
+    assert_eq!(fixture.restore(&format!("--all {older}")).await.unwrap().counts.restored, 100);
+}
+
+#[tokio::test]
+async fn replacing_makes_a_keyspace_with_keys_equal_to_the_backup() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(5, "a"));
+    for key in ["03", "new"] {
+        fixture.put("users", key, "b").await;
+    }
+    let counts = fixture.restore("--all --replace").await.unwrap().counts;
+    assert_eq!((counts.restored, counts.deleted, counts.kept), (5, 1, 0));
+    let values: Vec<String> = fixture.contents("users").await.into_values().collect();
+    assert_eq!(values, ["a"; 5]);
 }
 
 #[tokio::test]

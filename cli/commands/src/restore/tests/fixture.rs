@@ -13,9 +13,10 @@ use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, MemoryBuckets, catalog, l
 use coracle_client::admin::access::Grant;
 use coracle_client::admin::{BeginRestore, OperationId, RestoreStep, UpdateRestore};
 use coracle_client::testing::FakeCluster;
-use coracle_client::{Client, EntityRule, KeyValue, Keyspace};
+use coracle_client::{Client, EntityRule, Error, KeyValue, Keyspace};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::v1;
+use coracle_proto::v1::change_policy_request::Change;
 use futures_util::TryStreamExt;
 use tokio::sync::Notify;
 
@@ -55,6 +56,11 @@ pub(super) struct Fixture {
     pub(super) fences: RefCell<Vec<u64>>,
     pub(super) grants: RefCell<Vec<Grant>>,
     pub(super) erasures: RefCell<Vec<Known>>,
+    /// The cluster's policy, which `changes` do not alter.
+    pub(super) policy: RefCell<v1::Policy>,
+    pub(super) changes: RefCell<Vec<Change>>,
+    /// The keyspaces whose change log was switched off.
+    pub(super) logs_off: RefCell<Vec<String>>,
     /// Ctrl-C follows the next report of this step, which is recorded unless it is the last one.
     pub(super) interrupt_at: Cell<Option<RestoreStep>>,
     pub(super) is_cancelled: Cell<bool>,
@@ -75,6 +81,11 @@ pub(super) fn record(keyspace: u32, key: &str, value: &str) -> Record {
 /// Returns the records `00` to `count - 1` of `users`.
 pub(super) fn users(count: usize, value: &str) -> Vec<Record> {
     (0..count).map(|number| record(USERS, &format!("{number:02}"), value)).collect()
+}
+
+pub(super) fn keyspace(id: u32, name: &str) -> v1::Keyspace {
+    let entity_rule = Some(EntityRule::Whole.into());
+    v1::Keyspace { id, name: name.to_owned(), entity_rule, ..v1::Keyspace::default() }
 }
 
 pub(super) fn scope(id: u32, name: &str) -> Option<v1::KeyspaceRef> {
@@ -110,6 +121,9 @@ impl Fixture {
             fences: RefCell::default(),
             grants: RefCell::default(),
             erasures: RefCell::default(),
+            policy: RefCell::default(),
+            changes: RefCell::default(),
+            logs_off: RefCell::default(),
             interrupt_at: Cell::default(),
             is_cancelled: Cell::default(),
             interrupt: Notify::new(),
@@ -138,9 +152,16 @@ impl Fixture {
         self.add_base_with(hour, records, Manifest::default());
     }
 
-    /// Writes a base with the grants and erasures of `rest`. The records go to the arcs in turn.
+    /// Writes a base with the further keyspaces and the other fields of `rest`. If that names a
+    /// cluster, its series begins in this hour. The records go to the arcs in turn.
     pub(super) fn add_base_with(&self, hour: u64, mut records: Vec<Record>, rest: Manifest) {
-        let (folder, keys, mut arcs) = (self.folder(hour), Keys::default(), Vec::new());
+        let (cluster_id, begun) = match rest.cluster_id.as_str() {
+            "" => (CLUSTER.to_owned(), 0),
+            other => (other.to_owned(), hour),
+        };
+        let series = layout::series(self.hour(begun), &cluster_id);
+        let folder = layout::base(&series, self.hour(hour) << 16);
+        let (keys, mut arcs) = (Keys::default(), Vec::new());
         let put = |name: &str, bytes| self.buckets.insert(&self.bucket.url().object(name), bytes);
         records.sort_by_key(|record| (record.keyspace, record.key.clone()));
         for arc in 0..ARCS {
@@ -161,17 +182,13 @@ impl Fixture {
             put(&object.name, bytes);
             arcs.push(ArcEntry::new(arc + 1, arc, (arc + 1) % ARCS, object, &list));
         }
-        let keyspace = |id, name: &str| v1::Keyspace {
-            id,
-            name: name.to_owned(),
-            entity_rule: Some(EntityRule::Whole.into()),
-            ..v1::Keyspace::default()
-        };
+        let mut keyspaces = vec![keyspace(USERS, "users"), keyspace(ORDERS, "orders")];
+        keyspaces.extend(rest.keyspaces.iter().cloned());
         let manifest = Manifest {
-            cluster_id: CLUSTER.to_owned(),
+            cluster_id,
             version: self.hour(hour) << 16,
             taken_at_ms: self.hour(hour),
-            keyspaces: vec![keyspace(USERS, "users"), keyspace(ORDERS, "orders")],
+            keyspaces,
             arcs,
             ..rest
         };
@@ -224,7 +241,7 @@ impl Control for Fixture {
             *job = Some((request.clone(), position.get_or_insert_default().clone()));
             self.fences.borrow_mut().push(request.fence);
         }
-        Ok(position.map(|position| Recorded { id: OperationId(1), position }))
+        Ok(position.map(|position| Recorded { id: OperationId(1), position, ids: BTreeMap::new() }))
     }
 
     async fn update(&self, update: &UpdateRestore) -> Result<(), Stop> {
@@ -255,6 +272,21 @@ impl Control for Fixture {
     async fn grant(&self, grants: &[Grant]) -> Result<Vec<String>, Failure> {
         self.grants.borrow_mut().extend_from_slice(grants);
         Ok(Vec::new())
+    }
+
+    async fn policy(&self) -> Result<Option<v1::Policy>, Failure> {
+        Ok(Some(self.policy.borrow().clone()))
+    }
+
+    async fn change_policy(&self, change: &Change) -> Result<Vec<String>, Error> {
+        assert!(self.job.borrow().is_some(), "the policy comes before the opening");
+        self.changes.borrow_mut().push(change.clone());
+        Ok(Vec::new())
+    }
+
+    async fn switch_log_off(&self, name: &str) -> Result<(), Error> {
+        self.logs_off.borrow_mut().push(name.to_owned());
+        Ok(())
     }
 
     fn fenced(&self, name: &str, _fence: u64) -> Keyspace {

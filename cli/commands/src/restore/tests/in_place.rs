@@ -1,15 +1,18 @@
 //! Tests restores into open keyspaces.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::Version;
+use coracle_backup::manifest::Manifest;
 use coracle_client::admin::RestoreStep;
 use coracle_client::testing::{Act, FakeCluster, Refusal};
+use coracle_client::{EntityRule, Version};
 use coracle_proto::credentials::Sha256;
 
-use super::fixture::{Fixture, ORDERS, parse, record, users};
+use super::fixture::{Fixture, ORDERS, keyspace, parse, record, users};
 use crate::backup::erasures::Known;
+use crate::failure::Exit;
 use crate::restore::decide::{Expiry, Item, Step};
 use crate::restore::position::{Counts, Position};
 use crate::restore::sweep::sweep;
@@ -74,6 +77,51 @@ async fn a_continued_run_keeps_what_was_written_since_the_first_began() {
     let counts = fixture.restore("-k users --in-place --exact").await.unwrap().counts;
     assert_eq!((counts.reverted, counts.deleted, counts.kept), (2, 2, 2));
     assert_eq!(new_keys(&fixture).await, ["30", "3new"]);
+}
+
+#[tokio::test]
+async fn a_deletion_since_the_start_is_kept_while_the_history_shows_it() {
+    for has_history in [true, false] {
+        let fixture = changed(Fixture::new().await).await;
+        fixture.interrupt_at.set(Some(RestoreStep::Progress));
+        fixture.restore("-k users --in-place --exact").await.unwrap_err();
+        fixture.client.keyspace("users").delete("30").await.unwrap();
+        if !has_history {
+            fixture.cluster.advance(Duration::from_secs(90));
+        }
+        let summary = fixture.restore("-k users --in-place --exact").await.unwrap();
+        let contents = fixture.contents("users").await;
+        assert!(contents.contains_key("10"));
+        assert_eq!(contents.contains_key("30"), !has_history);
+        assert_eq!(summary.may_have_undone_deletions, !has_history);
+    }
+}
+
+#[tokio::test]
+async fn an_unfinished_restore_of_an_outdated_base_continues_only_if_that_is_named() {
+    let fixture = changed(Fixture::new().await).await;
+    fixture.interrupt_at.set(Some(RestoreStep::Progress));
+    fixture.restore("-k users --in-place --exact").await.unwrap_err();
+    fixture.put("users", "30", "meanwhile").await;
+    fixture.add_base(2, users(40, "newer"));
+    let refused = fixture.restore("-k users --in-place --exact").await.unwrap_err();
+    let base = format!("--base {}", fixture.hour(1) << 16);
+    assert_eq!(refused.exit, Exit::Precondition);
+    assert!(refused.next.unwrap().contains(&base));
+    fixture.restore(&format!("-k users --in-place --exact {base}")).await.unwrap();
+    assert_eq!(new_keys(&fixture).await, ["30"]);
+}
+
+#[tokio::test]
+async fn finished_tasks_return_only_if_their_keyspace_is_named() {
+    let fixture = Fixture::new().await;
+    fixture.cluster.create_keyspace("queues", EntityRule::Whole);
+    let rest = Manifest { keyspaces: vec![keyspace(8, "queues")], ..Manifest::default() };
+    fixture.add_base_with(1, [users(5, "a"), vec![record(8, "pay/due/1", "task")]].concat(), rest);
+    let summary = fixture.restore("--all --in-place").await.unwrap();
+    assert_eq!(summary.counts.restored, 5);
+    assert!(summary.notes()[0].starts_with("skipped queues"));
+    assert_eq!(fixture.restore("-k queues --in-place").await.unwrap().counts.restored, 1);
 }
 
 #[tokio::test]

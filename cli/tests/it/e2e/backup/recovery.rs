@@ -110,13 +110,15 @@ async fn restore_as_shown(site: &mut Site) {
     let cluster = site.json(&format!("{} --timeout 50s", command("initCommand"))).await;
     assert!(cluster["clusterId"].is_string() && cluster["clusterId"] != shown["clusterId"]);
     site.assert_closed("default").await;
+    site.expect("queue create early", 8).await;
 
     let restored = site.json(command("restoreCommand")).await;
-    assert_eq!(restored["keyspaces"], json!(["default", "users"]));
+    assert_eq!(restored["keyspaces"], json!(["default", "users", "cache"]));
     assert_eq!(restored["restored"], DEFAULT + USERS + LARGE);
     assert_eq!(site.operation(&restored["operation"]).await["state"], "done");
     let users = site.keyspace("users").await.unwrap();
     let settings = json!([users["state"], users["entity"], users["historyMs"]]);
     assert_eq!(settings, json!(["open", "delimiter:/", 7_200_000]));
-    assert_eq!(site.keyspace("cache").await, None);
+    assert_eq!(site.keyspace("cache").await.unwrap()["state"], "open");
+    assert_eq!(site.live("cache").await.count(), 0);
 }

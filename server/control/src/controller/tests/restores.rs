@@ -330,3 +330,19 @@ async fn erasures_of_a_backup_replace_no_later_ones() {
     let listed = controller.records.list_erasures(Bytes::new()).await.unwrap();
     assert_eq!(listed.erasures, [erasure(1, 9), erasure(2, 5), erasure(3, 5)]);
 }
+
+#[tokio::test]
+async fn a_cluster_that_began_closed_gets_its_first_keyspaces_from_a_restore() {
+    let fence = coracle_proto::shard_map::FIRST_FENCE;
+    let keyspaces = vec![v1::Keyspace { id: 1, fence, ..keyspace("default") }];
+    let cluster = Arc::new(Cluster::default());
+    let (controller, _) =
+        start_with(v1::ShardMap { keyspaces, ..first_map() }, cluster.clone()).await;
+    controller.set_data_plane(cluster);
+    let name = "queues".to_owned();
+    let create = v1::CreateKeyspaceRequest { name, validate_only: true, ..Default::default() };
+    let create = Bytes::from(create.encode_to_vec());
+    assert_eq!(controller.handle_create_keyspace(create.clone()).await.reason, "KEYSPACE_CLOSED");
+    begin(&controller, &request("default", 5)).await.unwrap();
+    assert_ne!(controller.handle_create_keyspace(create).await.reason, "KEYSPACE_CLOSED");
+}

@@ -1,0 +1,177 @@
+//! Tests what a cluster needs to replace a lost one, besides the records.
+
+use bytes::Bytes;
+use coracle_backup::data::Record;
+use coracle_backup::manifest::Manifest;
+use coracle_client::EntityRule;
+use coracle_client::admin::access::{Grant, Role};
+use coracle_proto::v1::change_policy_request::Change;
+use coracle_proto::v1::{self, AccessMode};
+use prost::Message;
+
+use super::fixture::{Fixture, ORDERS, USERS, keyspace, record, scope, users};
+use crate::failure::Exit;
+
+fn revoked(hash: &'static str) -> v1::RevokedKey {
+    v1::RevokedKey { key_hash: hash.into(), ..Default::default() }
+}
+
+fn token(id: &str) -> v1::Token {
+    v1::Token { id: id.to_owned(), hash: "hash".into(), ..Default::default() }
+}
+
+fn limit(name: &str, keyspace: Option<v1::KeyspaceRef>) -> v1::Limit {
+    v1::Limit { name: name.to_owned(), keyspace, bytes_per_second: 9, ..Default::default() }
+}
+
+fn audit(keyspace: Option<v1::KeyspaceRef>) -> v1::AuditRule {
+    v1::AuditRule { keyspace, reads: true, writes: false }
+}
+
+fn issuer() -> v1::Issuer {
+    v1::Issuer { name: "k8s".to_owned(), ..Default::default() }
+}
+
+fn policy() -> v1::Policy {
+    v1::Policy {
+        mode: AccessMode::Enforced.into(),
+        tokens: vec![token("a")],
+        issuers: vec![issuer()],
+        limits: vec![limit("all", scope(0, "*")), limit("own", scope(USERS, "users"))],
+        revoked: vec![revoked("bob")],
+        // The second rule is that of a deleted keyspace.
+        audit_rules: vec![audit(scope(USERS, "users")), audit(scope(3, "orders"))],
+        ..Default::default()
+    }
+}
+
+fn with_policy(policy: &v1::Policy) -> Manifest {
+    Manifest { policy: policy.encode_to_vec().into(), ..Manifest::default() }
+}
+
+#[tokio::test]
+async fn the_whole_policy_comes_with_all_keyspaces_and_a_part_with_one() {
+    let fixture = Fixture::new().await;
+    fixture.add_base_with(1, Vec::new(), with_policy(&policy()));
+    let summary = fixture.restore("--all").await.unwrap();
+    assert!(summary.notes()[0].contains("7 access settings") && fixture.changes.take().is_empty());
+
+    fixture.restore("--all --with-grants").await.unwrap();
+    let whole = [
+        Change::RevokeKey(revoked("bob")),
+        Change::SetAudit(audit(scope(0, "users"))),
+        Change::SetLimit(limit("all", scope(0, "*"))),
+        Change::SetLimit(limit("own", scope(0, "users"))),
+        Change::SetIssuer(issuer()),
+        Change::AddToken(token("a")),
+        Change::Mode(AccessMode::Enforced.into()),
+    ];
+    assert_eq!(fixture.changes.take(), whole);
+
+    fixture.restore("-k users --as then --with-grants").await.unwrap();
+    let part = [
+        Change::RevokeKey(revoked("bob")),
+        Change::SetAudit(audit(scope(0, "then"))),
+        Change::SetLimit(limit("own", scope(0, "then"))),
+    ];
+    assert_eq!(fixture.changes.take(), part);
+}
+
+#[tokio::test]
+async fn the_clusters_own_entries_and_its_stricter_mode_stay() {
+    let fixture = Fixture::new().await;
+    let limits = vec![limit("all", scope(0, "*"))];
+    let own = v1::Policy { limits, audit_rules: Vec::new(), ..policy() };
+    let backed_up = v1::Policy { mode: AccessMode::Open.into(), ..own.clone() };
+    fixture.add_base_with(1, Vec::new(), with_policy(&backed_up));
+    fixture.policy.replace(own);
+    fixture.restore("--all --with-grants").await.unwrap();
+    assert!(fixture.changes.take().is_empty());
+}
+
+#[tokio::test]
+async fn an_older_base_brings_back_no_credential_that_was_withdrawn_later() {
+    let fixture = Fixture::new().await;
+    let older = v1::Policy { tokens: vec![token("stolen")], ..Default::default() };
+    let (tokens, keys) = (vec![token("new")], vec![revoked("bob")]);
+    let newer = v1::Policy { tokens, revoked: keys, ..Default::default() };
+    fixture.add_base_with(1, Vec::new(), with_policy(&older));
+    fixture.add_base_with(2, Vec::new(), with_policy(&newer));
+    let flags = format!("--all --with-grants --base {}", fixture.hour(1) << 16);
+    fixture.restore(&flags).await.unwrap();
+    let expected = [Change::RevokeKey(revoked("bob")), Change::AddToken(token("new"))];
+    assert_eq!(fixture.changes.take(), expected);
+}
+
+#[tokio::test]
+async fn an_omitted_keyspace_gets_its_settings_and_grants_and_keeps_its_keys() {
+    let fixture = Fixture::new().await;
+    let grant = v1::Grant {
+        principal: "cert:a".to_owned(),
+        role: v1::Role::Read.into(),
+        keyspace: scope(9, "then"),
+        ..Default::default()
+    };
+    let omitted = vec![v1::Keyspace { change_log_off: true, ..keyspace(9, "then") }];
+    let (without, grants) = (vec!["then".to_owned()], vec![grant]);
+    fixture.add_base_with(
+        1,
+        Vec::new(),
+        Manifest { without, omitted, grants, ..Manifest::default() },
+    );
+    fixture.put("then", "live", "a").await;
+    for flags in ["--all --with-grants", "--all --with-grants --replace"] {
+        assert_eq!(fixture.restore(flags).await.unwrap().keyspaces, ["orders", "users", "then"]);
+        assert_eq!(fixture.grants.take(), [Grant::new("cert:a", Role::Read, "then")]);
+        assert_eq!(fixture.logs_off.take(), ["then"]);
+        assert_eq!(fixture.contents("then").await.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn subscriptions_follow_their_keyspace_unless_it_was_deleted_before() {
+    let fixture = Fixture::new().await;
+    fixture.cluster.create_keyspace("subscriptions", EntityRule::Delimiter(b'/'));
+    let settings = |keyspace_id| {
+        let keyspace = "orders".to_owned();
+        v1::SubscriptionRecord { keyspace, keyspace_id, keep_ms: 5, ..Default::default() }
+    };
+    let stored =
+        |key: &str, id| Record { value: settings(id).encode_to_vec().into(), ..record(8, key, "") };
+    let records = vec![stored("mailer/settings", ORDERS), stored("orphan/settings", 3)];
+    let rest = Manifest { keyspaces: vec![keyspace(8, "subscriptions")], ..Manifest::default() };
+    fixture.add_base_with(1, records, rest);
+    fixture.restore("--all").await.unwrap();
+
+    let listed = fixture.client.admin().keyspaces().await.unwrap();
+    let orders = listed.iter().find(|it| it.name == "orders").unwrap().id;
+    assert_ne!(orders, ORDERS);
+    for (key, id) in [("mailer/settings", orders), ("orphan/settings", 0)] {
+        let entry = fixture.client.keyspace("subscriptions").get(key).await.unwrap().unwrap();
+        assert_eq!(entry.value, Bytes::from(settings(id).encode_to_vec()), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn the_newest_base_is_refused_if_a_lost_cluster_has_returned() {
+    let fixture = Fixture::new().await;
+    let successor = || Manifest {
+        cluster_id: "next".to_owned(),
+        continues: "source".to_owned(),
+        ..Manifest::default()
+    };
+    let chosen = async |flags: &str| fixture.prepare(flags).await.map(|it| it.plan.version() >> 16);
+    fixture.add_base(1, users(1, "stale"));
+    fixture.add_base_with(2, users(1, "current"), successor());
+    assert_eq!(chosen("--all").await.unwrap(), fixture.hour(2));
+
+    fixture.add_base(3, users(1, "stale"));
+    fixture.add_base(4, users(1, "stale"));
+    let (refused, current) = (chosen("--all").await.unwrap_err(), fixture.hour(2) << 16);
+    assert_eq!(refused.exit, Exit::Precondition);
+    assert!(refused.what.ends_with(&format!("cluster next is {current}")), "{refused:?}");
+    assert_eq!(chosen(&format!("--all --base {current}")).await.unwrap(), fixture.hour(2));
+
+    fixture.add_base_with(5, users(1, "current"), successor());
+    assert_eq!(chosen("--all").await.unwrap(), fixture.hour(5));
+}
