@@ -1,19 +1,25 @@
 //! Creates and updates keyspaces in the records.
 //!
 //! `reconcile::keyspaces` propagates their settings to the groups.
+//!
+//! Cursors, snapshots and requests name a keyspace without its id. So one that may have the name of
+//! a deleted one refuses the versions and request ids from before its creation.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME};
+use coracle_proto::shard_map::{
+    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, NodeId, SYSTEM_KEYSPACE_NAME,
+};
 use coracle_proto::{formats, peer, v1};
+use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::{join, join_all};
 use peer::cluster_command::Kind;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::controller::Controller;
 use crate::keyspace_settings::adopt_settings;
@@ -22,6 +28,9 @@ use crate::reply::refused;
 
 /// Wait for a node to propose changed settings.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Wait for all shards to fix a new keyspace's first version. Beyond it the controller's clock
+/// gives the version, so that a shard without a quorum does not prevent the creation.
+const FIX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Controller {
     /// Creates a keyspace through the controller. Callable on any node.
@@ -53,12 +62,13 @@ impl Controller {
         if !validate_only && let Err(error) = self.publisher.publish_deletions().await {
             return self.reply(Err(error));
         }
+        let fixed = if validate_only { None } else { self.fix_first_version(&request.name).await };
         let (mut created, mut unaware) = (None, None);
         let changed = self.records.change(|map, ids| {
             let requested = requested_history(request.has_history, request.history_ms);
             let whole =
                 v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
-            let keyspace = v1::Keyspace {
+            let mut keyspace = v1::Keyspace {
                 id: ids.next_keyspace,
                 name: request.name.clone(),
                 entity_rule: request.entity_rule.or(Some(whole)),
@@ -84,6 +94,9 @@ impl Controller {
             if unaware.is_some() {
                 return Ok(false);
             }
+            let now_ms = self.records.checked_now_ms();
+            (keyspace.readable_from, keyspace.retries_from_ms) =
+                floors(map, ids.next_keyspace, fixed, now_ms);
             ids.next_keyspace += 1;
             map.keyspaces.push(keyspace.clone());
             created = Some(keyspace);
@@ -98,20 +111,23 @@ impl Controller {
         self.keyspace_reply(map, created, validate_only, why).await
     }
 
+    /// Fixes a version on all shards, if a keyspace may be about to get a deleted one's name.
+    /// No version of that one is higher, and no later write or scan gets a lower one.
+    async fn fix_first_version(&self, name: &str) -> Option<u64> {
+        let records = self.records.load().await.ok()?;
+        let exists = records.map.keyspaces.iter().any(|keyspace| keyspace.name == name);
+        if exists || !has_deleted_any(&records.map, records.ids.next_keyspace) {
+            return None;
+        }
+        let fixing = self.restore.started_data_plane().ok()?.fix_version(Vec::new(), 0);
+        Some(timeout(FIX_TIMEOUT, fixing).await.ok()?.ok()?.version)
+    }
+
     pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> peer::CommandDone {
         let request = match v1::UpdateKeyspaceRequest::decode(body) {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
         };
-        if request.change_log_off == Some(true) && self.is_subscribed(&request.name) {
-            let error = format!(
-                "keyspace {} has a subscription, which needs its change log: remove it with \
-                 `coracle subscription rm`, and try again some seconds later",
-                request.name
-            );
-            let reason = Reason::InvalidArgument.as_str().to_owned();
-            return peer::CommandDone { error, reason, ..Default::default() };
-        }
         let mut updated = None;
         let changed = self.records.change(|map, _| {
             let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
@@ -143,16 +159,6 @@ impl Controller {
             self.propagate_settings(&map).await;
         }
         reply
-    }
-
-    /// Returns whether the most recent local replica keeps a keyspace's changes for a subscription.
-    /// It can miss one, whose members then get an error.
-    fn is_subscribed(&self, name: &str) -> bool {
-        let id = self.map.current().and_then(|map| map.keyspace(name).map(|it| it.id.0));
-        let groups = self.host.groups().into_iter().filter(|group| group.shard() != META_SHARD);
-        let newest = groups.max_by_key(|group| group.clock());
-        let holds = newest.map(|group| group.holds()).unwrap_or_default();
-        holds.iter().any(|hold| Some(hold.keyspace) == id && !hold.is_for_watches())
     }
 
     /// Builds the reply to a keyspace change. `why` is the message if the change itself was
@@ -200,6 +206,24 @@ impl Controller {
     }
 }
 
+/// Returns whether the cluster has ever deleted a keyspace. It does not keep their names.
+fn has_deleted_any(map: &v1::ShardMap, next_id: u32) -> bool {
+    let is_created = |keyspace: &&v1::Keyspace| keyspace.id > DEFAULT_KEYSPACE.0;
+    let live = map.keyspaces.iter().filter(is_created).filter(|keyspace| may_change(keyspace));
+    live.count() < next_id.saturating_sub(DEFAULT_KEYSPACE.0 + 1) as usize
+}
+
+/// Returns `readable_from` and `retries_from_ms` for a new keyspace. `fixed` is a version that all
+/// shards have just fixed, and `now_ms` is 0 while the clock is out of bounds.
+fn floors(map: &v1::ShardMap, next_id: u32, fixed: Option<u64>, now_ms: u64) -> (u64, u64) {
+    if !has_deleted_any(map, next_id) {
+        return (0, 0);
+    }
+    // A deleted keyspace stays in the map for longer than any request's deadline.
+    let is_recent = map.keyspaces.iter().any(|it| it.name.starts_with(DELETED_KEYSPACE_PREFIX));
+    (fixed.unwrap_or(HybridTime::at_ms(now_ms).0), if is_recent { now_ms } else { 0 })
+}
+
 /// Returns false for the system keyspace and for deleted ones.
 fn may_change(keyspace: &v1::Keyspace) -> bool {
     keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
@@ -212,4 +236,26 @@ pub(crate) fn decode_keyspace(body: Bytes) -> Result<v1::Keyspace, peer::Command
 /// Returns the requested history retention, if any.
 fn requested_history(has_history: bool, history_ms: u64) -> Option<u64> {
     (has_history || history_ms > 0).then_some(history_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_keyspace_refuses_what_may_be_meant_for_a_deleted_one() {
+        let floors_after = |name: &str, next_id, fixed| {
+            let keyspace = |(id, name): (u32, &str)| v1::Keyspace {
+                id,
+                name: name.to_owned(),
+                ..Default::default()
+            };
+            let keyspaces = [(0, "system"), (1, "default"), (2, name)].map(keyspace).to_vec();
+            floors(&v1::ShardMap { keyspaces, ..Default::default() }, next_id, fixed, 50)
+        };
+        assert_eq!(floors_after("orders", 3, None), (0, 0), "no name was ever freed");
+        assert_eq!(floors_after("_deleted-2", 3, Some(7)), (7, 50));
+        assert_eq!(floors_after("_deleted-2", 3, None), (HybridTime::at_ms(50).0, 50));
+        assert_eq!(floors_after("orders", 4, Some(7)), (7, 0), "keyspace 3 is long gone");
+    }
 }
