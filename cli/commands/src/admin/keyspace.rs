@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use coracle_client::admin::{Job, JobKind, KeyspaceState, NewKeyspace, OperationState};
 use coracle_client::topology::KeyspaceInfo;
-use coracle_client::{Admin, EntityRule, Error};
+use coracle_client::{Admin, Client, EntityRule, Error};
+use coracle_proto::feed_keys::SUBSCRIPTIONS;
 use serde::Serialize;
 
 use crate::args::{Global, Keyspace, Switch};
@@ -48,7 +49,7 @@ pub async fn run(command: Keyspace, global: &Global, output: &Output) -> Result<
             set(&admin, &name, (history, change_log), dry_run, output).await
         }
         Keyspace::Delete { name, yes, dry_run } => {
-            delete(&admin, &name, yes, dry_run, output).await
+            delete(&client, &name, yes, dry_run, output).await
         }
         Keyspace::Close { name } => set_closed(&admin, &name, true, output).await,
         Keyspace::Open { name, yes } => {
@@ -121,14 +122,20 @@ async fn set(
 }
 
 async fn delete(
-    admin: &Admin,
+    client: &Client,
     name: &str,
     yes: bool,
     dry_run: bool,
     output: &Output,
 ) -> Result<(), Failure> {
+    let admin = &client.admin();
     let keyspaces = admin.keyspaces().await;
     let keyspaces = keyspaces.map_err(|error| Failure::call("list the keyspaces", &error))?;
+    let exists = |name: &str| keyspaces.iter().any(|info| info.name == name);
+    let may_be_subscribed = exists(name) && exists(SUBSCRIPTIONS);
+    if may_be_subscribed && let Some(warning) = subscriptions_warning(client, name).await {
+        output.note(&warning);
+    }
     let Some(keyspace) = keyspaces.into_iter().find(|info| info.name == name) else {
         let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
         return Err(failure.next("coracle keyspace ls"));
@@ -147,6 +154,27 @@ async fn delete(
         ),
         false => format!("keyspace {name} deleted; its disk space is freed within minutes"),
     })
+}
+
+/// Names the subscriptions that end with a keyspace. The caller may lack the right to list them,
+/// which does not prevent the deletion.
+async fn subscriptions_warning(client: &Client, keyspace: &str) -> Option<String> {
+    let all = match client.subscriptions().await {
+        Ok(all) => all,
+        Err(error) => {
+            return Some(format!("cannot check whether {keyspace} has subscriptions: {error}"));
+        }
+    };
+    let ended = all.iter().filter(|it| keyspace == SUBSCRIPTIONS || it.keyspace == keyspace);
+    let names: Vec<String> = ended.map(|it| escape(it.name.as_bytes())).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let outlook = match keyspace {
+        SUBSCRIPTIONS => "",
+        _ => ". A new keyspace of this name does not resume them: coracle subscription rm NAME",
+    };
+    Some(format!("deleting {keyspace} ends these subscriptions: {}{outlook}", names.join(", ")))
 }
 
 async fn set_closed(
