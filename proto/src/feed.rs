@@ -36,6 +36,10 @@ pub const ARC_AHEAD_MS: u64 = 5_000;
 /// second. Below it: `INVALID_ARGUMENT`.
 pub const CACHE_BOUND_MIN: Duration = Duration::from_secs(1);
 
+/// Shortest history of a keyspace with a subscription. It keeps the changes until nodes have read a
+/// new subscription's cursors, which they do every 10 s. Below it: `INVALID_ARGUMENT`.
+pub const SUBSCRIBED_HISTORY_MIN_MS: u64 = 60_000;
+
 /// Checks the range and the arcs of the request that opens a watch.
 pub fn check_watch(request: &v1::WatchRequest) -> Result<(), Fault> {
     limits::check_bound("start", &request.start)?;

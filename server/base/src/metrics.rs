@@ -215,6 +215,15 @@ metrics! {
         subscription_lag_seconds: Family<GaugeF64, 1>, "coracle_subscription_lag_seconds", ["subscription"],
             "Age of a subscription's lowest cursor; only on the node that leads the shard of its \
              keys";
+        queue_tasks: Family<Gauge, 1>, "coracle_queue_tasks", ["queue"],
+            "Tasks that are due, delayed or taken, counted up to 100,000; only on the node that \
+             leads the queue's shard";
+        queue_dead_tasks: Family<Gauge, 1>, "coracle_queue_dead_tasks", ["queue"],
+            "Tasks that have used up their attempts, counted up to 100,000; only on the node that \
+             leads the queue's shard";
+        queue_oldest_age_seconds: Family<GaugeF64, 1>, "coracle_queue_oldest_age_seconds", ["queue"],
+            "Time for which the oldest task has been due, or 0; only on the node that leads the \
+             queue's shard";
     }
     "Raft" {
         raft_groups: Gauge, "coracle_raft_groups", [],
@@ -344,6 +353,7 @@ const LABELS: &[(&str, &str)] = &[
     ),
     ("peer", "another node: `n2`"),
     ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
+    ("queue", "name of a queue"),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
     ("rocksdb", "version of RocksDB"),
     (

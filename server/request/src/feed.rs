@@ -9,7 +9,8 @@
 //! watches of a changed key. `reach` decides when they should move to another node.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
-//! subscriptions and for the watches that `holds` knows.
+//! [`subscriptions`] and for the watches that `holds` knows. [`queues`] counts tasks. Both read
+//! their keys through `walk`.
 
 mod fixer;
 mod holds;
@@ -18,7 +19,10 @@ pub mod attached;
 mod poll;
 pub mod peers;
 pub mod snapshot;
+mod walk;
+pub mod subscriptions;
 pub mod retention;
+pub mod queues;
 pub mod upkeep;
 mod intervals;
 mod cursors;

@@ -5,6 +5,9 @@
 //! names the version at which the cursors were read, so one from before a `seek` cannot replace one
 //! from after it.
 //!
+//! While rounds keep failing, any keyspace may have a subscription that no round has seen, so the
+//! shards hold them all.
+//!
 //! The holds that watches need (see `holds`) are added to each round's, and raised in between.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +15,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use coracle_proto::entity::EntityRule;
+use coracle_proto::feed::SUBSCRIBED_HISTORY_MIN_MS;
 use coracle_proto::feed_keys::{
-    KEEP_MS_MAX, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, progress,
-    subscription_key,
+    KEEP_MS_MAX, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
 };
-use coracle_proto::peer::{ChangesRequest, ShardCursor};
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap};
-use coracle_proto::v1;
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, Shard, ShardId, ShardMap};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
@@ -33,21 +33,20 @@ use tokio_util::sync::CancellationToken;
 use super::holds::watchable_history_ms;
 use super::leader::is_serving;
 use super::peers::FeedPeers;
-use crate::context::RequestContext;
+use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspace_of};
+use super::walk;
 use crate::fix_version::FAN_OUT_MAX;
-use crate::scan::Scan;
-use crate::scan_page::entry_bytes;
 
 /// Interval between rounds: a sixth of the shortest history that a subscription accepts.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Interval for raising the holds of watches, and so the longest time by which they lengthen a
 /// history.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for reading the cursors, and for replicating holds. The old holds then stay.
+/// Timeout for asking for changes, and for replicating holds. The old holds then stay.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes read from `subscriptions`: ten times the records of all subscriptions. Beyond it the
-/// keyspace holds other data, and the round fails.
-const RECORD_BYTES_MAX: usize = 32 << 20;
+/// Failed rounds in a row from which all keyspaces are held and the failure is reported. An
+/// election can fail one, and two end well within the shortest history that a subscription accepts.
+const FAILED_ROUNDS_MIN: u32 = 2;
 /// History that a shard short of disk space gives up in each round: an hour a minute.
 const RELEASE_STEP_MS: u64 = 600_000;
 
@@ -69,12 +68,22 @@ pub struct SubscriptionLag {
     pub has_gap: bool,
 }
 
+/// What the rounds have found. Each entry has the shard of its subscription's keys.
+#[derive(Default)]
+struct Report {
+    lags: Vec<(ShardId, SubscriptionLag)>,
+    /// Why a subscription holds nothing.
+    unheld: Vec<(ShardId, String)>,
+    /// The rounds that have failed since, and the last one's error.
+    failed_rounds: u32,
+    error: String,
+}
+
 /// A node's part in holding history for subscriptions and watches.
 pub struct Retention {
     peers: Arc<FeedPeers>,
     is_short_of_space: IsShortOfSpace,
-    /// As of the last round, each with the shard of its keys.
-    lags: Mutex<Vec<(ShardId, SubscriptionLag)>>,
+    report: Mutex<Report>,
     /// Whether the last round's map lacked the keyspace `subscriptions`.
     was_absent: AtomicBool,
     /// That keyspace and the version of its last scan, if the scan found no subscription.
@@ -84,17 +93,32 @@ pub struct Retention {
 impl Retention {
     /// Creates it. Holds change only in [`Retention::round`] and [`Retention::hold_for_watches`].
     pub fn new(peers: Arc<FeedPeers>, is_short_of_space: IsShortOfSpace) -> Arc<Retention> {
-        let (lags, empty_at) = (Mutex::default(), Mutex::default());
+        let (report, empty_at) = (Mutex::default(), Mutex::default());
         let was_absent = AtomicBool::new(false);
-        Arc::new(Retention { peers, is_short_of_space, lags, was_absent, empty_at })
+        Arc::new(Retention { peers, is_short_of_space, report, was_absent, empty_at })
     }
 
     /// Returns the subscriptions whose keys lie in a shard that this node leads.
     pub fn subscriptions(&self) -> Vec<SubscriptionLag> {
-        let host = &self.peers.router().parts.host;
-        let mut lags = self.lags.lock().clone();
-        lags.retain(|(shard, _)| host.group(*shard).is_some_and(|group| group.leads()));
-        lags.into_iter().map(|(_, lag)| lag).collect()
+        let lags = self.report.lock().lags.clone();
+        lags.into_iter().filter(|(shard, _)| self.leads(*shard)).map(|(_, lag)| lag).collect()
+    }
+
+    /// Returns whether the last round found this subscription with its keyspace, in any shard.
+    pub fn has_subscription(&self, name: &str) -> bool {
+        self.report.lock().lags.iter().any(|(_, lag)| lag.name == name)
+    }
+
+    /// Describes the holds that are not kept: all of them while rounds keep failing, and those of
+    /// single subscriptions whose keys lie in a shard that this node leads.
+    pub fn unheld(&self) -> Vec<String> {
+        let report = self.report.lock();
+        if report.failed_rounds >= FAILED_ROUNDS_MIN {
+            return vec![format!("nodes cannot read the subscriptions: {}", report.error)];
+        }
+        let unheld = report.unheld.clone();
+        drop(report);
+        unheld.into_iter().filter(|(shard, _)| self.leads(*shard)).map(|(_, why)| why).collect()
     }
 
     /// Runs a round every ten seconds, and keeps the holds of watches current, until `stop`.
@@ -155,40 +179,53 @@ impl Retention {
         // Before the cursors are read: a shard's previous leader may have seen newer ones.
         let groups = self.peers.leader.led_groups();
         if groups.is_empty() || self.peers.check_enabled().is_err() {
-            self.lags.lock().clear();
+            *self.report.lock() = Report::default();
             return Ok(());
         }
         let router = self.peers.router();
-        let records = records_keyspace(&*router.current_map()?);
+        let records = walk::keyspace_id(&*router.current_map()?, SUBSCRIPTIONS);
         let was_absent = self.was_absent.swap(records.is_none(), Ordering::Relaxed);
-        let (read_at, subscriptions) = match (records, was_absent) {
-            (Some(records), _) => self.read_cursors(records).await?,
+        let read = match (records, was_absent) {
+            (Some(records), _) => self.read_cursors(records).await,
             // A node that was down may lead before it has the map with the keyspace.
             (None, false) => return Ok(()),
-            (None, true) => (router.newest_version(), Vec::new()),
+            (None, true) => {
+                Ok(Subscriptions { version: router.newest_version(), ..Default::default() })
+            }
         };
         let map = router.current_map()?;
-        *self.lags.lock() = self.lags_of(&map, &subscriptions, read_at);
-        let holds = holds_of(&map, &subscriptions, read_at);
+        let found = match read {
+            Ok(found) => found,
+            Err(fault) => {
+                self.on_failure(&map, &groups, &fault).await;
+                return Err(fault);
+            }
+        };
+        let holds = holds_of(&map, &found.all, found.version);
         let mut updates = Vec::new();
         for group in &groups {
-            updates.push(timeout(STEP_TIMEOUT, self.update(group, holds.clone(), read_at)));
+            updates.push(timeout(STEP_TIMEOUT, self.update(group, holds.clone(), found.version)));
         }
         // The next round checks again, whatever the outcome.
         join_all(updates).await;
+        let report = self.report_of(&map, &found).await;
+        *self.report.lock() = report;
         Ok(())
     }
 
-    /// Returns the progress of all subscriptions, and its version. A scan costs each quiet shard a
-    /// log entry, so one that found nothing is repeated only after a change.
-    async fn read_cursors(&self, records: KeyspaceId) -> Result<(u64, Vec<Progress>), Fault> {
+    /// Returns all subscriptions. A scan costs each quiet shard a log entry, so one that found
+    /// nothing is repeated only after a change.
+    async fn read_cursors(&self, records: KeyspaceId) -> Result<Subscriptions, Fault> {
         let empty_at = self.empty_at.lock().take();
-        let (version, subscriptions) = match empty_at.filter(|(id, _)| *id == records) {
-            Some((_, version)) if self.is_unchanged(records, version).await => (version, vec![]),
-            _ => self.scan_cursors().await?,
+        let found = match empty_at.filter(|(id, _)| *id == records) {
+            Some((_, version)) if self.is_unchanged(records, version).await => {
+                Subscriptions { version, ..Default::default() }
+            }
+            _ => subscriptions::read(self.peers.router()).await?,
         };
-        *self.empty_at.lock() = subscriptions.is_empty().then_some((records, version));
-        Ok((version, subscriptions))
+        let is_empty = found.all.is_empty() && found.oversized.is_empty();
+        *self.empty_at.lock() = is_empty.then_some((records, found.version));
+        Ok(found)
     }
 
     /// Returns whether all shards report no change of a keyspace above a version.
@@ -198,18 +235,8 @@ impl Retention {
         for shards in map.shards().chunks(FAN_OUT_MAX) {
             let mut reads = Vec::new();
             for shard in shards {
-                let Some(arc) = shard.arc else { continue };
-                let (shard, start, end) = (shard.id.0, arc.start().0, arc.end());
-                let request = ChangesRequest {
-                    keyspace: keyspace.0,
-                    cursor: Some(ShardCursor { shard, start, end, after }),
-                    keys_only: true,
-                    ..Default::default()
-                };
-                reads.push(async move {
-                    let page = self.peers.changes(request, deadline).await;
-                    page.is_ok_and(|page| page.end == end && page.changes.is_empty() && !page.more)
-                });
+                let request = walk::changes_of(shard, keyspace, after);
+                reads.push(walk::is_unchanged(&self.peers, request, deadline));
             }
             if join_all(reads).await.contains(&false) {
                 return false;
@@ -218,27 +245,47 @@ impl Retention {
         true
     }
 
-    /// Returns the version of a scan of all subscriptions, and their progress.
-    async fn scan_cursors(&self) -> Result<(u64, Vec<Progress>), Fault> {
-        let request = v1::ScanRequest { keyspace: SUBSCRIPTIONS.to_owned(), ..Default::default() };
-        let ctx = RequestContext::internal(STEP_TIMEOUT);
-        let mut scan = Scan::begin(self.peers.router().clone(), request, ctx).await?;
-        let (mut version, mut bytes, mut records) = (0, 0, Vec::new());
-        while let Some(page) = scan.next_page().await? {
-            version = page.version;
-            for record in page.entries {
-                bytes += entry_bytes(&record);
-                records.push((record.key, record.entry.unwrap_or_default().value));
-            }
-            if bytes > RECORD_BYTES_MAX {
-                let message = format!(
-                    "keyspace {SUBSCRIPTIONS} holds more than {RECORD_BYTES_MAX} bytes: delete the \
-                     keys that belong to no subscription"
-                );
-                return Err(Fault::new(Reason::TooLarge, message));
+    /// Counts a failed round, and holds all keyspaces once rounds keep failing.
+    async fn on_failure(&self, map: &ShardMap, groups: &[Arc<Group>], fault: &Fault) {
+        let failed_rounds = {
+            let mut report = self.report.lock();
+            report.failed_rounds = match fault.reason {
+                // A restore or an operator closed it on purpose, and it gains no subscription.
+                Reason::KeyspaceClosed => 0,
+                _ => report.failed_rounds.saturating_add(1),
+            };
+            report.error.clone_from(&fault.message);
+            report.failed_rounds
+        };
+        if failed_rounds < FAILED_ROUNDS_MIN {
+            return;
+        }
+        let mut updates = Vec::new();
+        for group in groups {
+            updates.push(timeout(STEP_TIMEOUT, self.hold_all(map, group)));
+        }
+        join_all(updates).await;
+    }
+
+    /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription, unless
+    /// the shard is short of space. The next round that succeeds replaces these holds.
+    async fn hold_all(&self, map: &ShardMap, group: &Group) {
+        if !self.has_current_holds(group).await {
+            return;
+        }
+        let stop = |keyspace: u32| Hold { keyspace, version: 0, keep_ms: KEEP_MS_MAX };
+        let (mut holds, read_at) = group.holds_with_read_at();
+        holds.retain(|hold| !hold.is_for_watches() && *hold != stop(hold.keyspace));
+        if !(self.is_short_of_space)(group.shard()) {
+            for id in map.keyspaces().map(|keyspace| keyspace.id.0) {
+                let may_have_one = watchable_history_ms(map, id) >= Some(SUBSCRIBED_HISTORY_MIN_MS);
+                if may_have_one && holds.iter().all(|hold| hold.keyspace != id) {
+                    holds.push(stop(id));
+                }
             }
         }
-        Ok((version, progress(records.iter().map(|(key, value)| (&key[..], &value[..])))))
+        holds.sort_by_key(|hold| hold.keyspace);
+        self.replicate(group, holds, read_at).await;
     }
 
     async fn update(&self, group: &Group, mut holds: Vec<Hold>, read_at: u64) {
@@ -284,26 +331,40 @@ impl Retention {
         }
     }
 
-    fn lags_of(
-        &self,
-        map: &ShardMap,
-        subscriptions: &[Progress],
-        now: u64,
-    ) -> Vec<(ShardId, SubscriptionLag)> {
-        let Some(records) = map.keyspace(SUBSCRIPTIONS) else { return Vec::new() };
-        let groups = self.peers.router().parts.host.groups();
-        let mut lags = Vec::new();
-        for Progress { name, settings, lowest, .. } in subscriptions.iter().take(SUBSCRIPTIONS_MAX)
-        {
-            let Some(id) = keyspace_of(map, settings) else { continue };
-            let Some(keyspace) = map.keyspace_by_id(id) else { continue };
-            let lag_ms = HybridTime(now).ms().saturating_sub(HybridTime(*lowest).ms());
+    fn leads(&self, shard: ShardId) -> bool {
+        self.peers.router().parts.host.group(shard).is_some_and(|group| group.leads())
+    }
+
+    async fn report_of(&self, map: &ShardMap, found: &Subscriptions) -> Report {
+        let mut report = Report::default();
+        let Some(records) = map.keyspace(SUBSCRIPTIONS) else { return report };
+        let shard_of = |name: &str| {
+            map.locate_key(records, &subscription_key(name, SubscriptionKey::Settings))
+        };
+        for name in found.oversized.iter().take(SUBSCRIPTIONS_MAX) {
+            let why = format!(
+                "subscription {name} keeps no changes: its settings and partitions exceed \
+                 {NAME_BYTES_MAX} bytes"
+            );
+            report.unheld.push((shard_of(name).id, why));
+        }
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        for Progress { name, settings, lowest, .. } in found.all.iter().take(SUBSCRIPTIONS_MAX) {
+            let shard = shard_of(name);
+            let Some(keyspace) = keyspace_of(map, settings) else {
+                let why = format!(
+                    "subscription {name} keeps no changes: its keyspace {:?} was deleted, or \
+                     restored with another id",
+                    settings.keyspace
+                );
+                report.unheld.push((shard.id, why));
+                continue;
+            };
+            let lag_ms = HybridTime(found.version).ms().saturating_sub(HybridTime(*lowest).ms());
             let keep_ms = settings.keep_ms.min(KEEP_MS_MAX);
             let has_gap = lag_ms > keep_ms.max(keyspace.history_ms)
-                || *lowest < keyspace.readable_from
-                || groups.iter().any(|group| {
-                    group.change_log_from().is_some() && *lowest < group.threshold(id.0)
-                });
+                || self.is_gone(keyspace, *lowest)
+                || self.was_unlogged(shard, keyspace, *lowest, deadline).await;
             let lag = SubscriptionLag {
                 name: name.clone(),
                 keyspace: keyspace.name.clone(),
@@ -311,32 +372,41 @@ impl Retention {
                 keep: Duration::from_millis(keep_ms),
                 has_gap,
             };
-            let key = subscription_key(name, SubscriptionKey::Settings);
-            lags.push((map.locate_key(records, &key).id, lag));
+            report.lags.push((shard.id, lag));
         }
-        lags
+        report
     }
-}
 
-/// Returns the keyspace `subscriptions`. One with another entity rule holds an application's data.
-fn records_keyspace(map: &ShardMap) -> Option<KeyspaceId> {
-    let keyspace = map.keyspace(SUBSCRIPTIONS)?;
-    (keyspace.rule == EntityRule::Delimiter(b'/')).then_some(keyspace.id)
-}
+    /// Returns whether the map or a local replica shows that changes above a version are missing.
+    fn is_gone(&self, keyspace: &Keyspace, after: u64) -> bool {
+        let groups = self.peers.router().parts.host.groups();
+        let is_passed = |group: &Arc<Group>| {
+            let logged_from = group.change_log_from();
+            logged_from.is_some_and(|from| after < from.max(group.threshold(keyspace.id.0)))
+        };
+        keyspace.change_log_off || after < keyspace.readable_from || groups.iter().any(is_passed)
+    }
 
-/// Returns a subscription's keyspace, unless it is deleted. An id that the map lacks may be new.
-fn keyspace_of(map: &ShardMap, settings: &v1::SubscriptionRecord) -> Option<KeyspaceId> {
-    let id = match settings.keyspace_id {
-        0 => map.keyspace(&settings.keyspace)?.id,
-        id => KeyspaceId(id),
-    };
-    let is_deleted = map.keyspace_by_id(id).is_some_and(|keyspace| keyspace.is_deleted());
-    (id != SYSTEM_KEYSPACE && !is_deleted).then_some(id)
+    /// Returns whether a shard that this node leads refuses a reader, because the keyspace's change
+    /// log was off above a version.
+    async fn was_unlogged(
+        &self,
+        shard: &Shard,
+        keyspace: &Keyspace,
+        after: u64,
+        deadline: Instant,
+    ) -> bool {
+        if !self.leads(shard.id) {
+            return false;
+        }
+        let page = self.peers.changes(walk::changes_of(shard, keyspace.id, after), deadline).await;
+        page.is_err_and(|fault| fault.reason == Reason::VersionGone)
+    }
 }
 
 fn holds_of(map: &ShardMap, subscriptions: &[Progress], now: u64) -> Vec<Hold> {
     let cursors = subscriptions.iter().filter_map(|subscription| {
-        let keyspace = keyspace_of(map, &subscription.settings)?.0;
+        let keyspace = held_id(map, &subscription.settings)?.0;
         let (version, keep_ms) = (subscription.lowest, subscription.settings.keep_ms);
         Some(Hold { keyspace, version, keep_ms })
     });

@@ -1,14 +1,20 @@
-//! Tests the history that shards hold for subscriptions: how long it stays, and what ends it.
+//! Tests the history that shards hold for subscriptions: how long it stays, and what ends it. Also
+//! tests the figures of queues.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::feed_keys::{PARTITIONS, SUBSCRIPTIONS, SubscriptionKey, subscription_key};
+use coracle_proto::feed_keys::{
+    PARTITIONS, QUEUES, SUBSCRIPTIONS, SubscriptionKey, subscription_key,
+};
 use coracle_proto::reason::Reason;
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
+use coracle_server_request::context::Origin;
+use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
+use coracle_server_request::feed::subscriptions::check_settings;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -18,11 +24,13 @@ use crate::service_harness::{Node, Nodes, shard_map};
 const MINUTE: Duration = Duration::from_secs(60);
 const KEEP: Duration = Duration::from_secs(3_600);
 
-/// Starts the nodes with a keyspace `subscriptions` that has the entity rule of `model`.
+/// Starts the nodes with keyspaces `subscriptions` and `queues` of the entity rule of `model`.
 async fn with_keyspace_like(model: &str) -> Nodes {
     let (nodes, mut map) = (Nodes::start().await, shard_map(2));
     let model = map.keyspaces.iter().find(|keyspace| keyspace.name == model).unwrap().clone();
-    map.keyspaces.push(v1::Keyspace { id: 3, name: SUBSCRIPTIONS.to_owned(), ..model });
+    for (id, name) in [(3, SUBSCRIPTIONS), (4, QUEUES)] {
+        map.keyspaces.push(v1::Keyspace { id, name: name.to_owned(), ..model.clone() });
+    }
     for node in [&nodes.one, &nodes.two] {
         node.map.update_from_proto(&map).unwrap();
     }
@@ -50,7 +58,11 @@ async fn subscribe(nodes: &Nodes) -> u64 {
 }
 
 async fn store(node: &Node, key: SubscriptionKey<'_>, value: Vec<u8>) {
-    let (keyspace, key) = (SUBSCRIPTIONS.to_owned(), subscription_key("mailer", key).into());
+    put(node, SUBSCRIPTIONS, &subscription_key("mailer", key), value).await;
+}
+
+async fn put(node: &Node, keyspace: &str, key: &[u8], value: Vec<u8>) {
+    let (keyspace, key) = (keyspace.to_owned(), key.to_vec().into());
     let put = v1::PutRequest { keyspace, key, value: value.into(), ..Default::default() };
     node.put(put).await.unwrap();
 }
@@ -134,6 +146,110 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     assert!(read(&nodes.one, request(1, middle)).await.is_ok());
     roomy.round().await.unwrap();
     assert_eq!(read(&nodes.one, request(1, middle)).await.unwrap_err().reason, Reason::VersionGone);
+    nodes.stop().await;
+}
+
+/// Runs a round on both nodes, and returns the holds that they report as not kept.
+async fn unheld(nodes: &Nodes) -> Vec<String> {
+    let mut unheld = Vec::new();
+    for retention in [retention(&nodes.one, false), retention(&nodes.two, false)] {
+        retention.round().await.unwrap();
+        unheld.extend(retention.unheld());
+    }
+    unheld
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_lies_below_one_name_costs_no_other_its_hold() {
+    let (nodes, cursor) = subscribed().await;
+    let mut keys: Vec<String> = (0..34).map(|number| format!("a/notes/{number}")).collect();
+    let own = ["b/partitions/00", "b/partitions/01", "mailer/notes/0", "mailer/notes/1"];
+    keys.extend(own.map(str::to_owned));
+    for key in keys {
+        put(&nodes.one, SUBSCRIPTIONS, key.as_bytes(), vec![0; 1_000_000]).await;
+    }
+    let unheld = unheld(&nodes).await;
+    assert!(unheld.len() == 1 && unheld[0].starts_with("subscription b keeps no"), "{unheld:?}");
+    assert_eq!(nodes.one.host.group(ShardId(1)).unwrap().holds()[0].version, cursor);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_needs_both_the_name_and_the_id_of_its_keyspace() {
+    let (nodes, _) = subscribed().await;
+    assert!(unheld(&nodes).await.is_empty());
+    let keyspace = "default".to_owned();
+    let settings = v1::SubscriptionRecord { keyspace, keyspace_id: 2, ..Default::default() };
+    store(&nodes.one, SubscriptionKey::Settings, settings.encode_to_vec()).await;
+    let unheld = unheld(&nodes).await;
+    assert!(unheld.len() == 1 && unheld[0].contains("mailer keeps no changes"), "{unheld:?}");
+    assert!(nodes.one.host.group(ShardId(1)).unwrap().holds().is_empty());
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_are_guarded_before_the_first_hold() {
+    let (nodes, _) = subscribed().await;
+    let check = async |name: &str, history_ms: u64, change_log_off: Option<bool>| {
+        let request = v1::UpdateKeyspaceRequest {
+            name: name.to_owned(),
+            history_ms,
+            change_log_off,
+            ..Default::default()
+        };
+        check_settings(&nodes.two.router, &request).await.err().map(|fault| fault.reason)
+    };
+    assert_eq!(check("default", 0, Some(true)).await, Some(Reason::InvalidArgument));
+    assert_eq!(check("default", 59_999, None).await, Some(Reason::InvalidArgument));
+    assert_eq!(check("default", 60_000, Some(false)).await, None);
+    assert_eq!(check("rows", 1, Some(true)).await, None);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_rounds_are_reported_and_keep_the_changes_of_an_unseen_subscription() {
+    let (nodes, cursor) = subscribed().await;
+    let (retention, admission) = (retention(&nodes.one, false), nodes.one.router.admission());
+    // Without a free slot, no round can scan.
+    let slots: Vec<_> = std::iter::from_fn(|| admission.open_scan(Origin::Node).ok()).collect();
+    for reports in [0, 1] {
+        retention.round().await.unwrap_err();
+        assert_eq!(retention.unheld().len(), reports);
+    }
+    nodes.clock.advance(MINUTE * 5);
+    let change = write(&nodes.one, 1, "a").await;
+    assert_eq!(versions(&read(&nodes.two, request(1, cursor)).await.unwrap()), [change]);
+
+    drop(slots);
+    retention.round().await.unwrap();
+    let holds = nodes.one.host.group(ShardId(1)).unwrap().holds();
+    assert!(retention.unheld().is_empty() && holds.len() == 1, "{holds:?}");
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_of_a_queue_counts_its_tasks() {
+    let nodes = with_keyspace_like("rows").await;
+    let both = [&nodes.one, &nodes.two].map(|node| Queues::new(node.feed.peers.clone()));
+    let count = async || {
+        let mut stats = Vec::new();
+        for queues in &both {
+            queues.round().await;
+            stats.extend(queues.stats());
+        }
+        assert_eq!(stats.len(), 1, "{stats:?}");
+        stats.remove(0)
+    };
+    let due_ms = nodes.one.router.now_ms();
+    for key in [format!("jobs/due/{due_ms:016}/a"), format!("jobs/due/{:016}/b", 2 * due_ms)] {
+        put(&nodes.one, QUEUES, key.as_bytes(), Vec::new()).await;
+    }
+    let first = count().await;
+    assert_eq!((first.name.as_str(), first.tasks, first.dead), ("jobs", 2, 0));
+    nodes.clock.advance(MINUTE / 2);
+    assert!(count().await.oldest_age >= MINUTE / 2);
+    put(&nodes.one, QUEUES, b"jobs/dead/c", Vec::new()).await;
+    assert_eq!(count().await.dead, 1);
     nodes.stop().await;
 }
 
