@@ -17,12 +17,13 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 
 mod layout;
+pub(crate) mod retries;
 pub(crate) mod store;
 mod task;
 mod worker;
 
 pub use layout::TaskId;
-pub(crate) use task::ATTEMPTS_MAX;
+pub use retries::Retries;
 pub use task::Task;
 
 use layout::QueueKey;
@@ -44,7 +45,23 @@ pub struct Queue {
     worker: Worker,
 }
 
-/// A task that has used up its ten attempts.
+/// A task that is due, delayed or taken.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct WaitingTask {
+    /// The id that the push returned.
+    pub id: TaskId,
+    /// The body.
+    pub body: Bytes,
+    /// How often it was taken.
+    pub attempts: u32,
+    /// When it was pushed, in milliseconds since 1970.
+    pub created_ms: u64,
+    /// From when a worker may take it, in milliseconds since 1970.
+    pub due_ms: u64,
+}
+
+/// A task that has used up its attempts.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DeadTask {
     /// The id that the push returned.
@@ -91,6 +108,14 @@ impl Queue {
         self
     }
 
+    /// Sets the attempts at the tasks that this handle takes, and the backoff of [`Task::fail`].
+    /// Give all workers of a queue the same: the one with the fewest attempts ends a task.
+    #[must_use]
+    pub fn retries(mut self, retries: Retries) -> Queue {
+        self.worker.tasks.retries = retries;
+        self
+    }
+
     /// Creates the queue unless it exists. The first queue of a cluster also creates the keyspace
     /// `queues`, which needs the role `admin`.
     pub async fn create(&self) -> Result<(), Error> {
@@ -111,7 +136,7 @@ impl Queue {
         body: impl Into<Bytes>,
         delay: Duration,
     ) -> Result<TaskId, Error> {
-        let (tasks, body) = (self.tasks()?, body.into());
+        let body = body.into();
         if body.len() > BODY_BYTES_MAX {
             let message = format!(
                 "task is {} bytes, must be at most {BODY_BYTES_MAX}: store the data under a key, \
@@ -120,6 +145,16 @@ impl Queue {
             );
             return Err(Error::unsent(ErrorKind::TooLarge, message));
         }
+        self.push_of_any_size(body, delay).await
+    }
+
+    /// Adds a task whose size only the limit of a value bounds.
+    pub(crate) async fn push_of_any_size(
+        &self,
+        body: Bytes,
+        delay: Duration,
+    ) -> Result<TaskId, Error> {
+        let tasks = self.tasks()?;
         let created_ms = tasks.now_ms().await.map_err(explain)?;
         let id =
             TaskId(u128::from(tasks.client.random()) << 64 | u128::from(tasks.client.random()));
@@ -140,6 +175,19 @@ impl Queue {
         self.checked_worker()?.try_take(max).await.map_err(explain)
     }
 
+    /// Returns up to `limit` tasks that are not dead, by due time, without taking them.
+    pub async fn peek(&self, limit: usize) -> Result<Vec<WaitingTask>, Error> {
+        let tasks = self.tasks()?;
+        let scan = tasks.keyspace.scan(..).prefix(format!("{}/due/", tasks.queue));
+        let (entries, _) = store::read_all(scan.limit(limit as u64)).await.map_err(explain)?;
+        let waiting = entries.into_iter().filter_map(|entry| {
+            let (due_ms, id) = layout::parse_due(&entry.key)?;
+            let v1::TaskRecord { body, attempts, created_ms } = task::decode(entry.value);
+            Some(WaitingTask { id, body, attempts, created_ms, due_ms })
+        });
+        Ok(waiting.collect())
+    }
+
     /// Returns up to `limit` dead tasks, by id.
     pub async fn dead(&self, limit: usize) -> Result<Vec<DeadTask>, Error> {
         let tasks = self.tasks()?;
@@ -153,7 +201,7 @@ impl Queue {
         Ok(dead.collect())
     }
 
-    /// Makes a dead task due now, with ten new attempts. Returns false if no such task is dead.
+    /// Makes a dead task due now, with all its attempts. Returns false if no such task is dead.
     pub async fn retry_dead(&self, id: TaskId) -> Result<bool, Error> {
         let tasks = self.tasks()?;
         let dead = QueueKey::Dead(id).encode(&tasks.queue);
@@ -165,11 +213,55 @@ impl Queue {
         Ok(tasks.relocate(dead, entry.version, due, &record).await?.is_some())
     }
 
+    /// Deletes a dead task. Returns false if no such task is dead.
+    pub async fn discard_dead(&self, id: TaskId) -> Result<bool, Error> {
+        let tasks = self.tasks()?;
+        let dead = QueueKey::Dead(id).encode(&tasks.queue);
+        let Some(entry) = tasks.keyspace.get(dead.clone()).await.map_err(explain)? else {
+            return Ok(false);
+        };
+        Ok(tasks.keyspace.delete(dead).if_version(entry.version).await?.is_applied())
+    }
+
+    /// Deletes the dead tasks, and returns their number.
+    pub async fn purge_dead(&self) -> Result<u64, Error> {
+        self.delete_keys("dead/").await
+    }
+
+    /// Deletes the tasks that are not dead, and returns their number. Workers lose their leases.
+    /// A task that is pushed or taken meanwhile may stay.
+    pub async fn purge(&self) -> Result<u64, Error> {
+        self.delete_keys("due/").await
+    }
+
+    /// Deletes the queue with all its tasks. Returns false if it does not exist. A later push
+    /// creates it again.
+    pub async fn remove(&self) -> Result<bool, Error> {
+        Ok(self.delete_keys("").await? > 0)
+    }
+
     /// Counts the tasks, by reading all their keys.
     pub async fn info(&self) -> Result<QueueInfo, Error> {
         let Tasks { client, queue, .. } = self.tasks()?;
         let info = count(client, format!("{queue}/")).await.map_err(explain)?.pop();
         Ok(info.unwrap_or_else(|| QueueInfo { name: queue.to_string(), ..Default::default() }))
+    }
+
+    /// Returns the keys of the first tasks that are due up to `upto_ms`, in their order.
+    pub(crate) async fn due_upto(&self, upto_ms: u64) -> Result<Vec<(Bytes, TaskId)>, Error> {
+        self.checked_worker()?.due_upto(upto_ms).await
+    }
+
+    /// Takes a task that [`Queue::due_upto`] has found, unless another worker was faster.
+    pub(crate) async fn take_key(&self, key: Bytes, id: TaskId) -> Result<Option<Task>, Error> {
+        self.checked_worker()?.take_one(key, id, 0).await
+    }
+
+    /// Deletes the keys that continue with `part` after the queue's name, and returns their number.
+    async fn delete_keys(&self, part: &str) -> Result<u64, Error> {
+        let tasks = self.tasks()?;
+        let range = tasks.keyspace.delete_range(..).prefix(format!("{}/{part}", tasks.queue));
+        Ok(range.await.map_err(explain)?.deleted)
     }
 
     fn tasks(&self) -> Result<&Tasks, Error> {
@@ -178,7 +270,7 @@ impl Queue {
     }
 
     fn checked_worker(&self) -> Result<&Worker, Error> {
-        self.tasks()?;
+        self.tasks()?.retries.check()?;
         if self.worker.visibility_timeout.is_zero() {
             return Err(Error::invalid("visibility_timeout is zero: allow time for the work"));
         }

@@ -6,22 +6,27 @@
 //! partition only by `if_version`, so one that has lost it cannot acknowledge. Nodes read the
 //! cursors, and keep the changes above them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::feed_keys::{
-    self, KEEP_MS_MAX, PARTITIONS, QUEUES, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey,
-    subscription_key,
+    self, PARTITIONS, QUEUES, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey,
+    parse_subscription_key, subscription_key,
 };
-use coracle_proto::{limits, v1};
+use coracle_proto::{formats, limits, v1};
 use prost::Message as _;
 
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
 use crate::error::{Error, ErrorKind};
+use crate::queue::Retries;
 use crate::queue::store::{self, millis, time_ms};
 use crate::request::{Operation, version_zero_error};
+use crate::topology::ClusterMap;
 
+mod settings;
+mod letters;
 mod cursors;
 mod shares;
 mod partition;
@@ -29,17 +34,15 @@ mod state;
 mod runner;
 mod member;
 
+pub use letters::DeadLetter;
 pub use member::{Delivery, Member, Message};
+pub use settings::Settings;
 
 use runner::explain;
-use shares::missing_error;
-use state::{ACK_TIMEOUT, ACK_TIMEOUT_MAX};
+use shares::{missing_error, orphan_error};
 
 /// Length of a name: that of a queue's, less the `-failed` of its dead-letter queue.
 const NAME_MAX: usize = 57;
-
-/// Default time for which unacknowledged changes are kept.
-const KEEP: Duration = Duration::from_secs(24 * 3_600);
 
 /// Shortest history of a subscribed keyspace. It keeps the changes until nodes have read the
 /// cursors, which they do every 10 s.
@@ -58,9 +61,9 @@ pub struct Subscription {
 pub struct NewSubscription {
     keyspace: String,
     prefix: Bytes,
-    keep: Duration,
-    ack_timeout: Duration,
+    settings: Settings,
     with_before: bool,
+    with_existing: bool,
     after: Option<Version>,
 }
 
@@ -83,6 +86,22 @@ pub struct SubscriptionInfo {
     pub lag: Duration,
 }
 
+/// A subscription's progress with all its settings, and whether it can work.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct SubscriptionState {
+    /// What it delivers, and its progress.
+    pub info: SubscriptionInfo,
+    /// The settings that can change.
+    pub settings: Settings,
+    /// Whether it also delivers the entry that each change replaced.
+    pub with_before: bool,
+    /// Whether existing keys are left to deliver.
+    pub is_loading: bool,
+    /// Whether its keyspace was deleted. It gets nothing from a later one of the same name.
+    pub is_orphaned: bool,
+}
+
 impl Client {
     /// Returns a handle to a subscription. The name is `[a-z0-9_-]{1,57}`, and is checked on use.
     pub fn subscribe(&self, name: impl Into<String>) -> Subscription {
@@ -91,7 +110,13 @@ impl Client {
 
     /// Lists the subscriptions by name.
     pub async fn subscriptions(&self) -> Result<Vec<SubscriptionInfo>, Error> {
-        list(self, String::new()).await
+        let states = list(self, String::new(), None).await?;
+        Ok(states.into_iter().map(|state| state.info).collect())
+    }
+
+    /// Like [`Client::subscriptions`], with all settings and states.
+    pub async fn subscription_states(&self) -> Result<Vec<SubscriptionState>, Error> {
+        list(self, String::new(), Some(self.admin().map().await?)).await
     }
 }
 
@@ -101,9 +126,9 @@ impl NewSubscription {
         NewSubscription {
             keyspace: keyspace.into(),
             prefix: Bytes::new(),
-            keep: KEEP,
-            ack_timeout: ACK_TIMEOUT,
+            settings: Settings::default(),
             with_before: false,
+            with_existing: false,
             after: None,
         }
     }
@@ -115,12 +140,23 @@ impl NewSubscription {
 
     /// Sets how long unacknowledged changes are kept, up to seven days. Default 24 h.
     pub fn keep(self, keep: Duration) -> NewSubscription {
-        NewSubscription { keep, ..self }
+        NewSubscription { settings: Settings { keep, ..self.settings }, ..self }
     }
 
     /// Sets the time after which a delivery without an answer fails, up to a day. Default 30 s.
     pub fn ack_timeout(self, ack_timeout: Duration) -> NewSubscription {
-        NewSubscription { ack_timeout, ..self }
+        NewSubscription { settings: Settings { ack_timeout, ..self.settings }, ..self }
+    }
+
+    /// Sets the attempts at a change before it becomes a dead letter, and the waits between them.
+    pub fn retries(self, retries: Retries) -> NewSubscription {
+        NewSubscription { settings: Settings { retries, ..self.settings }, ..self }
+    }
+
+    /// First delivers the keys that exist at its start, as puts. Members have the time of `keep`
+    /// for that. A member of 0.2.0 skips those of its partitions.
+    pub fn with_snapshot(self) -> NewSubscription {
+        NewSubscription { with_existing: true, ..self }
     }
 
     /// Also delivers the entry that each change replaced.
@@ -132,42 +168,29 @@ impl NewSubscription {
     pub fn after(self, version: Version) -> NewSubscription {
         NewSubscription { after: Some(version), ..self }
     }
-
-    fn check(&self) -> Result<(), Error> {
-        limits::check_bound("prefix", &self.prefix)?;
-        let spans = [
-            ("keep", self.keep, Duration::from_millis(KEEP_MS_MAX)),
-            ("ack_timeout", self.ack_timeout, ACK_TIMEOUT_MAX),
-        ];
-        match spans.into_iter().find(|(_, span, max)| span.is_zero() || span > max) {
-            Some((name, span, max)) => Err(Error::invalid(format!(
-                "{name} is {span:?}, must be above zero and at most {} h",
-                max.as_secs() / 3_600
-            ))),
-            None => Ok(()),
-        }
-    }
 }
 
 impl Subscription {
-    /// Creates the subscription. Returns false, and changes nothing, if one of this name exists.
-    /// The keyspace needs a history of at least a minute. The first subscription of a cluster also
-    /// creates the keyspaces `subscriptions` and `queues`, which needs the role `admin`.
+    /// Creates the subscription. Returns false, and changes nothing, if one of this name exists,
+    /// and fails if that one's keyspace was deleted. The keyspace needs a history of at least a
+    /// minute. The first subscription of a cluster also creates the keyspaces `subscriptions` and
+    /// `queues`, which needs the role `admin`.
     pub async fn create(&self, new: NewSubscription) -> Result<bool, Error> {
         let keyspace = self.keyspace()?;
-        new.check()?;
-        let settings = v1::SubscriptionRecord {
-            keyspace_id: self.subscribable_id(&new.keyspace).await?,
+        limits::check_bound("prefix", &new.prefix)?;
+        let mut settings = v1::SubscriptionRecord {
             keyspace: new.keyspace,
             prefix: new.prefix,
-            keep_ms: millis(new.keep),
-            ack_timeout_ms: millis(new.ack_timeout),
             with_before: new.with_before,
+            ..Default::default()
         };
+        new.settings.store(&mut settings)?;
+        settings.keyspace_id = self.subscribable_id(&settings.keyspace).await?;
         store::create(&self.client, SUBSCRIPTIONS).await?;
         store::create(&self.client, QUEUES).await?;
         let key = self.key(SubscriptionKey::Settings);
-        if keyspace.get(key.clone()).await?.is_some() {
+        if let Some(entry) = keyspace.get(key.clone()).await? {
+            self.check_keyspace(&self.decode(entry.value)?).await?;
             return Ok(false);
         }
         if self.client.subscriptions().await?.len() >= SUBSCRIPTIONS_MAX {
@@ -176,43 +199,76 @@ impl Subscription {
             );
             return Err(Error::unsent(ErrorKind::TooLarge, message));
         }
-        let mut operations = self.free_partitions(new.after).await?;
+        let mut operations = self.free_partitions(new.after, new.with_existing).await?;
         operations.push(Operation::put(key, settings.encode_to_vec()).if_absent());
         Ok(keyspace.batch(operations).await?.applied.is_some())
+    }
+
+    /// Changes the settings that `change` changes, and returns the old and the new ones. Members
+    /// follow within 3 s. After a concurrent change, `change` is called again.
+    pub async fn set(&self, change: impl Fn(&mut Settings)) -> Result<(Settings, Settings), Error> {
+        let (old, new) = self
+            .update(|record| {
+                let mut settings = Settings::of(record);
+                change(&mut settings);
+                settings.store(record)
+            })
+            .await?;
+        Ok((Settings::of(&old), Settings::of(&new)))
     }
 
     /// Moves all cursors, so that deliveries go on above `after`, or with `None` from now on.
     /// Members follow within 3 s. If history does not reach back so far, they get gaps.
     pub async fn seek(&self, after: Option<Version>) -> Result<(), Error> {
-        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
-        let settings = keyspace.get(key.clone()).await.map_err(explain)?;
-        let settings = settings.ok_or_else(|| missing_error(&self.name))?;
-        let mut operations = self.free_partitions(after).await?;
-        operations.push(Operation::check(key).if_version(settings.version));
-        match keyspace.batch(operations).await?.applied {
-            Some(_) => Ok(()),
-            None => Err(missing_error(&self.name)),
-        }
+        self.restart(after, false).await
+    }
+
+    /// Starts again with the keys that exist now. See [`NewSubscription::with_snapshot`].
+    pub async fn seek_to_snapshot(&self) -> Result<(), Error> {
+        self.restart(None, true).await
+    }
+
+    /// Returns up to `limit` dead letters, the oldest first.
+    pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadLetter>, Error> {
+        self.check_name()?;
+        let tasks = letters::queue(&self.client, &self.name).peek(limit).await?;
+        Ok(tasks.into_iter().filter_map(DeadLetter::of).collect())
+    }
+
+    /// Asks the members, also later ones, to deliver each present dead letter once more. They begin
+    /// within 6 s, and delete those that are acknowledged. They need `scan` on the letters' queue.
+    pub async fn redeliver(&self) -> Result<(), Error> {
+        let now_ms = time_ms(self.client.snapshot().await?.version());
+        let asking = self.update(|record| {
+            record.redeliver_upto_ms = now_ms;
+            Ok(())
+        });
+        asking.await.map(drop)
     }
 
     /// Removes the subscription, which ends its members and releases the history that it holds.
     /// Its dead letters stay. Returns false if it does not exist.
     pub async fn remove(&self) -> Result<bool, Error> {
         let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
-        let Some(settings) = keyspace.get(key.clone()).await.map_err(explain)? else {
-            return Ok(false);
-        };
-        let partitions = (0..PARTITIONS).map(|number| self.key(SubscriptionKey::Partition(number)));
-        let mut operations: Vec<Operation> = partitions.map(Operation::delete).collect();
-        operations.push(Operation::delete(key).if_version(settings.version));
-        Ok(keyspace.batch(operations).await?.applied.is_some())
+        while let Some(settings) = keyspace.get(key.clone()).await.map_err(explain)? {
+            let partitions = (0..PARTITIONS).map(|it| self.key(SubscriptionKey::Partition(it)));
+            let mut operations: Vec<Operation> = partitions.map(Operation::delete).collect();
+            operations.push(Operation::delete(key.clone()).if_version(settings.version));
+            if keyspace.batch(operations).await?.applied.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the settings and progress.
     pub async fn info(&self) -> Result<SubscriptionInfo, Error> {
-        self.check_name()?;
-        let info = list(&self.client, format!("{}/", self.name)).await?.pop();
-        info.ok_or_else(|| missing_error(&self.name))
+        Ok(self.read_state(None).await?.info)
+    }
+
+    /// Like [`Subscription::info`], with all settings and the state.
+    pub async fn state(&self) -> Result<SubscriptionState, Error> {
+        self.read_state(Some(self.client.admin().map().await?)).await
     }
 
     /// Returns a new member.
@@ -221,10 +277,76 @@ impl Subscription {
         Member::new(self.client, name)
     }
 
-    /// Returns the id of a keyspace, if its history is long enough and its change log is on.
+    async fn read_state(&self, map: Option<ClusterMap>) -> Result<SubscriptionState, Error> {
+        self.check_name()?;
+        let state = list(&self.client, format!("{}/", self.name), map).await?.pop();
+        state.ok_or_else(|| missing_error(&self.name))
+    }
+
+    /// Changes the record, again if another writer was faster. Returns the old and the new one.
+    async fn update(
+        &self,
+        change: impl Fn(&mut v1::SubscriptionRecord) -> Result<(), Error>,
+    ) -> Result<(v1::SubscriptionRecord, v1::SubscriptionRecord), Error> {
+        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
+        loop {
+            let (old, version) = self.record().await?;
+            let mut new = old.clone();
+            change(&mut new)?;
+            let put = keyspace.put(key.clone(), new.encode_to_vec());
+            if put.if_version(version).await?.is_applied() {
+                return Ok((old, new));
+            }
+        }
+    }
+
+    /// Frees all partitions at a new position. See [`Subscription::free_partitions`].
+    async fn restart(&self, after: Option<Version>, with_existing: bool) -> Result<(), Error> {
+        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
+        loop {
+            let (_, version) = self.record().await?;
+            let mut operations = self.free_partitions(after, with_existing).await?;
+            operations.push(Operation::check(key.clone()).if_version(version));
+            if keyspace.batch(operations).await?.applied.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the record and its version, unless the subscription's keyspace was deleted.
+    async fn record(&self) -> Result<(v1::SubscriptionRecord, Version), Error> {
+        let (keyspace, key) = (self.keyspace()?, self.key(SubscriptionKey::Settings));
+        let entry = keyspace.get(key).await.map_err(explain)?;
+        let entry = entry.ok_or_else(|| missing_error(&self.name))?;
+        let record = self.decode(entry.value)?;
+        self.check_keyspace(&record).await?;
+        Ok((record, entry.version))
+    }
+
+    fn decode(&self, record: Bytes) -> Result<v1::SubscriptionRecord, Error> {
+        v1::SubscriptionRecord::decode(record).map_err(|error| {
+            let name = &self.name;
+            let message = format!(
+                "the settings of subscription {name:?} are damaged ({error}): run `coracle \
+                 subscription rm {name}`, and create it again"
+            );
+            Error::unsent(ErrorKind::Corruption, message)
+        })
+    }
+
+    async fn check_keyspace(&self, record: &v1::SubscriptionRecord) -> Result<(), Error> {
+        match is_orphaned(record, &self.client.admin().map().await?) {
+            true => Err(orphan_error(ErrorKind::Conflict, &self.name, &record.keyspace)),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the id of a keyspace, if its history is long enough and its changes are logged.
     async fn subscribable_id(&self, keyspace: &str) -> Result<u32, Error> {
-        let keyspaces = self.client.admin().map().await?.keyspaces;
-        let Some(info) = keyspaces.into_iter().find(|info| info.name == keyspace) else {
+        let (map, wire) = self.client.admin().diagnosis().map_with_wire().await?;
+        formats::require(wire.active_version, formats::CHANGE_LOG, "a subscription")
+            .map_err(|fault| Error::from_fault(fault, 0, false))?;
+        let Some(info) = map.keyspaces.into_iter().find(|info| info.name == keyspace) else {
             return Err(Error::unsent(ErrorKind::NotFound, format!("no keyspace {keyspace:?}")));
         };
         if info.history < HISTORY_MIN {
@@ -243,7 +365,12 @@ impl Subscription {
     }
 
     /// Returns the puts that leave every partition without an owner, at `after` or the present.
-    async fn free_partitions(&self, after: Option<Version>) -> Result<Vec<Operation>, Error> {
+    /// `with_existing`, they first deliver the keys of that version.
+    async fn free_partitions(
+        &self,
+        after: Option<Version>,
+        with_existing: bool,
+    ) -> Result<Vec<Operation>, Error> {
         if after == Some(Version(0)) {
             return Err(version_zero_error());
         }
@@ -256,7 +383,8 @@ impl Subscription {
         }
         let put = |number| {
             let cursors = vec![cursors::arc_of(number, after.0)];
-            let record = v1::PartitionRecord { cursors, ..Default::default() };
+            let existing = with_existing.then(v1::ExistingKeys::default);
+            let record = v1::PartitionRecord { cursors, existing, ..Default::default() };
             Operation::put(self.key(SubscriptionKey::Partition(number)), record.encode_to_vec())
         };
         Ok((0..PARTITIONS).map(put).collect())
@@ -275,19 +403,40 @@ impl Subscription {
     }
 }
 
-/// Reads the subscriptions whose keys have this prefix.
-async fn list(client: &Client, prefix: String) -> Result<Vec<SubscriptionInfo>, Error> {
+/// Reads the subscriptions whose keys have this prefix. Without a map, none counts as orphaned.
+async fn list(
+    client: &Client,
+    prefix: String,
+    map: Option<ClusterMap>,
+) -> Result<Vec<SubscriptionState>, Error> {
     let scan = store::open(client, SUBSCRIPTIONS).scan(..).prefix(prefix);
     let (entries, now) = store::read_all(scan).await.map_err(explain)?;
-    let all = feed_keys::progress(entries.iter().map(|entry| (&entry.key[..], &entry.value[..])));
-    let infos = all.into_iter().map(|it| SubscriptionInfo {
-        name: it.name,
-        keyspace: it.settings.keyspace,
-        prefix: it.settings.prefix,
-        keep: Duration::from_millis(it.settings.keep_ms),
-        members: it.members,
-        acknowledged: Version(it.lowest),
-        lag: Duration::from_millis(time_ms(now).saturating_sub(time_ms(Version(it.lowest)))),
+    let loading = entries.iter().filter_map(|entry| match parse_subscription_key(&entry.key)? {
+        (name, SubscriptionKey::Partition(_)) => {
+            v1::PartitionRecord::decode(&entry.value[..]).ok()?.existing.map(|_| name)
+        }
+        _ => None,
     });
-    Ok(infos.collect())
+    let loading: BTreeSet<&str> = loading.collect();
+    let all = feed_keys::progress(entries.iter().map(|entry| (&entry.key[..], &entry.value[..])));
+    let states = all.into_iter().map(|it| SubscriptionState {
+        settings: Settings::of(&it.settings),
+        with_before: it.settings.with_before,
+        is_loading: loading.contains(it.name.as_str()),
+        is_orphaned: map.as_ref().is_some_and(|map| is_orphaned(&it.settings, map)),
+        info: SubscriptionInfo {
+            name: it.name,
+            keyspace: it.settings.keyspace,
+            prefix: it.settings.prefix,
+            keep: Duration::from_millis(it.settings.keep_ms),
+            members: it.members,
+            acknowledged: Version(it.lowest),
+            lag: Duration::from_millis(time_ms(now).saturating_sub(time_ms(Version(it.lowest)))),
+        },
+    });
+    Ok(states.collect())
+}
+
+fn is_orphaned(record: &v1::SubscriptionRecord, map: &ClusterMap) -> bool {
+    !map.keyspaces.iter().any(|it| it.name == record.keyspace && it.id == record.keyspace_id)
 }

@@ -10,14 +10,12 @@ use coracle_proto::v1;
 use prost::Message;
 
 use super::layout::{QueueKey, TaskId};
+use super::retries::Retries;
 use super::store;
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
 use crate::error::Error;
 use crate::request::Operation;
-
-/// Attempts at a task or a change. What fails this often goes to the dead letters.
-pub(crate) const ATTEMPTS_MAX: u32 = 10;
 
 /// A task that this worker has taken. Dropping it leaves it hidden until its visibility timeout.
 #[must_use = "a task comes again unless it is done"]
@@ -35,6 +33,7 @@ pub(super) struct Tasks {
     pub(super) client: Client,
     pub(super) keyspace: Keyspace,
     pub(super) queue: Arc<str>,
+    pub(super) retries: Retries,
 }
 
 impl Task {
@@ -48,9 +47,20 @@ impl Task {
         &self.record.body
     }
 
-    /// Returns the number of this attempt, from 1 to 10.
+    /// Returns the number of this attempt, from 1.
     pub fn attempt(&self) -> u32 {
         self.record.attempts
+    }
+
+    /// Hides the task until `timeout` from now, so that long work does not run twice. Returns false
+    /// if the lease is lost. A call that fails or is dropped may lose it.
+    pub async fn extend(&mut self, timeout: Duration) -> Result<bool, Error> {
+        let tasks = &self.tasks;
+        let key = QueueKey::Due(tasks.due_ms(timeout).await?, self.id).encode(&tasks.queue);
+        let moved = tasks.relocate(self.key.clone(), self.lease, key.clone(), &self.record).await?;
+        let Some(lease) = moved else { return Ok(false) };
+        (self.key, self.lease) = (key, lease);
+        Ok(true)
     }
 
     /// Deletes the task. Returns false if the lease is lost: the visibility timeout has passed, and
@@ -59,12 +69,18 @@ impl Task {
         Ok(self.tasks.keyspace.delete(self.key).if_version(self.lease).await?.is_applied())
     }
 
-    /// Makes the task due again after `delay`, or moves it to the dead tasks if this was its tenth
+    /// Like [`Task::retry_after`], with the backoff of [`Queue::retries`](super::Queue::retries).
+    pub async fn fail(self) -> Result<bool, Error> {
+        let delay = self.tasks.retries.backoff(self.record.attempts);
+        self.retry_after(delay).await
+    }
+
+    /// Makes the task due again after `delay`, or moves it to the dead tasks if this was its last
     /// attempt. Returns false if the lease is lost.
     pub async fn retry_after(self, delay: Duration) -> Result<bool, Error> {
-        let to = match self.record.attempts < ATTEMPTS_MAX {
-            true => QueueKey::Due(self.tasks.due_ms(delay).await?, self.id),
-            false => QueueKey::Dead(self.id),
+        let to = match self.tasks.retries.is_used_up(self.record.attempts) {
+            true => QueueKey::Dead(self.id),
+            false => QueueKey::Due(self.tasks.due_ms(delay).await?, self.id),
         };
         let to = to.encode(&self.tasks.queue);
         Ok(self.tasks.relocate(self.key, self.lease, to, &self.record).await?.is_some())
@@ -80,7 +96,8 @@ impl fmt::Debug for Task {
 
 impl Tasks {
     pub(super) fn new(client: &Client, queue: &str) -> Tasks {
-        Tasks { client: client.clone(), keyspace: store::open(client, QUEUES), queue: queue.into() }
+        let (keyspace, retries) = (store::open(client, QUEUES), Retries::default());
+        Tasks { client: client.clone(), keyspace, queue: queue.into(), retries }
     }
 
     /// Estimates the cluster time. Asks a node if none has responded yet.
@@ -113,9 +130,13 @@ impl Tasks {
     }
 }
 
-/// Decodes a task. Any other value becomes the body of a task without attempts left, so that it
-/// neither blocks the queue nor gets lost.
+/// Decodes a task. Any other value becomes the body of a task, so that it does not get lost.
 pub(super) fn decode(value: Bytes) -> v1::TaskRecord {
-    let unusable = v1::TaskRecord { body: value.clone(), attempts: ATTEMPTS_MAX, created_ms: 0 };
-    v1::TaskRecord::decode(value).unwrap_or(unusable)
+    try_decode(value).unwrap_or_else(|wrapped| wrapped)
+}
+
+/// Like [`decode`], but returns the task that wraps another value as the error.
+pub(super) fn try_decode(value: Bytes) -> Result<v1::TaskRecord, v1::TaskRecord> {
+    let wrapped = v1::TaskRecord { body: value.clone(), ..Default::default() };
+    v1::TaskRecord::decode(value).ok().ok_or(wrapped)
 }

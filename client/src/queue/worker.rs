@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::layout::{QueueKey, TaskId, parse_due};
 use super::store::{millis, read_all, time_ms};
-use super::task::{self, ATTEMPTS_MAX, Task, Tasks};
+use super::task::{self, Task, Tasks};
 use crate::answer::{Cas, Version};
 use crate::error::Error;
 use crate::scan::Scan;
@@ -112,6 +112,16 @@ impl Worker {
         }
     }
 
+    /// Returns the keys of the first tasks that are due up to `upto_ms`, in their order.
+    pub(super) async fn due_upto(&self, upto_ms: u64) -> Result<Vec<(Bytes, TaskId)>, Error> {
+        let (entries, _) = read_all(self.scan(0, upto_ms.saturating_add(1))).await?;
+        let due = entries.into_iter().filter_map(|entry| {
+            let (_, id) = parse_due(&entry.key)?;
+            Some((entry.key, id))
+        });
+        Ok(due.collect())
+    }
+
     /// Reads the keys of the first due tasks, beginning at `written_ms` or earlier.
     async fn find(&self, written_ms: u64) -> Result<Found, Error> {
         let mut now_ms = self.tasks.now_ms().await?;
@@ -194,16 +204,23 @@ impl Worker {
     }
 
     /// Takes a task. Returns `None` if another worker was faster, or the task has no attempt left.
-    async fn take_one(&self, from: Bytes, id: TaskId, now_ms: u64) -> Result<Option<Task>, Error> {
+    pub(super) async fn take_one(
+        &self,
+        from: Bytes,
+        id: TaskId,
+        now_ms: u64,
+    ) -> Result<Option<Task>, Error> {
         let tasks = &self.tasks;
         let Some(entry) = tasks.keyspace.get(from.clone()).await? else { return Ok(None) };
-        let mut record = task::decode(entry.value);
-        if record.attempts >= ATTEMPTS_MAX {
-            let dead = QueueKey::Dead(id).encode(&tasks.queue);
-            tasks.relocate(from, entry.version, dead, &record).await?;
-            return Ok(None);
-        }
-        record.attempts += 1;
+        let mut record = match task::try_decode(entry.value) {
+            Ok(record) if !tasks.retries.is_used_up(record.attempts) => record,
+            Ok(record) | Err(record) => {
+                let dead = QueueKey::Dead(id).encode(&tasks.queue);
+                tasks.relocate(from, entry.version, dead, &record).await?;
+                return Ok(None);
+            }
+        };
+        record.attempts = record.attempts.saturating_add(1);
         let now_ms = now_ms.max(tasks.now_ms().await?);
         let due_ms = now_ms.saturating_add(millis(self.visibility_timeout));
         let key = QueueKey::Due(due_ms, id).encode(&tasks.queue);

@@ -5,16 +5,17 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::Stream;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::partition::Partition;
 use super::runner::{Runner, Shared};
-use super::state::{Next, State, Ticket};
+use super::state::{Letter, Next, State, Ticket};
 use crate::answer::Version;
 use crate::client::Client;
 use crate::error::Error;
@@ -62,9 +63,16 @@ pub enum Message {
 pub struct Delivery {
     change: Change,
     attempt: u32,
-    ticket: Ticket,
+    source: Source,
     is_acknowledged: bool,
     shared: Arc<Shared>,
+}
+
+/// Where the answer to a delivery goes.
+enum Source {
+    Partition(Ticket),
+    /// `None` once it is answered.
+    Letter(Option<oneshot::Sender<()>>),
 }
 
 impl Member {
@@ -130,23 +138,22 @@ impl Stream for Member {
             member.shared.writer.notify_one();
         }
         drop(state);
-        let message = match next {
+        let (change, attempt, source) = match next {
             None => return Poll::Pending,
             Some(Next::Gap { partition, after, oldest }) => {
-                Message::Gap { partition, after: Version(after), oldest: Version(oldest) }
+                let (after, oldest) = (Version(after), Version(oldest));
+                return Poll::Ready(Some(Ok(Message::Gap { partition, after, oldest })));
             }
             Some(Next::Change { change, attempt, ticket }) => {
-                let (change, shared) = (Change::from_wire(change), member.shared.clone());
-                Message::Change(Delivery {
-                    change,
-                    attempt,
-                    ticket,
-                    is_acknowledged: false,
-                    shared,
-                })
+                (change, attempt, Source::Partition(ticket))
+            }
+            Some(Next::Letter(Letter { change, acknowledge })) => {
+                (change, 1, Source::Letter(Some(acknowledge)))
             }
         };
-        Poll::Ready(Some(Ok(message)))
+        let (change, shared) = (Change::from_wire(change), member.shared.clone());
+        let delivery = Delivery { change, attempt, source, is_acknowledged: false, shared };
+        Poll::Ready(Some(Ok(Message::Change(delivery))))
     }
 }
 
@@ -156,10 +163,29 @@ impl Delivery {
         &self.change
     }
 
-    /// Returns the number of this attempt, from 1 to 10. A first attempt that ends with its
-    /// member's death is not counted.
+    /// Returns the number of this attempt, from 1. A first attempt that ends with its member's
+    /// death is not counted.
     pub fn attempt(&self) -> u32 {
         self.attempt
+    }
+
+    /// Returns whether this is a dead letter that comes once more, by
+    /// [`Subscription::redeliver`](super::Subscription::redeliver). Later changes of its entity may
+    /// have come before it.
+    pub fn is_dead_letter(&self) -> bool {
+        matches!(self.source, Source::Letter(_))
+    }
+
+    /// Allows until `timeout` from now, and at most a day, for the answer, so that long work does
+    /// not run twice. Returns false if the delivery has timed out, or the member lacks its lease.
+    pub fn extend(&self, timeout: Duration) -> bool {
+        match &self.source {
+            Source::Partition(ticket) => {
+                self.shared.state.lock().extend(ticket, timeout, Instant::now())
+            }
+            // It has no timeout.
+            Source::Letter(_) => true,
+        }
     }
 
     /// Acknowledges the change. The member stores that within 2 s, unless it loses the partition.
@@ -167,16 +193,26 @@ impl Delivery {
         self.is_acknowledged = true;
     }
 
-    /// Fails the attempt. The change comes again after 0.1 to 2 s; after ten attempts, its key and
-    /// version go to the queue `NAME-failed`.
+    /// Fails the attempt. The change comes again after the subscription's backoff. After the last
+    /// attempt it becomes a dead letter in the queue `NAME-failed`.
     pub fn fail(self) {}
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
+        let ticket = match &mut self.source {
+            Source::Partition(ticket) => &*ticket,
+            Source::Letter(acknowledge) => {
+                if let Some(acknowledge) = acknowledge.take().filter(|_| self.is_acknowledged) {
+                    // The member may have ended. The letter then stays.
+                    let _ = acknowledge.send(());
+                }
+                return;
+            }
+        };
         let mut state = self.shared.state.lock();
         let was_full = !state.has_room();
-        state.settle(&self.ticket, self.is_acknowledged, Instant::now());
+        state.settle(ticket, self.is_acknowledged, Instant::now());
         if !self.is_acknowledged || self.attempt > 1 || state.find(Partition::is_leaving).is_some()
         {
             self.shared.writer.notify_one();

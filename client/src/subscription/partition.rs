@@ -6,9 +6,11 @@
 //!
 //! The stored record skips every acknowledged change that a resolved version covers. An entity
 //! whose change is still open gets an arc of its own, so that it does not hold the others back.
+//!
+//! Existing keys are open changes at the version of the cursors. The record names the first that is
+//! not acknowledged, and the partition joins the watch when none is left.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::v1;
@@ -17,7 +19,7 @@ use tokio::time::Instant;
 
 use super::cursors::{Cursors, arc_of};
 use super::shares::Stored;
-use crate::queue::ATTEMPTS_MAX;
+use crate::queue::Retries;
 
 /// Entities of a partition whose changes may be out at once. Each can add two arcs to the record.
 /// Further changes wait.
@@ -29,11 +31,9 @@ const SEARCH_MAX: usize = 64;
 /// Estimated memory of a buffered change, apart from its key and values.
 const CHANGE_OVERHEAD_BYTES: usize = 256;
 
-/// Wait after a change's first failure. It doubles, so that ten attempts outlast a short outage.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-
-/// Longest wait between attempts, during which the partition stands still.
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Changes that go one by one after a death: those among which the dead member chose, as of its
+/// record. If the cause lies further on, each death brings the record this much closer to it.
+const SUSPECTS_MAX: usize = SEARCH_MAX;
 
 /// A change's version and key.
 pub(super) type ChangeId = (u64, Bytes);
@@ -56,16 +56,30 @@ pub(super) struct Partition {
     highest_acknowledged: u64,
     /// The previous owner's attempts, until their version is received completely.
     inherited: Option<v1::DeliveryAttempts>,
-    /// Changes up to this version go one by one.
-    one_by_one_upto: u64,
-    /// Changes up to this version may have killed the previous owner.
+    /// Changes up to this one, which has failed, go one by one.
+    one_by_one_upto: ChangeId,
+    /// The next `suspects_left` changes up to this version may have killed the previous owner.
     suspect_upto: u64,
+    suspects_left: usize,
+    existing: Existing,
+    pub(super) retries: Retries,
     /// Lost changes that the consumer has not heard of: above the first version, up to the second.
     gap: Option<(u64, u64)>,
     is_leaving: bool,
     /// The watch leaves it out, until the consumer has worked off most of its changes.
     pub(super) is_paused: bool,
     bytes: usize,
+}
+
+/// How far a partition has come with the existing keys.
+#[derive(Eq, PartialEq)]
+enum Existing {
+    /// Those below this key have arrived.
+    Scanning(Bytes),
+    /// All have arrived, and some may be open.
+    Scanned,
+    /// None is left to deliver.
+    Done,
 }
 
 struct Open {
@@ -95,8 +109,12 @@ pub(super) enum Offer {
 
 impl Partition {
     /// Starts from a record that names this member. `suspect_upto` is 0 unless its owner has died.
-    pub(super) fn new(stored: Stored, suspect_upto: u64) -> Partition {
+    pub(super) fn new(stored: Stored, suspect_upto: u64, retries: Retries) -> Partition {
         let inherited = stored.record.attempts.clone();
+        let existing = match &stored.record.existing {
+            Some(existing) => Existing::Scanning(existing.from_key.clone()),
+            None => Existing::Done,
+        };
         Partition {
             received: stored.cursors.clone(),
             stored,
@@ -105,8 +123,11 @@ impl Partition {
             acknowledged: BTreeMap::new(),
             highest_acknowledged: inherited.as_ref().map_or(0, |attempts| attempts.version),
             inherited,
-            one_by_one_upto: suspect_upto,
+            one_by_one_upto: (0, Bytes::new()),
             suspect_upto,
+            suspects_left: SUSPECTS_MAX,
+            existing,
+            retries,
             gap: None,
             is_leaving: false,
             is_paused: false,
@@ -130,13 +151,46 @@ impl Partition {
         {
             return;
         }
-        let attempts = inherited.filter(|it| it.key == change.key).map_or(0, |it| it.count);
-        if attempts > 0 {
-            self.one_by_one_upto = self.one_by_one_upto.max(change.version);
+        self.buffer(change);
+    }
+
+    /// Returns the key from which the partition needs the scan for existing keys now.
+    pub(super) fn scans_from(&self) -> Option<&Bytes> {
+        match &self.existing {
+            Existing::Scanning(from) if !self.is_paused && !self.is_leaving => Some(from),
+            _ => None,
         }
-        self.bytes += change.encoded_len() + CHANGE_OVERHEAD_BYTES;
-        let open = Open { change, attempts, ticket: None, retry_at: None, count: Count::No };
-        self.open.insert(id, open);
+    }
+
+    /// Buffers an existing key, unless it has arrived before.
+    pub(super) fn receive_existing(&mut self, change: v1::Change) {
+        let is_new = self.scans_from().is_some_and(|from| change.key >= *from);
+        if is_new && change.version == self.complete() {
+            self.buffer(change);
+        }
+    }
+
+    /// Notes that the scan at `version` has brought the keys below `next`, or with `None` all.
+    pub(super) fn scanned(&mut self, version: u64, next: Option<Bytes>) {
+        let is_below_next = |key: &Bytes| next.as_ref().is_none_or(|next| key < next);
+        if version == self.complete() && self.scans_from().is_some_and(is_below_next) {
+            self.inherited.take_if(|it| is_below_next(&it.key));
+            self.existing = next.map_or(Existing::Scanned, Existing::Scanning);
+        }
+    }
+
+    /// Turns to the changes once all existing keys are acknowledged. Returns whether it did so now.
+    pub(super) fn finish_existing(&mut self) -> bool {
+        let is_finished = self.existing == Existing::Scanned && self.open.is_empty();
+        if is_finished {
+            self.existing = Existing::Done;
+        }
+        is_finished
+    }
+
+    /// Returns whether the partition needs the watch now.
+    pub(super) fn is_watched(&self) -> bool {
+        !self.is_paused && self.existing == Existing::Done
     }
 
     /// Notes that all changes have arrived up to `version`, and on `arcs` up to theirs.
@@ -147,11 +201,12 @@ impl Partition {
         self.inherited.take_if(|it| it.version <= self.received.lowest());
     }
 
-    /// Gives up the changes up to `oldest` that have not arrived.
+    /// Gives up the existing keys and the changes up to `oldest` that have not arrived.
     pub(super) fn skip_to(&mut self, oldest: u64) {
         if self.complete() < oldest {
             self.gap = Some((self.gap.map_or(self.complete(), |(after, _)| after), oldest));
             self.resolve(oldest, &[]);
+            self.existing = Existing::Done;
         }
     }
 
@@ -187,10 +242,19 @@ impl Partition {
         }
     }
 
+    /// Postpones the deadline of a delivery. Returns false if the delivery has ended.
+    pub(super) fn extend(&mut self, id: &ChangeId, ticket: u64, deadline: Instant) -> bool {
+        let is_current = self.open.get(id).is_some_and(|open| open.ticket == Some(ticket));
+        let Some(old) = self.out.get_mut(id).filter(|_| is_current) else { return false };
+        *old = deadline.max(*old);
+        true
+    }
+
     /// Lets the cursors pass a change.
     pub(super) fn close(&mut self, id: &ChangeId) {
         let Some(Open { change, .. }) = self.open.remove(id) else { return };
         self.out.remove(id);
+        self.suspects_left = self.suspects_left.saturating_sub(1);
         self.bytes -= change.encoded_len() + CHANGE_OVERHEAD_BYTES;
         self.highest_acknowledged = self.highest_acknowledged.max(change.version);
         if change.version > self.received.at(change.position) {
@@ -213,17 +277,18 @@ impl Partition {
     }
 
     /// Returns the change that belongs in the dead-letter queue.
-    pub(super) fn exhausted(&self) -> Option<ChangeId> {
+    pub(super) fn exhausted(&self) -> Option<&v1::Change> {
         let (id, open) = self.open.first_key_value()?;
-        (open.attempts >= ATTEMPTS_MAX && !self.out.contains_key(id)).then(|| id.clone())
+        let is_exhausted = self.retries.is_used_up(open.attempts) && !self.out.contains_key(id);
+        is_exhausted.then_some(&open.change)
     }
 
     /// Returns the record to store, or `None` if it is stored. With `release` it has no owner.
     pub(super) fn unsaved(&self, release: bool) -> Option<Stored> {
         let cursors = self.acknowledged_cursors();
         let owner = if release { String::new() } else { self.stored.record.owner.clone() };
-        let attempts = self.attempts();
-        let record = v1::PartitionRecord { owner, cursors: cursors.to_wire(), attempts };
+        let (attempts, existing) = (self.attempts(), self.existing_left());
+        let record = v1::PartitionRecord { owner, cursors: cursors.to_wire(), attempts, existing };
         let Stored { number, lease, .. } = self.stored;
         (record != self.stored.record).then_some(Stored { number, record, cursors, lease })
     }
@@ -276,11 +341,15 @@ impl Partition {
         self.first().is_some_and(|open| open.count != Count::No)
     }
 
-    /// Returns whether a change that may have killed a member is at its last attempt.
-    pub(super) fn is_at_last_suspect_attempt(&self) -> bool {
+    /// Returns whether a change that may have killed a member is at its last attempt, and does not
+    /// wait for a backoff.
+    pub(super) fn is_at_last_suspect_attempt(&self, now: Instant) -> bool {
         let Some((id, open)) = self.open.first_key_value() else { return false };
         let attempt = open.attempts.saturating_add(u32::from(!self.out.contains_key(id)));
-        attempt == ATTEMPTS_MAX && id.0 <= self.suspect_upto && self.has_work()
+        attempt == self.retries.attempts
+            && self.is_suspect(id)
+            && open.retry_at.is_none_or(|at| at <= now)
+            && self.has_work()
     }
 
     /// Returns whether the consumer can go on without a further response of the watch.
@@ -300,8 +369,35 @@ impl Partition {
         self.open.values().next()
     }
 
+    fn buffer(&mut self, change: v1::Change) {
+        let id = (change.version, change.key.clone());
+        let inherited = self.inherited.as_ref().filter(|it| it.version == id.0 && it.key == id.1);
+        let attempts = inherited.map_or(0, |it| it.count);
+        if attempts > 0 && id > self.one_by_one_upto {
+            self.one_by_one_upto = id.clone();
+        }
+        self.bytes += change.encoded_len() + CHANGE_OVERHEAD_BYTES;
+        let open = Open { change, attempts, ticket: None, retry_at: None, count: Count::No };
+        self.open.insert(id, open);
+    }
+
+    /// Returns the existing keys that are not acknowledged.
+    fn existing_left(&self) -> Option<v1::ExistingKeys> {
+        let from_key = match (&self.existing, self.first()) {
+            (Existing::Done, _) | (Existing::Scanned, None) => return None,
+            (_, Some(open)) => open.change.key.clone(),
+            (Existing::Scanning(from), None) => from.clone(),
+        };
+        Some(v1::ExistingKeys { from_key })
+    }
+
+    fn is_suspect(&self, first: &ChangeId) -> bool {
+        self.suspects_left > 0 && first.0 <= self.suspect_upto
+    }
+
     fn is_one_by_one(&self) -> bool {
-        self.first().is_some_and(|open| open.change.version <= self.one_by_one_upto)
+        let first = self.open.keys().next();
+        first.is_some_and(|id| *id <= self.one_by_one_upto || self.is_suspect(id))
     }
 
     /// Returns the first change once its attempt is stored. The record then claims that all changes
@@ -312,7 +408,7 @@ impl Partition {
         let is_ready = self.out.is_empty()
             && id.0 <= complete
             && self.inherited.is_none()
-            && open.attempts < ATTEMPTS_MAX
+            && !self.retries.is_used_up(open.attempts)
             && open.retry_at.is_none_or(|at| at <= now);
         if is_ready && may_count && open.count == Count::No {
             open.count = Count::Wanted;
@@ -346,8 +442,8 @@ impl Partition {
 
     fn fail(&mut self, id: &ChangeId, now: Instant) {
         if let (Some(_), Some(open)) = (self.out.remove(id), self.open.get_mut(id)) {
-            open.retry_at = Some(now + BACKOFF_MAX.min(BACKOFF_MIN * (1 << (open.attempts - 1))));
-            self.one_by_one_upto = self.one_by_one_upto.max(id.0);
+            open.retry_at = Some(now + self.retries.backoff(open.attempts));
+            self.one_by_one_upto = self.one_by_one_upto.clone().max(id.clone());
         }
     }
 

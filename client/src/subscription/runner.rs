@@ -11,9 +11,10 @@ use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::letters;
 use super::partition::Partition;
-use super::shares::{Roster, Stored};
-use super::state::State;
+use super::shares::{Roster, Stored, orphan_error};
+use super::state::{State, as_written};
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
 use crate::driver::closed_error;
@@ -21,6 +22,9 @@ use crate::error::{Error, ErrorKind};
 use crate::queue::store;
 use crate::request::Operation;
 use crate::watch::{OnOutage, RawWatch};
+
+mod existing;
+mod redelivery;
 
 /// How long a member's key outlives its last renewal. Then others take its partitions.
 const MEMBER_TTL: Duration = Duration::from_secs(10);
@@ -40,6 +44,10 @@ const SETTLE_WAIT: Duration = Duration::from_secs(7);
 
 /// Writes in which a leaving member tries to free its partitions. Then they wait for its TTL.
 const LEAVE_ATTEMPTS_MAX: usize = 3;
+
+/// How long a member waits for a shard map with the subscription's keyspace, if its own has an
+/// earlier one of that name. Then the subscription is wrong, and the member ends.
+const MAP_WAIT: Duration = Duration::from_secs(5);
 
 /// The oldest readable version moves on while a watch opens. So a gap that follows another within
 /// this time skips ahead: by a second, then twice as far each time, and at most by this time.
@@ -95,6 +103,7 @@ impl Runner {
             biased;
             end = self.write() => end,
             error = self.read() => Err(error),
+            error = self.redeliver() => Err(error),
         };
         // After an error this is a courtesy: the key also expires.
         let left = self.depart().await;
@@ -135,8 +144,9 @@ impl Runner {
             return false;
         }
         state.partitions.values_mut().for_each(Partition::leave);
+        state.letter = None;
         state.find(Partition::has_deliveries_out).is_none()
-            && (state.partitions.values().all(Partition::is_settled)
+            && ((state.partitions.values().all(Partition::is_settled) && !state.is_redelivering)
                 || now >= *schedule.leave_at.get_or_insert(now + SETTLE_WAIT))
     }
 
@@ -191,7 +201,7 @@ impl Runner {
         let put = self.keyspace.put(self.key(SubscriptionKey::Member(&self.id)), "");
         put.ttl(MEMBER_TTL).await.map_err(explain)?;
         let roster = self.roster().await?;
-        self.check_keyspace(&roster.settings)?;
+        self.check_keyspace(&roster.settings).await?;
         let mut free = self.shared.state.lock().renewed(sent, &roster);
         if free.is_empty() || self.shared.state.lock().wants_to_leave {
             return Ok(true);
@@ -220,18 +230,21 @@ impl Runner {
         Roster::decode(&self.name, &entries, version)
     }
 
-    /// Refuses a later keyspace of the same name. A lower id only means that the map is stale.
-    fn check_keyspace(&self, settings: &v1::SubscriptionRecord) -> Result<(), Error> {
-        let keyspaces = self.client.admin().cached_map().keyspaces;
-        if keyspaces.iter().any(|it| it.name == settings.keyspace && it.id > settings.keyspace_id) {
-            let message = format!(
-                "keyspace {:?} was deleted and created again: remove subscription {:?}, and create \
-                 it again",
-                settings.keyspace, self.name
-            );
-            return Err(Error::unsent(ErrorKind::NotFound, message));
+    /// Refuses another keyspace of the same name, whose history nodes do not hold. The watch
+    /// refuses a missing one.
+    async fn check_keyspace(&self, settings: &v1::SubscriptionRecord) -> Result<(), Error> {
+        let (admin, deadline) = (self.client.admin(), Instant::now() + MAP_WAIT);
+        let mut keyspaces = admin.cached_map().keyspaces;
+        loop {
+            let id = keyspaces.iter().find(|it| it.name == settings.keyspace).map(|it| it.id);
+            let Some(id) = id.filter(|id| *id != settings.keyspace_id) else { return Ok(()) };
+            // A lower id may only mean that the map is stale.
+            if id > settings.keyspace_id || Instant::now() >= deadline {
+                return Err(orphan_error(ErrorKind::NotFound, &self.name, &settings.keyspace));
+            }
+            sleep(RETRY_WAIT).await;
+            keyspaces = admin.map().await?.keyspaces;
         }
-        Ok(())
     }
 
     /// Writes records atomically. Returns false if one of them has another version.
@@ -246,23 +259,28 @@ impl Runner {
         Ok(true)
     }
 
-    /// Pushes each change that has failed ten times, and only then lets the cursors pass it.
+    /// Pushes each change that has no attempt left, and only then lets the cursors pass it.
     async fn push_dead_letters(&self) -> Result<(), Error> {
         loop {
-            let (number, id, keyspace) = {
+            let (number, change, keyspace) = {
                 let state = self.shared.state.lock();
                 let mut partitions = state.partitions.iter();
                 match partitions.find_map(|(number, it)| Some((*number, it.exhausted()?))) {
-                    Some((number, id)) if state.has_lease(Instant::now()) => {
-                        (number, id, state.settings.keyspace.clone())
+                    Some((number, change)) if state.has_lease(Instant::now()) => {
+                        (number, change.clone(), state.settings.keyspace.clone())
                     }
                     _ => return Ok(()),
                 }
             };
-            let failed = v1::FailedChange { keyspace, key: id.1.clone(), version: id.0 };
-            let queue = format!("{}-failed", self.name);
-            let task = self.client.queue(&queue).push(failed.encode_to_vec()).await?;
-            tracing::warn!(queue, %task, "a change has failed ten times: it is now a dead letter");
+            let id = (change.version, change.key.clone());
+            let body = letters::encode(keyspace, as_written(change));
+            let queue = letters::queue(&self.client, &self.name);
+            let task = queue.push_of_any_size(body, Duration::ZERO).await?;
+            tracing::warn!(
+                subscription = self.name,
+                %task,
+                "a change has used up its attempts: it is now a dead letter"
+            );
             if let Some(partition) = self.shared.state.lock().partitions.get_mut(&number) {
                 partition.close(&id);
             }
@@ -306,19 +324,23 @@ impl Runner {
         Err(Error::unsent(ErrorKind::Conflict, message))
     }
 
-    /// Watches the owned partitions, and starts again whenever they change.
+    /// Scans or watches for the owned partitions, and starts again whenever they change.
     async fn read(&self) -> Error {
         let mut last_gap = None;
         loop {
-            let (generation, request) = {
+            let (generation, scan, watch) = {
                 let state = self.shared.state.lock();
-                (state.generation, state.watch_request())
+                (state.generation, state.scan_request(), state.watch_request())
             };
-            let Some(request) = request else {
-                self.until(|state| state.generation != generation).await;
-                continue;
+            let result = match (scan, watch) {
+                (Some((version, from)), _) => self.scan_existing(generation, version, from).await,
+                (None, Some(request)) => self.follow(generation, request).await,
+                (None, None) => {
+                    self.until(|state| state.generation != generation).await;
+                    continue;
+                }
             };
-            let Err(error) = self.follow(generation, request).await else { continue };
+            let Err(error) = result else { continue };
             if let Some(oldest) = error.oldest_version() {
                 self.skip_gap(oldest, &mut last_gap);
             } else if let Err(error) = self.tolerate(error) {

@@ -93,6 +93,14 @@ pub(super) fn missing_error(name: &str) -> Error {
     Error::unsent(ErrorKind::NotFound, message)
 }
 
+pub(super) fn orphan_error(kind: ErrorKind, name: &str, keyspace: &str) -> Error {
+    let message = format!(
+        "subscription {name:?} belongs to an earlier keyspace {keyspace:?}, which was deleted or \
+         restored with another id: run `coracle subscription rm {name}`, and create it again"
+    );
+    Error::unsent(kind, message)
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::cursors::arc_of;
@@ -101,7 +109,7 @@ mod tests {
     fn roster(members: usize, owner: &str) -> Roster {
         let stored = |number| {
             let (owner, cursors) = (owner.to_owned(), vec![arc_of(number, 1)]);
-            let record = v1::PartitionRecord { owner, cursors, attempts: None };
+            let record = v1::PartitionRecord { owner, cursors, ..Default::default() };
             let cursors = Cursors::from_wire(number, &record.cursors).unwrap();
             Stored { number, record, cursors, lease: Version(1) }
         };

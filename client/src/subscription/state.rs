@@ -5,19 +5,16 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_proto::v1;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::cursors::{arc_of, partition_of};
 use super::partition::{ChangeId, Offer, Partition};
+use super::settings::{ACK_TIMEOUT_MAX, Settings};
 use super::shares::{Roster, Stored};
 use crate::error::Error;
-
-/// Default time for a consumer to acknowledge a change.
-pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Longest time to acknowledge a change, during which its entity stands still.
-pub(super) const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// How long after sending a renewal a member delivers: 3 s less than its key lives.
 const LEASE: Duration = Duration::from_secs(7);
@@ -48,6 +45,10 @@ pub(super) struct State {
     tickets: u64,
     /// The partition that is asked first, so that all get their turn.
     turn: u8,
+    /// The dead letter that waits for the consumer.
+    pub(super) letter: Option<Letter>,
+    /// Dead letters are being redelivered, so one may be taken and not yet deleted.
+    pub(super) is_redelivering: bool,
     /// The consumer, while it waits for a message.
     pub(super) consumer: Option<Waker>,
     /// When the consumer last waited, asked or answered.
@@ -67,10 +68,18 @@ pub(super) struct Ticket {
     number: u64,
 }
 
+/// A dead letter that is delivered once more.
+pub(super) struct Letter {
+    pub(super) change: v1::Change,
+    /// Dropping it fails the delivery.
+    pub(super) acknowledge: oneshot::Sender<()>,
+}
+
 /// A message for the consumer.
 pub(super) enum Next {
     Change { change: v1::Change, attempt: u32, ticket: Ticket },
     Gap { partition: u8, after: u64, oldest: u64 },
+    Letter(Letter),
 }
 
 impl State {
@@ -83,6 +92,8 @@ impl State {
             lease_until: now,
             tickets: 0,
             turn: 0,
+            letter: None,
+            is_redelivering: false,
             consumer: None,
             active_at: now,
             stands_aside: false,
@@ -102,6 +113,8 @@ impl State {
                 (false, _) => self.forget(stored.number),
             }
         }
+        let retries = Settings::of(&self.settings).retries;
+        self.partitions.values_mut().for_each(|partition| partition.retries = retries);
     }
 
     /// Extends the lease after a renewal sent at `sent`, and a later roster. Begins to give up
@@ -118,7 +131,8 @@ impl State {
 
     /// Starts on a partition. See [`Partition::new`].
     pub(super) fn adopt(&mut self, stored: Stored, suspect_upto: u64) {
-        self.partitions.insert(stored.number, Partition::new(stored, suspect_upto));
+        let retries = Settings::of(&self.settings).retries;
+        self.partitions.insert(stored.number, Partition::new(stored, suspect_upto, retries));
         self.generation += 1;
     }
 
@@ -147,11 +161,32 @@ impl State {
         }
     }
 
-    /// Returns the watch of the partitions that are not paused, or `None` without any. Each begins
-    /// at its lowest cursor, and drops what it already has.
+    /// Returns the version and the first key of the scan for existing keys, if one is needed.
+    pub(super) fn scan_request(&self) -> Option<(u64, Bytes)> {
+        let partitions = self.partitions.values();
+        partitions.filter_map(|it| Some((it.complete(), it.scans_from()?.clone()))).min()
+    }
+
+    /// Applies a page of the current scan, which reads at `version`.
+    pub(super) fn receive_existing(&mut self, version: u64, page: Vec<v1::Change>, is_last: bool) {
+        let next = match page.last() {
+            _ if is_last => None,
+            Some(last) => Some(Bytes::from([&last.key[..], &[0_u8][..]].concat())),
+            None => return,
+        };
+        for change in page {
+            if let Some(partition) = self.partitions.get_mut(&partition_of(change.position)) {
+                partition.receive_existing(change);
+            }
+        }
+        self.partitions.values_mut().for_each(|partition| partition.scanned(version, next.clone()));
+    }
+
+    /// Returns the watch of the partitions that need one, or `None` without any. Each begins at its
+    /// lowest cursor, and drops what it already has.
     pub(super) fn watch_request(&self) -> Option<v1::WatchRequest> {
         let mut arcs: Vec<v1::ArcVersion> = Vec::new();
-        for (number, partition) in self.partitions.iter().filter(|(_, it)| !it.is_paused) {
+        for (number, partition) in self.partitions.iter().filter(|(_, it)| it.is_watched()) {
             let arc = arc_of(*number, partition.complete());
             match arcs.last_mut() {
                 Some(last) if (last.end, last.version) == (arc.start, arc.version) => {
@@ -177,7 +212,7 @@ impl State {
                 partition.receive(change);
             }
         }
-        for partition in self.partitions.values_mut().filter(|it| !it.is_paused) {
+        for partition in self.partitions.values_mut().filter(|it| it.is_watched()) {
             partition.resolve(response.resolved_version, &response.arcs);
         }
         if self.bytes() > BUFFER_BYTES_MAX
@@ -194,7 +229,8 @@ impl State {
     }
 
     /// Takes a partition out of the watch if it fills the buffer while another has nothing to do.
-    /// Brings it back once it needs more changes or a resolved version.
+    /// Brings it back once it needs more changes or a resolved version. Adds those whose existing
+    /// keys are all acknowledged.
     pub(super) fn pause_or_resume(&mut self) {
         let may_pause = !self.has_room()
             && self.bytes() < PAUSE_BYTES_MAX
@@ -207,6 +243,7 @@ impl State {
             let is_paused = is_large && partition.has_work();
             self.generation += u64::from(is_paused != partition.is_paused);
             partition.is_paused = is_paused;
+            self.generation += u64::from(partition.finish_existing());
         }
     }
 
@@ -218,9 +255,12 @@ impl State {
         }
         // A change that kills its member also fails all that are out with it. So the last attempt
         // after a death runs alone, and only the cause becomes a dead letter.
-        if let Some(number) = self.find(Partition::is_at_last_suspect_attempt) {
+        if let Some(number) = self.find(|it| it.is_at_last_suspect_attempt(now)) {
             let is_alone = self.find(Partition::has_deliveries_out).is_none();
             return if is_alone { self.offer(number, now, true) } else { None };
+        }
+        if let Some(letter) = self.letter.take() {
+            return Some(Next::Letter(letter));
         }
         // Attempts are counted one at a time, and only for a consumer that asks.
         let counting = self.find(Partition::is_counting);
@@ -243,6 +283,14 @@ impl State {
         if let Some(partition) = self.partitions.get_mut(&ticket.partition) {
             partition.settle(&ticket.id, ticket.number, is_ack, now);
         }
+    }
+
+    /// Lets a delivery last until `timeout` from now. Returns whether this member still has it.
+    pub(super) fn extend(&mut self, ticket: &Ticket, timeout: Duration, now: Instant) -> bool {
+        let deadline = now + timeout.min(ACK_TIMEOUT_MAX);
+        let partition = self.partitions.get_mut(&ticket.partition);
+        let is_out = partition.is_some_and(|it| it.extend(&ticket.id, ticket.number, deadline));
+        is_out && self.has_lease(now)
     }
 
     /// Returns the next time at which a delivery expires or a backoff ends.
@@ -274,16 +322,13 @@ impl State {
             Offer::Change { change, attempt } => {
                 self.tickets += 1;
                 let ticket = Ticket { partition, id: (change.version, change.key.clone()), number };
-                Some(Next::Change { change, attempt, ticket })
+                Some(Next::Change { change: as_written(change), attempt, ticket })
             }
         }
     }
 
     fn ack_timeout(&self) -> Duration {
-        match self.settings.ack_timeout_ms {
-            0 => ACK_TIMEOUT,
-            timeout_ms => Duration::from_millis(timeout_ms).min(ACK_TIMEOUT_MAX),
-        }
+        Settings::of(&self.settings).ack_timeout
     }
 
     fn bytes(&self) -> usize {
@@ -293,4 +338,10 @@ impl State {
     fn watched(&self) -> impl Iterator<Item = &Partition> {
         self.partitions.values().filter(|partition| !partition.is_paused)
     }
+}
+
+/// Gives an existing key the version of its write, in place of the scan's, which orders it.
+pub(super) fn as_written(change: v1::Change) -> v1::Change {
+    let version = change.entry.as_ref().map_or(change.version, |entry| entry.version);
+    v1::Change { version, ..change }
 }

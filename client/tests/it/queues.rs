@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_client::queue::Retries;
 use coracle_client::testing::FakeCluster;
 use coracle_client::{EntityRule, ErrorKind, Queue, Task};
 use coracle_proto::v1;
@@ -160,4 +161,62 @@ async fn queues_are_listed_and_mistakes_are_explained() {
     other.create_keyspace("queues", EntityRule::Whole);
     let refused = other.client().await.queue("a").create().await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Conflict);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extended_task_stays_hidden_until_its_lease_is_lost() {
+    let (_fake, queue) = start().await;
+    queue.push("a").await.unwrap();
+    let mut first = take(&queue).await;
+    for _ in 0..3 {
+        assert!(timeout(20 * SECOND, queue.take()).await.is_err());
+        assert!(first.extend(30 * SECOND).await.unwrap());
+    }
+    let mut second = take(&queue).await;
+    assert_eq!(second.attempt(), 2);
+    assert!(!first.extend(30 * SECOND).await.unwrap());
+    assert!(second.extend(30 * SECOND).await.unwrap());
+    assert!(second.done().await.unwrap());
+    assert_eq!(counts(&queue).await, (0, 0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempts_and_backoff_are_settings_of_the_worker() {
+    for (attempts, failures, dead) in [(2, 2, 1), (Retries::FOREVER, 12, 0)] {
+        let retries = Retries { attempts, backoff_min: 3 * SECOND, backoff_max: 3 * SECOND };
+        let (_fake, queue) = start().await;
+        let queue = queue.retries(retries);
+        queue.push("a").await.unwrap();
+        for _ in 0..failures {
+            assert!(take(&queue).await.fail().await.unwrap());
+            assert!(timeout(2 * SECOND, queue.take()).await.is_err());
+        }
+        assert_eq!(counts(&queue).await.2, dead);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_are_shown_and_deleted_without_touching_another_queue() {
+    let (fake, queue) = start().await;
+    let other = fake.client().await.queue("jobs-2");
+    other.push("other").await.unwrap();
+    let queue = queue.retries(Retries { attempts: 1, ..Retries::default() });
+    let mut dead = Vec::new();
+    for _ in 0..3 {
+        dead.push(queue.push("dead").await.unwrap());
+        assert!(take(&queue).await.fail().await.unwrap());
+    }
+    let later = queue.push_after("later", 60 * SECOND).await.unwrap();
+    let due = queue.push("due").await.unwrap();
+    let seen = queue.peek(5).await.unwrap();
+    assert_eq!(Vec::from_iter(seen.iter().map(|it| (it.id, it.attempts))), [(due, 0), (later, 0)]);
+
+    assert!(queue.discard_dead(dead[0]).await.unwrap());
+    assert!(!queue.discard_dead(due).await.unwrap());
+    assert_eq!(queue.purge().await.unwrap(), 2);
+    assert_eq!(counts(&queue).await, (0, 0, 2));
+    assert_eq!(queue.purge_dead().await.unwrap(), 2);
+    assert!(queue.remove().await.unwrap());
+    assert!(!queue.remove().await.unwrap());
+    assert_eq!(other.peek(5).await.unwrap().len(), 1);
 }

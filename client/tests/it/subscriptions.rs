@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
+use coracle_client::queue::Retries;
 use coracle_client::subscription::{Delivery, Member, Message, NewSubscription};
 use coracle_client::testing::FakeCluster;
 use coracle_client::{Client, ErrorKind, Subscription, Task, Version};
@@ -83,9 +84,9 @@ async fn a_change_fails_ten_times_before_the_next_of_its_entity_comes() {
         delivery.fail();
     }
     assert_eq!(consume(&mut member, 5).await, [next]);
-    let failed =
-        v1::FailedChange { keyspace: "default".into(), key: "a".into(), version: poison.0 };
-    assert_eq!(dead_letters(&client).await, [failed]);
+    let [failed] = &dead_letters(&client).await[..] else { panic!("not one dead letter") };
+    assert_eq!((&*failed.keyspace, &failed.key[..]), ("default", &b"a"[..]));
+    assert_eq!(failed.version, poison.0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -331,6 +332,8 @@ async fn mistakes_are_refused_and_a_closed_client_ends_its_members() {
         NewSubscription::new("short"),
         new().keep(8 * 24 * 3_600 * SECOND),
         new().ack_timeout(Duration::ZERO),
+        new().retries(Retries { attempts: 0, ..Retries::default() }),
+        new().retries(Retries { backoff_min: 60 * SECOND, ..Retries::default() }),
         new().after(Version(0)),
         new().after(Version(u64::MAX)),
     ] {
@@ -344,4 +347,134 @@ async fn mistakes_are_refused_and_a_closed_client_ends_its_members() {
     assert_eq!(consume(&mut member, 1).await, []);
     client.close().await;
     assert_eq!(member.next().await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extended_delivery_does_not_come_again() {
+    let new = NewSubscription::new("default").ack_timeout(5 * SECOND);
+    let (_fake, client, mailer) = start_with(new).await;
+    put(&client, "a").await;
+    let mut member = mailer.stream();
+    let first = delivery(&mut member).await;
+    for _ in 0..4 {
+        assert_eq!(consume(&mut member, 3).await, []);
+        assert!(first.extend(5 * SECOND));
+    }
+    let second = delivery(&mut member).await;
+    assert!(second.attempt() == 2 && !first.extend(5 * SECOND));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_member_follows_set_and_then_never_gives_up() {
+    let (_fake, client, mailer) =
+        start_with(NewSubscription::new("default").keep(600 * SECOND)).await;
+    let mut member = mailer.clone().stream();
+    assert_eq!(consume(&mut member, 1).await, []);
+    let retries = Retries { attempts: Retries::FOREVER, backoff_min: SECOND, backoff_max: SECOND };
+    let (old, new) = mailer.set(|settings| settings.retries = retries).await.unwrap();
+    assert_eq!((old.retries, new.retries, new.keep), (Retries::default(), retries, 600 * SECOND));
+    assert_eq!(consume(&mut member, 4).await, []);
+    let (version, started) = (put(&client, "a").await, Instant::now());
+    for attempt in 1..=40 {
+        assert_eq!(delivery(&mut member).await.attempt(), attempt);
+    }
+    assert!((39..60).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    assert_eq!(consume(&mut member, 3).await, [version]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_letter_keeps_its_value_and_comes_once_for_each_redelivery() {
+    let once = Retries { attempts: 1, ..Retries::default() };
+    let (fake, client, mailer) = start_with(NewSubscription::new("default").retries(once)).await;
+    let value = bytes::Bytes::from(vec![7; 100 << 10]);
+    let failed = client.put("a", value.clone()).await.unwrap().version;
+    let next = put(&client, "a").await;
+    let mut member = mailer.clone().stream();
+    delivery(&mut member).await.fail();
+    assert_eq!(consume(&mut member, 5).await, [next]);
+    member.leave().await.unwrap();
+    fake.advance(300 * SECOND);
+    let letter = mailer.dead_letters(5).await.unwrap().remove(0);
+    assert_eq!(letter.change.unwrap().entry.unwrap().value, value);
+
+    let mut member = mailer.clone().stream();
+    assert_eq!(consume(&mut member, 10).await, []);
+    for is_ack in [false, true] {
+        mailer.redeliver().await.unwrap();
+        let again = delivery(&mut member).await;
+        assert!(again.is_dead_letter() && again.change().version == failed);
+        assert_eq!(again.change().entry.as_ref().unwrap().value, value);
+        if is_ack {
+            again.ack()
+        } else {
+            again.fail()
+        }
+        assert_eq!(consume(&mut member, 40).await, []);
+        assert_eq!(mailer.dead_letters(5).await.unwrap().len(), usize::from(!is_ack));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_letter_without_its_value_comes_again_only_if_the_key_still_has_it() {
+    let (_fake, client, mailer) = start().await;
+    let (kept, replaced) = (put(&client, "a").await, put(&client, "b").await);
+    put(&client, "b").await;
+    for (key, Version(version)) in [("a", kept), ("b", replaced)] {
+        let keyspace = "default".to_owned();
+        let failed = v1::FailedChange { keyspace, key: key.into(), version, change: None };
+        client.queue("mailer-failed").push(failed.encode_to_vec()).await.unwrap();
+    }
+    mailer.seek(None).await.unwrap();
+    mailer.redeliver().await.unwrap();
+    assert_eq!(consume(&mut mailer.clone().stream(), 20).await, [kept]);
+    assert_eq!(mailer.dead_letters(5).await.unwrap()[0].version, replaced);
+}
+
+#[tokio::test(start_paused = true)]
+async fn existing_keys_come_once_before_their_changes_however_long_that_takes() {
+    let fake = FakeCluster::start();
+    let client = fake.client().await;
+    let mut written = put_many(&client, 200).await;
+    let mailer = client.subscribe("mailer");
+    assert!(mailer.create(NewSubscription::new("default").with_snapshot()).await.unwrap());
+    let (old, new) = (client.get("7").await.unwrap().unwrap().version, put(&client, "7").await);
+    written.push(new);
+
+    let (mut first, mut seen) = (mailer.clone().stream(), Vec::new());
+    for _ in 0..50 {
+        let delivery = delivery(&mut first).await;
+        seen.push(delivery.change().version);
+        delivery.ack();
+    }
+    first.leave().await.unwrap();
+    fake.advance(3_600 * SECOND);
+    assert!(mailer.state().await.unwrap().is_loading);
+    seen.extend(consume(&mut mailer.clone().stream(), 20).await);
+    let place = |version: Version| seen.iter().position(|it| *it == version).unwrap();
+    assert!(place(old) < place(new));
+    assert_eq!(sorted(seen), sorted(written));
+    assert!(!mailer.state().await.unwrap().is_loading);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_whose_keyspace_has_another_id_is_refused_everywhere() {
+    for shift in [-1, 1] {
+        let (_fake, client, mailer) = start().await;
+        let records = client.keyspace("subscriptions");
+        let stored = records.get("mailer/settings").await.unwrap().unwrap().value;
+        let mut record = v1::SubscriptionRecord::decode(stored).unwrap();
+        record.keyspace_id = record.keyspace_id.wrapping_add_signed(shift);
+        records.put("mailer/settings", record.encode_to_vec()).await.unwrap();
+
+        assert!(client.subscription_states().await.unwrap()[0].is_orphaned);
+        let mut member = mailer.clone().stream();
+        for error in [
+            mailer.create(NewSubscription::new("default")).await.unwrap_err(),
+            mailer.seek(None).await.unwrap_err(),
+            timeout(20 * SECOND, member.next()).await.unwrap().unwrap().unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("coracle subscription rm mailer"), "{error}");
+        }
+        assert!(mailer.remove().await.unwrap());
+    }
 }

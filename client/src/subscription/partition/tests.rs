@@ -1,16 +1,21 @@
 //! Checks a partition's order of delivery, and what a successor makes of its record.
 
+use std::time::Duration;
+
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::answer::Version;
 
+/// The longest default backoff.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
 fn partition() -> Partition {
     let cursors = vec![arc_of(0, 1)];
-    let record = v1::PartitionRecord { owner: "a".to_owned(), cursors, attempts: None };
+    let record = v1::PartitionRecord { owner: "a".to_owned(), cursors, ..Default::default() };
     let cursors = Cursors::from_wire(0, &record.cursors).unwrap();
-    Partition::new(Stored { number: 0, record, cursors, lease: Version(1) }, 0)
+    Partition::new(Stored { number: 0, record, cursors, lease: Version(1) }, 0, Retries::default())
 }
 
 fn change(entity: u64, key: u64, version: u64) -> v1::Change {
@@ -37,7 +42,7 @@ fn id(change: &v1::Change) -> ChangeId {
 
 /// Returns a partition that has started from the record, and received all changes.
 fn successor(of: &Partition, changes: &[v1::Change]) -> Partition {
-    let mut next = Partition::new(of.stored.clone(), 0);
+    let mut next = Partition::new(of.stored.clone(), 0, Retries::default());
     changes.iter().for_each(|change| next.receive(change.clone()));
     next.resolve(1_000, &[]);
     next
@@ -112,4 +117,52 @@ fn cursors_pass_a_gap_only_once_it_is_reported() {
     assert!(partition.unsaved(false).is_none());
     assert_eq!(partition.offer(now, (0, now), true), Some(Offer::Gap { after: 1, oldest: 9 }));
     assert_eq!(partition.unsaved(false).unwrap().record.cursors, [arc_of(0, 9)]);
+}
+
+/// Acknowledges all changes, and returns how many of them waited for a stored attempt.
+fn drain(partition: &mut Partition, now: Instant) -> usize {
+    let mut counted = 0;
+    while !partition.open.is_empty() {
+        match offer(partition, now) {
+            Some((change, _)) => partition.settle(&id(&change), 0, true, now),
+            None => {
+                assert!(partition.wants_count());
+                save(partition);
+                counted += 1;
+            }
+        }
+    }
+    counted
+}
+
+#[test]
+fn a_death_makes_only_the_start_of_a_backlog_suspect() {
+    let mut partition = Partition::new(partition().stored, 1_000, Retries::default());
+    (2..900).for_each(|version| partition.receive(change(version % 24, 0, version)));
+    partition.resolve(1_000, &[]);
+    assert_eq!(drain(&mut partition, Instant::now()), SUSPECTS_MAX);
+}
+
+#[test]
+fn a_failed_existing_key_keeps_its_attempts_and_slows_no_later_one() {
+    let scan = |stored: Stored| {
+        let mut partition = Partition::new(stored, 0, Retries::default());
+        (0..9).for_each(|entity| partition.receive_existing(change(entity, 0, 1)));
+        partition.scanned(1, None);
+        partition
+    };
+    let (mut stored, now) = (partition().stored, Instant::now());
+    stored.record.existing = Some(v1::ExistingKeys::default());
+    let mut first = scan(stored);
+    for is_ack in [true, false] {
+        let (change, _) = offer(&mut first, now).unwrap();
+        first.settle(&id(&change), 0, is_ack, now);
+    }
+    save(&mut first);
+    let mut second = scan(first.stored.clone());
+    assert_eq!((second.open.len(), second.first().unwrap().attempts), (8, 1));
+    assert!(!second.finish_existing() && !second.is_watched());
+    assert_eq!(drain(&mut second, now), 1);
+    assert!(second.finish_existing() && second.is_watched());
+    assert_eq!(second.unsaved(false).unwrap().record, partition().stored.record);
 }
