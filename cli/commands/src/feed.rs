@@ -2,8 +2,9 @@
 
 mod changes;
 mod failures;
-mod subscription;
 mod queue;
+mod letters;
+mod subscription;
 
 use crate::args::{Feed, Global};
 use crate::failure::Failure;

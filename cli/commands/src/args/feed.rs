@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use coracle_client::queue::TaskId;
+use coracle_client::queue::{Retries, TaskId};
+use coracle_client::subscription::Settings;
 use coracle_proto::units::parse_duration;
 
 use super::data::Addressing;
@@ -69,8 +70,20 @@ pub enum Subscription {
         coracle subscription create mailer --keyspace orders --keep 24h\n  \
         coracle subscription create audit -k users --prefix admin/ --with-before\n\nAlso creates \
         the keyspaces subscriptions and queues, if they are missing. An existing\nsubscription \
-        keeps its settings and its position.")]
+        keeps its position. If it has other settings, the command exits with code 8.")]
     Create(CreateSubscription),
+    /// Change the named settings of a subscription, and keep the others
+    #[command(after_help = "Examples:\n  \
+        coracle subscription set mailer --keep 3d\n  \
+        coracle subscription set mailer --attempts forever --backoff-max 5m\n\nRunning members \
+        follow within 3 s.")]
+    Set {
+        /// Subscription name
+        name: String,
+        /// The settings to change.
+        #[command(flatten)]
+        settings: SubscriptionSettings,
+    },
     /// List the subscriptions, with their members and their lag
     Ls,
     /// Move a subscription back to repeat changes, or ahead to skip them
@@ -82,11 +95,34 @@ pub enum Subscription {
         /// Subscription name
         name: String,
         /// Deliver the changes above this version
-        #[arg(long, value_name = "VERSION", required_unless_present = "now", value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(long, value_name = "VERSION", required_unless_present_any = ["now", "with_snapshot"], value_parser = clap::value_parser!(u64).range(1..))]
         after: Option<u64>,
         /// Skip all changes until now
         #[arg(long, conflicts_with = "after")]
         now: bool,
+        /// Skip all changes until now, and deliver the existing keys as puts
+        #[arg(long, conflicts_with_all = ["after", "now"])]
+        with_snapshot: bool,
+    },
+    /// List a subscription's dead letters: the changes that have used up their attempts
+    #[command(after_help = "They are the tasks of the queue NAME-failed, so coracle queue purge \
+        NAME-failed deletes them.")]
+    Dead {
+        /// Subscription name
+        name: String,
+        /// Maximum number of letters
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
+        limit: u16,
+        /// Encoding of keys and values
+        #[arg(long, value_name = "HOW")]
+        encoding: Option<Encoding>,
+    },
+    /// Let the members deliver each dead letter once more
+    #[command(after_help = "Example:\n  coracle subscription redeliver mailer\n\nA letter is \
+        deleted once a member acknowledges it. Later changes of its key may have come before it.")]
+    Redeliver {
+        /// Subscription name
+        name: String,
     },
     /// Remove a subscription, and release the changes that it keeps
     Rm {
@@ -106,12 +142,12 @@ pub struct CreateSubscription {
     /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// How long unacknowledged changes are kept (default 24h, at most 7d)
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    pub keep: Option<Duration>,
-    /// Time for a member to acknowledge a change (default 30s)
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    pub ack_timeout: Option<Duration>,
+    /// The settings that can change later.
+    #[command(flatten)]
+    pub settings: SubscriptionSettings,
+    /// First deliver the existing keys, as puts
+    #[arg(long)]
+    pub with_snapshot: bool,
     /// Also deliver the value that each change replaced
     #[arg(long)]
     pub with_before: bool,
@@ -121,6 +157,45 @@ pub struct CreateSubscription {
     /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
+}
+
+/// See [`Subscription::Set`].
+#[derive(Debug, Default, PartialEq, Args)]
+pub struct SubscriptionSettings {
+    /// How long unacknowledged changes are kept (at first 24h; at most 7d)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub keep: Option<Duration>,
+    /// Time for a member to acknowledge a change (at first 30s)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub ack_timeout: Option<Duration>,
+    /// Attempts before a change becomes a dead letter, or forever (at first 10)
+    #[arg(long, value_name = "N", value_parser = parse_attempts)]
+    pub attempts: Option<u32>,
+    /// Wait after a change's first failure; it doubles with each (at first 100ms)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub backoff_min: Option<Duration>,
+    /// Longest wait between attempts (at first 30s)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub backoff_max: Option<Duration>,
+}
+
+impl SubscriptionSettings {
+    /// Returns whether no setting is named.
+    pub fn is_empty(&self) -> bool {
+        *self == SubscriptionSettings::default()
+    }
+
+    /// Returns `settings` with the named ones replaced.
+    pub fn over(&self, mut settings: Settings) -> Settings {
+        settings.keep = self.keep.unwrap_or(settings.keep);
+        settings.ack_timeout = self.ack_timeout.unwrap_or(settings.ack_timeout);
+        settings.retries = Retries {
+            attempts: self.attempts.unwrap_or(settings.retries.attempts),
+            backoff_min: self.backoff_min.unwrap_or(settings.retries.backoff_min),
+            backoff_max: self.backoff_max.unwrap_or(settings.retries.backoff_max),
+        };
+        settings
+    }
 }
 
 /// See [`Feed::Queue`].
@@ -136,7 +211,32 @@ pub enum Queue {
     /// List the queues, with their numbers of tasks
     #[command(after_help = "LATER counts the tasks that are delayed, or taken by a worker.")]
     Ls,
-    /// List a queue's tasks that have failed ten times
+    /// Add a task, and print its id
+    #[command(after_help = "Example:\n  coracle queue push thumbnails cat.png --delay 5m")]
+    Push {
+        /// Queue name
+        name: String,
+        /// The task's body
+        body: String,
+        /// Time until the task is due
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        delay: Option<Duration>,
+        /// Encoding of the body
+        #[arg(long, value_name = "HOW")]
+        encoding: Option<Encoding>,
+    },
+    /// List a queue's tasks by due time, without taking them
+    Peek {
+        /// Queue name
+        name: String,
+        /// Maximum number of tasks
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
+        limit: u16,
+        /// Encoding of the tasks' bodies
+        #[arg(long, value_name = "HOW")]
+        encoding: Option<Encoding>,
+    },
+    /// List a queue's tasks that have used up their attempts
     Dead {
         /// Queue name
         name: String,
@@ -162,6 +262,48 @@ pub enum Queue {
         #[arg(long, conflicts_with = "ids")]
         all: bool,
     },
+    /// Delete dead tasks
+    #[command(after_help = "Examples:\n  \
+        coracle queue discard thumbnails ID\n  \
+        coracle queue discard thumbnails --all\n\nExits with code 3 if an ID is not among the dead \
+        tasks. The others are still deleted.")]
+    Discard {
+        /// Queue name
+        name: String,
+        /// Tasks, as coracle queue dead lists them
+        #[arg(value_name = "ID", required_unless_present = "all", value_parser = parse_task)]
+        ids: Vec<TaskId>,
+        /// Delete all dead tasks
+        #[arg(long, conflicts_with = "ids")]
+        all: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Delete a queue's due, delayed and taken tasks
+    Purge {
+        /// Queue name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Remove a queue with all its tasks
+    Rm {
+        /// Queue name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+fn parse_attempts(text: &str) -> Result<u32, String> {
+    match text.parse::<u32>() {
+        Ok(attempts @ 1..) => Ok(attempts),
+        _ if text == "forever" => Ok(Retries::FOREVER),
+        _ => Err(format!("invalid attempts {text:?}: use a number from 1, or forever")),
+    }
 }
 
 fn parse_task(text: &str) -> Result<TaskId, String> {

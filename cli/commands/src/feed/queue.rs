@@ -1,6 +1,9 @@
 //! Implements `coracle queue`.
 
-use coracle_client::queue::{DeadTask, QueueInfo, TaskId};
+use std::time::Duration;
+
+use coracle_client::Client;
+use coracle_client::queue::{DeadTask, QueueInfo, TaskId, WaitingTask};
 use serde::Serialize;
 
 use super::failures;
@@ -9,16 +12,19 @@ use crate::args::{Encoding, Global, Queue};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, count, count_of, timestamp};
+use crate::prompt;
 
 /// Dead tasks that `retry --all` reads at a time: at most 16 MiB of bodies.
 const RETRY_BATCH: u64 = 256;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct DeadView {
+struct TaskView {
     id: String,
     attempts: u32,
     created_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_ms: Option<u64>,
     body: Text,
     #[serde(skip)]
     encoded_body: String,
@@ -30,6 +36,24 @@ struct RetryView<'a> {
     retried: u64,
 }
 
+#[derive(Serialize)]
+struct PushView<'a> {
+    queue: &'a str,
+    id: String,
+}
+
+#[derive(Serialize)]
+struct DeletionView<'a> {
+    queue: &'a str,
+    deleted: u64,
+}
+
+#[derive(Serialize)]
+struct RemovalView<'a> {
+    name: &'a str,
+    removed: bool,
+}
+
 const COLUMNS: &[Column<QueueInfo>] = &[
     Column::text("NAME", |queue| queue.name.clone()),
     Column::number("DUE", |queue| count(queue.due)),
@@ -37,7 +61,14 @@ const COLUMNS: &[Column<QueueInfo>] = &[
     Column::number("DEAD", |queue| count(queue.dead)),
 ];
 
-const DEAD_COLUMNS: &[Column<DeadView>] = &[
+const WAITING_COLUMNS: &[Column<TaskView>] = &[
+    Column::text("ID", |task| task.id.clone()),
+    Column::text("DUE", |task| task.due_ms.map(timestamp).unwrap_or_default()),
+    Column::number("ATTEMPTS", |task| task.attempts.to_string()),
+    Column::text("BODY", |task| task.encoded_body.clone()),
+];
+
+const DEAD_COLUMNS: &[Column<TaskView>] = &[
     Column::text("ID", |task| task.id.clone()),
     Column::text("CREATED", |task| timestamp(task.created_ms)),
     Column::number("ATTEMPTS", |task| task.attempts.to_string()),
@@ -58,13 +89,32 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
             let listed = failures::list("queues", client.queues().await)?;
             output.list("QueueList", COLUMNS, &listed)
         }
+        Queue::Push { name, body, delay, encoding } => {
+            let body = encoding::decode(encoding.unwrap_or(Encoding::Utf8), &body);
+            let body = body.map_err(|error| Failure::usage(format!("BODY: {error}")))?;
+            let queue = client.queue(name.as_str());
+            let id = queue.push_after(body, delay.unwrap_or(Duration::ZERO)).await;
+            let id = id.map_err(|error| failures::change(format!("push to {name:?}"), &error))?;
+            let view = PushView { queue: &name, id: id.to_string() };
+            output.item("QueuePush", &view, || id.to_string())
+        }
+        Queue::Peek { name, limit, encoding } => {
+            let tasks = client.queue(name.as_str()).peek(usize::from(limit)).await;
+            let what = format!("list the tasks of {name:?}");
+            let tasks = tasks.map_err(|error| failures::call(what, &error))?;
+            let views: Vec<TaskView> =
+                tasks.iter().map(|task| TaskView::of_waiting(task, encoding)).collect();
+            output.list("TaskList", WAITING_COLUMNS, &views)
+        }
         Queue::Dead { name, limit, encoding } => {
+            point_to_letters(&name, "dead", output);
             let tasks = dead(&client.queue(name.as_str()), &name, usize::from(limit)).await?;
-            let encoding = encoding.unwrap_or(Encoding::Escape);
-            let views: Vec<DeadView> = tasks.iter().map(|it| DeadView::of(it, encoding)).collect();
+            let views: Vec<TaskView> =
+                tasks.iter().map(|task| TaskView::of_dead(task, encoding)).collect();
             output.list("DeadTaskList", DEAD_COLUMNS, &views)
         }
         Queue::Retry { name, ids, all } => {
+            point_to_letters(&name, "redeliver", output);
             let queue = client.queue(name.as_str());
             let (retried, unknown) = match all {
                 true => (retry_all(&queue, &name).await?, Vec::new()),
@@ -73,12 +123,88 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
             let view = RetryView { queue: &name, retried };
             output
                 .item("QueueRetry", &view, || format!("{} retried", count_of(retried, "task")))?;
-            if unknown.is_empty() {
-                return Ok(());
-            }
-            let what = format!("no dead task {} in queue {name}", unknown.join(", "));
-            Err(Failure::new(Exit::NotFound, what).next(format!("coracle queue dead {name}")))
+            check_known(&name, &unknown)
         }
+        Queue::Discard { name, ids, all: false, .. } => discard(&client, &name, &ids, output).await,
+        Queue::Discard { name, yes, .. } => purge(&client, &name, true, yes, output).await,
+        Queue::Purge { name, yes } => purge(&client, &name, false, yes, output).await,
+        Queue::Rm { name, yes } => remove(&client, &name, yes, output).await,
+    }
+}
+
+async fn discard(
+    client: &Client,
+    name: &str,
+    ids: &[TaskId],
+    output: &Output,
+) -> Result<(), Failure> {
+    let (queue, mut unknown) = (client.queue(name), Vec::new());
+    for id in ids {
+        let was_dead = queue.discard_dead(*id).await;
+        if !was_dead.map_err(|error| failures::change(format!("delete task {id}"), &error))? {
+            unknown.push(id.to_string());
+        }
+    }
+    print_deleted(name, (ids.len() - unknown.len()) as u64, output)?;
+    check_known(name, &unknown)
+}
+
+/// Deletes either the dead tasks or all others.
+async fn purge(
+    client: &Client,
+    name: &str,
+    is_for_dead: bool,
+    yes: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let which = if is_for_dead { "dead" } else { "due, delayed and taken" };
+    let what = format!("delete the {which} tasks of queue {name:?}");
+    confirm(name, &format!("this will {what}"), yes, output).await?;
+    let queue = client.queue(name);
+    let deleted = if is_for_dead { queue.purge_dead().await } else { queue.purge().await };
+    print_deleted(name, deleted.map_err(|error| failures::change(what, &error))?, output)
+}
+
+async fn remove(client: &Client, name: &str, yes: bool, output: &Output) -> Result<(), Failure> {
+    confirm(name, &format!("removing queue {name:?} deletes all its tasks"), yes, output).await?;
+    let removed = client.queue(name).remove().await;
+    let removed =
+        removed.map_err(|error| failures::change(format!("remove queue {name:?}"), &error))?;
+    output.item("QueueRemoval", &RemovalView { name, removed }, || match removed {
+        true => format!("queue {name} removed"),
+        false => format!("no queue {name}: nothing to remove"),
+    })
+}
+
+async fn confirm(name: &str, what: &str, yes: bool, output: &Output) -> Result<(), Failure> {
+    if yes {
+        return Ok(());
+    }
+    let mismatch = "nothing was deleted: that is not the queue's name";
+    prompt::confirm_name(name, what, "pass --yes", mismatch, output).await
+}
+
+fn print_deleted(queue: &str, deleted: u64, output: &Output) -> Result<(), Failure> {
+    let text = || format!("{} deleted", count_of(deleted, "task"));
+    output.item("TaskDeletion", &DeletionView { queue, deleted }, text)
+}
+
+/// Fails if some of the named tasks were not dead.
+fn check_known(name: &str, unknown: &[String]) -> Result<(), Failure> {
+    if unknown.is_empty() {
+        return Ok(());
+    }
+    let what = format!("no dead task {} in queue {name}", unknown.join(", "));
+    Err(Failure::new(Exit::NotFound, what).next(format!("coracle queue dead {name}")))
+}
+
+/// Names the command for a subscription's dead letters, which are due tasks of their queue.
+fn point_to_letters(queue: &str, command: &str, output: &Output) {
+    if let Some(subscription) = queue.strip_suffix("-failed") {
+        output.note(&format!(
+            "for the dead letters of a subscription, run coracle subscription {command} \
+             {subscription}"
+        ));
     }
 }
 
@@ -124,15 +250,27 @@ async fn dead(
     tasks.map_err(|error| failures::call(format!("list the dead tasks of {name:?}"), &error))
 }
 
-impl DeadView {
-    fn of(task: &DeadTask, encoding: Encoding) -> DeadView {
-        let encoded = encoding::encode(encoding, &task.body);
-        DeadView {
+impl TaskView {
+    fn of_dead(task: &DeadTask, encoding: Option<Encoding>) -> TaskView {
+        TaskView {
             id: task.id.to_string(),
             attempts: task.attempts,
             created_ms: task.created_ms,
+            due_ms: None,
             body: Text::of(&task.body),
-            encoded_body: String::from_utf8_lossy(&encoded).into_owned(),
+            encoded_body: cell(encoding, &task.body),
         }
     }
+
+    fn of_waiting(task: &WaitingTask, encoding: Option<Encoding>) -> TaskView {
+        let WaitingTask { id, body, attempts, created_ms, due_ms, .. } = task.clone();
+        let view = TaskView::of_dead(&DeadTask { id, body, attempts, created_ms }, encoding);
+        TaskView { due_ms: Some(due_ms), ..view }
+    }
+}
+
+/// Formats bytes for a table; escaped by default.
+pub(super) fn cell(encoding: Option<Encoding>, bytes: &[u8]) -> String {
+    let encoded = encoding::encode(encoding.unwrap_or(Encoding::Escape), bytes);
+    String::from_utf8_lossy(&encoded).into_owned()
 }

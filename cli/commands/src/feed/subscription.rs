@@ -2,16 +2,19 @@
 
 use std::time::Duration;
 
-use coracle_client::subscription::{NewSubscription, SubscriptionInfo};
-use coracle_client::{Client, Version};
+use bytes::Bytes;
+use coracle_client::queue::Retries;
+use coracle_client::subscription::{NewSubscription, Settings, SubscriptionState};
+use coracle_client::{Client, ErrorKind, Version};
+use futures_util::TryStreamExt;
 use serde::Serialize;
 
-use super::failures;
+use super::{failures, letters};
 use crate::admin::client;
 use crate::args::{CreateSubscription, Global, Subscription};
 use crate::data::{decode, keyspace_name};
 use crate::encoding::{Text, escape};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, duration, exact_duration};
 use crate::prompt;
 
@@ -23,11 +26,33 @@ struct SubscriptionView {
     prefix: Text,
     #[serde(skip)]
     escaped_prefix: String,
-    keep_ms: u64,
+    #[serde(flatten)]
+    settings: SettingsView,
+    with_before: bool,
+    /// `active`, `loading` or `orphaned`.
+    state: &'static str,
     members: usize,
     /// The version up to which all changes are acknowledged.
     acknowledged: String,
     lag_ms: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SettingsView {
+    keep_ms: u64,
+    ack_timeout_ms: u64,
+    /// `None` for no limit.
+    attempts: Option<u32>,
+    backoff_min_ms: u64,
+    backoff_max_ms: u64,
+}
+
+#[derive(Serialize)]
+struct ChangeView<'a> {
+    name: &'a str,
+    old: SettingsView,
+    new: SettingsView,
 }
 
 #[derive(Serialize)]
@@ -42,7 +67,9 @@ const COLUMNS: &[Column<SubscriptionView>] = &[
     Column::text("PREFIX", |it| it.escaped_prefix.clone()),
     Column::number("MEMBERS", |it| it.members.to_string()),
     Column::number("LAG", |it| duration(Duration::from_millis(it.lag_ms))),
-    Column::number("KEEP", |it| exact_duration(it.keep_ms)),
+    Column::number("KEEP", |it| exact_duration(it.settings.keep_ms)),
+    Column::text("STATE", |it| it.state.to_owned()),
+    Column::number("ATTEMPTS", |it: &SubscriptionView| it.settings.attempts_text()).wide(),
     Column::number("ACKNOWLEDGED", |it: &SubscriptionView| it.acknowledged.clone()).wide(),
 ];
 
@@ -58,22 +85,41 @@ pub(super) async fn run(
             let keyspace = keyspace_name(&target, args.addressing.keyspace.as_deref());
             create(&client, keyspace, &args, output).await
         }
+        Subscription::Set { name, settings } => {
+            if settings.is_empty() {
+                return Err(Failure::usage("no setting is named").next(
+                    "add --keep, --ack-timeout, --attempts, --backoff-min or --backoff-max",
+                ));
+            }
+            let set = client.subscribe(name.as_str()).set(|it| *it = settings.over(*it)).await;
+            let what = format!("change subscription {name:?}");
+            let (old, new) = set.map_err(|error| failures::change(what, &error))?;
+            let view =
+                ChangeView { name: &name, old: SettingsView::of(old), new: SettingsView::of(new) };
+            output.item("SubscriptionChange", &view, || match old == new {
+                true => format!("subscription {name} already has these settings"),
+                false => format!("subscription {name}: {}", differences(old, new).join(", ")),
+            })
+        }
         Subscription::Ls => {
-            let listed = failures::list("subscriptions", client.subscriptions().await)?;
+            let listed = failures::list("subscriptions", client.subscription_states().await)?;
+            for orphan in listed.iter().filter(|state| state.is_orphaned) {
+                let name = escape(orphan.info.name.as_bytes());
+                output.note(&format!(
+                    "subscription {name} gets no changes, because its keyspace was deleted: run \
+                     coracle subscription rm {name}"
+                ));
+            }
             let views: Vec<SubscriptionView> = listed.into_iter().map(view).collect();
             output.list("SubscriptionList", COLUMNS, &views)
         }
-        Subscription::Seek { name, after, .. } => {
-            let previous = read(&client, &name).await?.acknowledged;
-            let moved = client.subscribe(name.as_str()).seek(after.map(Version)).await;
-            moved
-                .map_err(|error| failures::change(format!("move subscription {name:?}"), &error))?;
-            let view = read(&client, &name).await?;
-            output.item("Subscription", &view, || {
-                let now = &view.acknowledged;
-                format!("subscription {name} moved from version {previous} to {now}")
-            })
+        Subscription::Seek { name, after, with_snapshot, .. } => {
+            seek(&client, &name, after.map(Version), with_snapshot, output).await
         }
+        Subscription::Dead { name, limit, encoding } => {
+            letters::list(&client, &name, limit, encoding, output).await
+        }
+        Subscription::Redeliver { name } => letters::redeliver(&client, &name, output).await,
         Subscription::Rm { name, yes } => remove(&client, &name, yes, output).await,
     }
 }
@@ -85,29 +131,114 @@ async fn create(
     output: &Output,
 ) -> Result<(), Failure> {
     let name = args.name.as_str();
+    let (subscription, what) = (client.subscribe(name), format!("create subscription {name:?}"));
     let prefix = decode(&args.addressing, "--prefix", &args.prefix)?;
-    let mut new = NewSubscription::new(keyspace).prefix(prefix);
-    if let Some(keep) = args.keep {
-        new = new.keep(keep);
-    }
-    if let Some(timeout) = args.ack_timeout {
-        new = new.ack_timeout(timeout);
-    }
+    let Settings { keep, ack_timeout, retries, .. } = args.settings.over(Settings::default());
+    let mut new = NewSubscription::new(keyspace.as_str()).prefix(prefix.clone());
+    new = new.keep(keep).ack_timeout(ack_timeout).retries(retries);
     if args.with_before {
         new = new.with_before();
     }
-    if let Some(version) = args.after {
-        new = new.after(Version(version));
+    if args.with_snapshot {
+        new = new.with_snapshot();
     }
-    let created = client.subscribe(name).create(new).await;
-    let is_new = created
-        .map_err(|error| Failure::change(format!("create subscription {name:?}"), &error))?;
-    let view = read(client, name).await?;
+    if let Some(version) = args.after.map(Version) {
+        // An existing subscription keeps its position.
+        if subscription.info().await.is_err() {
+            check_readable(client, &keyspace, &prefix, version, &what).await?;
+        }
+        new = new.after(version);
+    }
+    let is_new = subscription.create(new).await.map_err(|error| Failure::change(what, &error))?;
+    let state = read(client, name).await?;
+    if !is_new {
+        check_same(&state, &keyspace, &prefix, args)?;
+    }
+    let view = view(state);
     output.item("Subscription", &view, || {
         let verb = if is_new { "created" } else { "already exists, and is unchanged" };
-        let (keyspace, keep) = (escape(view.keyspace.as_bytes()), exact_duration(view.keep_ms));
+        let keyspace = escape(view.keyspace.as_bytes());
+        let keep = exact_duration(view.settings.keep_ms);
         format!("subscription {name} {verb} (keyspace {keyspace}, keeps changes for {keep})")
     })
+}
+
+/// Fails if an existing subscription is not the one that `create` describes.
+fn check_same(
+    state: &SubscriptionState,
+    keyspace: &str,
+    prefix: &Bytes,
+    args: &CreateSubscription,
+) -> Result<(), Failure> {
+    let (name, info) = (&args.name, &state.info);
+    let refusal = |what: String, next: String| {
+        let what = format!("subscription {name} exists with other settings: {what}");
+        Failure::new(Exit::Precondition, what).next(next)
+    };
+    if info.keyspace != keyspace || info.prefix != *prefix || state.with_before != args.with_before
+    {
+        let (keyspace, prefix) = (escape(info.keyspace.as_bytes()), escape(&info.prefix));
+        let before = if state.with_before { "with" } else { "without" };
+        return Err(refusal(
+            format!("keyspace {keyspace}, prefix \"{prefix}\", {before} --with-before"),
+            format!("choose another name, or first run coracle subscription rm {name}"),
+        ));
+    }
+    let changes = differences(state.settings, args.settings.over(state.settings));
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let what = format!("this would change {}", changes.join(", "));
+    Err(refusal(what, format!("change them with coracle subscription set {name}")))
+}
+
+async fn seek(
+    client: &Client,
+    name: &str,
+    after: Option<Version>,
+    with_snapshot: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let (subscription, what) = (client.subscribe(name), format!("move subscription {name:?}"));
+    let previous = read(client, name).await?.info;
+    if let Some(version) = after {
+        check_readable(client, &previous.keyspace, &previous.prefix, version, &what).await?;
+    }
+    let moved = match with_snapshot {
+        true => subscription.seek_to_snapshot().await,
+        false => subscription.seek(after).await,
+    };
+    moved.map_err(|error| failures::change(what, &error))?;
+    let view = view(read(client, name).await?);
+    output.item("Subscription", &view, || {
+        let (previous, now) = (previous.acknowledged, &view.acknowledged);
+        format!("subscription {name} moved from version {previous} to {now}")
+    })
+}
+
+/// Refuses a version that the keyspace's history has passed. Any other error is left to the change
+/// itself, since the caller need not be allowed to scan.
+async fn check_readable(
+    client: &Client,
+    keyspace: &str,
+    prefix: &Bytes,
+    version: Version,
+    what: &str,
+) -> Result<(), Failure> {
+    let keyspace = client.keyspace(keyspace);
+    // A scan asks every shard. A watch also knows when the change log was last switched on.
+    let scan = keyspace.scan(..).prefix(prefix.clone()).keys_only().limit(1).at(version);
+    let watch = keyspace.watch(..).prefix(prefix.clone()).keys_only().after(version);
+    let (mut keys, mut events) = (scan.stream(), watch.stream());
+    let errors = [keys.try_next().await.err(), events.try_next().await.err()];
+    match errors.into_iter().flatten().find(|error| error.kind() == ErrorKind::VersionGone) {
+        Some(error) => {
+            let oldest = error.oldest_version().map(|it| format!("; the history begins at {it}"));
+            let next = "name a later version, or start over with --with-snapshot";
+            Err(Failure::call(what, &error).next(format!("{next}{}", oldest.unwrap_or_default())))
+        }
+        None => Ok(()),
+    }
 }
 
 async fn remove(client: &Client, name: &str, yes: bool, output: &Output) -> Result<(), Failure> {
@@ -125,21 +256,66 @@ async fn remove(client: &Client, name: &str, yes: bool, output: &Output) -> Resu
     })
 }
 
-async fn read(client: &Client, name: &str) -> Result<SubscriptionView, Failure> {
-    let info = client.subscribe(name).info().await;
-    info.map(view).map_err(|error| failures::call(format!("read subscription {name:?}"), &error))
+async fn read(client: &Client, name: &str) -> Result<SubscriptionState, Failure> {
+    let state = client.subscribe(name).state().await;
+    state.map_err(|error| failures::call(format!("read subscription {name:?}"), &error))
 }
 
-fn view(info: SubscriptionInfo) -> SubscriptionView {
-    let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+/// Describes each setting that differs, with both values.
+fn differences(old: Settings, new: Settings) -> Vec<String> {
+    let pairs = SettingsView::of(old).texts().into_iter().zip(SettingsView::of(new).texts());
+    let changed = pairs.filter(|(old, new)| old != new);
+    changed.map(|((flag, old), (_, new))| format!("{flag} from {old} to {new}")).collect()
+}
+
+fn view(state: SubscriptionState) -> SubscriptionView {
+    let SubscriptionState { info, settings, with_before, is_loading, is_orphaned, .. } = state;
     SubscriptionView {
         prefix: Text::of(&info.prefix),
         escaped_prefix: if info.prefix.is_empty() { "-".to_owned() } else { escape(&info.prefix) },
-        keep_ms: ms(info.keep),
+        settings: SettingsView::of(settings),
+        with_before,
+        state: match (is_orphaned, is_loading) {
+            (true, _) => "orphaned",
+            (false, true) => "loading",
+            (false, false) => "active",
+        },
         members: info.members,
         acknowledged: info.acknowledged.to_string(),
-        lag_ms: ms(info.lag),
+        lag_ms: millis(info.lag),
         name: info.name,
         keyspace: info.keyspace,
+    }
+}
+
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl SettingsView {
+    fn of(settings: Settings) -> SettingsView {
+        let Retries { attempts, backoff_min, backoff_max } = settings.retries;
+        SettingsView {
+            keep_ms: millis(settings.keep),
+            ack_timeout_ms: millis(settings.ack_timeout),
+            attempts: (attempts != Retries::FOREVER).then_some(attempts),
+            backoff_min_ms: millis(backoff_min),
+            backoff_max_ms: millis(backoff_max),
+        }
+    }
+
+    /// Returns the flag and the value of each setting.
+    fn texts(&self) -> [(&'static str, String); 5] {
+        [
+            ("--keep", exact_duration(self.keep_ms)),
+            ("--ack-timeout", exact_duration(self.ack_timeout_ms)),
+            ("--attempts", self.attempts_text()),
+            ("--backoff-min", exact_duration(self.backoff_min_ms)),
+            ("--backoff-max", exact_duration(self.backoff_max_ms)),
+        ]
+    }
+
+    fn attempts_text(&self) -> String {
+        self.attempts.map_or_else(|| "forever".to_owned(), |attempts| attempts.to_string())
     }
 }
