@@ -21,8 +21,12 @@ log = logging.getLogger(__name__)
 
 # Seconds without a response after which a watch moves to another node. Nodes send one every 10 s.
 SILENCE_MAX = 30
-# Attempts at a task or a change. What fails this often goes to the dead letters.
+# Default attempts at a task or a change. What fails this often goes to the dead letters.
 ATTEMPTS_MAX = 10
+# Default waits between the attempts at a change. They double from the first to the second.
+BACKOFF_MIN_MS, BACKOFF_MAX_MS = 100, 30_000
+# Size of a dead letter, so that its task fits into a value. A larger one leaves out the change.
+LETTER_BYTES_MAX = 2**20 - 64
 # Fixed parts of the key layout of subscriptions.
 PARTITIONS, MEMBER_TTL_MS = 64, 10_000
 # Seconds between a member's renewals, and after which it delivers nothing without one.
@@ -143,9 +147,9 @@ def _read(call, responses):
 class Queue:
     """A work queue. A task that is taken and not finished comes again after the timeout."""
 
-    def __init__(self, client, name, visibility_timeout_ms=30_000):
+    def __init__(self, client, name, visibility_timeout_ms=30_000, attempts_max=ATTEMPTS_MAX):
         self.client, self.name, self.timeout_ms = client, name.encode(), visibility_timeout_ms
-        self.from_ms = self.sweep_ms = 0
+        self.attempts_max, self.from_ms, self.sweep_ms = attempts_max, 0, 0
 
     def push(self, body, delay_ms=0):
         """Adds a task; returns its id."""
@@ -169,6 +173,17 @@ class Queue:
                 if not due:
                     pushes.next(min(wait, deadline - time.monotonic()))
 
+    def take_upto(self, upto_ms):
+        """Takes and yields the tasks that are due up to a time in the past, one at a time."""
+        bounds = {"start": self._due(0, b""), "end": self._due(upto_ms + 1, b"")}
+        fields = {"keyspace": "queues", "keys_only": True, "limit": CANDIDATES_MAX, **bounds}
+        while items := scan(self.client, **fields):
+            yield from filter(None, (self._take(item.key) for item in items))
+
+    def extend(self, task, timeout_ms):
+        """Hides a task until `timeout_ms` from now. Returns False if its lease is lost."""
+        return self._move(task, self._due(now_ms(self.client) + timeout_ms, task.id))
+
     def done(self, task):
         """Deletes a task. Returns False if its lease is lost."""
         condition = kv.Condition(if_version=task.lease)
@@ -176,10 +191,10 @@ class Queue:
         return self.client.write("Delete", request).applied
 
     def retry_after(self, task, delay_ms):
-        """Delays a task, or makes it dead after ten attempts. Returns False without the lease."""
-        if task.record.attempts >= ATTEMPTS_MAX:
+        """Delays a task, or makes it dead after its last attempt. False without the lease."""
+        if task.record.attempts >= self.attempts_max:
             return self._move(task, self.name + b"/dead/" + task.id)
-        return self._move(task, self._due(now_ms(self.client) + delay_ms, task.id))
+        return self.extend(task, delay_ms)
 
     def dead(self, limit=100):
         """Returns tasks that have used up their attempts."""
@@ -214,7 +229,7 @@ class Queue:
         if not answer.HasField("entry"):
             return None
         task = Task(key, answer.entry)
-        if task.record.attempts >= ATTEMPTS_MAX:
+        if task.record.attempts >= self.attempts_max:
             self.retry_after(task, 0)
             return None
         task.record.attempts += 1
@@ -250,6 +265,7 @@ class Member:
     must return within a few seconds. It counts attempts in memory, so a change that kills the
     process never becomes a dead letter. When partitions change hands, the changes of the last
     seconds may come again. At a gap it raises VERSION_GONE: run `coracle subscription seek`.
+    It cannot deliver existing keys (`--with-snapshot`).
     """
 
     def __init__(self, client, name):
@@ -257,11 +273,16 @@ class Member:
         self.watch, self.owned, self.renewed = None, set(), float("-inf")
         # All changes of the owned partitions up to this version are handled.
         self.handled = 0
+        # The last request for redelivery that this member has served.
+        self.settings, self.redelivered_ms = None, 0
+        self.letters = Queue(client, f"{name}-failed", attempts_max=float("inf"))
 
     def run(self, handle):
         """Calls `handle(change)` for ever. It fails a change by raising an exception."""
         while True:
             self._keep_lease()
+            if self.settings.redeliver_upto_ms != self.redelivered_ms:
+                self._redeliver(handle)
             watch = self.watch
             if watch is None:
                 time.sleep(RENEW_INTERVAL)
@@ -272,20 +293,44 @@ class Member:
 
     def _deliver(self, watch, change, handle):
         """Returns False if the partitions have changed, so that `watch` no longer counts."""
-        for attempt in range(ATTEMPTS_MAX):
+        attempts, retry_at = 0, 0
+        while attempts < (self.settings.attempts_max or ATTEMPTS_MAX):
             self._keep_lease()
             if self.watch is not watch:
                 return False
-            try:
-                handle(change)
+            if (wait := retry_at - time.monotonic()) > 0:
+                time.sleep(min(wait, RENEW_INTERVAL))
+            elif _succeeds(handle, change):
                 return True
-            except Exception:
-                log.exception("attempt %d at %r failed", attempt + 1, change.key)
-                time.sleep(min(0.1 * 2**attempt, 2))
-        keyspace = watch.request.keyspace
-        failed = kv.FailedChange(keyspace=keyspace, key=change.key, version=change.version)
-        Queue(self.client, f"{self.name}-failed").push(failed.SerializeToString())
+            else:
+                wait_ms = (self.settings.backoff_min_ms or BACKOFF_MIN_MS) << min(attempts, 32)
+                wait_ms = min(wait_ms, self.settings.backoff_max_ms or BACKOFF_MAX_MS)
+                attempts, retry_at = attempts + 1, time.monotonic() + wait_ms / 1000
+        fields = {"keyspace": watch.request.keyspace, "key": change.key, "version": change.version}
+        failed = kv.FailedChange(change=change, **fields)
+        if failed.ByteSize() > LETTER_BYTES_MAX:
+            failed.ClearField("change")
+        self.letters.push(failed.SerializeToString())
         return True
+
+    def _redeliver(self, handle):
+        """Delivers each dead letter once more. One that fails, or lacks its change, stays."""
+        settings = self.settings
+        try:
+            for task in self.letters.take_upto(settings.redeliver_upto_ms):
+                self._keep_lease()
+                failed = kv.FailedChange.FromString(task.record.body)
+                is_own = failed.keyspace == settings.keyspace and failed.HasField("change")
+                is_own = is_own and failed.key.startswith(settings.prefix)
+                if is_own and _succeeds(handle, failed.change):
+                    self.letters.done(task)
+                else:
+                    self.letters.retry_after(task, 1_000)
+        except Failure as failure:
+            if failure.reason != "NOT_ALLOWED":
+                raise
+            log.exception("cannot redeliver the dead letters")
+        self.redelivered_ms = settings.redeliver_upto_ms
 
     def _keep_lease(self):
         interval = RENEW_INTERVAL
@@ -300,6 +345,7 @@ class Member:
     def _save(self):
         """Writes the cursors, and moves to this member's share. Returns False after a conflict."""
         settings, members, partitions = self._read()
+        self.settings = settings
         mine = [number for number, (record, _) in partitions.items() if record.owner == self.id]
         free = [number for number, (record, _) in partitions.items() if record.owner not in members]
         if self.id not in members:
@@ -343,6 +389,8 @@ class Member:
                 partitions[int(rest)] = record, item.entry.version
         if settings is None:
             raise LookupError(f"no subscription {self.name}: run coracle subscription create")
+        if any(record.HasField("existing") for record, _ in partitions.values()):
+            raise LookupError(f"subscription {self.name} has existing keys left: run a Rust member")
         return settings, members, partitions
 
     def _open(self, settings, records):
@@ -367,6 +415,15 @@ class Member:
 
     def _key(self, rest):
         return f"{self.name}/{rest}".encode()
+
+
+def _succeeds(handle, change):
+    try:
+        handle(change)
+    except Exception:
+        log.exception("an attempt at %r failed", change.key)
+        return False
+    return True
 
 
 def _acknowledge(record, version):
