@@ -124,8 +124,8 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Upgrade(args) => interruptible(admin::upgrade::run(args, &global, output)).await,
         Command::Backup(command) => interruptible(backup::run(command, &global, output)).await,
         Command::Cert(Cert::Local(command)) => cert::run(command, output),
-        Command::Cert(Cert::Revoke { file }) => {
-            interruptible(access::revoke::run(&file, &global, output)).await
+        Command::Cert(Cert::Revoke { file, key }) => {
+            interruptible(access::revoke::run(file.as_deref(), key, &global, output)).await
         }
         Command::Access(command) => interruptible(access::run(command, &global, output)).await,
         Command::Limit(limit) => interruptible(access::limit::run(limit, &global, output)).await,

@@ -82,6 +82,7 @@ impl AnyNode {
             };
             tracing::debug!(attempts, failure = %fault, "a {name} failed");
             if is_refused || !self.back_off(failure, &fault, deadline).await {
+                let fault = self.watcher.routes.table().closed_if_awaited(fault);
                 return Err(Error::from_fault(fault, attempts, false));
             }
             previous = Some(fault);

@@ -324,7 +324,9 @@ impl<'a> RetryLoop<'a> {
                 }
                 Err(NoRoute::UnknownKeyspace) => {
                     let message = format!("no keyspace {:?}", self.call.keyspace);
-                    return Err(self.give_up(ErrorKind::NotFound, message));
+                    let missing = Fault::new(Reason::UnknownKeyspace, message);
+                    let fault = table.closed_if_awaited(missing);
+                    return Err(self.give_up(ErrorKind::of(fault.reason), fault.message));
                 }
             }
         }

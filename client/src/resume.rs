@@ -125,7 +125,8 @@ impl<R: Resumable> ResumingCall<R> {
                         // Without an answer, the cached map decides.
                         drop(driver.watcher.look_up_keyspace(&keyspace, deadline).await);
                     }
-                    (driver.failure_of(&fault, &keyspace, None), fault)
+                    let failure = driver.failure_of(&fault, &keyspace, None);
+                    (failure, driver.watcher.routes.table().closed_if_awaited(fault))
                 }
             };
             self.stream = None;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{self, ReplicaRole, ShardMap};
 use coracle_proto::v1;
 use parking_lot::Mutex;
@@ -279,6 +280,17 @@ impl RouteTable {
     pub(crate) fn has_keyspace(&self, name: &str) -> bool {
         let cached = self.map.as_ref().and_then(|map| map.requested_keyspace(name));
         cached.is_some_and(|(keyspace, _)| !keyspace.is_deleted())
+    }
+
+    /// Turns the error for a missing keyspace into that for a closed one while the cluster awaits
+    /// its restore, so that clients wait for the keyspace. Returns other errors as they are.
+    pub(crate) fn closed_if_awaited(&self, fault: Fault) -> Fault {
+        let awaits_restore = || self.map.as_ref().is_some_and(|map| map.awaits_restore());
+        if fault.reason != Reason::UnknownKeyspace || !awaits_restore() {
+            return fault;
+        }
+        let message = "the cluster is closed until its restore, which may create the keyspace";
+        Fault::new(Reason::KeyspaceClosed, message).with_outcome(fault.outcome)
     }
 
     /// Returns whether the map is newer than `epoch` and accepts the fence in `name`, or its lack.

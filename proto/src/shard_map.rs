@@ -34,6 +34,9 @@ pub use descriptor::{
     SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError, fenced_name, split_fence,
 };
 
+/// Fence of a default keyspace that starts closed. Restores draw higher ones.
+pub const FIRST_FENCE: u64 = 1;
+
 /// Default voters per shard: enough to survive one failure.
 const REPLICAS_DEFAULT: usize = 3;
 
@@ -160,6 +163,13 @@ impl ShardMap {
     /// Returns the id of the lost cluster that this one replaces, if any.
     pub fn continues(&self) -> Option<&str> {
         Some(self.continues.as_str()).filter(|id| !id.is_empty())
+    }
+
+    /// Returns whether the cluster began closed, and has since been neither opened nor restored to.
+    /// Its missing keyspaces then count as closed, and only a restore creates them.
+    pub fn awaits_restore(&self) -> bool {
+        let mut live = self.keyspaces().filter(|it| it.id != SYSTEM_KEYSPACE && !it.is_deleted());
+        live.next().is_some_and(|first| first.fence == FIRST_FENCE) && live.next().is_none()
     }
 
     /// Returns the newest version of [`formats`] that nodes may write.

@@ -50,7 +50,8 @@ pub fn check(
 ) -> Result<Vec<String>, Failure> {
     let Some((name, inner)) = matches.subcommand() else { return Ok(Vec::new()) };
     let path = inner.subcommand_name().map_or(name.to_owned(), |sub| format!("{name} {sub}"));
-    let destroys = DESTROY.contains(&&*path) || (name == "restore" && inner.get_flag("in_place"));
+    let overwrites = name == "restore" && (inner.get_flag("in_place") || inner.get_flag("replace"));
+    let destroys = DESTROY.contains(&&*path) || overwrites;
     let mut warnings = Vec::new();
     if !TAKE_SETTINGS.contains(&name)
         && let Some(arg) = find_empty(parser, matches)

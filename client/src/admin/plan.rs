@@ -114,7 +114,19 @@ impl Admin {
             moves_max: options.moves_max.unwrap_or(0),
             threshold: options.threshold,
             weights: options.weights.iter().map(weight).collect(),
+            decommission: 0,
         };
+        self.request_plan(request).await
+    }
+
+    /// Fails as [`Admin::decommission`] would, without changing anything. A controller up to
+    /// release 0.2 and the in-memory cluster check nothing.
+    pub async fn check_decommission(&self, node: NodeId) -> Result<(), Error> {
+        let request = v1::PlanRebalanceRequest { decommission: node.0, ..Default::default() };
+        self.request_plan(request).await.map(drop)
+    }
+
+    async fn request_plan(&self, request: v1::PlanRebalanceRequest) -> Result<Plan, Error> {
         // The controller polls all nodes first and waits for unresponsive ones.
         let node_timeout = self.timeout() / 2;
         let response = self.call_any_within(

@@ -21,6 +21,9 @@ mod mailer;
 #[path = "../../examples/paging.rs"]
 mod paging;
 #[allow(dead_code, reason = "its main is for a real cluster")]
+#[path = "../../examples/presence.rs"]
+mod presence;
+#[allow(dead_code, reason = "its main is for a real cluster")]
 #[path = "../../examples/search_index.rs"]
 mod search_index;
 #[allow(dead_code, reason = "its main is for a real cluster")]
@@ -93,6 +96,12 @@ async fn thumbnails_are_retried_and_dead_tasks_listed() {
 async fn search_index_follows_resumes_and_rebuilds() {
     let fake = FakeCluster::start();
     finish(search_index::run(&fake.client().await, async |pause| fake.advance(pause))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn presence_reports_an_expiry_and_no_renewed_key() {
+    let fake = FakeCluster::start();
+    finish(presence::run(&fake.client().await)).await;
 }
 
 /// Runs an example that would wait for ever for a missing change.

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use coracle_client::admin::{ClusterOperation, NewKeyspace, OperationState, SplitAt};
+use coracle_client::subscription::NewSubscription;
 use coracle_client::{Client, ErrorKind, ShardId};
 use coracle_jepsen::cluster::SimCluster;
 use coracle_jepsen::cluster::net::Down;
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
 use coracle_storage_env::fs::faulty::Loss;
+use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use crate::clocks::{assert_writable, host, led_by, new_client, run};
@@ -81,6 +83,47 @@ fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
         assert_eq!(read.expect("the new keyspace is intact").value, "new");
         let map = admin.cached_map();
         assert!(map.keyspaces.iter().any(|there| there.id == new.id));
+    });
+}
+
+#[test]
+fn a_keyspace_created_again_refuses_the_versions_of_its_predecessor() {
+    run(3, async |cluster| {
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "operator").await;
+        let admin = client.admin();
+        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
+        client.keyspace("orders").put("k1", "old").await.expect("a put");
+        let snapshot = client.snapshot().await.expect("a snapshot");
+        sleep(Duration::from_millis(100)).await;
+        admin.delete_keyspace(&old, false).await.expect("deleted");
+        admin.create_keyspace(NewKeyspace::new("orders")).await.expect("recreated");
+
+        let consumer = new_client(cluster, "consumer").await;
+        let orders = consumer.keyspace("orders");
+        let read = snapshot.keyspace("orders").get("k1").await;
+        assert_eq!(read.err().map(|error| error.kind()), Some(ErrorKind::VersionGone));
+        let resumed = orders.watch(..).after(snapshot.version()).stream().try_next().await;
+        assert_eq!(resumed.err().map(|error| error.kind()), Some(ErrorKind::VersionGone));
+        orders.watch(..).stream().try_next().await.expect("a watch from now on");
+        orders.put("k1", "new").await.expect("a put");
+    });
+}
+
+#[test]
+fn a_new_subscription_guards_the_settings_of_its_keyspace_at_once() {
+    run(3, async |cluster| {
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "operator").await;
+        let (admin, mailer) = (client.admin(), client.subscribe("mailer"));
+        mailer.create(NewSubscription::new("default")).await.expect("created");
+        let switched = admin.set_change_log("default", false, false).await.err();
+        let shortened = admin.set_history("default", Duration::ZERO, false).await.err();
+        for error in [switched, shortened] {
+            assert!(error.expect("a refusal").to_string().contains("subscription rm mailer"));
+        }
+        mailer.remove().await.expect("removed");
+        admin.set_change_log("default", false, false).await.expect("nothing needs the log");
     });
 }
 

@@ -141,7 +141,8 @@ pub struct Keyspace {
     pub fence: u64,
     /// Earliest creation time of a request id that may write here, in milliseconds; 0 for any.
     pub retries_from_ms: u64,
-    /// The version at which a restore opened the keyspace; 0 if none has.
+    /// The version at which a restore opened the keyspace, or at which it was created under what
+    /// may be a deleted one's name; otherwise 0.
     pub readable_from: u64,
     /// Whether shards keep no change log for the keyspace.
     pub change_log_off: bool,
@@ -408,8 +409,8 @@ impl Keyspace {
             return Ok(());
         }
         let message = format!(
-            "keyspace {} was restored from a backup that may hold this write: use a new request \
-             id, unless an earlier attempt may have been applied",
+            "keyspace {} was created or restored after this write began: use a new request id, \
+             unless an earlier attempt may have been applied",
             self.name
         );
         Err(Fault::new(Reason::RetryWindowPassed, message)
@@ -418,15 +419,16 @@ impl Keyspace {
     }
 
     /// Checks the version of a read or a resume token, which is 0 while a leader may choose it. One
-    /// from before the end of a restore would miss restored keys.
+    /// from before the end of a restore would miss restored keys, and one from before the creation
+    /// may be a deleted keyspace's.
     pub fn check_version(&self, version: u64) -> Result<(), Fault> {
         if version == 0 || version >= self.readable_from {
             return Ok(());
         }
         let (name, oldest) = (&self.name, self.readable_from);
         let message = format!(
-            "keyspace {name} was restored after this version, and the oldest is {oldest}: start \
-             again without the version or the resume token"
+            "keyspace {name} was created or restored after this version, and the oldest is \
+             {oldest}: start again without the version or the resume token"
         );
         Err(Fault::new(Reason::VersionGone, message)
             .with(metadata::KEYSPACE, name)

@@ -3,6 +3,7 @@
 
 pub mod release;
 pub mod config;
+pub mod rounds;
 pub mod metrics;
 pub mod clock;
 pub mod lateness;

@@ -139,6 +139,8 @@ macro_rules! metrics {
         /// The handles of all metrics of a node.
         pub struct Metrics {
             $($(#[doc = $help] pub $field: $type,)*)*
+            /// The background rounds that fail, which `coracle_problem` reports.
+            pub rounds: Arc<crate::rounds::Rounds>,
             started: Instant,
             registry: Mutex<Registry>,
         }
@@ -152,7 +154,8 @@ macro_rules! metrics {
                     let name = $name.strip_suffix("_total").unwrap_or($name);
                     registry.register(name, $help, $field.clone());
                 )*)*
-                Metrics { $($($field,)*)* started: Instant::now(), registry: Mutex::new(registry) }
+                let (rounds, registry) = (Arc::default(), Mutex::new(registry));
+                Metrics { $($($field,)*)* rounds, started: Instant::now(), registry }
             }
         }
     };

@@ -11,7 +11,7 @@ use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD, NodeId, ShardId, ShardMap,
+    DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, FIRST_FENCE, META_SHARD, NodeId, ShardId, ShardMap,
 };
 use coracle_proto::{formats, peer, v1};
 use coracle_server_base::identity::ClusterId;
@@ -30,8 +30,6 @@ use super::reply::{encode, refused_for};
 const SHARDS_DEFAULT: u32 = 16;
 /// Default voters per shard: tolerates the loss of one node.
 const REPLICAS_DEFAULT: u32 = 3;
-/// Fence of a default keyspace that starts closed. A fence is no secret, so any but 0 will do.
-const FIRST_FENCE: u64 = 1;
 /// Probe timeout. A node that misses it is left out of the new cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Wait for an added node to join. Shorter than the forwarding node's timeout.

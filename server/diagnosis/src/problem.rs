@@ -126,10 +126,20 @@ problems! {
         "A scheduled backup has no recent complete base."
     BackupUnverified "backup_unverified" Warning 5
         "A scheduled backup has passed no verification for two weeks."
+    BackupPartial "backup_partial" Warning 5
+        "The latest base of a scheduled backup lacks a keyspace whose restore was unfinished."
+    RestorePaused "restore_paused" Warning 10
+        "A restore is unfinished, and no client runs it."
     SubscriptionLate "subscription_late" Warning 5
         "A subscription lags by half of the time for which it keeps changes."
     SubscriptionGap "subscription_gap" Critical 1
         "A subscription has lost changes that its members had not acknowledged."
+    SubscriptionNotHeld "subscription_not_held" Warning 3
+        "A subscription's keyspace is gone, or the nodes cannot read its cursors."
+    DeadLetters "dead_letters" Warning 10
+        "A subscription has changes that used up their attempts."
+    DeadTasks "dead_tasks" Warning 10
+        "A queue has tasks that used up their attempts."
 }
 
 impl Problem {

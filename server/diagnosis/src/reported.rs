@@ -30,8 +30,13 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     | Problem::IssuerUnreachable
                     | Problem::BackupLate
                     | Problem::BackupUnverified
+                    | Problem::BackupPartial
+                    | Problem::RestorePaused
                     | Problem::SubscriptionLate
-                    | Problem::SubscriptionGap),
+                    | Problem::SubscriptionGap
+                    | Problem::SubscriptionNotHeld
+                    | Problem::DeadLetters
+                    | Problem::DeadTasks),
                 ) => {
                     let entry = shared.entry((problem, detail.as_str()));
                     entry.or_insert((reported, Vec::new())).1.push(node);
@@ -71,6 +76,13 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
                 None => draft.advice("run coracle backup verify with the backup's URL"),
             }
         }
+        Problem::BackupPartial => draft.advice(format!(
+            "finish the restore, or delete or open its keyspaces; then run {next}"
+        )),
+        // Only the operator knows whether the restore is still wanted.
+        Problem::RestorePaused => {
+            draft.advice(format!("run the same coracle restore again, or give it up: {next}"))
+        }
         // Seeking ends both, but skips changes, so neither has a command.
         Problem::SubscriptionLate => draft.advice(
             "start or add members, or remove the subscription if it is unused; see coracle \
@@ -79,6 +91,18 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         Problem::SubscriptionGap => draft.advice(
             "rebuild what its members maintain from a snapshot, then run coracle subscription \
              seek; see coracle doctor --explain subscription_gap",
+        ),
+        Problem::SubscriptionNotHeld => draft.advice(
+            "if its keyspace is gone, remove the subscription and create it again; see coracle \
+             doctor --explain subscription_not_held",
+        ),
+        Problem::DeadLetters => draft.advice(
+            "mend what made its members fail, then run coracle subscription redeliver; coracle \
+             subscription dead lists the changes",
+        ),
+        Problem::DeadTasks => draft.advice(
+            "mend what made its workers fail, then run coracle queue retry; coracle queue dead \
+             lists the tasks",
         ),
         _ => Draft::new(problem, CLUSTER, format!("{detail} (seen by {})", node_list(nodes)))
             .advice(format!("renew it: {next}")),

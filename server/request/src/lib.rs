@@ -36,6 +36,7 @@ mod closed;
 mod local;
 mod forward;
 mod newer_owner;
+mod quota;
 pub mod authorize;
 pub mod get_batch;
 pub mod put_batch;

@@ -17,6 +17,7 @@ use coracle_server_control::records::Records;
 use coracle_server_control::{Controller, ControllerParts};
 use coracle_server_request::admission::Admission;
 use coracle_server_request::feed::peers::FeedPeers;
+use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
@@ -131,6 +132,7 @@ impl Member {
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
             retention: spawn_feed_loops(ctx, &feed_peers),
+            queues: Queues::start(feed_peers.clone(), &*parts.exec, ctx.stop.clone()),
             feed_peers,
             snapshots,
             damaged: recovery.recovering,

@@ -1,5 +1,6 @@
 //! Samples the metrics that are computed at scrape time.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use coracle_raft::raft_status::RaftRole;
@@ -100,5 +101,17 @@ fn collect_feed(metrics: &Metrics, member: &Member) {
     lags.retain(|[name]| subscriptions.iter().any(|subscription| subscription.name == *name));
     for subscription in &subscriptions {
         lags.with([subscription.name.as_str()]).set(subscription.lag.as_secs_f64());
+    }
+    let queues = member.queues.stats();
+    let names: BTreeSet<&str> = queues.iter().map(|queue| queue.name.as_str()).collect();
+    let is_listed = |[name]: &[String; 1]| names.contains(name.as_str());
+    metrics.queue_tasks.retain(is_listed);
+    metrics.queue_dead_tasks.retain(is_listed);
+    metrics.queue_oldest_age_seconds.retain(is_listed);
+    for queue in &queues {
+        let name = [queue.name.as_str()];
+        metrics.queue_tasks.with(name).set(queue.tasks as i64);
+        metrics.queue_dead_tasks.with(name).set(queue.dead as i64);
+        metrics.queue_oldest_age_seconds.with(name).set(queue.oldest_age.as_secs_f64());
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_raft::host::Host;
 use coracle_server_control::Controller;
 use coracle_server_request::feed::peers::FeedPeers;
+use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::watch::Watches;
@@ -34,6 +35,8 @@ pub(crate) struct Member {
     pub(crate) watches: Arc<Watches>,
     /// Holds history for subscriptions.
     pub(crate) retention: Arc<Retention>,
+    /// Figures of the queues in the shards that it leads.
+    pub(crate) queues: Arc<Queues>,
     /// Replicas found corrupt at startup; they do not run.
     pub(crate) damaged: Vec<Damage>,
     /// Catch-up progress of the replicas after a restart.

@@ -13,6 +13,7 @@ use coracle_raft::types::NodeId;
 use coracle_server_base::config::{self, FdUsage};
 use coracle_server_base::rounds::FailingRound;
 use coracle_server_diagnosis::{Problem, span};
+use coracle_server_request::feed::queues::QueueStats;
 use coracle_server_request::feed::retention::SubscriptionLag;
 use coracle_server_request::router::WriteGate;
 use coracle_storage_env::fs::Space;
@@ -28,6 +29,10 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
 /// Shortest round trip from which a peer is reported as distant.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(150);
+
+/// Warnings about single subscriptions and queues in a status. `subscription ls` and `queue ls`
+/// show the rest.
+const FEED_WARNINGS_MAX: usize = 256;
 
 /// Inputs of the diagnosis.
 #[derive(Clone, Debug, Default)]
@@ -137,6 +142,29 @@ fn replica_stalled(state: &Diagnostics) -> Option<NodeProblem> {
     })
 }
 
+fn feed_warning(problem: Problem, detail: String) -> NodeProblem {
+    let next = format!("coracle doctor --explain {problem}");
+    NodeProblem { name: problem.name().to_owned(), detail, next, shards: Vec::new() }
+}
+
+/// Returns the warnings about a queue's dead tasks, and about its tasks if they are the dead
+/// letters of a subscription.
+fn queue_warnings(queue: &QueueStats, has_subscription: impl Fn(&str) -> bool) -> Vec<NodeProblem> {
+    let QueueStats { name, tasks, dead, .. } = queue;
+    let mut found = Vec::new();
+    if let Some(owner) = name.strip_suffix("-failed").filter(|owner| has_subscription(owner))
+        && *tasks > 0
+    {
+        let detail = format!("subscription {owner} has dead letters: {tasks}");
+        found.push(feed_warning(Problem::DeadLetters, detail));
+    }
+    if *dead > 0 {
+        let detail = format!("queue {name} has dead tasks: {dead}");
+        found.push(feed_warning(Problem::DeadTasks, detail));
+    }
+    found
+}
+
 /// Returns the warning about a subscription that has lost changes, or has used half of its time.
 fn subscription_warning(subscription: &SubscriptionLag) -> Option<NodeProblem> {
     let SubscriptionLag { name, keyspace, lag, keep, has_gap } = subscription;
@@ -191,10 +219,19 @@ impl NodeContext {
         problems(&self.diagnostics())
     }
 
-    /// Lists the warnings about the subscriptions whose keys lie in shards that this node leads.
+    /// Lists the warnings about the subscriptions and queues in the shards that this node leads.
     pub(super) fn subscription_warnings(&self) -> Vec<NodeProblem> {
-        let subscriptions = self.member().map(|member| member.retention.subscriptions());
-        subscriptions.iter().flatten().filter_map(subscription_warning).collect()
+        let Some(member) = self.member() else { return Vec::new() };
+        let retention = &member.retention;
+        let unheld = retention.unheld().into_iter();
+        let mut found: Vec<NodeProblem> =
+            unheld.map(|why| feed_warning(Problem::SubscriptionNotHeld, why)).collect();
+        found.extend(retention.subscriptions().iter().filter_map(subscription_warning));
+        for queue in member.queues.stats() {
+            found.extend(queue_warnings(&queue, |name| retention.has_subscription(name)));
+        }
+        found.truncate(FEED_WARNINGS_MAX);
+        found
     }
 
     /// Returns a warning if some peers always answer late. It is no problem of the node, because a
@@ -317,6 +354,18 @@ mod tests {
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(found[0].0 == name && found[0].1.contains(next), "{found:?}");
         }
+    }
+
+    #[test]
+    fn only_a_subscriptions_queue_holds_dead_letters() {
+        let found = |name: &str, tasks, dead| -> Vec<String> {
+            let (name, oldest_age) = (name.to_owned(), Duration::ZERO);
+            let queue = QueueStats { name, tasks, dead, oldest_age };
+            queue_warnings(&queue, |it| it == "mailer").into_iter().map(|it| it.detail).collect()
+        };
+        assert!(found("mailer-failed", 0, 0).is_empty() && found("logins-failed", 9, 0).is_empty());
+        assert_eq!(found("mailer-failed", 2, 0), ["subscription mailer has dead letters: 2"]);
+        assert_eq!(found("thumbnails", 9, 1), ["queue thumbnails has dead tasks: 1"]);
     }
 
     #[test]

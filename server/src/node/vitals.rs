@@ -361,6 +361,7 @@ mod tests {
             keys: Vec::new(),
             detail: String::new(),
             error: None,
+            is_uncertain: false,
         });
         sample_for(&vitals, 595).await;
         assert_eq!(vitals.audit_warning().unwrap().name, "audit_lost");

@@ -99,7 +99,9 @@ impl AccessService for AccessApi {
         let policy = self.access.policy();
         let grant = access::explain(&policy.grants, &request.principal, &need);
         let grant = grant.map_err(|why| Fault::invalid("principal", why))?.cloned();
-        Ok(Response::new(v1::ExplainResponse { grant, mode: self.access.mode().into() }))
+        let warnings = access::missing_credential(&policy, &request.principal);
+        let (mode, warnings) = (self.access.mode().into(), warnings.into_iter().collect());
+        Ok(Response::new(v1::ExplainResponse { grant, mode, warnings }))
     }
 
     async fn get_usage(

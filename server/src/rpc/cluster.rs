@@ -13,6 +13,7 @@ use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
 use coracle_proto::{limits, v1};
 use coracle_server_request::context::RequestContext;
+use coracle_server_request::feed::subscriptions::check_settings;
 use coracle_server_request::router::Router;
 use coracle_server_security::access::{ALL_KEYSPACES, Caller, Keys, Need};
 use futures_util::future::BoxFuture;
@@ -165,6 +166,7 @@ impl ClusterService for ClusterApi {
                 check_log_off(&request.name, active_version)?;
             }
             let _permit = self.router.admission().admit(0)?;
+            check_settings(&self.router, &request).await?;
             self.keyspaces.update(request.clone(), ctx).await
         };
         let keyspace = caller.administer(&need, &request, act).await?;

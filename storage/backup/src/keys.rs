@@ -68,12 +68,24 @@ impl fmt::Debug for Key {
 /// The keys of a node or command: the first encrypts, and all decrypt. The default has none, and
 /// writes and reads only unencrypted objects. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keys(Arc<[Key]>);
+pub struct Keys {
+    all: Arc<[Key]>,
+    allows_unencrypted: bool,
+}
 
 impl Keys {
     /// Creates a list whose first key encrypts.
     pub fn new(keys: Vec<Key>) -> Keys {
-        Keys(keys.into())
+        Keys { all: keys.into(), allows_unencrypted: false }
+    }
+
+    /// Also accepts unencrypted objects, which anyone can forge.
+    pub fn allowing_unencrypted(self) -> Keys {
+        Keys { allows_unencrypted: true, ..self }
+    }
+
+    pub(crate) fn accept_unencrypted(&self) -> bool {
+        self.allows_unencrypted || self.is_empty()
     }
 
     /// Returns the id of the key that encrypts.
@@ -83,15 +95,15 @@ impl Keys {
 
     /// Returns whether there is no key.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
     pub(crate) fn first(&self) -> Option<&Key> {
-        self.0.first()
+        self.all.first()
     }
 
     pub(crate) fn find(&self, id: KeyId) -> Option<&Key> {
-        self.0.iter().find(|key| key.id == id)
+        self.all.iter().find(|key| key.id == id)
     }
 }
 

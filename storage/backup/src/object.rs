@@ -217,11 +217,11 @@ impl<'a> Header<'a> {
     /// Returns the key that decrypts the object, or `None` if it is not encrypted.
     fn key<'k>(&self, keys: &'k Keys, object: &str) -> Result<Option<&'k Key>, Error> {
         match self.cipher {
-            CIPHER_NONE if keys.is_empty() => Ok(None),
+            CIPHER_NONE if keys.accept_unencrypted() => Ok(None),
             CIPHER_NONE => Err(damaged(
                 object,
                 "it is not encrypted although a key was given, so it may be forged. If this base \
-                 was written before encryption was turned on, run the command without any key",
+                 was written before encryption was turned on, pass --allow-unencrypted",
             )),
             CIPHER_AES_256_GCM => keys.find(self.key_id).map(Some).ok_or_else(|| Error::NoKey {
                 object: object.to_owned(),

@@ -140,6 +140,9 @@ async fn delete(
         let failure = Failure::failed(format!("keyspace {name:?} does not exist"));
         return Err(failure.next("coracle keyspace ls"));
     };
+    if let Some(warning) = crate::access::deletion::warning(admin, name).await {
+        output.note(&warning);
+    }
     if !yes && !dry_run {
         let what = format!("this deletes keyspace {name} with all its keys");
         prompt::confirm_keyspace(name, &what, "pass --yes", output).await?;

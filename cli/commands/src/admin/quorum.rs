@@ -51,6 +51,10 @@ pub async fn with_diagnosis(
 /// Describes the shards without a quorum, optionally restricted to `only`, and their unreachable
 /// voters.
 fn quorum_loss(cluster: &ClusterState, only: Option<ShardId>) -> Option<String> {
+    // The map came through a tunnel or a load balancer, behind which all nodes may run.
+    if cluster.nodes.is_empty() {
+        return None;
+    }
     let health = Health::of(cluster);
     let lost = &health.without_quorum;
     let is_lost = |id: ShardId| lost.contains(&id.0) && only.is_none_or(|only| only == id);
@@ -82,5 +86,6 @@ mod tests {
         assert_eq!(of(&[1, 4, 5], Some(ShardId(1))).as_deref(), Some(expected));
         assert_eq!(of(&[1, 4, 5], Some(ShardId(2))), None);
         assert_eq!(of(&[1, 2, 4], None), None);
+        assert_eq!(of(&[], None), None);
     }
 }

@@ -89,8 +89,11 @@ fn incomplete_or_conflicting_security_commands_are_rejected() {
         ("access audit a --reads --writes", "access audit a"),
         ("access audit a --off", "access audit a --off --reads"),
         ("access token new a --days 1", "access token new a --days 0"),
-        ("limit set a --ops 1 --bytes 1MiB", "limit set a --to b"),
-        ("limit set a -k b --stored 1GiB", "limit set a --stored 1GiB"),
+        ("access token new a --no-end", "access token new a --no-end --days 1"),
+        ("access audit a --reads --no-writes", "access audit a --reads --no-reads"),
+        ("cert revoke a.pem", "cert revoke"),
+        ("limit set a --ops none --bytes 1MiB", "limit set a --ops 0"),
+        ("limit set a --stored none", "limit set a --stored 0"),
         ("limit set a -k b --ops 1 --to c", "limit set a -k b --stored 1GiB --to c"),
         ("erase a --prefix b", "erase a"),
         ("erase --list", "erase a --list"),
@@ -111,9 +114,11 @@ fn a_server_takes_its_credentials_before_or_after_the_command() {
 #[test]
 fn incomplete_or_conflicting_backup_commands_are_rejected() {
     for (right, wrong) in [
-        ("backup create a --to b", "backup create a"),
+        ("backup create a --once", "backup create a --once --every 1d"),
         ("backup create a --to b --every 1d", "backup create a --to b --every 0s"),
-        ("backup create a --to b --keep 1d", "backup create a --to b --keep-monthly 1"),
+        ("backup create a --keep-monthly 1", "backup create a --keep-all --keep-monthly 1"),
+        ("backup create a --all-keyspaces", "backup create a --all-keyspaces --without b"),
+        ("backup now a --no-wait", "backup now a --every 1d"),
         ("backup show a --at 2026-12-24", "backup show a --at 2026-12-24 --base 1"),
         ("backup verify a --all --key-file b --key-file c", "backup verify a --all --base 1"),
         ("backup export a -k b c.tsv", "backup export -k b"),

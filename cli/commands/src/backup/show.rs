@@ -108,6 +108,8 @@ impl BaseView {
         let manifest = source.base.manifest();
         let mut erasures: Vec<ErasureView> = manifest.erasures.iter().map(erasure_view).collect();
         erasures.sort_by_key(|erasure| erasure.erased_at_ms);
+        let has_policy = !manifest.policy.is_empty() || !manifest.grants.is_empty();
+        let with_grants = if has_policy { " --with-grants" } else { "" };
         BaseView {
             url: source.url().to_string(),
             name: NameView::of(&source.name),
@@ -129,7 +131,7 @@ impl BaseView {
                 manifest.replicas,
                 shell_word(&manifest.cluster_id)
             ),
-            restore_command: format!("coracle restore {} --all", source.words(args)),
+            restore_command: format!("coracle restore {} --all{with_grants}", source.words(args)),
         }
     }
 

@@ -119,7 +119,7 @@ impl Fixture {
     }
 
     fn location(&self) -> LocationArgs {
-        LocationArgs { url: self.path("main").display().to_string(), key_files: Vec::new() }
+        LocationArgs { url: self.path("main").display().to_string(), ..LocationArgs::default() }
     }
 
     async fn versions(&self) -> Vec<u64> {
@@ -193,6 +193,28 @@ async fn an_encrypted_backup_is_listed_without_its_key_and_read_with_it() {
     assert!(views[0].state == "complete" && views[0].totals.is_none(), "{views:?}");
     assert_eq!(backup.run("verify @main").await.unwrap_err().exit, Exit::Denied);
     assert_eq!(backup.export("--prefix a --key-file @backup.key").await, "a/1\tday1\n");
+}
+
+#[tokio::test]
+async fn a_base_from_before_encryption_is_read_with_the_erasures_of_later_ones() {
+    let (mut backup, key) = (Fixture::new(&[1]), "0123456789abcdef".repeat(4));
+    fs::write(backup.path("backup.key"), &key).unwrap();
+    backup.keys = Keys::new(vec![Key::parse(key.as_bytes()).unwrap()]);
+    let erasure = v1::Erasure {
+        keyspace: Some(v1::KeyspaceRef { name: "users".to_owned(), id: 2 }),
+        prefix_length: 2,
+        prefix_hash: Sha256::of(b"b/").0.to_vec().into(),
+        erased_at_ms: START_MS + 2 * DAY_MS,
+    };
+    backup.add_base(3, vec![erasure]);
+    let (first, with_key) = ("--at 2020-01-02", "--at 2020-01-02 --key-file @backup.key");
+    for (flags, exit) in [(first, Exit::Denied), (with_key, Exit::Unhealthy)] {
+        let refused = backup.run(&format!("export @main -k users @out.tsv {flags}")).await;
+        assert_eq!(refused.unwrap_err().exit, exit);
+    }
+    let exported = backup.export(&format!("{with_key} --allow-unencrypted")).await;
+    assert_eq!(exported, "a/1\tday1\nc/1\tday1\n");
+    assert!(backup.export(&format!("{first} --ignore-lost-keys")).await.contains("b/1"));
 }
 
 #[tokio::test]

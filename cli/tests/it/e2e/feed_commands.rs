@@ -155,7 +155,19 @@ async fn subscriptions(bench: &Testbed, version: &str) {
     assert!(err.contains("coracle queue create") && !err.contains("keyspace create"), "{err}");
     let create = "subscription create mailer -k orders --prefix 7/";
     assert!(run(bench, &format!("{create} --keep 2h"), 0).await.0.contains("mailer created"));
-    let (again, _) = run(bench, &format!("{create} --keep 3h"), 0).await;
+    let (_, err) = run(bench, &format!("{create} --keep 3h"), 8).await;
+    assert!(err.contains("--keep from 2h to 3h") && err.contains("subscription set"), "{err}");
+    run(bench, "subscription create mailer -k orders", 8).await;
+    run(bench, "subscription create late -k orders --after 5", 8).await;
+    run(bench, "subscription seek mailer --after 5", 8).await;
+    run(bench, "subscription set mailer", 2).await;
+    let (set, _) = run(bench, "subscription set mailer --attempts forever", 0).await;
+    assert_eq!(set, "subscription mailer: --attempts from 10 to forever\n");
+    assert_eq!(run(bench, "subscription dead mailer --no-headers", 0).await.0, "");
+    run(bench, "subscription dead nobody", 1).await;
+    assert_eq!(json(bench, "subscription redeliver mailer").await["letters"], 0);
+    assert_eq!(json(bench, "subscription seek mailer --with-snapshot").await["state"], "loading");
+    let (again, _) = run(bench, create, 0).await;
     assert!(again.contains("already exists") && again.contains("for 2h"), "{again}");
     run(bench, "subscription create Mailer -k orders", 2).await;
 
@@ -181,6 +193,9 @@ async fn subscriptions(bench: &Testbed, version: &str) {
     })
     .await;
     run(bench, "keyspace set orders --change-log off", 2).await;
+
+    let (_, err) = run(bench, "keyspace delete orders --dry-run", 0).await;
+    assert!(err.contains("ends these subscriptions: mailer"), "{err}");
 
     assert!(run(bench, "subscription rm mailer", 2).await.1.contains("--yes"));
     assert_eq!(json(bench, "subscription rm mailer --yes").await["removed"], true);
@@ -216,4 +231,13 @@ async fn queues(bench: &Testbed) {
     let row = items.find(|row| row["name"] == "thumbnails").unwrap();
     let count = |name: &str| row[name].as_u64().unwrap();
     assert_eq!((count("due") + count("later"), count("dead")), (3, 0), "{list}");
+
+    let pushed = json(bench, "queue push thumbnails d.jpg --delay 1h").await;
+    let last = &json(bench, "queue peek thumbnails").await["items"][3];
+    assert!(last["id"] == pushed["id"] && last["body"]["utf8"] == "d.jpg", "{last}");
+    run(bench, &format!("queue discard thumbnails {}", pushed["id"].as_str().unwrap()), 3).await;
+    assert_eq!(json(bench, "queue discard thumbnails --all --yes").await["deleted"], 0);
+    assert!(run(bench, "queue purge thumbnails", 2).await.1.contains("--yes"));
+    assert_eq!(run(bench, "queue purge thumbnails --yes", 0).await.0, "4 tasks deleted\n");
+    assert_eq!(json(bench, "queue rm thumbnails --yes").await["removed"], true);
 }

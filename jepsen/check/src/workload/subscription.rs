@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use coracle_client::queue::Retries;
 use coracle_client::subscription::{Member, Message, NewSubscription};
 use coracle_client::{Client, Error};
 use coracle_proto::v1::FailedChange;
@@ -39,7 +40,10 @@ impl Workload for Subscriptions {
         let mut keyspace = Self::keyspace();
         keyspace.history = Some(Duration::from_millis(subscriptions::HISTORY_MS));
         client.admin().create_keyspace(keyspace).await?;
-        client.subscribe(Self::NAME).create(NewSubscription::new(Self::NAME)).await.map(drop)
+        // A short backoff, so that dead letters arise within a run.
+        let retries = Retries { backoff_max: Duration::from_secs(2), ..Retries::default() };
+        let new = NewSubscription::new(Self::NAME).retries(retries);
+        client.subscribe(Self::NAME).create(new).await.map(drop)
     }
 
     async fn work(mut actor: Actor, calls: Calls<SubscriptionOp>) {

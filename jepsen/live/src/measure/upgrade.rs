@@ -61,13 +61,13 @@ async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), Str
     let shard = load.run_phase("old release", split(&client, ShardId(1))).await?;
     // 0.1.0 does not know this call.
     let upgrade = client.admin().upgrade().await;
-    let must_finalize = !upgrade.is_ok_and(|it| it.active_version == formats::NEWEST);
-    load.run_phase("roll forward", roll_forward(testbed, shard, must_finalize)).await?;
+    let active = upgrade.map_or(formats::FIRST, |it| it.active_version);
+    load.run_phase("roll forward", roll_forward(testbed, shard, active)).await?;
     let (child, kept) = load.run_phase("new release", use_new_release(testbed, shard)).await?;
     load.run_phase("roll back", roll_back(testbed, child)).await?;
     load.run_phase("old release again", check_expiring(&client, &kept)).await?;
     load.run_phase("roll forward again", testbed.roll(&[N1, N2, N3, N4], Release::New)).await?;
-    if must_finalize {
+    if active < formats::NEWEST {
         load.run_phase("finalize", gates::finalize(testbed)).await?;
         load.run_phase("old release is refused", refuse_old_release(testbed)).await?;
     }
@@ -86,23 +86,22 @@ async fn split(client: &Client, shard: ShardId) -> Result<ShardId, String> {
 }
 
 /// Upgrades all nodes. Meanwhile the leaderships move between the releases in both directions, and
-/// an old leader sends a snapshot to a new node.
-async fn roll_forward(
-    testbed: &mut Testbed,
-    shard: ShardId,
-    must_finalize: bool,
-) -> Result<(), String> {
+/// an old leader sends a snapshot to a new node. `active` is the cluster's active version.
+async fn roll_forward(testbed: &mut Testbed, shard: ShardId, active: u32) -> Result<(), String> {
+    let refuses_watches = active < formats::CHANGE_LOG;
     testbed.roll(&[N3], Release::New).await?;
     testbed.cluster.lead_all(N3).await?;
     testbed.switch(N4, Release::New).await?;
     testbed.move_replica(shard, N1, N4).await?;
     testbed.roll(&[N2], Release::New).await?;
-    if must_finalize {
+    if active < formats::NEWEST {
         gates::check_finalize_is_refused(testbed, N2, N1).await?;
+    }
+    if refuses_watches {
         gates::check_watch_is_refused(testbed, N2).await?;
     }
     testbed.roll(&[N1], Release::New).await?;
-    if must_finalize { gates::check_watch_is_refused(testbed, N1).await } else { Ok(()) }
+    if refuses_watches { gates::check_watch_is_refused(testbed, N1).await } else { Ok(()) }
 }
 
 /// Has the new release write a keyspace, TTLs and a split, and recover from a kill. Returns the

@@ -43,7 +43,10 @@ fn touch(metrics: &Metrics) {
     metrics.limit_used.with(["batch", "bytes"]).set(0.5);
     metrics.issuer_keys_age_seconds.with(["k8s"]).set(60.0);
     metrics.subscription_lag_seconds.with(["mailer"]).set(2.5);
+    metrics.queue_oldest_age_seconds.with(["thumbnails"]).set(1.5);
     for family in [
+        &metrics.queue_tasks,
+        &metrics.queue_dead_tasks,
         &metrics.backup_base,
         &metrics.backup_verified,
         &metrics.backup_created,

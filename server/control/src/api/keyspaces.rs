@@ -58,6 +58,12 @@ impl Controller {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
         };
+        // A client's keys in a new keyspace would block the restore.
+        if self.map.current().is_some_and(|map| map.awaits_restore()) {
+            let why = "the cluster is closed until its restore: run `coracle restore`, or `coracle \
+                       keyspace open default` to use it empty";
+            return crate::reply::refused_for(Reason::KeyspaceClosed, why);
+        }
         let validate_only = request.validate_only;
         if !validate_only && let Err(error) = self.publisher.publish_deletions().await {
             return self.reply(Err(error));

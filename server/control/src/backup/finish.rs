@@ -194,7 +194,9 @@ impl BackupControl {
         remove_abandoned(&*bucket, entry, cluster_id).await.map_err(|error| error.to_string())?;
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
         let retention = Retention { keep_ms, keep_monthly };
-        let removed = prune(bucket, &keys, retention, Some(cluster_id), now_ms, false).await;
+        let began_ms = entry.complete.as_ref().map_or(0, |job| job.began_ms);
+        let used = self.records.bases_in_use(began_ms).await.map_err(|error| error.to_string())?;
+        let removed = prune(bucket, &keys, retention, Some(cluster_id), &used, now_ms, false).await;
         let count = removed.map_err(|error| error.to_string())?.len();
         if count > 0 {
             tracing::info!(backup = entry.settings.name, count, "pruned bases");

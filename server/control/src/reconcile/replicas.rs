@@ -154,6 +154,7 @@ impl Controller {
         records: RecordSet,
         state: &mut Reconciler,
     ) -> Result<RecordSet, RecordsError> {
+        let uploading = self.backup.departing_uploaders(&records.map).await;
         let observed = self.observed.lock().clone();
         let mut constraints = state.constraints();
         constraints.avoided.nodes.extend(&observed.full);
@@ -173,6 +174,7 @@ impl Controller {
         let reach = Reachability {
             lost,
             cut_off: observed.cut_off_shards(now),
+            uploading,
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };

@@ -236,6 +236,15 @@ impl Records {
         Ok(list.iter().map(|restore| restore.shown(now_ms)).collect())
     }
 
+    /// Lists the versions of the bases that pruning must keep: those of restores that can continue,
+    /// or that ended at or after `since_ms`. A base that began by then may lack their keyspaces.
+    pub(crate) async fn bases_in_use(&self, since_ms: u64) -> Result<Vec<u64>, RecordsError> {
+        let (records, Restores { list, .. }) = self.load_restores().await?;
+        let needs_base =
+            |it: &&Restore| it.can_continue(&records.map) || it.job.ended_ms >= since_ms;
+        Ok(list.iter().filter(needs_base).map(|restore| restore.job.version).collect())
+    }
+
     /// Edits the records and the restores, and writes what differs. `edit` runs again after a
     /// conflict. Returns the resulting map and the output of `edit`.
     pub(super) async fn change_restores<T: Send>(

@@ -46,7 +46,7 @@ impl RestoreControl {
         self.data_plane.get_or_init(|| data_plane);
     }
 
-    pub(super) fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
+    pub(crate) fn started_data_plane(&self) -> Result<Arc<dyn DataPlane>, String> {
         self.data_plane.get().cloned().ok_or_else(|| "the node is still starting".to_owned())
     }
 }

@@ -60,6 +60,18 @@ fn an_unreachable_issuer_raises_the_same_alert_under_any_controller() {
 }
 
 #[test]
+fn what_several_leaders_report_of_the_feed_is_one_finding() {
+    for name in ["subscription_not_held", "dead_letters", "dead_tasks"] {
+        let mut snapshot = cluster(3);
+        for node in [1, 2] {
+            status(&mut snapshot, node).warnings.push(node_problem(name, "the same"));
+        }
+        assert_eq!(found(&snapshot), [name]);
+        assert_eq!(alerts(&local(&snapshot, 2)), [format!("{name}/=1")]);
+    }
+}
+
+#[test]
 fn a_subscription_raises_the_same_alert_under_any_leader() {
     for (leader, name) in [(1, "subscription_late"), (2, "subscription_gap")] {
         let mut snapshot = cluster(3);
@@ -68,6 +80,17 @@ fn a_subscription_raises_the_same_alert_under_any_leader() {
         assert_eq!(alerts(&local(&snapshot, leader)), [format!("{name}/=1")]);
         let finding = first(&snapshot);
         assert!(finding.command.is_empty() && finding.advice.contains("members"), "{finding:?}");
+    }
+}
+
+#[test]
+fn an_unfinished_restore_leaves_the_choice_to_the_operator() {
+    for name in ["backup_partial", "restore_paused"] {
+        let mut snapshot = cluster(3);
+        report(&mut snapshot, 1, name).next = "coracle next".to_owned();
+        assert_eq!(found(&snapshot), [name]);
+        let finding = first(&snapshot);
+        assert!(finding.command.is_empty() && finding.advice.ends_with("next"), "{finding:?}");
     }
 }
 

@@ -48,6 +48,8 @@ pub struct Reachability {
     /// Shards whose leader only other nodes reach. It keeps leading, but gets no membership
     /// commands.
     pub cut_off: BTreeSet<u64>,
+    /// Decommissioning nodes whose checkpoints a running base may still need.
+    pub uploading: BTreeSet<u64>,
 }
 
 impl Reachability {
@@ -553,7 +555,9 @@ fn end_if_done(
         // Do not wait for a lost node to delete its files: it was just switched off early.
         let is_emptied = match reach.lost.contains(&operation.node) {
             true => !hosts_replicas(&records.map, operation.node),
-            false => is_empty(records, operation.node),
+            false => {
+                is_empty(records, operation.node) && !reach.uploading.contains(&operation.node)
+            }
         };
         if !is_emptied {
             return;

@@ -37,7 +37,9 @@ async fn start_logs(leader: &Leader) {
                 }
             }
             // The next round checks again, whatever the outcome.
-            join_all(starts).await;
+            let all_started = join_all(starts).await.iter().all(Result::is_ok);
+            let started = all_started.then_some(()).ok_or("a shard that it leads commits nothing");
+            leader.router.metrics().rounds.record("start a change log", &started);
         }
         sleep(INTERVAL).await;
     }

@@ -59,7 +59,8 @@ fn the_id_is_pinned_and_is_all_that_debug_shows() {
     let key = Key::from_secret(std::array::from_fn(|at| at as u8));
     assert_eq!(key.id(), "1861744ba57d66a1");
     let keys = Keys::new(vec![key.clone()]);
-    assert_eq!(format!("{keys:?}"), format!("Keys([Key({})])", key.id()));
+    let expected = format!("Keys {{ all: [Key({})], allows_unencrypted: false }}", key.id());
+    assert_eq!(format!("{keys:?}"), expected);
 }
 
 #[test]

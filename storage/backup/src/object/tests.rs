@@ -203,7 +203,7 @@ fn any_given_key_decrypts_and_a_missing_one_is_named() {
 
 #[test]
 fn a_reader_with_keys_refuses_unencrypted_objects() {
-    assert!(why(read(&sample(&Keys::default(), 7), &keyed())).contains("without any key"));
+    assert!(why(read(&sample(&Keys::default(), 7), &keyed())).contains("allow-unencrypted"));
 }
 
 #[test]

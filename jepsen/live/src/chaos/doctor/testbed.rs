@@ -63,7 +63,7 @@ pub(super) struct Layout {
     pub(super) settings: &'static [&'static str],
     /// Initial offset of all clocks in seconds.
     pub(super) clocks_s: i64,
-    /// Whether the nodes claim the first release, so that the cluster starts at the first version.
+    /// Whether the nodes claim the release before, so that the cluster starts at that one's version.
     pub(super) is_old: bool,
 }
 
@@ -120,7 +120,9 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
     }
     if layout.is_old {
         flags.resize(nodes, Vec::new());
-        flags.iter_mut().for_each(|flags| flags.push("--set=test.version=0.1.0".to_owned()));
+        let minor: u64 = env!("CARGO_PKG_VERSION_MINOR").parse().expect("Cargo supplies a number");
+        let old = format!("--set=test.version={}.{}.0", env!("CARGO_PKG_VERSION_MAJOR"), minor - 1);
+        flags.iter_mut().for_each(|flags| flags.push(old.clone()));
     }
     let setup = Setup { nodes, shards: SHARDS, settings, envs, flags, ..Setup::default() };
     Testbed::start(operator, setup, machines).await

@@ -49,9 +49,12 @@ impl Verdict {
         self.code == Some(0) && self.findings.is_empty()
     }
 
-    /// Returns whether the exit code is 0 and `problem` is no longer listed.
+    /// Returns whether `problem` is no longer listed, and nothing else needs action. A remedy may
+    /// cost the zone tolerance, because n3 is alone in its zone.
     pub(super) fn is_rid_of(&self, problem: Problem) -> bool {
-        self.code == Some(0) && self.findings.iter().all(|it| it.problem != problem.name())
+        let lacks_zone = self.first(Problem::ZoneToleranceLost, "").is_some();
+        (self.code == Some(0) || lacks_zone && self.findings.len() == 1)
+            && self.findings.iter().all(|it| it.problem != problem.name())
     }
 
     /// Returns the first finding if it is this one, and the exit code is that of its severity.

@@ -191,7 +191,8 @@ async fn large_entry(testbed: &mut Testbed) -> Result<(), String> {
     // The keys and the framing count too.
     let put = |n: usize| Operation::put(format!("e/{n}"), noise(n as u64, VALUE_BYTES_MAX - 256));
     let batch = client.keyspace("large").batch((0..BATCH_BYTES_MAX / VALUE_BYTES_MAX).map(put));
-    batch.timeout(TRANSFER_TIMEOUT).await.map_err(|error| format!("the batch: {error}"))?;
+    let written = batch.timeout(TRANSFER_TIMEOUT).await.map(drop);
+    written.map_err(|error| format!("the batch: {error}"))?;
     testbed.say("the batch is acknowledged");
     wait_applied_by_all(testbed).await
 }

@@ -246,6 +246,9 @@ fn decommission_ends_only_when_the_node_is_empty() {
     advance(&mut records, &Reachability::default(), NOW);
     assert_eq!(state(&records, id), OperationState::Running, "a replica awaits deletion");
     records.leaving.clear();
+    let uploads = Reachability { uploading: BTreeSet::from([3]), ..Reachability::default() };
+    advance(&mut records, &uploads, NOW);
+    assert_eq!(state(&records, id), OperationState::Running, "a base needs its checkpoint");
     advance(&mut records, &Reachability::default(), NOW);
     assert_eq!(state(&records, id), OperationState::Done);
     assert_eq!(records.map.nodes[2].state(), NodeState::Decommissioned);

@@ -1,7 +1,13 @@
-//! Tests scheduled backups that fail or are never verified. The nodes' clocks let the time pass.
+//! Tests scheduled backups that fail or are never verified, and unfinished restores. The nodes'
+//! clocks let the time pass.
 
 use std::fs;
+use std::time::Duration;
 
+use coracle_client::EntityRule;
+use coracle_client::admin::{
+    BeginRestore, OperationId, RestoreKeyspace, RestoreStep, UpdateRestore,
+};
 use coracle_server_diagnosis::Problem;
 
 use crate::chaos::doctor::case::{Case, Needs};
@@ -30,6 +36,22 @@ pub(super) const CASES: &[Case] = &[
         expected: Expected::of(Problem::BackupUnverified, ""),
         needs: Needs::Nothing,
         steps: |drill| Box::pin(unverified(drill)),
+    },
+    Case {
+        name: "backup-partial",
+        about: "a base is made while the keyspace of a cancelled restore is closed",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::BackupPartial, ""),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(partial(drill)),
+    },
+    Case {
+        name: "restore-paused",
+        about: "a restore is interrupted and forgotten",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::RestorePaused, ""),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(paused(drill)),
     },
 ];
 
@@ -67,4 +89,45 @@ async fn unverified(drill: &mut Drill) -> Result<(), String> {
     drill.run_fixes().await?;
     drill.follow_advice("coracle backup status");
     drill.run_confirmed("coracle backup status").await
+}
+
+/// Begins a restore into the new keyspace `copy`, and pauses it.
+async fn interrupt_restore(drill: &mut Drill) -> Result<OperationId, String> {
+    let backups = drill.testbed.cluster.client().admin().backups();
+    let (name, history) = ("copy".to_owned(), Duration::from_secs(60));
+    let begin = BeginRestore {
+        version: 1,
+        fingerprint: "drill".into(),
+        keyspaces: vec![RestoreKeyspace { name, entity_rule: EntityRule::Whole, history }],
+        fence: 1,
+        ..BeginRestore::default()
+    };
+    let begun = backups.begin_restore(&begin).await.map_err(|error| error.to_string())?;
+    let id = begun.job.ok_or("the restore has no job")?.id;
+    let (fence, step) = (begin.fence, RestoreStep::Pause);
+    let pause = UpdateRestore { id, fence, step, ..UpdateRestore::default() };
+    backups.update_restore(&pause).await.map_err(|error| error.to_string())?;
+    Ok(id)
+}
+
+async fn partial(drill: &mut Drill) -> Result<(), String> {
+    schedule(drill, "1d").await?;
+    drill.begin().await?;
+    let id = interrupt_restore(drill).await?;
+    drill.run_confirmed(&format!("coracle operation cancel {id}")).await?;
+    drill.run_confirmed("coracle backup now main").await?;
+    drill.observe().await?;
+    drill.follow_advice("delete or open its keyspaces");
+    drill.run_confirmed("coracle keyspace delete copy --yes").await?;
+    drill.run_fixes().await
+}
+
+async fn paused(drill: &mut Drill) -> Result<(), String> {
+    drill.begin().await?;
+    let id = interrupt_restore(drill).await?;
+    drill.observe().await?;
+    let cancel = format!("coracle operation cancel {id}");
+    drill.follow_advice(&cancel);
+    drill.run_confirmed(&cancel).await?;
+    drill.run_confirmed("coracle keyspace delete copy --yes").await
 }

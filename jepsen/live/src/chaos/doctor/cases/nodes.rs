@@ -24,7 +24,16 @@ pub(super) const CASES: &[Case] = &[
         name: "killed",
         about: "a node is killed",
         layout: Layout::of(3, Equipment::Plain),
-        expected: Expected { related: &["not_scraped"], ..N3_DOWN },
+        expected: Expected {
+            related: &[
+                "not_scraped",
+                "address_unreachable",
+                "round_failing",
+                "zone_tolerance_lost",
+                "node_unused",
+            ],
+            ..N3_DOWN
+        },
         needs: Needs::Nothing,
         steps: |drill| Box::pin(killed(drill)),
     },
