@@ -10,7 +10,7 @@ use rustls::pki_types::pem::{self, PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 /// The default DNS name that marks a node's certificate.
 pub const NODE_NAME: &str = "node.coracle.internal";
@@ -156,6 +156,13 @@ impl CertificateInfo {
     }
 }
 
+/// Returns the SubjectPublicKeyInfo of a certificate of X.509 version 1, which rustls cannot parse;
+/// `None` for any other. OpenSSL 3.0 makes one whenever it is given no extensions.
+pub fn version_1_key(der: &[u8]) -> Option<Vec<u8>> {
+    let (_, parsed) = X509Certificate::from_der(der).ok()?;
+    (parsed.version() == X509Version::V1).then(|| parsed.public_key().raw.to_vec())
+}
+
 /// The content of a credentials file or directory.
 #[derive(Clone, Debug)]
 pub struct Bundle {
@@ -249,8 +256,10 @@ fn certified(
 ) -> Result<CertifiedKey, CredentialsError> {
     let key = provider().key_provider.load_private_key(key);
     let key = key.map_err(|error| CredentialsError::BadKey(error.to_string()))?;
+    // rustls's own comparison reports a mismatch for every certificate that it cannot parse.
+    let key_hash = key.public_key().map(|public| Sha256::of(&public));
     let matches = |der: &CertificateDer<'static>| {
-        CertifiedKey::new(vec![der.clone()], key.clone()).keys_match().is_ok()
+        CertificateInfo::parse(der).is_ok_and(|info| Some(info.key_hash) == key_hash)
     };
     let at = certificates.iter().position(matches).ok_or(CredentialsError::KeyMismatch)?;
     certificates[..=at].rotate_right(1);

@@ -72,8 +72,9 @@ pub const ISSUERS_MAX: usize = 16;
 /// Maximum rate limits and quotas, which every node reports on each second. Beyond: `TOO_LARGE`.
 pub const LIMITS_MAX: usize = 500;
 
-/// Maximum size of a bearer token: half of a request's headers. Beyond: `UNAUTHENTICATED`.
-pub const TOKEN_BYTES_MAX: usize = 8 * KIB;
+/// Maximum size of a bearer token. It fits the 200 groups that Entra ID lists, and leaves 2 KiB of
+/// a request's headers to the others. Beyond: `UNAUTHENTICATED`.
+pub const TOKEN_BYTES_MAX: usize = 14 * KIB;
 
 /// Maximum size of a principal, enough for any SPIFFE ID. Beyond: `INVALID_ARGUMENT`.
 pub const PRINCIPAL_BYTES_MAX: usize = 2 * KIB + 64;

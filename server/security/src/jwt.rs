@@ -6,12 +6,15 @@
 
 mod keys;
 mod url;
+mod server_trust;
+mod login;
 mod issuer;
 mod verifier;
 mod fetch;
 mod refresher;
 
 pub use fetch::fetch_keys;
-pub use issuer::check_issuer;
+pub use issuer::{check_issuer, check_issuer_version};
+pub use login::Login;
 pub use refresher::Refresher;
 pub use verifier::{Claims, JwtError, Verifier};

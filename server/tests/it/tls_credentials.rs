@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::credentials::NODE_NAME;
+use coracle_server_security::tls::Tls;
 use coracle_storage_env::RealExec;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use tokio_util::sync::CancellationToken;
@@ -71,6 +72,49 @@ fn only_a_node_ca_makes_nodes() {
     let expired = cause(company.client("checkout", 2029));
     assert!(expired.starts_with("the certificate of checkout expired on 2029-01-01"), "{expired}");
     assert!(cause(Ca::new("other").client("checkout", 9999)).contains("does not trust"));
+}
+
+#[test]
+fn a_client_ca_below_the_nodes_root_makes_no_nodes() {
+    let [root, nodes, apps, team] = ["root", "nodes", "apps", "team"].map(Ca::new);
+    let node_of = |ca: &Ca| ca.issue(&node_params(9999)) + &root.cross_sign(ca) + &root.pem;
+    let files = NodeFiles::new(&node_of(&nodes)).with_client_ca(&root.cross_sign(&apps));
+    let tls = files.load().unwrap();
+    let is_node = |pem: String| tls.verify_client(&chain(&pem)).unwrap().is_node;
+    assert!(is_node(node_of(&nodes)));
+    assert!(!is_node(node_of(&apps)));
+    let below = team.issue(&node_params(9999)) + &apps.cross_sign(&team) + &root.cross_sign(&apps);
+    assert!(!is_node(below));
+    assert_eq!(tls.status().shared_ca, None);
+}
+
+#[test]
+fn a_client_ca_above_the_nodes_is_reported_only_if_their_chain_needs_it() {
+    let [root, nodes] = ["root", "nodes"].map(Ca::new);
+    let node = nodes.issue(&node_params(9999)) + &root.cross_sign(&nodes);
+    for (credentials, is_shared) in [(node.clone(), false), (node + &root.pem, true)] {
+        let tls = NodeFiles::new(&credentials).with_client_ca(&root.pem).load().unwrap();
+        assert!(tls.verify_client(&chain(&credentials)).unwrap().is_node);
+        assert_eq!(tls.verify_client(&chain(&root.node())).unwrap().is_node, is_shared);
+        assert_eq!(tls.status().shared_ca.is_some(), is_shared);
+    }
+}
+
+#[test]
+fn intermediates_and_client_cas_are_in_use_but_idle_roots_are_not() {
+    let (root, middle) = (Ca::until("root", 2040), Ca::until("middle", 2031));
+    let (people, idle) = (Ca::new("people"), Ca::until("idle", 2020));
+    let node = middle.issue(&node_params(9999)) + &root.cross_sign(&middle) + &root.pem + &idle.pem;
+    let load = |client_cas: &str| NodeFiles::new(&node).with_client_ca(client_cas).load().unwrap();
+    let in_use = |tls: &Tls| Vec::from_iter(tls.status().cas_in_use.iter().map(|ca| ca.key_hash));
+    let all = [&middle, &root, &people].map(Ca::key_hash);
+    assert_eq!(in_use(&load(&people.pem)), all);
+
+    let tls = load(&(people.pem.clone() + &idle.pem));
+    assert_eq!(in_use(&tls), all[..2]);
+    tls.verify_client(&chain(&people.client("alice", 9999))).unwrap();
+    assert_eq!(in_use(&tls), all);
+    assert_eq!(tls.status().first_to_end().key_hash, middle.key_hash());
 }
 
 #[test]

@@ -62,6 +62,19 @@ async fn channel_describes_the_certificate_of_every_handshake() {
 }
 
 #[tokio::test]
+async fn certificate_of_version_1_passes_the_handshake_and_is_refused_with_its_cause() {
+    let ca = Ca::new("ca");
+    let tls = NodeFiles::new(&ca.node()).load().unwrap();
+    // With this name both lengths before the version take two bytes, which fixes its base64.
+    let pem = ca.client(&"a".repeat(60), 9999);
+    let mut old = identity(&pem.replacen("AwIBAgI", "AwIBAAI", 1));
+    let channel = shake_hands(&tls, &client_config(&ca, Some(old.clone()))).await.unwrap();
+    assert!(channel.certificate().unwrap().as_ref().unwrap_err().contains("X.509 version 1"));
+    old.key = identity(&ca.node()).key;
+    assert!(shake_hands(&tls, &client_config(&ca, Some(old))).await.is_err());
+}
+
+#[tokio::test]
 async fn certificate_without_its_key_fails_the_handshake() {
     let ca = Ca::new("ca");
     let tls = NodeFiles::new(&ca.node()).load().unwrap();

@@ -29,17 +29,21 @@ use super::refusals::{Refusals, Subject};
 use super::rights::{Credential, Rights};
 use super::usage::{CallerKey, Usage};
 use crate::audit::{Audit, Destination};
+use crate::jwt::Login;
 use crate::limit::Limits;
 use crate::tls::{Channel, Tls};
 
 /// Maximum weight of the cached rights: 8,192 credentials with few grants, or 131,072 grants.
 /// Beyond it, random ones are dropped, and their credentials are verified again at their next call.
 const CACHE_WEIGHT_MAX: usize = 8_192;
-/// How long after a JWT with an unknown key such JWTs get a retryable error: the time in which the
-/// controller fetches and distributes the issuer's keys.
-const KEY_FETCH_TIME: Duration = Duration::from_secs(5);
-/// Minimum interval between such periods, as between the controller's fetches.
-const KEY_FETCH_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a JWT with an unknown key gets a retryable error after the node first saw it: the time
+/// in which the controller learns of it, and fetches and distributes the issuer's keys. It is below
+/// a client's default timeout, so that a foreign JWT ends with its cause.
+const KEY_FETCH_TIME: Duration = Duration::from_secs(8);
+/// Time after which such a JWT counts as new again, and causes further fetches.
+const UNKNOWN_JWT_TIME: Duration = Duration::from_secs(60);
+/// Maximum such JWTs that the node remembers. Further ones count as new at every request.
+const UNKNOWN_JWTS_MAX: usize = 1_024;
 
 /// Dependencies of [`Access`].
 pub struct AccessParts {
@@ -128,8 +132,9 @@ pub struct Access {
     stored: Arc<AtomicU64>,
     is_storing: Arc<tokio::sync::Mutex<()>>,
     is_member: AtomicBool,
-    /// Per issuer: when an unknown key last began a period of [`KEY_FETCH_TIME`].
-    unknown_since: Mutex<BTreeMap<String, Instant>>,
+    /// When the node first saw each JWT with an unknown key, by its hash. Neither issuer nor `kid`
+    /// would do: a stray JWT can share both with one whose key is published later.
+    unknown_since: Mutex<BTreeMap<Sha256, Instant>>,
     /// Issuers with unknown keys that the controller has not collected yet.
     unknown_keys: Mutex<BTreeSet<String>>,
 }
@@ -180,6 +185,11 @@ impl Access {
     /// Returns how the node protects its ports.
     pub fn protection(&self) -> Protection {
         self.parts.protection
+    }
+
+    /// Returns the token with which this node fetches issuers' keys.
+    pub fn issuer_login(&self) -> Option<&Login> {
+        self.parts.tls.as_ref()?.issuer_login.as_ref()
     }
 
     /// Returns the rate limits and quotas.
@@ -344,7 +354,9 @@ impl Access {
             }
             Ok(credential) => Ok(credential),
             Err(Rejection::Invalid(why)) => Err(Fault::new(Reason::Unauthenticated, why)),
-            Err(Rejection::UnknownKey(issuer)) => Err(self.unknown_key(prepared, issuer)),
+            Err(Rejection::UnknownKey(issuer)) => {
+                Err(self.unknown_key(prepared, issuer, header.unwrap_or_default()))
+            }
         }
     }
 
@@ -364,19 +376,32 @@ impl Access {
     }
 
     /// Asks the controller for an issuer's keys, and builds the error until they arrive.
-    fn unknown_key(&self, prepared: &PreparedPolicy, issuer: String) -> Fault {
-        let issuers = &prepared.policy.issuers;
-        let is_fetched = issuers.iter().any(|known| known.name == issuer && !known.fixed_keys);
-        let mut unknown_since = self.unknown_since.lock();
-        unknown_since.retain(|_, since| since.elapsed() < KEY_FETCH_INTERVAL);
-        let since = *unknown_since.entry(issuer.clone()).or_insert_with(Instant::now);
-        self.unknown_keys.lock().insert(issuer.clone());
+    fn unknown_key(&self, prepared: &PreparedPolicy, issuer: String, header: &[u8]) -> Fault {
         let cause = format!("the JWT is signed by a key that is not known for issuer {issuer}");
-        match is_fetched && since.elapsed() < KEY_FETCH_TIME {
-            true => Fault::new(Reason::NoQuorum, format!("{cause}; its keys are being fetched"))
-                .with_retry_after(KEY_FETCH_TIME / 20),
-            false => Fault::new(Reason::Unauthenticated, format!("{cause}: see coracle doctor")),
+        if prepared.policy.issuers.iter().any(|known| known.name == issuer && known.fixed_keys) {
+            let next = format!("coracle access issuer set {issuer} --jwks FILE");
+            return Fault::new(Reason::Unauthenticated, format!("{cause}; if it is new: {next}"));
         }
+        if self.unknown_for(Sha256::of(header)) >= KEY_FETCH_TIME {
+            let message = format!(
+                "{cause}: it comes from another issuer with the same \"iss\", unless coracle \
+                 doctor shows that keys cannot be fetched"
+            );
+            return Fault::new(Reason::Unauthenticated, message);
+        }
+        self.unknown_keys.lock().insert(issuer);
+        Fault::new(Reason::NoQuorum, format!("{cause}; its keys are being fetched"))
+            .with_retry_after(Duration::from_millis(250))
+    }
+
+    /// Returns how long ago the node first saw this JWT.
+    fn unknown_for(&self, jwt: Sha256) -> Duration {
+        let (mut unknown_since, now) = (self.unknown_since.lock(), Instant::now());
+        unknown_since.retain(|_, since| now - *since < UNKNOWN_JWT_TIME);
+        if unknown_since.len() < UNKNOWN_JWTS_MAX {
+            unknown_since.entry(jwt).or_insert(now);
+        }
+        unknown_since.get(&jwt).map_or(Duration::ZERO, |since| now - *since)
     }
 
     fn new_rights(&self, current: &Current, credential: Credential, channel: &Channel) -> Rights {

@@ -34,9 +34,10 @@ impl Life {
         };
         let next = match self.kind {
             "node" => "coracle cert node, then copy node.pem to every node",
-            "ca" => "coracle cert rotate",
+            // The CAs of `coracle cert` have no end.
+            "ca" => "have its issuer renew it, then replace it in tls.credentials or tls.client_ca",
             _ if self.holder.starts_with("token:") => "coracle access token new NAME",
-            _ => "coracle cert client NAME",
+            _ => "coracle cert client NAME, or have its issuer renew the certificate and its chain",
         };
         Some(warning("credential_expiring", format!("{} {when}", self.holder), next))
     }
@@ -53,7 +54,16 @@ impl Access {
         let lives = self.lives();
         let expiring = lives.iter().filter_map(|life| life.warning(now_ms));
         let mut warnings: Vec<_> = expiring.take(CALLER_WARNINGS_MAX).collect();
-        if let Some(why) = self.parts.tls.as_ref().and_then(|tls| tls.status().rejected) {
+        let tls = self.parts.tls.as_ref().map(|tls| tls.status());
+        if let Some(ca) = tls.as_ref().and_then(|tls| tls.shared_ca.as_ref()) {
+            let detail = format!(
+                "has the CA {ca} both in tls.client_ca and in its own chain, so a client with the \
+                 node name can pose as a node"
+            );
+            let next = "give the nodes a CA of their own, and trust only that in tls.credentials";
+            warnings.push(warning("insecure", detail, next));
+        }
+        if let Some(why) = tls.and_then(|tls| tls.rejected) {
             let detail = format!("keeps its previous credentials: {why}");
             warnings.push(warning("credentials_rejected", detail, "copy the right node.pem"));
         }
@@ -94,7 +104,7 @@ impl Access {
         let mut lives = Vec::new();
         if let Some(tls) = self.parts.tls.as_ref().map(|tls| tls.status()) {
             lives.extend(own("node", "the node's certificate".to_owned(), &tls.certificate));
-            let authorities = tls.trusted.iter();
+            let authorities = tls.cas_in_use.iter();
             lives.extend(authorities.filter_map(|it| own("ca", format!("CA {}", it.subject), it)));
         }
         for (caller, starts_at_ms) in self.usage.report() {

@@ -1,4 +1,4 @@
-//! Fetches an issuer's keys by OpenID discovery, over HTTPS.
+//! Fetches an issuer's keys over HTTPS, from a given URL or by OpenID discovery.
 
 use std::error::Error;
 use std::io;
@@ -15,7 +15,7 @@ use futures_util::future::{Either, select};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::{Request, Response, StatusCode, header};
+use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
@@ -27,6 +27,8 @@ use tokio_rustls::TlsConnector;
 
 use super::issuer::authorities;
 use super::keys::{KeySet, parse_json};
+use super::login::Login;
+use super::server_trust::ServerTrust;
 use super::url::HttpsUrl;
 
 /// Time for a whole fetch, so that a silent issuer is reported while its operator still waits.
@@ -39,7 +41,8 @@ const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 const UNREACHABLE_REMEDY: &str =
     "check the URL and that every node can reach it without a proxy, or use --jwks";
 
-const URL_REMEDY: &str = "check that --issuer is exactly the tokens' \"iss\", or use --jwks";
+const URL_REMEDY: &str =
+    "check that --issuer is exactly the tokens' \"iss\", or use --jwks-url or --jwks";
 
 /// Returns the issuer's usable public keys as a JWK set. Equal sets give equal text.
 ///
@@ -50,21 +53,28 @@ pub async fn fetch_keys(
     exec: &dyn Exec,
     now_ms: u64,
     issuer: &v1::Issuer,
+    login: Option<&Login>,
 ) -> Result<String, String> {
     let deadline = Instant::now() + FETCH_TIMEOUT;
-    let discovery =
-        HttpsUrl::discovery(&issuer.url).map_err(|cause| format!("the issuer's URL {cause}"))?;
-    let roots = if issuer.ca_pem.is_empty() {
-        system_authorities(exec, deadline).await
+    let discovers = issuer.jwks_url.is_empty();
+    let url = if discovers {
+        HttpsUrl::discovery(&issuer.url)
+    } else {
+        HttpsUrl::parse(&issuer.jwks_url)
+    };
+    let mut url = url.map_err(|cause| format!("the issuer's URL {cause}"))?;
+    let trust = if issuer.ca_pem.is_empty() {
+        system_authorities(exec, deadline).await.map(|roots| ServerTrust::new(roots, Vec::new()))
     } else {
         authorities(&issuer.ca_pem)
     };
-    let roots = roots.map_err(|cause| format!("{discovery}: {cause}"))?;
-    let client = HttpsClient { net, tls: connector(roots, now_ms), deadline };
+    let trust = trust.map_err(|cause| format!("{url}: {cause}"))?;
+    let client = HttpsClient { net, exec, tls: connector(trust, now_ms), login, deadline };
 
-    let configuration = client.get(&discovery).await?;
-    let url =
-        keys_url(&configuration, &issuer.url).map_err(|cause| format!("{discovery}: {cause}"))?;
+    if discovers {
+        let configuration = client.get(&url).await?;
+        url = keys_url(&configuration, &issuer.url).map_err(|cause| format!("{url}: {cause}"))?;
+    }
     let jwks = client.get(&url).await?;
     KeySet::parse(&jwks)
         .and_then(|set| set.canonical())
@@ -117,12 +127,13 @@ impl TimeProvider for FixedTime {
     }
 }
 
-fn connector(roots: RootCertStore, now_ms: u64) -> TlsConnector {
+fn connector(trust: ServerTrust, now_ms: u64) -> TlsConnector {
     let now = FixedTime(UnixTime::since_unix_epoch(Duration::from_millis(now_ms)));
     let mut config = ClientConfig::builder_with_details(provider(), Arc::new(now))
         .with_safe_default_protocol_versions()
         .expect("aws-lc supports the default TLS versions")
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(trust))
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     TlsConnector::from(Arc::new(config))
@@ -131,7 +142,9 @@ fn connector(roots: RootCertStore, now_ms: u64) -> TlsConnector {
 /// An HTTP/1.1 client with one connection per request, and one deadline for all of them.
 struct HttpsClient<'a> {
     net: &'a dyn Net,
+    exec: &'a dyn Exec,
     tls: TlsConnector,
+    login: Option<&'a Login>,
     deadline: Instant,
 }
 
@@ -145,12 +158,17 @@ impl HttpsClient<'_> {
     }
 
     async fn exchange(&self, url: &HttpsUrl) -> Result<Vec<u8>, String> {
-        let request = Request::get(url.target.as_str())
+        let mut request = Request::get(url.target.as_str())
             .header(header::HOST, url.authority.as_str())
             .header(header::ACCEPT, "application/json, application/jwk-set+json")
             .header(header::USER_AGENT, "coracle")
             .body(Empty::<Bytes>::new())
             .map_err(|error| format!("{error}; {URL_REMEDY}"))?;
+        let login = self.login.filter(|login| login.is_for(url));
+        if let Some(login) = login {
+            let token = login.header(self.exec).await?;
+            request.headers_mut().insert(header::AUTHORIZATION, token);
+        }
         let stream = self.net.connect(&url.address).await;
         let stream =
             stream.map_err(|error| format!("cannot connect: {error}; {UNREACHABLE_REMEDY}"))?;
@@ -159,7 +177,11 @@ impl HttpsClient<'_> {
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(http_failure)?;
         let body = pin!(async move {
-            read_body(sender.send_request(request).await.map_err(http_failure)?).await
+            let response = sender.send_request(request).await.map_err(http_failure)?;
+            match response.status() {
+                StatusCode::OK => read_body(response.into_body()).await,
+                status => Err(status_failure(status, login.is_some())),
+            }
         });
         // Polling the connection here instead of in a task closes it when the call ends.
         match select(body, connection).await {
@@ -170,13 +192,16 @@ impl HttpsClient<'_> {
     }
 }
 
-async fn read_body(response: Response<Incoming>) -> Result<Vec<u8>, String> {
-    if response.status() != StatusCode::OK {
-        return Err(status_failure(response.status()));
-    }
-    let (mut body, mut bytes) = (response.into_body(), Vec::new());
+async fn read_body(mut body: Incoming) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
-        let data = frame.map_err(http_failure)?.into_data().unwrap_or_default();
+        let data = match frame {
+            Ok(frame) => frame.into_data().unwrap_or_default(),
+            // Some servers end a body by closing without TLS's `close_notify`. A JSON object that
+            // was cut off does not parse.
+            Err(_) if parse_json(&bytes).is_ok_and(|json| json.is_object()) => break,
+            Err(error) => return Err(http_failure(error)),
+        };
         if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
             return Err(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes; {URL_REMEDY}"));
         }
@@ -185,13 +210,17 @@ async fn read_body(response: Response<Incoming>) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-fn status_failure(status: StatusCode) -> String {
+fn status_failure(status: StatusCode, has_token: bool) -> String {
     let status = status.as_u16();
     match status {
+        401 | 403 if has_token => format!(
+            "HTTP {status} despite tls.issuer_token; check the token's audience and end, and on \
+             Kubernetes that it has the role system:service-account-issuer-discovery"
+        ),
         401 | 403 => format!(
-            "HTTP {status}, but the keys must be readable without credentials; on Kubernetes run: \
-             kubectl create clusterrolebinding issuer-discovery \
-             --clusterrole=system:service-account-issuer-discovery \
+            "HTTP {status}; set tls.issuer_token on the nodes and give a --jwks-url on \
+             tls.issuer_token_host, or on Kubernetes run: kubectl create clusterrolebinding \
+             issuer-discovery --clusterrole=system:service-account-issuer-discovery \
              --group=system:unauthenticated, or use --jwks"
         ),
         300..=399 => format!("HTTP {status}, and redirects are not followed; {URL_REMEDY}"),
@@ -205,6 +234,10 @@ fn tls_failure(error: io::Error) -> String {
         Some(rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         )) => "give the CA that signed the server's certificate with --ca",
+        // Such as a self-signed certificate that is marked as a CA.
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(_))) => {
+            "if the server's certificate is self-signed, give it with --ca"
+        }
         Some(rustls::Error::InvalidCertificate(_)) => {
             "check the names and dates of the server's certificate, and the node's clock"
         }

@@ -2,17 +2,19 @@
 
 use coracle_proto::credentials::Bundle;
 use coracle_proto::limits::{ISSUERS_MAX, POLICY_BYTES_MAX};
-use coracle_proto::v1;
+use coracle_proto::reason::Fault;
+use coracle_proto::{formats, v1};
 use rustls::RootCertStore;
 
 use super::keys::{JWKS_BYTES_MAX, KeySet, Unusable};
+use super::server_trust::ServerTrust;
 use super::url::HttpsUrl;
 
 /// Maximum size of an issuer's name, which each of its principals repeats.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Maximum size of an audience, which is often a URL.
-const AUDIENCE_BYTES_MAX: usize = 512;
+/// Maximum size of an `iss` or audience, which is often a URL.
+const TEXT_BYTES_MAX: usize = 512;
 
 /// Maximum listed claims, each of which is looked up in every new token.
 const CLAIMS_MAX: usize = 16;
@@ -23,7 +25,7 @@ const CLAIM_BYTES_MAX: usize = 128;
 /// Maximum size of `ca_pem`: about four certificates, enough to rotate a CA.
 const CA_BYTES_MAX: usize = 8 * 1024;
 
-// Issuers leave half of the policy to grants and tokens. Name, URL and audience take under 2 KiB.
+// Issuers leave half of the policy to grants and tokens. The other settings take under 2 KiB.
 const _: () = assert!(
     ISSUERS_MAX * (JWKS_BYTES_MAX + CA_BYTES_MAX + CLAIMS_MAX * CLAIM_BYTES_MAX + 2 * 1024)
         <= POLICY_BYTES_MAX / 2
@@ -41,17 +43,39 @@ pub fn check_issuer(issuer: &v1::Issuer) -> Result<(), String> {
     check_settings(issuer).map_err(|cause| format!("issuer {name}: {cause}"))
 }
 
+/// Refuses the settings that a node would ignore, and a controller drop, at `active_version`.
+pub fn check_issuer_version(issuer: &v1::Issuer, active_version: u32) -> Result<(), Fault> {
+    if issuer.audience_claim.is_empty() && issuer.jwks_url.is_empty() {
+        return Ok(());
+    }
+    let what = "an issuer with --audience-claim or --jwks-url";
+    formats::require(active_version, formats::FULLER_RECORDS, what)
+}
+
 fn check_settings(issuer: &v1::Issuer) -> Result<(), String> {
-    HttpsUrl::discovery(&issuer.url).map_err(|cause| format!("the URL {cause}"))?;
-    let audience = &issuer.audience;
-    if audience.trim().is_empty()
-        || audience.len() > AUDIENCE_BYTES_MAX
-        || audience.contains(char::is_control)
+    if !issuer.jwks_url.is_empty() {
+        if issuer.fixed_keys {
+            return Err("fixed keys are never fetched; give --jwks or --jwks-url".to_owned());
+        }
+        HttpsUrl::parse(&issuer.jwks_url).map_err(|cause| format!("the keys' URL {cause}"))?;
+    } else if !issuer.fixed_keys {
+        HttpsUrl::discovery(&issuer.url).map_err(|cause| {
+            format!("the URL {cause}; for any other \"iss\", add --jwks-url or --jwks")
+        })?;
+    }
+    for (what, text, claim) in
+        [("issuer", &issuer.url, "iss"), ("audience", &issuer.audience, "aud")]
     {
-        return Err(format!(
-            "the audience must have 1 to {AUDIENCE_BYTES_MAX} bytes without control characters; \
-             give the tokens' \"aud\" with --audience"
-        ));
+        if text.trim().is_empty() || text.len() > TEXT_BYTES_MAX || text.contains(char::is_control)
+        {
+            return Err(format!(
+                "the {what} must have 1 to {TEXT_BYTES_MAX} bytes without control characters; \
+                 give the tokens' \"{claim}\" with --{what}"
+            ));
+        }
+    }
+    if !issuer.audience_claim.is_empty() {
+        check_claim(&issuer.audience_claim, "the audience claim")?;
     }
     check_claims(&issuer.claims)?;
     if !issuer.ca_pem.is_empty() {
@@ -67,15 +91,19 @@ fn check_claims(claims: &[String]) -> Result<(), String> {
     if claims.len() > CLAIMS_MAX {
         return Err(format!("{} claims, at most {CLAIMS_MAX} are allowed", claims.len()));
     }
+    (1..)
+        .zip(claims)
+        .try_for_each(|(position, claim)| check_claim(claim, &format!("claim {position}")))
+}
+
+fn check_claim(claim: &str, which: &str) -> Result<(), String> {
     // In a principal, `=` ends the claim's name and `*` is a wildcard. A comma is a mistyped list.
     let allowed = |byte: u8| byte.is_ascii_graphic() && !b"=*,".contains(&byte);
-    for (position, claim) in (1..).zip(claims) {
-        if claim.is_empty() || claim.len() > CLAIM_BYTES_MAX || !claim.bytes().all(allowed) {
-            return Err(format!(
-                "the name of claim {position} must have 1 to {CLAIM_BYTES_MAX} ASCII characters \
-                 without spaces, '=', '*' or ','"
-            ));
-        }
+    if claim.is_empty() || claim.len() > CLAIM_BYTES_MAX || !claim.bytes().all(allowed) {
+        return Err(format!(
+            "the name of {which} must have 1 to {CLAIM_BYTES_MAX} ASCII characters without \
+             spaces, '=', '*' or ','"
+        ));
     }
     Ok(())
 }
@@ -100,7 +128,7 @@ fn check_keys(jwks: &str) -> Result<(), String> {
 }
 
 /// Parses an issuer's `ca_pem`.
-pub(super) fn authorities(pem: &str) -> Result<RootCertStore, String> {
+pub(super) fn authorities(pem: &str) -> Result<ServerTrust, String> {
     if pem.contains("PRIVATE KEY") {
         return Err("the CA file contains a private key; give only certificates".to_owned());
     }
@@ -113,8 +141,8 @@ pub(super) fn authorities(pem: &str) -> Result<RootCertStore, String> {
     }
     let bundle = Bundle::parse(pem.as_bytes()).map_err(|error| format!("CA file: {error}"))?;
     let mut roots = RootCertStore::empty();
-    for certificate in bundle.authorities {
-        roots.add(certificate).map_err(|error| format!("CA file: {error}"))?;
+    for certificate in &bundle.authorities {
+        roots.add(certificate.clone()).map_err(|error| format!("CA file: {error}"))?;
     }
-    Ok(roots)
+    Ok(ServerTrust::new(roots, bundle.authorities))
 }

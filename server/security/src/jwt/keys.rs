@@ -1,8 +1,13 @@
 //! Parses JWK sets (RFC 7517) into public keys, and checks signatures with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, crypto};
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::Algorithm::{ES256, ES384, EdDSA};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, DecodingKeyKind, crypto};
 use serde_json::{Map, Value};
 
 /// Maximum usable keys of an issuer; public providers have fewer than ten. A larger set is refused,
@@ -20,14 +25,36 @@ const RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=8_192;
 const PRIVATE_MEMBERS: [&str; 8] = ["d", "p", "q", "dp", "dq", "qi", "oth", "priv"];
 
 /// The names that [`algorithm`] accepts, for messages.
-pub(super) const ALGORITHMS: &str = "RS256/384/512, PS256/384/512, ES256/384 or EdDSA";
+pub(super) const ALGORITHMS: &str = "RS256/384/512, PS256/384/512, ES256/384/512 or EdDSA";
+
+/// A signature algorithm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Algorithm {
+    /// One that jsonwebtoken implements.
+    Common(jsonwebtoken::Algorithm),
+    /// ECDSA on P-521, which it lacks.
+    Es512,
+}
+
+impl fmt::Display for Algorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Algorithm::Common(common) => write!(f, "{common:?}"),
+            Algorithm::Es512 => f.write_str("ES512"),
+        }
+    }
+}
 
 /// Looks up a public-key signature algorithm. Refuses `none`, and HMAC, with which anyone who can
 /// verify can also sign.
 pub(super) fn algorithm(name: &str) -> Option<Algorithm> {
-    // RFC 9864 renames EdDSA after its curve.
-    let name = if name == "Ed25519" { "EdDSA" } else { name };
-    name.parse::<Algorithm>().ok().filter(|found| found.family() != AlgorithmFamily::Hmac)
+    let common: jsonwebtoken::Algorithm = match name {
+        "ES512" => return Some(Algorithm::Es512),
+        // RFC 9864 renames EdDSA after its curve.
+        "Ed25519" => EdDSA,
+        _ => name.parse().ok()?,
+    };
+    (common.family() != AlgorithmFamily::Hmac).then_some(Algorithm::Common(common))
 }
 
 /// Why a JWK is not used. Messages contain no part of the key.
@@ -39,7 +66,7 @@ pub(super) enum Unusable {
     Symmetric,
     #[error("is not for verifying signatures, by its \"use\" or \"key_ops\"")]
     NotForSignatures,
-    #[error("is not of type RSA, P-256, P-384 or Ed25519")]
+    #[error("is not of type RSA, P-256, P-384, P-521 or Ed25519")]
     UnknownType,
     #[error("has an \"alg\" that does not fit its type, or is not {ALGORITHMS}")]
     WrongAlgorithm,
@@ -67,11 +94,15 @@ impl Key {
         check_purpose(jwk)?;
         let members = members(jwk)?;
         let text = |name| members.get(name).map(String::as_str);
+        let common = |all: &[jsonwebtoken::Algorithm]| -> Vec<Algorithm> {
+            all.iter().copied().map(Algorithm::Common).collect()
+        };
         let (public, mut algorithms) = match (text("kty"), text("crv")) {
-            (Some("RSA"), _) => (rsa(&members)?, AlgorithmFamily::Rsa.algorithms().to_vec()),
-            (Some("EC"), Some("P-256")) => (ecdsa(&members, 32)?, vec![Algorithm::ES256]),
-            (Some("EC"), Some("P-384")) => (ecdsa(&members, 48)?, vec![Algorithm::ES384]),
-            (Some("OKP"), Some("Ed25519")) => (ed25519(&members)?, vec![Algorithm::EdDSA]),
+            (Some("RSA"), _) => (rsa(&members)?, common(AlgorithmFamily::Rsa.algorithms())),
+            (Some("EC"), Some("P-256")) => (ecdsa(&members, 32)?, common(&[ES256])),
+            (Some("EC"), Some("P-384")) => (ecdsa(&members, 48)?, common(&[ES384])),
+            (Some("EC"), Some("P-521")) => (ecdsa(&members, 66)?, vec![Algorithm::Es512]),
+            (Some("OKP"), Some("Ed25519")) => (ed25519(&members)?, common(&[EdDSA])),
             _ => return Err(Unusable::UnknownType),
         };
         if let Some(name) = text("alg") {
@@ -96,9 +127,19 @@ impl Key {
         // Without an installed provider, jsonwebtoken panics if any crate of the program enables
         // its second one. An error means that a provider is installed already.
         let _ = crypto::aws_lc::DEFAULT_PROVIDER.install_default();
-        self.fits(algorithm)
-            && crypto::verify(signature, message.as_bytes(), &self.public, algorithm)
-                .unwrap_or(false)
+        let message = message.as_bytes();
+        match (algorithm, self.public.kind()) {
+            _ if !self.fits(algorithm) => false,
+            (Algorithm::Common(common), _) => {
+                crypto::verify(signature, message, &self.public, common).unwrap_or(false)
+            }
+            (Algorithm::Es512, DecodingKeyKind::SecretOrDer(point)) => {
+                let key = UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point);
+                let signature = URL_SAFE_NO_PAD.decode(signature);
+                signature.is_ok_and(|signature| key.verify(message, &signature).is_ok())
+            }
+            (Algorithm::Es512, _) => false,
+        }
     }
 }
 

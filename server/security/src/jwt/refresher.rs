@@ -13,8 +13,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Minimum time between fetches for unknown keys, which any stranger can request. An earlier
-/// request waits.
-const UNKNOWN_KEY_INTERVAL: Duration = Duration::from_secs(60);
+/// request waits, and with it the holders of a key that is really new.
+const UNKNOWN_KEY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The fetch schedule of one controller. A new controller starts with a new one.
 #[derive(Debug, Default)]
@@ -197,9 +197,9 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_cause_one_fetch_a_minute_and_are_not_forgotten() {
-        assert_eq!(Controller::new().run(0..200, |second| second >= 5), [0, 5, 65, 125, 185]);
-        assert_eq!(Controller::new().run(0..200, |second| second == 5 || second == 6), [0, 5, 65]);
+    fn unknown_keys_cause_one_fetch_in_three_seconds_and_are_not_forgotten() {
+        assert_eq!(Controller::new().run(0..15, |second| second >= 5), [0, 5, 8, 11, 14]);
+        assert_eq!(Controller::new().run(0..200, |second| second == 5 || second == 6), [0, 5, 8]);
     }
 
     #[test]

@@ -4,10 +4,9 @@
 
 use coracle_proto::limits::{PRINCIPAL_BYTES_MAX, TOKEN_BYTES_MAX};
 use coracle_proto::v1;
-use jsonwebtoken::Algorithm;
 use serde_json::{Map, Value};
 
-use super::keys::{self, ALGORITHMS, Key, KeySet};
+use super::keys::{self, ALGORITHMS, Algorithm, Key, KeySet};
 
 /// How far `nbf` may be ahead of the node's clock. Issuers set it to their own current time, so
 /// without leeway a new token could fail. `exp` has none, because holders renew long before it.
@@ -23,6 +22,9 @@ const PRINCIPALS_MAX: usize = 256;
 
 /// Maximum characters of a token's unverified text in an error. The rest is cut off.
 const QUOTED_CHARS_MAX: usize = 128;
+
+/// The claims whose text is a list that spaces separate (RFC 8693, and Entra ID's `scp`).
+const SCOPE_CLAIMS: [&str; 2] = ["scope", "scp"];
 
 type Object = Map<String, Value>;
 
@@ -41,7 +43,7 @@ pub enum JwtError {
     /// No known key made the signature. Fetching the issuer's keys may help.
     #[error(
         "the JWT is signed by no known key of issuer {issuer}; if the key is new, retry in a \
-         minute, or update the issuer's --jwks"
+         few seconds, or update the issuer's --jwks"
     )]
     UnknownKey {
         /// The issuer's name.
@@ -99,30 +101,32 @@ impl Verifier {
         Ok(Claims { principals, expires_at_ms })
     }
 
-    /// Returns the issuers that match the token's `iss` and `aud`: at least one.
+    /// Returns the issuers that match the token's `iss` and audience: at least one.
     fn addressed(&self, token: &Unverified<'_>) -> Result<Vec<&TrustedIssuer>, JwtError> {
         let url = token.text("iss")?;
         let mut issuers: Vec<_> = self.issuers.iter().filter(|issuer| issuer.url == url).collect();
         if issuers.is_empty() {
             return Err(invalid(format!(
-                "is from the unknown issuer {}; add exactly this URL with: coracle access issuer \
-                 set NAME --issuer URL --audience AUDIENCE",
+                "is from the unknown issuer {}; add exactly this text with: coracle access \
+                 issuer set NAME --issuer ISS --audience AUDIENCE",
                 quote(url)
             )));
         }
-        let audiences: Vec<&str> = match token.payload.get("aud") {
-            Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).collect(),
-            Some(Value::String(one)) => vec![one.as_str()],
-            _ => {
-                return Err(invalid("has no \"aud\"; request a token with the cluster's audience"));
-            }
-        };
-        issuers.retain(|issuer| audiences.contains(&issuer.audience.as_str()));
+        let (claim, found) = (issuers[0].audience_claim(), issuers[0].audiences(&token.payload));
+        issuers.retain(|issuer| {
+            issuer.audiences(&token.payload).is_some_and(|all| all.contains(&&*issuer.audience))
+        });
         if issuers.is_empty() {
-            return Err(invalid(format!(
-                "is for another audience, {}; request a token with the issuer's --audience",
-                quote(&audiences.join(", "))
-            )));
+            return Err(invalid(match found {
+                Some(all) => format!(
+                    "is for another audience, {}; request a token with the issuer's --audience",
+                    quote(&all.join(", "))
+                ),
+                None => format!(
+                    "has no {claim:?}; request a token with the cluster's audience, or set the \
+                     issuer's --audience-claim, such as client_id"
+                ),
+            }));
         }
         Ok(issuers)
     }
@@ -134,6 +138,8 @@ struct TrustedIssuer {
     name: String,
     url: String,
     audience: String,
+    /// Empty for `aud`.
+    audience_claim: String,
     claims: Vec<String>,
     keys: Vec<Key>,
 }
@@ -144,9 +150,23 @@ impl TrustedIssuer {
             name: issuer.name.clone(),
             url: issuer.url.clone(),
             audience: issuer.audience.clone(),
+            audience_claim: issuer.audience_claim.clone(),
             claims: issuer.claims.clone(),
             // The set is empty until the first fetch.
             keys: KeySet::parse(issuer.jwks.as_bytes()).unwrap_or_default().usable,
+        }
+    }
+
+    fn audience_claim(&self) -> &str {
+        if self.audience_claim.is_empty() { "aud" } else { &self.audience_claim }
+    }
+
+    /// Returns whom a token is for; `None` if it lacks the claim.
+    fn audiences<'a>(&self, payload: &'a Object) -> Option<Vec<&'a str>> {
+        match find_claim(payload, self.audience_claim())? {
+            Value::Array(all) => Some(all.iter().filter_map(Value::as_str).collect()),
+            Value::String(one) => Some(vec![one.as_str()]),
+            _ => None,
         }
     }
 
@@ -168,7 +188,7 @@ impl TrustedIssuer {
         } else if !is_named {
             Err(JwtError::UnknownKey { issuer: self.name.clone() })
         } else if fitting.is_empty() {
-            Err(invalid(format!("uses {:?}, which does not fit its key", token.algorithm)))
+            Err(invalid(format!("uses {}, which does not fit its key", token.algorithm)))
         } else {
             Err(invalid("has a wrong signature; it was cut off or altered"))
         }
@@ -184,7 +204,14 @@ impl TrustedIssuer {
 
     fn add_listed_claims(&self, payload: &Object, principals: &mut Vec<String>) {
         for claim in &self.claims {
-            let values = find_claim(payload, claim).map(claim_values).unwrap_or_default();
+            let found = find_claim(payload, claim);
+            let mut values = found.map(claim_values).unwrap_or_default();
+            // The whole text stays a value, since a grant may name it.
+            if let Some(Value::String(scopes)) = found
+                && SCOPE_CLAIMS.contains(&claim.as_str())
+            {
+                values.extend(scopes.split(' ').map(str::to_owned));
+            }
             for principal in values.iter().filter_map(|value| self.principal(claim, value)) {
                 if principals.len() >= PRINCIPALS_MAX {
                     return;

@@ -3,13 +3,15 @@
 use std::fmt;
 use std::sync::Arc;
 
+use coracle_proto::credentials::version_1_key;
 use coracle_server_base::clock::Clock;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+    verify_tls13_signature_with_raw_key,
 };
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -108,6 +110,20 @@ impl Verifier {
         &self.provider.signature_verification_algorithms
     }
 
+    /// Verifies the signature of a client whose certificate rustls has refused with `error`. One of
+    /// version 1 is never valid, but passes the handshake so that its holder learns why.
+    fn verify_version_1(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+        error: Error,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = SubjectPublicKeyInfoDer::from(version_1_key(leaf).ok_or(error)?);
+        // rustls has no such function for TLS 1.2, whose usual schemes this one covers too.
+        verify_tls13_signature_with_raw_key(message, &key, signed, self.algorithms())
+    }
+
     fn check(&self, leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<(), Error> {
         let Some(check) = &self.check else { return Ok(()) };
         let chain = std::iter::once(leaf.clone().into_owned());
@@ -148,6 +164,7 @@ impl ClientCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         verify_tls12_signature(message, leaf, signed, self.algorithms())
+            .or_else(|error| self.verify_version_1(message, leaf, signed, error))
     }
 
     fn verify_tls13_signature(
@@ -157,6 +174,7 @@ impl ClientCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         verify_tls13_signature(message, leaf, signed, self.algorithms())
+            .or_else(|error| self.verify_version_1(message, leaf, signed, error))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -123,14 +123,16 @@ impl Files {
             return Err(unusable("it has no CA certificate"));
         }
         let provider = provider();
-        let trust = Trust {
+        let mut trust = Trust {
             node_cas: authorities(&bundle.authorities, &provider).map_err(|why| unusable(&why))?,
             client_cas: self.client_cas(content, &provider)?,
+            client_only: Vec::new(),
             node_name: self.node_name.clone(),
             provider: provider.clone(),
         };
         let own = trust.verify_node(&identity.cert, clock.now_ms());
         let own = own.map_err(|defect| unusable(&defect.cause))?;
+        trust.bar_client_cas(&own);
         let configs = Configs { identity, provider, clock: clock.clone() };
         Ok(Credentials {
             content: content.hash(),

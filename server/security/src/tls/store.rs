@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::channel::Verified;
 use super::files::{Credentials, Files};
 use super::trust::{CHAIN_MAX, Trust, ValidChain};
+use crate::jwt::Login;
 
 /// Interval between reads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,6 +35,7 @@ const HANDSHAKES_MAX: usize = 128;
 pub struct Tls {
     files: Files,
     is_required: bool,
+    pub(crate) issuer_login: Option<Login>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) credentials: ArcSwap<Credentials>,
     revoked: ArcSwap<BTreeSet<Sha256>>,
@@ -56,10 +58,22 @@ pub struct TlsStatus {
     pub authority: Sha256,
     /// The CAs that may sign nodes' certificates.
     pub trusted: Vec<CertificateInfo>,
+    /// The CAs that the node's chain needs, and the trusted ones that callers depend on.
+    pub cas_in_use: Vec<CertificateInfo>,
+    /// Subject of a CA that is in `tls.client_ca` and in the node's chain, and so can make nodes.
+    pub shared_ca: Option<String>,
     /// Why the files are not in use, if they have changed.
     pub rejected: Option<String>,
     /// Hash of the previous key, while connections to other nodes may still use it.
     pub previous_key: Option<Sha256>,
+}
+
+impl TlsStatus {
+    /// Returns the node's certificate, or a CA in use if that ends earlier.
+    pub fn first_to_end(&self) -> &CertificateInfo {
+        let all = [&self.certificate].into_iter().chain(&self.cas_in_use);
+        all.min_by_key(|info| info.expires_at_ms.unwrap_or(u64::MAX)).unwrap_or(&self.certificate)
+    }
 }
 
 #[derive(Clone)]
@@ -90,11 +104,15 @@ impl Tls {
         let Some(credentials) = config.tls.credentials.clone() else { return Ok(None) };
         let node_name = ServerName::try_from(config.tls.node_name.clone())
             .map_err(|error| format!("tls.node_name: {error}"))?;
+        let login =
+            |file| Login { host: config.tls.issuer_token_host.clone(), file, fs: fs.clone() };
+        let issuer_login = config.tls.issuer_token.clone().map(login);
         let files = Files { credentials, client_ca: config.tls.client_ca.clone(), node_name, fs };
         let credentials = files.validate(&files.read()?, &clock)?;
         Ok(Some(Arc::new(Tls {
             files,
             is_required: !config.listen.insecure,
+            issuer_login,
             clock,
             credentials: ArcSwap::from_pointee(credentials),
             revoked: ArcSwap::default(),
@@ -115,7 +133,12 @@ impl Tls {
     pub fn status(&self) -> TlsStatus {
         let credentials = self.credentials.load();
         let replaced = self.replaced.lock().filter(|(_, at)| at.elapsed() < REPLACEMENT_TIME);
+        let mut cas_in_use = credentials.own.cas.clone();
+        let others = credentials.trust.cas_in_use().filter(|ca| !credentials.own.cas.contains(ca));
+        cas_in_use.extend(others.cloned());
         TlsStatus {
+            cas_in_use,
+            shared_ca: credentials.trust.shared_ca().map(|ca| ca.subject.clone()),
             previous_key: replaced.map(|(key, _)| key),
             certificate: credentials.own.info.clone(),
             authority: credentials.own.authority,
@@ -202,7 +225,7 @@ impl Tls {
         loop {
             let (credentials, verified_at_ms) = (self.credentials.load_full(), self.clock.now_ms());
             let valid = credentials.trust.verify_client(&chain, verified_at_ms);
-            let ValidChain { info, is_node, authority, expires_at_ms } =
+            let ValidChain { info, is_node, authority, expires_at_ms, .. } =
                 valid.map_err(|defect| defect.cause)?;
             let verified = Arc::new(Verified::new(info, is_node, authority, expires_at_ms));
             let mut clients = self.clients.lock();

@@ -4,8 +4,9 @@
 //! each CA has a verifier of its own.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use coracle_proto::credentials::{CertificateInfo, Sha256};
+use coracle_proto::credentials::{CertificateInfo, Sha256, version_1_key};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -30,6 +31,8 @@ pub(super) struct Authority {
     pub(super) info: CertificateInfo,
     root: Arc<RootCertStore>,
     verifier: Arc<dyn ClientCertVerifier>,
+    /// Whether a valid chain has led to it since the files were loaded.
+    is_used: AtomicBool,
 }
 
 /// A valid chain from a certificate to a trusted CA.
@@ -39,6 +42,8 @@ pub(super) struct ValidChain {
     pub(super) is_node: bool,
     /// Key hash of the CA that signed the certificate.
     pub(super) authority: Sha256,
+    /// The intermediates that the chain needs, and the trusted CA.
+    pub(super) cas: Vec<CertificateInfo>,
     /// Earliest end of the certificates that the chain needs, including the trusted CA's.
     pub(super) expires_at_ms: Option<u64>,
 }
@@ -55,7 +60,7 @@ impl Authority {
         let root = Arc::new(root);
         let builder = WebPkiClientVerifier::builder_with_provider(root.clone(), provider.clone());
         let verifier = builder.build().map_err(|error| unusable(error.to_string()))?;
-        Ok(Authority { info, root, verifier })
+        Ok(Authority { info, root, verifier, is_used: AtomicBool::new(false) })
     }
 
     /// Verifies that `chain` leads to this CA and allows client use.
@@ -79,15 +84,12 @@ impl Authority {
                 needed.insert(at, removed);
             }
         }
-        let needed: Vec<_> = needed.iter().flat_map(|der| CertificateInfo::parse(der)).collect();
-        let issuer = needed.iter().find(|ca| ca.subject == info.issuer).unwrap_or(&self.info);
-        let all = needed.iter().chain([info, &self.info]);
-        Ok(ValidChain {
-            info: info.clone(),
-            is_node: false,
-            authority: issuer.key_hash,
-            expires_at_ms: all.filter_map(|info| info.expires_at_ms).min(),
-        })
+        let mut cas: Vec<_> = needed.iter().flat_map(|der| CertificateInfo::parse(der)).collect();
+        cas.push(self.info.clone());
+        let issuer = cas.iter().find(|ca| ca.subject == info.issuer).unwrap_or(&self.info);
+        let authority = issuer.key_hash;
+        let expires_at_ms = cas.iter().chain([info]).filter_map(|info| info.expires_at_ms).min();
+        Ok(ValidChain { info: info.clone(), is_node: false, authority, cas, expires_at_ms })
     }
 }
 
@@ -106,13 +108,20 @@ impl<'a> Chain<'a> {
         };
         let info = CertificateInfo::parse(leaf)
             .map_err(|error| damaged(format!("the certificate cannot be parsed: {error}")))?;
+        if version_1_key(leaf).is_some() {
+            let what = "has X.509 version 1, and so no subject alternative names: sign it with a \
+                        DNS name or URI, as by `openssl x509 -req -extfile FILE`";
+            return Err(Defect::new(CertificateError::BadEncoding, &info, what));
+        }
         Ok(Chain { leaf, info, intermediates })
     }
 
-    /// Returns the longest-lived way to one of `authorities`, or else the most specific defect.
+    /// Returns the longest-lived way to one of `authorities` that passes none of the keys in
+    /// `client_only`, or else the most specific defect.
     fn verify<'t>(
         &self,
         authorities: impl Iterator<Item = &'t Authority>,
+        client_only: &[Sha256],
         now_ms: u64,
     ) -> Result<(ValidChain, &'t Authority), Defect> {
         let unknown = CertificateError::UnknownIssuer;
@@ -120,13 +129,22 @@ impl<'a> Chain<'a> {
         let mut ways = Vec::new();
         for authority in authorities {
             match authority.verify(self, now_ms) {
+                Ok(valid) if valid.cas.iter().any(|ca| client_only.contains(&ca.key_hash)) => {
+                    let what = "is not a node's: it is from a CA in tls.client_ca";
+                    defect = Defect::new(unknown.clone(), &self.info, what);
+                }
                 Ok(valid) => ways.push((valid, authority)),
                 Err(found) if found.kind != unknown => defect = found,
                 Err(_) => {}
             }
         }
-        let end = |way: &(ValidChain, &Authority)| way.0.expires_at_ms.unwrap_or(u64::MAX);
-        ways.into_iter().max_by_key(end).ok_or(defect)
+        // The second end prefers a renewed CA to its old certificate, if both outlive the holder's.
+        let ends = |way: &(ValidChain, &Authority)| {
+            [way.0.expires_at_ms, way.1.info.expires_at_ms].map(|end| end.unwrap_or(u64::MAX))
+        };
+        let (valid, authority) = ways.into_iter().max_by_key(ends).ok_or(defect)?;
+        authority.is_used.store(true, Ordering::Relaxed);
+        Ok((valid, authority))
     }
 }
 
@@ -136,11 +154,37 @@ pub(super) struct Trust {
     pub(super) node_cas: Vec<Authority>,
     /// The CAs in `tls.client_ca`.
     pub(super) client_cas: Vec<Authority>,
+    /// Key hashes of the CAs that no node's chain may pass, although they may be below a node CA.
+    pub(super) client_only: Vec<Sha256>,
     pub(super) node_name: ServerName<'static>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
 impl Trust {
+    /// Bars the client CAs from nodes' chains, except those that the node's `own` chain needs: the
+    /// nodes would refuse each other.
+    pub(super) fn bar_client_cas(&mut self, own: &ValidChain) {
+        let keys = self.client_cas.iter().map(|ca| ca.info.key_hash);
+        self.client_only =
+            keys.filter(|key| own.cas.iter().all(|ca| ca.key_hash != *key)).collect();
+    }
+
+    /// Returns a client CA that can make nodes, because the node's own chain needs it.
+    pub(super) fn shared_ca(&self) -> Option<&CertificateInfo> {
+        let mut cas = self.client_cas.iter().map(|ca| &ca.info);
+        cas.find(|ca| !self.client_only.contains(&ca.key_hash))
+    }
+
+    /// Returns the CAs whose end would refuse someone. A file of several CAs often has unused and
+    /// even expired ones.
+    pub(super) fn cas_in_use(&self) -> impl Iterator<Item = &CertificateInfo> {
+        [&self.node_cas, &self.client_cas].into_iter().flat_map(|file| {
+            let is_alone = file.len() == 1;
+            let used = file.iter().filter(move |ca| is_alone || ca.is_used.load(Ordering::Relaxed));
+            used.map(|ca| &ca.info)
+        })
+    }
+
     /// Verifies the chain of a client, which may be a node.
     pub(super) fn verify_client(
         &self,
@@ -154,11 +198,11 @@ impl Trust {
             return Ok(node);
         }
         let authorities = self.node_cas.iter().chain(&self.client_cas);
-        parsed.verify(authorities, now_ms).map(|(valid, _)| valid)
+        parsed.verify(authorities, &[], now_ms).map(|(valid, _)| valid)
     }
 
-    /// Verifies a node's chain: it leads to a node CA, has the node name, and allows both client
-    /// and server use.
+    /// Verifies a node's chain: it leads to a node CA without passing a client CA, has the node
+    /// name, and allows both client and server use.
     pub(super) fn verify_node(
         &self,
         chain: &[CertificateDer<'_>],
@@ -170,7 +214,7 @@ impl Trust {
             let what = format!("is not a node's: it lacks the DNS name {name} (tls.node_name)");
             return Err(Defect::new(CertificateError::NotValidForName, &chain.info, &what));
         }
-        let (valid, authority) = chain.verify(self.node_cas.iter(), now_ms)?;
+        let (valid, authority) = chain.verify(self.node_cas.iter(), &self.client_only, now_ms)?;
         let as_server = ParsedCertificate::try_from(chain.leaf).and_then(|leaf| {
             verify_server_cert_signed_by_trust_anchor(
                 &leaf,

@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::credentials::provider;
 use coracle_proto::v1;
 use coracle_server_base::net::RealNet;
-use coracle_server_security::jwt::{Verifier, check_issuer, fetch_keys};
+use coracle_server_security::jwt::{Login, Verifier, check_issuer, fetch_keys};
 use coracle_storage_env::RealExec;
+use coracle_storage_env::fs::faulty::FaultyFs;
+use coracle_storage_env::fs::{Fs, write_file_atomic};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ServerConfig;
-use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,6 +29,10 @@ use crate::jwt_harness::{NOW_MS, Signer, assert_contains, issuer, payload, with}
 
 const DISCOVERY: &str = "/id/.well-known/openid-configuration";
 const KEYS: &str = "/keys?tenant=7";
+/// Stands for the target of every request that carries the token `right`.
+const WITH_TOKEN: &str = "with the token";
+/// Header of a response after which the server closes without TLS's `close_notify`.
+const ABRUPT: &str = "x-abrupt: 1";
 
 /// Raw HTTP responses by request target.
 type Responses = Arc<Mutex<BTreeMap<&'static str, String>>>;
@@ -42,7 +49,10 @@ impl MockIssuer {
     /// Starts an issuer with one key, whose certificate is for `host`.
     async fn start(host: &str) -> MockIssuer {
         let ca = authority();
-        let acceptor = acceptor(&ca, host);
+        MockIssuer::serve(acceptor(&ca, host), ca.pem()).await
+    }
+
+    async fn serve(acceptor: TlsAcceptor, ca_pem: String) -> MockIssuer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let origin = format!("https://{}", listener.local_addr().unwrap());
         let responses = Responses::default();
@@ -53,7 +63,7 @@ impl MockIssuer {
                 let _ = answer(&acceptor, stream, &served).await;
             }
         });
-        let issuer = fetched_issuer(format!("{origin}/id"), ca.pem());
+        let issuer = fetched_issuer(format!("{origin}/id"), ca_pem);
         let mock =
             MockIssuer { origin, issuer, responses, _server: AbortOnDropHandle::new(server) };
         mock.set(DISCOVERY, response(200, &mock.configuration().to_string()));
@@ -90,12 +100,15 @@ fn acceptor(ca: &CertifiedIssuer<'static, KeyPair>, host: &str) -> TlsAcceptor {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new([host.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2002, 1, 1);
-    let chain = vec![params.signed_by(&key, ca).unwrap().der().clone()];
+    presenting(params.signed_by(&key, ca).unwrap().der().clone(), &key)
+}
+
+fn presenting(certificate: CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor {
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into());
+        .with_single_cert(vec![certificate], PrivatePkcs8KeyDer::from(key.serialize_der()).into());
     TlsAcceptor::from(Arc::new(config.unwrap()))
 }
 
@@ -108,9 +121,11 @@ async fn answer(tls: &TlsAcceptor, stream: TcpStream, responses: &Responses) -> 
         head.push(char::from(stream.read_u8().await?));
     }
     assert_contains(&head, &host);
-    let found = responses.lock().get(head.split(' ').nth(1).unwrap()).cloned();
-    stream.write_all(found.unwrap_or_else(|| response(404, "")).as_bytes()).await?;
-    stream.shutdown().await
+    let has_token = head.contains("authorization: Bearer right\r\n");
+    let target = if has_token { WITH_TOKEN } else { head.split(' ').nth(1).unwrap() };
+    let found = responses.lock().get(target).cloned().unwrap_or_else(|| response(404, ""));
+    stream.write_all(found.as_bytes()).await?;
+    if found.contains(ABRUPT) { stream.flush().await } else { stream.shutdown().await }
 }
 
 fn response(status: u16, body: &str) -> String {
@@ -118,11 +133,19 @@ fn response(status: u16, body: &str) -> String {
 }
 
 async fn fetch_at(now_ms: u64, issuer: &v1::Issuer) -> Result<String, String> {
+    fetch_as(None, now_ms, issuer).await
+}
+
+async fn fetch_as(
+    login: Option<&Login>,
+    now_ms: u64,
+    issuer: &v1::Issuer,
+) -> Result<String, String> {
     fn require_send<T: Send>(future: T) -> T {
         future
     }
     let exec = RealExec::new(Handle::current(), 1);
-    let result = require_send(fetch_keys(&RealNet, &exec, now_ms, issuer)).await;
+    let result = require_send(fetch_keys(&RealNet, &exec, now_ms, issuer, login)).await;
     exec.shutdown().await;
     result
 }
@@ -165,6 +188,7 @@ async fn a_body_may_be_chunked_or_end_with_the_connection() {
     for raw in [
         format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{chunks}"),
         format!("HTTP/1.0 200 OK\r\n\r\n{expected}"),
+        format!("HTTP/1.0 200 OK\r\n{ABRUPT}\r\n\r\n{expected}"),
     ] {
         mock.set(KEYS, raw);
         assert_eq!(fetch(&mock.issuer).await.unwrap(), expected);
@@ -188,6 +212,7 @@ async fn wrong_answers_name_url_and_cause_but_not_the_body() {
         (DISCOVERY, "secret\r\n\r\n".to_owned(), "HTTP failed"),
         (DISCOVERY, String::new(), "HTTP failed"),
         (KEYS, "HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nsecret".to_owned(), "HTTP failed"),
+        (KEYS, format!("HTTP/1.0 200 OK\r\n{ABRUPT}\r\n\r\n{{\"secret\":"), "HTTP failed"),
         (DISCOVERY, response(200, "<html>secret"), "not JSON"),
         (DISCOVERY, changed(json!({"issuer": "secret"})), "is another URL"),
         (DISCOVERY, changed(json!({"issuer": format!("{}/", mock.issuer.url)})), "a final '/'"),
@@ -217,6 +242,44 @@ async fn the_certificate_must_be_trusted_current_and_for_the_host() {
     assert_contains(&fetch_at(2 * NOW_MS, &mock.issuer).await.unwrap_err(), "expired");
     let misnamed = MockIssuer::start("other.example").await;
     assert_contains(&fetch(&misnamed.issuer).await.unwrap_err(), "not valid for name");
+}
+
+#[tokio::test]
+async fn a_self_signed_server_may_be_its_own_ca() {
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = rcgen::date_time_ymd(2002, 1, 1);
+    let own = params.self_signed(&key).unwrap();
+    let mock = MockIssuer::serve(presenting(own.der().clone(), &key), own.pem()).await;
+    fetch(&mock.issuer).await.unwrap();
+    assert_contains(&fetch_at(2 * NOW_MS, &mock.issuer).await.unwrap_err(), "names and dates");
+    let other = v1::Issuer { ca_pem: authority().pem(), ..mock.issuer.clone() };
+    assert_contains(&fetch(&other).await.unwrap_err(), "with --ca");
+}
+
+#[tokio::test]
+async fn a_keys_url_replaces_discovery_and_only_one_host_gets_the_token() {
+    let mock = MockIssuer::start("127.0.0.1").await;
+    let expected = fetch(&mock.issuer).await.unwrap();
+    let jwks_url = format!("{}{KEYS}", mock.origin);
+    let issuer = v1::Issuer { url: "any".to_owned(), jwks_url, ..mock.issuer.clone() };
+    assert_eq!(fetch(&issuer).await.unwrap(), expected);
+
+    mock.set(KEYS, response(401, ""));
+    mock.set(WITH_TOKEN, response(200, &expected));
+    let (fs, file) = (FaultyFs::new(1), Path::new("/run/token"));
+    fs.create_dir_all(Path::new("/run")).unwrap();
+    let login = Login { host: "127.0.0.1".to_owned(), file: file.into(), fs: Arc::new(fs.clone()) };
+    let missing = fetch_as(Some(&login), NOW_MS, &issuer).await.unwrap_err();
+    assert_contains(&missing, "cannot use /run/token");
+    write_file_atomic(&fs, file, b"wrong").unwrap();
+    assert_contains(&fetch_as(Some(&login), NOW_MS, &issuer).await.unwrap_err(), "401 despite");
+    write_file_atomic(&fs, file, b"right\n").unwrap();
+    assert_eq!(fetch_as(Some(&login), NOW_MS, &issuer).await.unwrap(), expected);
+
+    let elsewhere = Login { host: "other.example".to_owned(), ..login };
+    let refused = fetch_as(Some(&elsewhere), NOW_MS, &issuer).await.unwrap_err();
+    assert_contains(&refused, "HTTP 401; set tls.issuer_token");
 }
 
 #[tokio::test(start_paused = true)]

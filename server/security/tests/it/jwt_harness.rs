@@ -70,6 +70,11 @@ impl Signer {
         Signer::Ecdsa(pair.unwrap(), "P-384")
     }
 
+    pub(crate) fn p521() -> Signer {
+        let pair = EcdsaKeyPair::generate(&signature::ECDSA_P521_SHA512_FIXED_SIGNING);
+        Signer::Ecdsa(pair.unwrap(), "P-521")
+    }
+
     pub(crate) fn ed25519() -> Signer {
         Signer::Ed25519(Ed25519KeyPair::generate().unwrap())
     }

@@ -4,8 +4,10 @@ use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use coracle_proto::limits::{PRINCIPAL_BYTES_MAX, TOKEN_BYTES_MAX};
-use coracle_proto::v1;
-use coracle_server_security::jwt::{Claims, JwtError, Verifier, check_issuer};
+use coracle_proto::{formats, v1};
+use coracle_server_security::jwt::{
+    Claims, JwtError, Verifier, check_issuer, check_issuer_version,
+};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -48,6 +50,7 @@ fn every_algorithm_verifies_and_detects_an_altered_payload() {
         (Signer::rsa(), vec!["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"]),
         (Signer::p256(), vec!["ES256"]),
         (Signer::p384(), vec!["ES384"]),
+        (Signer::p521(), vec!["ES512"]),
         (Signer::ed25519(), vec!["EdDSA", "Ed25519"]),
     ] {
         let keys = [key.jwk("a")];
@@ -145,7 +148,7 @@ fn required_claims_and_times_are_checked() {
         (json!({"exp": -1}), "expired"),
         (json!({"nbf": NOW + 61}), "another 61 s"),
         (json!({"nbf": "now"}), "not a number"),
-        (json!({"filler": "a".repeat(TOKEN_BYTES_MAX)}), "at most 8192"),
+        (json!({"filler": "a".repeat(TOKEN_BYTES_MAX)}), "at most 14336"),
     ] {
         assert_invalid(verify_payload(&[], changes), cause);
     }
@@ -184,6 +187,47 @@ fn listed_claims_become_principals() {
     let groups: Vec<String> = (0..400).map(|group| group.to_string()).collect();
     let principals = verify_payload(&["groups"], json!({"groups": groups})).unwrap().principals;
     assert_eq!((principals.len(), principals[0].as_str()), (256, "jwt:k8s:sub=ann"));
+}
+
+#[test]
+fn scopes_are_split_at_spaces_and_other_claims_are_not() {
+    let changes = json!({"scope": "openid  kv", "scp": "kv", "team": "a b"});
+    let principals = verify_payload(&["scope", "scp", "team"], changes).unwrap().principals;
+    let expected =
+        ["sub=ann", "scope=openid  kv", "scope=openid", "scope=kv", "scp=kv", "team=a b"];
+    assert_eq!(principals, expected.map(|rest| format!("jwt:k8s:{rest}")));
+}
+
+#[test]
+fn a_token_may_list_200_groups() {
+    let groups: Vec<String> = (0..200).map(|group| format!("{group:036}")).collect();
+    let changes = json!({"groups": groups, "others": "a".repeat(2_000)});
+    assert_eq!(verify_payload(&["groups"], changes).unwrap().principals.len(), 201);
+}
+
+#[test]
+fn another_claim_may_replace_aud_once_all_nodes_know_it() {
+    let key = Signer::ed25519();
+    let cognito = v1::Issuer { audience_claim: "client_id".to_owned(), ..issuer(&[key.jwk("a")]) };
+    assert!(check_issuer_version(&cognito, formats::FULLER_RECORDS - 1).is_err());
+    assert_eq!(check_issuer_version(&cognito, formats::FULLER_RECORDS), Ok(()));
+    assert_eq!(check_issuer_version(&issuer(&[]), formats::FIRST), Ok(()));
+
+    let verifier = Verifier::new(&[cognito]);
+    let verify = |changes| verifier.verify(&key.sign(&header(), &with(payload(), changes)), NOW_MS);
+    assert!(verify(json!({"aud": null, "client_id": "coracle"})).is_ok());
+    assert_invalid(verify(json!({"client_id": "other"})), "another audience");
+    assert_invalid(verify(json!({})), "no \"client_id\"");
+}
+
+#[test]
+fn without_discovery_the_issuer_may_be_any_text() {
+    let (key, iss) = (Signer::ed25519(), "kubernetes.default.svc");
+    let fixed = v1::Issuer { url: iss.to_owned(), ..issuer(&[key.jwk("a")]) };
+    let fetched = v1::Issuer { fixed_keys: false, jwks_url: URL.to_owned(), ..fixed.clone() };
+    assert_eq!((check_issuer(&fixed), check_issuer(&fetched)), (Ok(()), Ok(())));
+    let token = key.sign(&header(), &with(payload(), json!({"iss": iss})));
+    assert!(Verifier::new(&[fixed]).verify(&token, NOW_MS).is_ok());
 }
 
 #[test]
@@ -228,7 +272,8 @@ proptest! {
 fn wrong_settings_are_refused_with_their_cause() {
     let good = issuer(&[Signer::p256().jwk("a")]);
     let text = |text: &str| text.to_owned();
-    let url = |url: &str| v1::Issuer { url: text(url), ..good.clone() };
+    let url = |url: &str| v1::Issuer { url: text(url), fixed_keys: false, ..good.clone() };
+    let keys_at = |at: &str| v1::Issuer { jwks_url: text(at), ..url("any") };
     let ca = |ca_pem: String| v1::Issuer { ca_pem, ..good.clone() };
     for (issuer, cause) in [
         (v1::Issuer { name: text(""), ..good.clone() }, "name must"),
@@ -242,6 +287,10 @@ fn wrong_settings_are_refused_with_their_cause() {
         (url("https://a.example/ "), "spaces"),
         (url("https://"), "the URL"),
         (url(&format!("{URL}/{}", "a".repeat(512))), "longer"),
+        (v1::Issuer { url: text(" "), ..good.clone() }, "--issuer"),
+        (keys_at("http://a.example/secret"), "the keys' URL must start with https://"),
+        (v1::Issuer { fixed_keys: true, ..keys_at(URL) }, "never fetched"),
+        (v1::Issuer { audience_claim: text("a b"), ..good.clone() }, "the audience claim"),
         (v1::Issuer { audience: text(""), ..good.clone() }, "audience"),
         (v1::Issuer { claims: vec![text("a"); 17], ..good.clone() }, "17 claims"),
         (v1::Issuer { claims: vec![text("a"), text("sub=x")], ..good.clone() }, "claim 2"),
