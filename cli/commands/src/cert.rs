@@ -16,10 +16,8 @@ use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
 use crate::output::Output;
+use authority::{DAYS_MAX, Validity};
 use directory::Directory;
-
-/// Longest validity, a century. Without `--days` there is no end.
-const DAYS_MAX: i64 = 36_500;
 
 /// The certificate commands that need no cluster.
 #[derive(Debug, Subcommand)]
@@ -106,9 +104,24 @@ pub struct CertOptions {
     /// Directory of ca.pem and the other files
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub dir: PathBuf,
-    /// Days until the certificate expires (default: never)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
+    /// Days until the certificate expires, or never (default: as the replaced one, else never)
+    #[arg(long, value_name = "N", value_parser = parse_days)]
     pub days: Option<u32>,
+}
+
+impl CertOptions {
+    fn validity(&self) -> Validity {
+        self.days.map_or(Validity::AsBefore, |days| Validity::Days((days > 0).then_some(days)))
+    }
+}
+
+/// Parses `--days`. 0 stands for `never`.
+fn parse_days(text: &str) -> Result<u32, String> {
+    match (text, text.parse::<u32>()) {
+        ("never", _) => Ok(0),
+        (_, Ok(days @ 1..=DAYS_MAX)) => Ok(days),
+        _ => Err(format!("write 1 to {DAYS_MAX}, or never")),
+    }
 }
 
 /// Runs a command, and prints what it wrote and what to do next.
@@ -118,16 +131,16 @@ pub fn run(command: CertCommand, output: &Output) -> Result<(), Failure> {
             let hosts = names::hosts(&hosts)?;
             let node_name = node_name.as_deref().map(names::node_name).transpose()?;
             let dir = Directory::create(&options.dir)?;
-            issue::new(&dir, &hosts, node_name.as_deref(), options.days)?
+            issue::new(&dir, &hosts, node_name.as_deref(), options.days.filter(|days| *days > 0))?
         }
         CertCommand::Client { name, out, options } => {
-            issue::client(&Directory::open(&options.dir)?, &name, out, options.days)?
+            issue::client(&Directory::open(&options.dir)?, &name, out, options.validity())?
         }
         CertCommand::Node { hosts, options } => {
-            issue::node(&Directory::open(&options.dir)?, names::hosts(&hosts)?, options.days)?
+            issue::node(&Directory::open(&options.dir)?, names::hosts(&hosts)?, options.validity())?
         }
         CertCommand::Rotate { finish: false, options } => {
-            rotate::start(&Directory::open(&options.dir)?, options.days)?
+            rotate::start(&Directory::open(&options.dir)?, options.validity())?
         }
         CertCommand::Rotate { finish: true, options } => {
             rotate::finish(&Directory::open(&options.dir)?)?

@@ -38,6 +38,18 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// one in its file, and OpenSSL appends it to the one that nodes send after the next rotation.
 const PATH_LENGTH: u8 = 2;
 
+/// Longest validity with an end, a century.
+pub(super) const DAYS_MAX: u32 = 36_500;
+
+/// The validity that a command asks for.
+#[derive(Clone, Copy)]
+pub(super) enum Validity {
+    /// As long as that of the replaced certificate; without one, no end.
+    AsBefore,
+    /// This many days; `None` for no end.
+    Days(Option<u32>),
+}
+
 /// A CA with its key.
 pub(super) struct Authority {
     root: Certificate,
@@ -172,6 +184,13 @@ pub(super) fn node_name_of(ca_subject: &str) -> &str {
 pub(super) fn hosts_of(node: &CertificateInfo) -> Vec<String> {
     let names = node.names.iter().filter(|name| *name != node_name_of(&node.issuer)).cloned();
     names.chain(node.addresses.iter().map(ToString::to_string)).collect()
+}
+
+/// Returns the days for which a certificate was signed, rounded up; `None` if it has no end.
+pub(super) fn days_of(certificate: &CertificateInfo) -> Option<u32> {
+    let life_ms = certificate.expires_at_ms?.saturating_sub(certificate.starts_at_ms);
+    let life = Duration::from_millis(life_ms).saturating_sub(BACKDATING);
+    Some(life.as_secs().div_ceil(DAY.as_secs()).clamp(1, u64::from(DAYS_MAX)) as u32)
 }
 
 /// Returns the time since 1970.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_proto::credentials::NODE_NAME;
 
-use super::authority::{Authority, hosts_of};
+use super::authority::{Authority, Validity, hosts_of};
 use super::directory::{CA, Directory, NODE, TRUST, exists, is_reserved, quoted};
 use super::names;
 use super::pem::PemFile;
@@ -64,13 +64,15 @@ pub(super) fn new(
 pub(super) fn node(
     dir: &Directory,
     mut hosts: Vec<String>,
-    days: Option<u32>,
+    validity: Validity,
 ) -> Result<Report, Failure> {
     let (authority, path) = (dir.authority()?, dir.file(NODE));
     if hosts.is_empty() && exists(&path) {
         hosts = hosts_of(dir.node()?.first());
     }
     let mut report = Report::default();
+    // With hosts, the command also replaces a damaged file.
+    let days = report.days(validity, dir.node().ok().as_ref().map(PemFile::first));
     let previous = report.renew(&path, &authority.new_node(&hosts, days)?)?;
     report.next.push(copy_to_nodes(dir));
     report.next.extend(previous.as_deref().map(revoke));
@@ -82,7 +84,7 @@ pub(super) fn client(
     dir: &Directory,
     name: &str,
     out: Option<PathBuf>,
-    days: Option<u32>,
+    validity: Validity,
 ) -> Result<Report, Failure> {
     let authority = dir.authority()?;
     names::check_client(name, authority.node_name())?;
@@ -94,6 +96,7 @@ pub(super) fn client(
         .map_err(|failure| failure.next(format!("choose another file: {command}")))?;
 
     let mut report = Report::default();
+    let days = report.days(validity, PemFile::read(&path).ok().as_ref().map(PemFile::first));
     let previous = report.renew(&path, &authority.new_client(name, days)?)?;
     let file = quoted(&path.to_string_lossy());
     report.next.push(format!("give it to the client: coracle --credentials {file} …"));

@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_proto::credentials::CertificateInfo;
 use serde::Serialize;
 
+use super::authority::{Validity, days_of};
 use super::directory;
 use super::pem::PemFile;
 use super::show::{COLUMNS, Description, describe};
@@ -39,6 +41,30 @@ impl Report {
         self.kept.extend(previous.iter().map(|path| path.display().to_string()));
         self.write(path, file)?;
         Ok(previous)
+    }
+
+    /// Returns the days of a certificate that may replace `old`, and notes both validities.
+    pub(super) fn days(
+        &mut self,
+        validity: Validity,
+        old: Option<&CertificateInfo>,
+    ) -> Option<u32> {
+        let before = old.and_then(days_of);
+        let days = match validity {
+            Validity::AsBefore => before,
+            Validity::Days(days) => days,
+        };
+        let text = |days: Option<u32>| match days {
+            None => "no end".to_owned(),
+            Some(1) => "1 day".to_owned(),
+            Some(days) => format!("{days} days"),
+        };
+        if old.is_some() && days != before {
+            self.notes.push(format!("validity: {} (was {})", text(days), text(before)));
+        } else if before.is_some() {
+            self.notes.push(format!("validity: {}, as before", text(days)));
+        }
+        days
     }
 
     /// Deletes a file if it exists.

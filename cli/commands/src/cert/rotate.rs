@@ -1,7 +1,7 @@
 //! Implements `cert rotate`. Each step leaves files that work together, and the last write of a
 //! command marks it as complete, so an interrupted command can be repeated.
 
-use super::authority::hosts_of;
+use super::authority::{Validity, hosts_of};
 use super::directory::{CA, Directory, NODE, OLD_CA, TRUST};
 use super::issue::copy_to_nodes;
 use super::report::Report;
@@ -9,7 +9,7 @@ use super::show::common_name;
 use crate::failure::Failure;
 
 /// Creates a new CA, and credentials for the nodes that trust both CAs.
-pub(super) fn start(dir: &Directory, days: Option<u32>) -> Result<Report, Failure> {
+pub(super) fn start(dir: &Directory, validity: Validity) -> Result<Report, Failure> {
     let (mut authority, node) = (dir.authority()?, dir.node()?);
     let finish = dir.command("rotate --finish");
     let mut report = Report::default();
@@ -28,6 +28,7 @@ pub(super) fn start(dir: &Directory, days: Option<u32>) -> Result<Report, Failur
     } else {
         report.notes.push("completed an interrupted rotation".to_owned());
     }
+    let days = report.days(validity, Some(node.first()));
     report.renew(&dir.file(NODE), &authority.new_node(&hosts_of(node.first()), days)?)?;
     report.next = vec![
         copy_to_nodes(dir),
