@@ -228,7 +228,7 @@ mod tests {
             ("Bearer s3cret", "spaces"),
             ("s3cret\ns3cret", "several lines"),
             ("s3creté", "ASCII"),
-            (long.as_str(), "the maximum is 8192"),
+            (long.as_str(), "the maximum is 14336"),
         ] {
             let error = Token::text(text).read().unwrap_err();
             assert!(error.contains(cause) && !error.contains("s3cret"), "{error}");

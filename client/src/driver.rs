@@ -153,6 +153,10 @@ impl Driver {
     }
 
     fn no_map_error(&self) -> Error {
+        // A node's own answer says more than a seed that is down.
+        if let Some(fault) = self.watcher.deferral() {
+            return Error::from_fault(fault, 1, false);
+        }
         let seeds = self.watcher.seeds().join(", ");
         let why = self.watcher.last_failure().unwrap_or_else(|| "no answer yet".to_owned());
         let message = format!("no node gave a shard map (seeds: {seeds}; last: {why})");

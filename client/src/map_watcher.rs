@@ -69,6 +69,8 @@ pub(crate) struct MapWatcher {
     lookup_misses: AtomicU64,
     /// The last watch error, reported if the client reaches no node.
     last_failure: Mutex<Option<String>>,
+    /// The last error by which a running node asked to be watched again after a delay.
+    deferral: Mutex<Option<Fault>>,
     /// Set if the last round over all nodes brought a rejection and no map.
     rejection: watch::Sender<Option<Rejection>>,
 }
@@ -103,6 +105,7 @@ impl MapWatcher {
             lookup_lock: tokio::sync::Mutex::new(()),
             lookup_misses: AtomicU64::new(0),
             last_failure: Mutex::default(),
+            deferral: Mutex::default(),
             rejection: watch::Sender::new(None),
         }
     }
@@ -191,6 +194,11 @@ impl MapWatcher {
     /// Returns the last watch error.
     pub(crate) fn last_failure(&self) -> Option<String> {
         self.last_failure.lock().clone()
+    }
+
+    /// Returns the last watch error that came with a retry delay.
+    pub(crate) fn deferral(&self) -> Option<Fault> {
+        self.deferral.lock().clone()
     }
 
     /// Runs `observe`, which records a response in routes or session, unless the client has left
@@ -307,6 +315,11 @@ impl MapWatcher {
         }
         tracing::debug!(node = address, %why, heard = got_map, "map watch ended");
         *self.last_failure.lock() = Some(format!("{address}: {}", why.message()));
+        let fault = Fault::from_status(&why);
+        if fault.retry_after_ms > 0 && !is_refused {
+            let message = format!("{address}: {}", fault.message);
+            *self.deferral.lock() = Some(Fault { message, ..fault });
+        }
         if got_map && !is_refused { Ok(()) } else { Err(why) }
     }
 

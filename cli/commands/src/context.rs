@@ -358,7 +358,7 @@ impl Target {
     /// belong to several clusters.
     pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
-        let probe = self.builder()?.operation_timeout(timeout.min(CONNECT_TIMEOUT));
+        let probe = Probe { builder: self.builder()?, timeout };
         // A client has one timeout for all requests, so the connection probe needs a separate
         // client.
         let client = self.client_lazy(global)?;
@@ -418,7 +418,9 @@ impl Target {
     fn unreachable(&self, error: &coracle_client::Error) -> Failure {
         let failure = Failure::call("reach the cluster", error);
         match failure.exit {
-            Exit::Unreachable => self.with_unreachable_hint(failure),
+            Exit::Unreachable if error.retry_after().is_none() => {
+                self.with_unreachable_hint(failure)
+            }
             _ => failure,
         }
     }
@@ -447,6 +449,26 @@ impl Target {
             Some(auth) => format!("this command uses {auth}, never plain text; {next}"),
             None => next,
         })
+    }
+}
+
+/// A command's first contact with its cluster.
+struct Probe {
+    builder: Builder,
+    timeout: Duration,
+}
+
+impl Probe {
+    /// Waits for a shard map. Uses the whole timeout only if a node asks for a retry, as it does
+    /// while the controller fetches an issuer's keys.
+    async fn connect(self) -> Result<(), coracle_client::Error> {
+        let client = self.builder.connect_lazy()?;
+        match client.ready(self.timeout.min(CONNECT_TIMEOUT)).await {
+            Err(error) if error.retry_after().is_some() && self.timeout > CONNECT_TIMEOUT => {
+                client.ready(self.timeout - CONNECT_TIMEOUT).await
+            }
+            result => result,
+        }
     }
 }
 

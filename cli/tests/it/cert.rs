@@ -178,6 +178,24 @@ fn client_has_its_name_and_validity_and_cannot_serve() {
 }
 
 #[test]
+fn renewal_keeps_the_validity_unless_it_names_one() {
+    let dir = Dir::with_ca();
+    let hours = |file: &str| {
+        let holder = dir.holder(file);
+        holder.expires_at_ms.map(|end_ms| (end_ms - holder.starts_at_ms) / 3_600_000)
+    };
+    for (command, file) in [("client app", "app.pem"), ("node", "node.pem")] {
+        dir.run(&format!("{command} --days 2"));
+        assert!(dir.run(command).contains("validity: 2 days, as before"));
+        assert_eq!(hours(file), Some(49));
+    }
+    dir.run("rotate");
+    assert_eq!(hours("node.pem"), Some(49));
+    assert!(dir.run("client app --days never").contains("validity: no end (was 2 days)"));
+    assert_eq!(hours("app.pem"), None);
+}
+
+#[test]
 fn renewal_keeps_every_file_that_may_need_revoking() {
     let dir = Dir::with_ca();
     dir.run("client a.b");

@@ -119,6 +119,10 @@ pub struct Tls {
     pub client_ca: Option<PathBuf>,
     /// The DNS name that marks a node's certificate, in lower case.
     pub node_name: String,
+    /// File with the bearer token for fetching the keys of JWT issuers.
+    pub issuer_token: Option<PathBuf>,
+    /// The only host that gets that token.
+    pub issuer_token_host: String,
 }
 
 /// How the node finds its cluster.
@@ -265,6 +269,8 @@ impl Config {
                 credentials: values.path("tls.credentials"),
                 client_ca: values.path("tls.client_ca"),
                 node_name: values.text("tls.node_name"),
+                issuer_token: values.path("tls.issuer_token"),
+                issuer_token_host: values.text("tls.issuer_token_host"),
             },
             cluster: values.cluster(),
             raft: Raft {

@@ -119,7 +119,7 @@ problems! {
     IssuerUnreachable "issuer_unreachable" Warning 15
         "The controller cannot fetch a JWT issuer's keys, and keeps the previous ones."
     Insecure "insecure" Warning 30
-        "A node accepts plain text although access control is enforced."
+        "Others can pose as a node, in plain text or with a certificate from a client CA."
     AuditLost "audit_lost" Warning 1
         "A node has lost audit events."
     BackupLate "backup_late" Warning 5

@@ -211,11 +211,11 @@ pub enum Token {
 /// See [`Access::Issuer`].
 #[derive(Debug, Subcommand)]
 pub enum Issuer {
-    /// Add or replace an issuer, whose JWTs authenticate as jwt:NAME:sub=SUBJECT
+    /// Add or change an issuer, whose JWTs authenticate as jwt:NAME:sub=SUBJECT
     #[command(after_help = "Examples:\n  \
         coracle access issuer set k8s --issuer https://oidc.example.com --audience coracle\n  \
         coracle access issuer set sso --issuer https://sso.example.com --audience db --claim \
-        groups")]
+        groups\n\nAn existing issuer keeps the settings that are not given.")]
     Set(IssuerArgs),
     /// List the issuers
     #[command(after_help = "Example:\n  coracle access issuer ls")]
@@ -233,13 +233,16 @@ pub enum Issuer {
 pub struct IssuerArgs {
     /// Name of the issuer in principals
     pub name: String,
-    /// The iss claim of its tokens; the cluster fetches the signing keys from there
-    #[arg(long = "issuer", value_name = "URL")]
-    pub url: String,
+    /// The iss claim of its tokens; by default the cluster fetches the signing keys from there
+    #[arg(long = "issuer", value_name = "ISS")]
+    pub url: Option<String>,
     /// The aud claim that tokens must have
     #[arg(long)]
-    pub audience: String,
-    /// Claim that yields principals, besides sub; can be repeated
+    pub audience: Option<String>,
+    /// Claim that holds the audience instead of aud, such as Cognito's client_id
+    #[arg(long, value_name = "CLAIM")]
+    pub audience_claim: Option<String>,
+    /// Claim that yields principals, besides sub; can be repeated, and replaces the list
     #[arg(long = "claim", value_name = "CLAIM")]
     pub claims: Vec<String>,
     /// Use these public keys and fetch none; only for keys that never change by themselves
@@ -248,6 +251,12 @@ pub struct IssuerArgs {
     /// PEM certificates to trust for fetching the keys (default: the system's)
     #[arg(long, value_name = "FILE", conflicts_with = "jwks")]
     pub ca: Option<PathBuf>,
+    /// Fetch the keys from this https URL, without OpenID discovery
+    #[arg(long, value_name = "URL", conflicts_with = "jwks")]
+    pub jwks_url: Option<String>,
+    /// Reset the settings that are not given
+    #[arg(long, requires_all = ["url", "audience"])]
+    pub replace: bool,
 }
 
 /// See [`Command::Limit`](super::Command::Limit).

@@ -58,7 +58,7 @@ fn settings_file(settings: &Settings) -> Option<PathBuf> {
 fn credentials(config: &Config) -> Check {
     match Tls::inspect(config) {
         Err(why) => Check::new("credentials", Verdict::Critical, why),
-        Ok(Some(status)) => judge_certificate(&status.certificate, now_ms()),
+        Ok(Some(status)) => judge_certificate(status.first_to_end(), now_ms()),
         // Valid settings allow plain text beyond loopback only on request.
         Ok(None) if config.listen.insecure => {
             Check::new("credentials", Verdict::Ok, "none: plain text, by listen.insecure")
@@ -72,11 +72,17 @@ fn judge_certificate(certificate: &CertificateInfo, now_ms: u64) -> Check {
     let Some(end_ms) = certificate.expires_at_ms else {
         return Check::new("credentials", Verdict::Ok, "the node's certificate is valid");
     };
-    let evidence = format!("the node's certificate is valid until {}", date(end_ms));
+    let (holder, advice) = match certificate.is_authority {
+        true => (format!("CA {}", certificate.subject), "have its issuer renew it"),
+        false => (
+            "the node's certificate".to_owned(),
+            "coracle cert node, then copy node.pem to every node",
+        ),
+    };
+    let evidence = format!("{holder} is valid until {}", date(end_ms));
     match end_ms.saturating_sub(now_ms) > end_ms.saturating_sub(certificate.starts_at_ms) / 4 {
         true => Check::new("credentials", Verdict::Ok, evidence),
-        false => Check::new("credentials", Verdict::Warning, evidence)
-            .advice("coracle cert node, then copy node.pem to every node"),
+        false => Check::new("credentials", Verdict::Warning, evidence).advice(advice),
     }
 }
 

@@ -93,6 +93,10 @@ pub struct Issuer {
     pub fixed_keys: bool,
     /// PEM certificates that are trusted for fetching; empty for the system's.
     pub ca_pem: String,
+    /// The claim that must hold the audience; empty for `aud`.
+    pub audience_claim: String,
+    /// The https URL of the JWK set; empty for OpenID discovery.
+    pub jwks_url: String,
 }
 
 /// A cluster-wide rate limit or quota on the requests that match its principal and keyspace.
@@ -321,13 +325,25 @@ impl Issuer {
     }
 
     pub(super) fn to_wire(&self) -> v1::Issuer {
-        let Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem } = self.clone();
-        v1::Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem }
+        let Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem, .. } = self.clone();
+        let (audience_claim, jwks_url) = (self.audience_claim.clone(), self.jwks_url.clone());
+        v1::Issuer {
+            name,
+            url,
+            audience,
+            claims,
+            jwks,
+            fixed_keys,
+            ca_pem,
+            audience_claim,
+            jwks_url,
+        }
     }
 
     fn from_wire(issuer: v1::Issuer) -> Issuer {
-        let v1::Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem } = issuer;
-        Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem }
+        let v1::Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem, .. } = issuer;
+        let (audience_claim, jwks_url) = (issuer.audience_claim, issuer.jwks_url);
+        Issuer { name, url, audience, claims, jwks, fixed_keys, ca_pem, audience_claim, jwks_url }
     }
 }
 

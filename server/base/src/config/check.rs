@@ -42,7 +42,8 @@ pub(super) fn check(layers: &Layers, memory_bytes: Option<u64>) -> Vec<Problem> 
     for name in LISTENERS {
         problems.extend(insecure(layers, name));
     }
-    problems.extend(client_ca(layers));
+    problems.extend(needs_credentials(layers, "tls.client_ca"));
+    problems.extend(needs_credentials(layers, "tls.issuer_token"));
     problems.extend(advertise(layers, "listen.advertise_client", "listen.client"));
     problems.extend(advertise(layers, "listen.advertise_peer", "listen.peer"));
     problems.extend(memory(layers, memory_bytes));
@@ -215,15 +216,14 @@ fn insecure(layers: &Layers, name: &str) -> Option<Problem> {
     )
 }
 
-fn client_ca(layers: &Layers) -> Option<Problem> {
-    let (client_ca, credentials) =
-        (layers.valid("tls.client_ca")?, layers.valid("tls.credentials")?);
-    (client_ca.value != Value::Unset && credentials.value == Value::Unset).then(|| {
+fn needs_credentials(layers: &Layers, name: &'static str) -> Option<Problem> {
+    let (setting, credentials) = (layers.valid(name)?, layers.valid("tls.credentials")?);
+    (setting.value != Value::Unset && credentials.value == Value::Unset).then(|| {
         problem(
             Code::Credentials,
-            "tls.client_ca is set, but without tls.credentials the node has no TLS".to_owned(),
-            &[client_ca],
-            "tls.client_ca together with tls.credentials",
+            format!("{name} is set, but without tls.credentials the node has no TLS"),
+            &[setting],
+            &format!("{name} together with tls.credentials"),
             "run `coracle cert new HOST…`, then start with --credentials node.pem".to_owned(),
         )
     })

@@ -218,6 +218,20 @@ pub(super) const KEYS: &[Key] = &[
              nodes.",
     },
     Key {
+        name: "tls.issuer_token",
+        kind: Kind::Path,
+        default_value: DefaultValue::Unset("none"),
+        doc: "File with a bearer token for fetching the keys of a JWT issuer that refuses \
+             anonymous callers, such as a Kubernetes service account's. It is read at every \
+             fetch, and sent only to tls.issuer_token_host.",
+    },
+    Key {
+        name: "tls.issuer_token_host",
+        kind: Kind::DnsName,
+        default_value: DefaultValue::Fixed("kubernetes.default.svc"),
+        doc: "The only host that gets tls.issuer_token, on any port.",
+    },
+    Key {
         name: "cluster.join",
         kind: Kind::Addresses,
         default_value: DefaultValue::Fixed(""),

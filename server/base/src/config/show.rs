@@ -41,6 +41,7 @@ fn example(key: &Key) -> String {
         (DefaultValue::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
         (_, Value::Unset) if key.name == "tls.credentials" => "\"node.pem\"".to_owned(),
         (_, Value::Unset) if key.name == "tls.client_ca" => "\"client-ca.crt\"".to_owned(),
+        (_, Value::Unset) if key.name == "tls.issuer_token" => "\"issuer.token\"".to_owned(),
         (_, Value::Unset) if key.name.ends_with("peer") => "\"n1.example.org:7500\"".to_owned(),
         (_, Value::Unset) => "\"n1.example.org:7400\"".to_owned(),
         (_, value) => value.to_string(),

@@ -129,6 +129,10 @@ impl AccessControl {
     /// Checks a change against the nodes, and completes it. Returns warnings.
     async fn prepare_change(&self, before: &v1::Policy, change: &mut Change) -> Reply<Vec<String>> {
         let enforced = i32::from(AccessMode::Enforced);
+        if let Change::SetIssuer(issuer) = &*change {
+            let active = self.map.current().map_or(0, |map| map.active_version());
+            jwt::check_issuer_version(issuer, active).map_err(refusal)?;
+        }
         match change {
             Change::Mode(mode) if *mode == enforced && before.mode != enforced => {
                 check_enforceable(&self.usage_of_nodes(before).await).map_err(refusal)?;
@@ -149,7 +153,8 @@ impl AccessControl {
             }
             Change::SetIssuer(issuer) if !issuer.fixed_keys => {
                 let (net, exec) = (&*self.net, &*self.exec);
-                let fetch = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer);
+                let login = self.access.issuer_login();
+                let fetch = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer, login);
                 let fetched = timeout(FIRST_FETCH_TIMEOUT, fetch).await;
                 let fetched = fetched.unwrap_or(Err("the issuer answers slowly".to_owned()));
                 issuer.jwks = fetched.clone().unwrap_or_default();

@@ -137,7 +137,8 @@ impl AccessControl {
     /// Fetches an issuer's keys, and distributes them if they have changed.
     async fn refresh_issuer(&self, issuer: &v1::Issuer) -> Result<(), String> {
         let (net, exec) = (&*self.net, &*self.exec);
-        let jwks = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer).await?;
+        let login = self.access.issuer_login();
+        let jwks = jwt::fetch_keys(net, exec, self.records.now_ms(), issuer, login).await?;
         let store = |policy: &mut v1::Policy| {
             // An operator may have changed the issuer meanwhile.
             if let Some(same) = policy.issuers.iter_mut().find(|other| *other == issuer) {

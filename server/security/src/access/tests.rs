@@ -298,9 +298,13 @@ async fn an_unknown_key_is_retryable_only_while_keys_are_being_fetched() {
     assert_eq!(refusal(&fetched), Err(Reason::NoQuorum));
     assert_eq!(fetched.take_unknown_keys(), ["k8s"]);
     assert!(fetched.take_unknown_keys().is_empty());
-    advance(Duration::from_secs(5)).await;
+    advance(Duration::from_secs(8)).await;
     assert_eq!(refusal(&fetched), Err(Reason::Unauthenticated));
-    advance(Duration::from_secs(55)).await;
+    assert!(fetched.take_unknown_keys().is_empty(), "a stray JWT stops causing fetches");
+    let later = format!("Bearer {header}.{payload}.BBBB");
+    assert_eq!(read(&fetched, Channel::encrypted(None), Some(&later)), Err(Reason::NoQuorum));
+    assert_eq!(fetched.take_unknown_keys(), ["k8s"], "its key may have been published since");
+    advance(Duration::from_secs(52)).await;
     assert_eq!(refusal(&fetched), Err(Reason::NoQuorum));
 }
 

@@ -1,4 +1,4 @@
-//! Tests JWTs of an issuer whose keys are given by `--jwks`.
+//! Tests JWTs of an issuer whose keys are given by `--jwks`, and of one whose keys never arrive.
 
 use std::time::UNIX_EPOCH;
 
@@ -32,6 +32,8 @@ async fn a_jwt_has_the_grants_of_its_claims() {
     let url = format!("https://{}", cluster.ports[0].http);
     let flags = "--audience coracle --claim groups --jwks keys.json";
     cluster.admin(&format!("access issuer set sso --issuer {url} {flags}")).await;
+    // The claim `groups` and the keys stay.
+    cluster.admin("access issuer set sso --audience coracle").await;
     cluster.admin("access grant write shop --to jwt:sso:sub=team:*").await;
     cluster.admin("access grant read shop --to jwt:sso:groups=staff").await;
 
@@ -63,6 +65,12 @@ async fn a_jwt_has_the_grants_of_its_claims() {
         let wire = cluster.wire(0, Login::Token(&token));
         refused(wire.get("order/1").await, Reason::Unauthenticated, cause);
     }
+
+    // The node asks for retries for longer than a command waits for a silent one.
+    cluster.admin(&format!("access issuer set new --issuer {url}/new --audience coracle")).await;
+    let unknown = with("iss", json!(format!("{url}/new")));
+    let ran = cluster.run(Login::Token(&unknown), "get -k shop order/1 --timeout 30s").await;
+    assert!(ran.code == Some(DENIED) && ran.says("not known for issuer new"), "{ran:#?}");
 
     let wire = cluster.wire(0, Login::Token(&valid));
     wire.get("order/1").await.unwrap();

@@ -64,7 +64,7 @@ async fn expiring(drill: &mut Drill) -> Result<(), String> {
     drill.testbed.extras.set_clocks(MOST_OF_A_DAY_S)?;
     drill.observe().await?;
     drill.follow_advice("coracle cert node");
-    renew(&drill.testbed, "coracle cert node").await
+    renew(&drill.testbed, "coracle cert node --days never").await
 }
 
 async fn foreign_ca(drill: &mut Drill) -> Result<(), String> {
