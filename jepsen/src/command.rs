@@ -12,8 +12,8 @@ use clap::{Parser, Subcommand, ValueEnum};
 use coracle_jepsen_check::replay;
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
-    backup, clients, elastic, exactly_once, failover, hot, lost, plan, reads, reclaim, restart,
-    saturation, scan, scan_reader, security, slow, steps, upgrade,
+    backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
+    restart, saturation, scan, scan_reader, security, slow, steps, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -131,6 +131,8 @@ pub enum Command {
     Restore(backup::RestoreOptions),
     /// Real processes: damages each object of a backup; commands must name it or be right
     Rot(backup::Options),
+    /// Real processes: all features at once, while nodes leave, restart and are all lost
+    Everything(everything::Options),
     /// Real processes: the Python and Node.js clients conform, and stay exact while leaders die
     Clients(clients::Options),
     /// The change feed: a reader that stops, and near caches while nodes fail
@@ -215,6 +217,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Security(cmd) => security::run(&cmd),
         Command::Restore(cmd) => backup::run_restore(cmd),
         Command::Rot(cmd) => backup::run_rot(cmd),
+        Command::Everything(cmd) => everything::run(&cmd),
         Command::Clients(cmd) => clients::run(&cmd),
         Command::Feed(test) => crate::feed::run(&test),
         Command::Upgrade(cmd) => upgrade::run(&cmd),

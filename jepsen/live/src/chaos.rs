@@ -18,7 +18,7 @@ mod clock;
 mod testbed;
 mod probes;
 mod fault;
-mod workloads;
+pub(crate) mod workloads;
 mod load;
 mod journal;
 mod injection;

@@ -40,6 +40,7 @@ pub mod clients;
 pub mod near_cache;
 pub mod upgrade;
 pub mod slow;
+pub mod everything;
 
 use std::time::Duration;
 

@@ -54,7 +54,8 @@ impl Load {
         let (mut tasks, mut rng) = (JoinSet::new(), SeededRng::new(seed));
         for workload in &workloads {
             workload.start(StartContext {
-                cluster,
+                builder: &|name, number| testbed::builder(cluster, name, number),
+                pause_times: 1,
                 rng: &mut rng,
                 stop: &stopped,
                 tasks: &mut tasks,

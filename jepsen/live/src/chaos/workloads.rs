@@ -11,7 +11,7 @@ use std::io::{BufReader, BufWriter, Write};
 use std::path::Path;
 
 use coracle_client::admin::NewKeyspace;
-use coracle_client::{Client, Error};
+use coracle_client::{Builder, Client, Error};
 use coracle_jepsen_check::checker::{LOST, Violation, search, witness};
 use coracle_jepsen_check::history::calls::{self, Call, Calls};
 use coracle_jepsen_check::history::{History, Recorder};
@@ -28,17 +28,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::testbed;
-use crate::cluster::process::Cluster;
-
 /// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;
 const REGISTERS: Load = Load { keys: 12, value_bytes: 32, pause_ms_max: 150, open_max: 1 };
 
 /// A violation found by a checker.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct Finding {
-    pub(super) text: String,
+pub(crate) struct Finding {
+    pub(crate) text: String,
     /// Whether an acknowledged write was lost.
     pub(super) is_loss: bool,
     /// Time of the operation involved.
@@ -46,15 +43,18 @@ pub(super) struct Finding {
 }
 
 /// Context for starting a workload.
-pub(super) struct StartContext<'a> {
-    pub(super) cluster: &'a Cluster,
-    pub(super) rng: &'a mut SeededRng,
-    pub(super) stop: &'a watch::Receiver<bool>,
-    pub(super) tasks: &'a mut JoinSet<()>,
+pub(crate) struct StartContext<'a> {
+    /// Returns the builder of a workload's client, by the workload's name and the client's number.
+    pub(crate) builder: &'a dyn Fn(&str, u32) -> Builder,
+    /// Factor on each [`Workload::PAUSE`].
+    pub(crate) pause_times: u32,
+    pub(crate) rng: &'a mut SeededRng,
+    pub(crate) stop: &'a watch::Receiver<bool>,
+    pub(crate) tasks: &'a mut JoinSet<()>,
 }
 
 /// A workload, independent of its history type.
-pub(super) trait DynWorkload {
+pub(crate) trait DynWorkload {
     fn name(&self) -> &'static str;
 
     /// Creates what the workload needs in the cluster.
@@ -80,7 +80,7 @@ pub(super) trait DynWorkload {
 }
 
 /// Creates all workloads with empty histories.
-pub(super) fn all(began: Instant) -> Vec<Box<dyn DynWorkload>> {
+pub(crate) fn all(began: Instant) -> Vec<Box<dyn DynWorkload>> {
     vec![
         Box::new(Registers { recorder: Recorder::default(), trace: Trace::begin(Detail::Silent) }),
         Box::new(CallWorkload::<set::Set>(Calls::since(began))),
@@ -126,13 +126,13 @@ impl<W: Workload> DynWorkload for CallWorkload<W> {
 
     fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {
         for number in 1..=W::CLIENTS {
-            let builder = W::configure(testbed::builder(ctx.cluster, W::NAME, number));
+            let builder = W::configure((ctx.builder)(W::NAME, number));
             let actor = Actor {
                 number,
                 client: builder.connect_lazy().map_err(|error| error.to_string())?,
                 rng: SeededRng::new(ctx.rng.next_u64()),
                 stop: ctx.stop.clone(),
-                pause: W::PAUSE,
+                pause: W::PAUSE * ctx.pause_times,
             };
             ctx.tasks.spawn(W::work(actor, self.0.clone()));
         }
@@ -204,7 +204,8 @@ impl DynWorkload for Registers {
 
     fn start(&self, ctx: StartContext<'_>) -> Result<(), String> {
         for number in 1..=REGISTER_CLIENTS {
-            let client = testbed::client(ctx.cluster, Registers::NAME, number)?;
+            let client = (ctx.builder)(Registers::NAME, number).connect_lazy();
+            let client = client.map_err(|error| error.to_string())?;
             let worker = self.worker(number, client, ctx.rng.next_u64());
             ctx.tasks.spawn(worker.run(ctx.stop.clone()));
         }
@@ -245,7 +246,7 @@ fn check_registers(history: &History) -> Vec<Finding> {
 }
 
 /// Writes all histories into `dir`.
-pub(super) fn write(workloads: &[Box<dyn DynWorkload>], dir: &Path) -> Result<(), String> {
+pub(crate) fn write(workloads: &[Box<dyn DynWorkload>], dir: &Path) -> Result<(), String> {
     for workload in workloads {
         let path = dir.join(workload.name()).with_extension("jsonl");
         let written = File::create(&path).and_then(|file| {

@@ -3,10 +3,10 @@
 //!
 //! `ledger` and `damage` decide what is right, without I/O.
 
-mod ledger;
+pub(super) mod ledger;
 mod damage;
 mod s3;
-mod reading;
+pub(super) mod reading;
 mod load;
 mod testbed;
 mod faults;

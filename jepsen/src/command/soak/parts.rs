@@ -61,6 +61,7 @@ pub(super) const PARTS: &[Part] = &[
     real("security", "security --quick"),
     real("restore", "restore --quick --weed WEED"),
     real("rot", "rot --quick"),
+    real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
     real("near-cache", "feed near-cache --faults 2"),
     real("slow-reader", "feed slow-reader --pause 150"),

@@ -13,17 +13,17 @@ const LATE_MS_MAX: u64 = 30_000;
 
 /// A key's value and metadata, as read from a base or a cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct Stored {
+pub(crate) struct Stored {
     pub(super) value: Bytes,
     pub(super) version: u64,
-    pub(super) expires_at_ms: Option<u64>,
+    pub(crate) expires_at_ms: Option<u64>,
 }
 
 /// The keys of one keyspace.
-pub(super) type Contents = BTreeMap<String, Stored>;
+pub(crate) type Contents = BTreeMap<String, Stored>;
 
 /// The values that each key may have; `None` for absence. Other keys must be absent.
-pub(super) type Allowed = BTreeMap<String, Vec<Option<Bytes>>>;
+pub(crate) type Allowed = BTreeMap<String, Vec<Option<Bytes>>>;
 
 /// What a write does to one key.
 #[derive(Clone, Debug)]
@@ -194,12 +194,12 @@ fn difference(
 }
 
 /// Allows exactly the values of `contents`.
-pub(super) fn exactly(contents: &Contents) -> Allowed {
+pub(crate) fn exactly(contents: &Contents) -> Allowed {
     contents.iter().map(|(key, stored)| (key.clone(), vec![Some(stored.value.clone())])).collect()
 }
 
 /// Describes each key of `found` or `allowed` whose value is not allowed.
-pub(super) fn disallowed(allowed: &Allowed, found: &Contents) -> Vec<String> {
+pub(crate) fn disallowed(allowed: &Allowed, found: &Contents) -> Vec<String> {
     let keys: BTreeSet<&String> = allowed.keys().chain(found.keys()).collect();
     let of_key = |key: &String| {
         let value = found.get(key).map(|stored| stored.value.clone());

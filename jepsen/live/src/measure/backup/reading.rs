@@ -15,7 +15,7 @@ fn text(key: &[u8]) -> String {
 }
 
 /// Scans a keyspace.
-pub(super) async fn scan(client: &Client, keyspace: &str) -> Result<Contents, String> {
+pub(crate) async fn scan(client: &Client, keyspace: &str) -> Result<Contents, String> {
     let (mut entries, mut contents) =
         (client.keyspace(keyspace).scan(..).stream(), Contents::new());
     let failed = |error| format!("scan {keyspace}: {error}");
