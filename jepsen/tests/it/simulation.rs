@@ -45,9 +45,8 @@ fn same_seed_gives_the_same_trace() {
     }
 }
 
-/// A minimized seed that violates `no_deposed_reads` without `ACK_AGE_DIVISOR` in the raft
-/// crate's network: when the partition heals, the response to an old append confirms a leader that
-/// has been replaced.
+/// When this seed's partition heals, the response to an old append reaches a leader that has been
+/// replaced.
 #[test]
 fn old_response_does_not_confirm_a_deposed_leader() {
     let without = "power-cuts,crash-points,points,flaky-links,clocks,full-disks,scenes";

@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
@@ -89,14 +89,16 @@ async fn catch_up(cluster: &TestCluster, id: NodeId) {
 async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
     let mut cluster = TestCluster::new().await;
     let id = stop_follower_until_purge(&mut cluster).await;
-    // Each chunk's write takes as long as the sender's timeout, and the swap ten times as long.
-    let wait = Duration::from_millis(100);
+    // The first writes take twice as long as the sender's timeout, and the swap ten times as long.
+    let (wait, writes) = (Duration::from_millis(100), AtomicUsize::new(0));
     *cluster.net.snapshot_timeout.lock() = Some(wait);
     cluster.disks[&id].set_hook(Some(Arc::new(move |op, path| {
         let comes_in = path.to_string_lossy().contains(".incoming");
         let is_ready = path.extension().is_some_and(|extension| extension == "ready");
         match op {
-            FsOp::Write if comes_in => std::thread::sleep(wait),
+            FsOp::Write if comes_in && writes.fetch_add(1, Ordering::SeqCst) < 10 => {
+                std::thread::sleep(2 * wait)
+            }
             FsOp::Name if is_ready => std::thread::sleep(10 * wait),
             _ => {}
         }

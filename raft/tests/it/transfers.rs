@@ -126,7 +126,6 @@ async fn leader_that_cannot_send_entries_resigns() {
 async fn leader_on_a_saturated_link_resigns() {
     let mut cluster = TestCluster::new().await;
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
-    // Heartbeats time out on this link, so only writes keep the followers from an election.
     let sick = loop {
         cluster.put("k0", "v0").await;
         if let Some(node) = resigned(&cluster) {

@@ -202,7 +202,7 @@ async fn run_and_renew(
 /// Runs the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Link) -> LinkError {
     let Link { reader, writer, activity, gossip_version, from, session, .. } = link;
-    lane.begin_connection();
+    lane.begin_connection(hub.started);
     let read = async {
         match read_responses(hub, (peer, from), lane, reader, activity).await {
             Err(why) => why,

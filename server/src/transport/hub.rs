@@ -110,6 +110,8 @@ pub(crate) struct Hub {
     pub(crate) tls: OnceLock<Arc<Tls>>,
     exec: Arc<dyn Exec>,
     pub(crate) seed: u64,
+    /// The origin of the periods that the windows of all connections share.
+    pub(crate) started: Instant,
     pub(crate) stop: CancellationToken,
     /// Wakes the seed tasks, which can connect as a member once the node has an identity.
     pub(crate) identity_set: Notify,
@@ -140,6 +142,7 @@ impl Hub {
             tls: OnceLock::new(),
             exec,
             seed,
+            started: Instant::now(),
             stop,
             identity_set: Notify::new(),
             tasks: TaskTracker::new(),

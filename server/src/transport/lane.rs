@@ -231,10 +231,11 @@ impl Lane {
         }
     }
 
-    /// Prepares for a new connection, which has carried no marks or pieces.
-    pub(crate) fn begin_connection(&self) {
+    /// Prepares for a new connection, which has carried no marks or pieces. All lanes of a node
+    /// get the same `origin`.
+    pub(crate) fn begin_connection(&self, origin: Instant) {
         let mut state = self.state.lock();
-        state.pacer = self.connection.is_paced().then(|| Pacer::new(Instant::now()));
+        state.pacer = self.connection.is_paced().then(|| Pacer::new(origin));
         for queued in &mut state.queue {
             queued.offset = 0;
         }

@@ -48,8 +48,8 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { window: Window::new(now), peer_joins: None, turn: 0, cancelled: Vec::new() }
+    pub(super) fn new(origin: Instant) -> Self {
+        Self { window: Window::new(origin), peer_joins: None, turn: 0, cancelled: Vec::new() }
     }
 
     /// Removes what may leave now from `queue`, whose front is not cancelled. Returns it, and the

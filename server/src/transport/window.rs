@@ -24,9 +24,6 @@ const BUDGET_MIN: usize = 1400;
 const ENVELOPES: u64 = 4;
 /// Time for which a measurement holds. The link may have become slower since.
 const MEMORY: Duration = Duration::from_secs(2);
-/// Age at which a congested connection drains to measure its round trip again. It would otherwise
-/// take a longer route for a queue, and shrink its window for good.
-const ROUND_TRIP_AGE_MAX: Duration = Duration::from_secs(1);
 /// Period over which the rate is measured. A shorter congestion is a burst.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
 /// Age from which an unanswered mark proves that its bytes are moving: the peer would have closed
@@ -58,6 +55,8 @@ struct Backlog {
 
 /// The window of one connection.
 pub(super) struct Window {
+    /// The start of the first second in [`Window::is_round_trip_old`].
+    origin: Instant,
     limit: u64,
     /// When a measurement last set `limit`.
     limit_at: Instant,
@@ -75,16 +74,17 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(origin: Instant) -> Self {
         Self {
+            origin,
             limit: LIMIT_FIRST,
-            limit_at: now,
+            limit_at: origin,
             sent: 0,
             received: 0,
             marks: VecDeque::new(),
             last_mark: None,
             round_trip: Duration::MAX,
-            round_trip_at: now,
+            round_trip_at: origin,
             queue_at: None,
             backlog: None,
         }
@@ -92,9 +92,7 @@ impl Window {
 
     /// Returns the size of the next envelope; `None` if it must wait for a receipt.
     pub(super) fn budget(&mut self, now: Instant) -> Option<usize> {
-        let drains = self.backlog.is_some()
-            && self.has_queue(now)
-            && now >= self.round_trip_at + ROUND_TRIP_AGE_MAX;
+        let drains = self.backlog.is_some() && self.has_queue(now) && self.is_round_trip_old(now);
         if self.marks.is_empty() {
             if self.backlog.is_none() && self.last_mark.is_some_and(|(at, _)| now >= at + MEMORY) {
                 (self.limit, self.received) = (LIMIT_FIRST, self.sent);
@@ -182,6 +180,15 @@ impl Window {
             // No receipt ends a backlog whose requests were cancelled.
             None => self.backlog.as_ref().filter(|backlog| now < backlog.since + MEMORY)?.rate,
         }
+    }
+
+    /// Returns whether a new second has begun since the round trip was measured. A congested
+    /// connection then drains to measure it again, or it would take a longer route for a queue.
+    ///
+    /// All connections of a node drain together. Otherwise each would take the others' queue for
+    /// its route and add its own, so that the queue would grow with every measurement.
+    fn is_round_trip_old(&self, now: Instant) -> bool {
+        (now - self.origin).as_secs() > (self.round_trip_at - self.origin).as_secs()
     }
 
     fn has_queue(&self, now: Instant) -> bool {

@@ -39,6 +39,13 @@ async fn a_generated_client_uses_any_node_for_any_key() {
     bench.stop().await;
 }
 
+#[test]
+fn the_example_client_retries_safely() {
+    let mut command = clean(&python());
+    command.arg(example_dir().join("test_coracle_client.py"));
+    succeeded("test the example's client", run(command));
+}
+
 /// Runs the example against all nodes and returns its output.
 async fn example(python: &Path, bench: &Testbed) -> String {
     let mut command = tokio::process::Command::from(clean(python));

@@ -21,10 +21,13 @@ pub struct TableOptions {
     pub out: PathBuf,
 }
 
-/// Writes the page for the campaign in `dir` to `out`.
+/// Writes the page for the campaign in `dir` to `out`. Keeps the page's further sections.
 pub fn table(dir: &Path, out: &Path) -> Result<bool, String> {
     let contents = journal::read(dir)?;
-    std::fs::write(out, page(&contents)).map_err(|error| format!("{}: {error}", out.display()))?;
+    let old = std::fs::read_to_string(out).unwrap_or_default();
+    let sections = old.find("\n## ").map_or("", |at| &old[at..]);
+    std::fs::write(out, page(&contents) + sections)
+        .map_err(|error| format!("{}: {error}", out.display()))?;
     println!("wrote {}", out.display());
     Ok(true)
 }

@@ -437,11 +437,15 @@ async fn create_groups(host: &Arc<Host>, map: &ShardMap, node: NodeId) {
 }
 
 /// Polls until the condition holds.
-pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting for the condition");
-        tokio::time::sleep(Duration::from_millis(2)).await;
+#[track_caller]
+pub(crate) fn until(mut holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    let (deadline, caller) =
+        (Instant::now() + Duration::from_secs(20), std::panic::Location::caller());
+    async move {
+        while !holds() {
+            assert!(Instant::now() < deadline, "timed out waiting for the condition at {caller}");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
     }
 }
 
