@@ -24,6 +24,8 @@ const BUDGET_MIN: usize = 1400;
 const ENVELOPES: u64 = 4;
 /// Time for which a measurement holds. The link may have become slower since.
 const MEMORY: Duration = Duration::from_secs(2);
+/// Period, in seconds, in which a congested connection drains once. That costs two round trips.
+const DRAIN_PERIOD_SECS: u64 = 2;
 /// Period over which the rate is measured. A shorter congestion is a burst.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
 /// Age from which an unanswered mark proves that its bytes are moving: the peer would have closed
@@ -55,7 +57,7 @@ struct Backlog {
 
 /// The window of one connection.
 pub(super) struct Window {
-    /// The start of the first second in [`Window::is_round_trip_old`].
+    /// The start of the first period in [`Window::is_round_trip_old`].
     origin: Instant,
     limit: u64,
     /// When a measurement last set `limit`.
@@ -182,13 +184,14 @@ impl Window {
         }
     }
 
-    /// Returns whether a new second has begun since the round trip was measured. A congested
+    /// Returns whether a new period has begun since the round trip was measured. A congested
     /// connection then drains to measure it again, or it would take a longer route for a queue.
     ///
     /// All connections of a node drain together. Otherwise each would take the others' queue for
     /// its route and add its own, so that the queue would grow with every measurement.
     fn is_round_trip_old(&self, now: Instant) -> bool {
-        (now - self.origin).as_secs() > (self.round_trip_at - self.origin).as_secs()
+        let period = |at: Instant| (at - self.origin).as_secs() / DRAIN_PERIOD_SECS;
+        period(now) > period(self.round_trip_at)
     }
 
     fn has_queue(&self, now: Instant) -> bool {
