@@ -21,6 +21,7 @@ use coracle_server_request::admission::Admission;
 use coracle_storage_env::Exec;
 use futures_util::stream;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
 
@@ -107,8 +108,7 @@ struct Outflow {
     backlog: Arc<Backlog>,
     call: Call,
     state: State,
-    /// Cloned into each piece, so that it counts those that the connection has.
-    handed: Arc<()>,
+    handed: Arc<Handed>,
     trailers: Option<oneshot::Sender<HeaderMap>>,
 }
 
@@ -159,9 +159,11 @@ impl Outflow {
     }
 
     fn hand(&self, data: Bytes) -> Bytes {
-        let is_counted = Arc::strong_count(&self.handed) > UNCOUNTED_PIECES;
-        let _charge = is_counted.then(|| self.backlog.charge(data.len()));
-        Bytes::from_owner(Piece { data, _handed: self.handed.clone(), _charge })
+        if Arc::strong_count(&self.handed) > UNCOUNTED_PIECES {
+            let charge = self.backlog.charge(data.len());
+            self.handed.lock().push(charge);
+        }
+        Bytes::from_owner(Piece { data, handed: self.handed.clone() })
     }
 
     fn end(&mut self, trailers: Option<HeaderMap>) {
@@ -173,11 +175,22 @@ impl Outflow {
     }
 }
 
+/// The charges for a stream's pieces in the connection, beyond [`UNCOUNTED_PIECES`]. Each piece holds
+/// a reference, so those count the pieces.
+type Handed = Mutex<Vec<Charge>>;
+
 /// A piece of a response. The connection drops it after writing it.
 struct Piece {
     data: Bytes,
-    _handed: Arc<()>,
-    _charge: Option<Charge>,
+    handed: Arc<Handed>,
+}
+
+impl Drop for Piece {
+    /// Frees a charge whichever piece leaves, so that the last ones of a stalled stream have none.
+    fn drop(&mut self) {
+        let charge = self.handed.lock().pop();
+        drop(charge);
+    }
 }
 
 impl AsRef<[u8]> for Piece {

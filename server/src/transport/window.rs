@@ -24,8 +24,10 @@ const BUDGET_MIN: usize = 1400;
 const ENVELOPES: u64 = 4;
 /// Time for which a measurement holds. The link may have become slower since.
 const MEMORY: Duration = Duration::from_secs(2);
-/// Period, in seconds, in which a congested connection drains once. That costs two round trips.
-const DRAIN_PERIOD_SECS: u64 = 2;
+/// Seconds between two drains of a congested connection. Each costs a round trip, and one per probe.
+const DRAIN_PERIOD_SECS: u64 = 4;
+/// Small envelopes that follow a drain one by one. The first may still wait behind other connections.
+const PROBES: u8 = 3;
 /// Period over which the rate is measured. A shorter congestion is a burst.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
 /// Age from which an unanswered mark proves that its bytes are moving: the peer would have closed
@@ -40,8 +42,8 @@ struct Mark {
     end: u64,
     /// Those of them that were still in transit.
     in_transit: u64,
-    /// Whether they were too few to delay it.
-    is_alone: bool,
+    /// Whether its round trip replaces the known one, even if it is longer.
+    remeasures: bool,
 }
 
 /// A time in which requests wait for the window. It ends when those have arrived.
@@ -57,8 +59,11 @@ struct Backlog {
 
 /// The window of one connection.
 pub(super) struct Window {
-    /// The start of the first period in [`Window::is_round_trip_old`].
+    /// The start of the first [`DRAIN_PERIOD_SECS`], and the number of the current one.
     origin: Instant,
+    period: u64,
+    /// Those of the [`PROBES`] that are still to be sent.
+    probes: u8,
     limit: u64,
     /// When a measurement last set `limit`.
     limit_at: Instant,
@@ -67,9 +72,8 @@ pub(super) struct Window {
     marks: VecDeque<Mark>,
     /// Time of the last mark, and the bytes sent before it.
     last_mark: Option<(Instant, u64)>,
-    /// The round trip without a queue of this connection, and when its measurement began.
+    /// The round trip without a queue of this node.
     round_trip: Duration,
-    round_trip_at: Instant,
     /// When a receipt last showed a queue.
     queue_at: Option<Instant>,
     backlog: Option<Backlog>,
@@ -79,6 +83,8 @@ impl Window {
     pub(super) fn new(origin: Instant) -> Self {
         Self {
             origin,
+            period: 0,
+            probes: 0,
             limit: LIMIT_FIRST,
             limit_at: origin,
             sent: 0,
@@ -86,7 +92,6 @@ impl Window {
             marks: VecDeque::new(),
             last_mark: None,
             round_trip: Duration::MAX,
-            round_trip_at: origin,
             queue_at: None,
             backlog: None,
         }
@@ -94,7 +99,7 @@ impl Window {
 
     /// Returns the size of the next envelope; `None` if it must wait for a receipt.
     pub(super) fn budget(&mut self, now: Instant) -> Option<usize> {
-        let drains = self.backlog.is_some() && self.has_queue(now) && self.is_round_trip_old(now);
+        let drains = self.drains(now);
         if self.marks.is_empty() {
             if self.backlog.is_none() && self.last_mark.is_some_and(|(at, _)| now >= at + MEMORY) {
                 (self.limit, self.received) = (LIMIT_FIRST, self.sent);
@@ -123,11 +128,10 @@ impl Window {
             return false;
         }
         let is_alone = self.marks.is_empty() && bytes <= 2 * BUDGET_MIN;
-        if is_alone {
-            self.round_trip_at = now;
-        }
+        let remeasures = is_alone && (self.probes == PROBES || self.backlog.is_none());
+        self.probes = self.probes.saturating_sub(1);
         let (end, in_transit) = (self.sent, self.sent - self.received);
-        self.marks.push_back(Mark { sent_at: now, end, in_transit, is_alone });
+        self.marks.push_back(Mark { sent_at: now, end, in_transit, remeasures });
         self.last_mark = Some((now, end));
         true
     }
@@ -137,7 +141,7 @@ impl Window {
         let Some(mark) = self.marks.pop_front() else { return };
         self.received = mark.end;
         let elapsed = now - mark.sent_at;
-        self.round_trip = if mark.is_alone { elapsed } else { self.round_trip.min(elapsed) };
+        self.round_trip = if mark.remeasures { elapsed } else { self.round_trip.min(elapsed) };
         let queue = elapsed - self.round_trip;
         let fitting = fitting_limit(mark.in_transit, self.round_trip, queue);
         // Without a long queue, a low result shows only that there was little to send.
@@ -184,14 +188,20 @@ impl Window {
         }
     }
 
-    /// Returns whether a new period has begun since the round trip was measured. A congested
-    /// connection then drains to measure it again, or it would take a longer route for a queue.
+    /// Returns whether envelopes must leave one by one, to measure the round trip again. A congested
+    /// connection would otherwise take a longer route for a queue, and shrink its window for good.
     ///
-    /// All connections of a node drain together. Otherwise each would take the others' queue for
-    /// its route and add its own, so that the queue would grow with every measurement.
-    fn is_round_trip_old(&self, now: Instant) -> bool {
-        let period = |at: Instant| (at - self.origin).as_secs() / DRAIN_PERIOD_SECS;
-        period(now) > period(self.round_trip_at)
+    /// All connections of a node drain together. If not, each would take the others' queue for its
+    /// route and add its own, so that the queue would grow with every measurement.
+    fn drains(&mut self, now: Instant) -> bool {
+        let period = (now - self.origin).as_secs() / DRAIN_PERIOD_SECS;
+        let begins = std::mem::replace(&mut self.period, period) < period;
+        if self.backlog.is_none() {
+            self.probes = 0;
+        } else if begins && self.has_queue(now) {
+            self.probes = PROBES;
+        }
+        self.probes > 0
     }
 
     fn has_queue(&self, now: Instant) -> bool {
