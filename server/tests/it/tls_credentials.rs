@@ -101,6 +101,14 @@ fn a_client_ca_above_the_nodes_is_reported_only_if_their_chain_needs_it() {
 }
 
 #[test]
+fn nodes_of_the_old_ca_stay_nodes_while_it_is_both_trusted_and_a_client_ca() {
+    let [old, new] = ["old", "new"].map(Ca::new);
+    let tls = NodeFiles::new(&(new.node() + &old.pem)).with_client_ca(&old.pem).load().unwrap();
+    assert!(tls.verify_client(&chain(&old.node())).unwrap().is_node);
+    assert!(tls.status().shared_ca.is_some());
+}
+
+#[test]
 fn intermediates_and_client_cas_are_in_use_but_idle_roots_are_not() {
     let (root, middle) = (Ca::until("root", 2040), Ca::until("middle", 2031));
     let (people, idle) = (Ca::new("people"), Ca::until("idle", 2020));

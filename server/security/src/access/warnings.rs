@@ -57,8 +57,8 @@ impl Access {
         let tls = self.parts.tls.as_ref().map(|tls| tls.status());
         if let Some(ca) = tls.as_ref().and_then(|tls| tls.shared_ca.as_ref()) {
             let detail = format!(
-                "has the CA {ca} both in tls.client_ca and in its own chain, so a client with the \
-                 node name can pose as a node"
+                "has the CA {ca} both in tls.client_ca and in tls.credentials, so a client with \
+                 the node name can pose as a node"
             );
             let next = "give the nodes a CA of their own, and trust only that in tls.credentials";
             warnings.push(warning("insecure", detail, next));

@@ -60,7 +60,7 @@ pub struct TlsStatus {
     pub trusted: Vec<CertificateInfo>,
     /// The CAs that the node's chain needs, and the trusted ones that callers depend on.
     pub cas_in_use: Vec<CertificateInfo>,
-    /// Subject of a CA that is in `tls.client_ca` and in the node's chain, and so can make nodes.
+    /// Subject of a CA that is in `tls.client_ca` and in `tls.credentials`, and so can make nodes.
     pub shared_ca: Option<String>,
     /// Why the files are not in use, if they have changed.
     pub rejected: Option<String>,

@@ -161,15 +161,16 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    /// Bars the client CAs from nodes' chains, except those that the node's `own` chain needs: the
-    /// nodes would refuse each other.
+    /// Bars the client CAs from nodes' chains, except those that are node CAs too or that the
+    /// node's `own` chain needs: the nodes would refuse each other, as during a change of their CA.
     pub(super) fn bar_client_cas(&mut self, own: &ValidChain) {
+        let for_nodes = self.node_cas.iter().map(|ca| &ca.info).chain(&own.cas);
+        let for_nodes: Vec<Sha256> = for_nodes.map(|ca| ca.key_hash).collect();
         let keys = self.client_cas.iter().map(|ca| ca.info.key_hash);
-        self.client_only =
-            keys.filter(|key| own.cas.iter().all(|ca| ca.key_hash != *key)).collect();
+        self.client_only = keys.filter(|key| !for_nodes.contains(key)).collect();
     }
 
-    /// Returns a client CA that can make nodes, because the node's own chain needs it.
+    /// Returns a client CA that can make nodes, because `tls.credentials` has it too.
     pub(super) fn shared_ca(&self) -> Option<&CertificateInfo> {
         let mut cas = self.client_cas.iter().map(|ca| &ca.info);
         cas.find(|ca| !self.client_only.contains(&ca.key_hash))
