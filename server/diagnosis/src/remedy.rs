@@ -77,6 +77,10 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::CredentialsRejected => {
             format!("copy the right node.pem to n{node} before it restarts")
         }
+        Problem::Insecure if evidence.contains("tls.client_ca") => format!(
+            "give the nodes a CA that signs no clients, and trust only that in tls.credentials \
+             of n{node}"
+        ),
         Problem::Insecure => format!("restart n{node} without --insecure"),
         Problem::AuditLost => format!(
             "free space for the audit log of n{node}, or audit fewer keyspaces; losses count for \

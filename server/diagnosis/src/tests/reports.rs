@@ -28,6 +28,13 @@ fn a_reported_problem_keeps_its_evidence_but_not_its_remedy() {
 }
 
 #[test]
+fn a_shared_client_ca_is_not_mended_by_a_flag() {
+    let mut snapshot = cluster(3);
+    status(&mut snapshot, 2).warnings.push(node_problem("insecure", "has x in tls.client_ca"));
+    assert!(first(&snapshot).advice.contains("tls.credentials of n2"));
+}
+
+#[test]
 fn an_unknown_name_shows_as_a_warning_without_a_command() {
     let mut snapshot = cluster(3);
     status(&mut snapshot, 2).warnings.push(node_problem("disk_on_fire", "90 degrees"));

@@ -35,7 +35,7 @@ impl Life {
         let next = match self.kind {
             "node" => "coracle cert node, then copy node.pem to every node",
             // The CAs of `coracle cert` have no end.
-            "ca" => "have its issuer renew it, then replace it in tls.credentials or tls.client_ca",
+            "ca" => "get a new one from its issuer, and put it in tls.credentials or tls.client_ca",
             _ if self.holder.starts_with("token:") => "coracle access token new NAME",
             _ => "coracle cert client NAME, or have its issuer renew the certificate and its chain",
         };
