@@ -235,6 +235,9 @@ mod tests {
     #[test]
     fn settings_that_are_not_given_stay() {
         assert_eq!(after(None, "--audience a", None), None);
+        for flag in ["--jwks-url", "--audience-claim"] {
+            assert!(Line::try_parse_from(["set", "sso", flag, ""]).is_err());
+        }
         let old = after(None, "--issuer i --audience a --claim groups", Some("keys")).unwrap();
         assert_eq!(after(Some(&old), "", None).unwrap(), old);
 

@@ -241,6 +241,7 @@ pub struct IssuerArgs {
     pub audience: Option<String>,
     /// Claim that holds the audience instead of aud, such as Cognito's client_id
     #[arg(long, value_name = "CLAIM")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub audience_claim: Option<String>,
     /// Claim that yields principals, besides sub; can be repeated, and replaces the list
     #[arg(long = "claim", value_name = "CLAIM")]
@@ -253,6 +254,7 @@ pub struct IssuerArgs {
     pub ca: Option<PathBuf>,
     /// Fetch the keys from this https URL, without OpenID discovery
     #[arg(long, value_name = "URL", conflicts_with = "jwks")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub jwks_url: Option<String>,
     /// Reset the settings that are not given
     #[arg(long, requires_all = ["url", "audience"])]
