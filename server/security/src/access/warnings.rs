@@ -35,7 +35,7 @@ impl Life {
         let next = match self.kind {
             "node" => "coracle cert node, then copy node.pem to every node",
             // The CAs of `coracle cert` have no end.
-            "ca" => "have its issuer renew it, then replace it in tls.credentials or tls.client_ca",
+            "ca" => "get a new one from its issuer, and put it in tls.credentials or tls.client_ca",
             _ if self.holder.starts_with("token:") => "coracle access token new NAME",
             _ => "coracle cert client NAME, or have its issuer renew the certificate and its chain",
         };
@@ -57,8 +57,8 @@ impl Access {
         let tls = self.parts.tls.as_ref().map(|tls| tls.status());
         if let Some(ca) = tls.as_ref().and_then(|tls| tls.shared_ca.as_ref()) {
             let detail = format!(
-                "has the CA {ca} both in tls.client_ca and in its own chain, so a client with the \
-                 node name can pose as a node"
+                "has the CA {ca} both in tls.client_ca and in tls.credentials, so a client with \
+                 the node name can pose as a node"
             );
             let next = "give the nodes a CA of their own, and trust only that in tls.credentials";
             warnings.push(warning("insecure", detail, next));
