@@ -313,6 +313,8 @@ fn add_token(policy: &mut v1::Policy, token: &v1::Token, now_ms: u64) -> Result<
     match policy.tokens.iter().find(|other| other.id == token.id) {
         Some(other) if (&other.name, &other.hash) == (&token.name, &token.hash) => {}
         Some(_) => return Err(Fault::new(Reason::Conflict, "another token has this id")),
+        // A restored token keeps its lifetime, which the next token of its name inherits.
+        None if (1..now_ms).contains(&token.created_at_ms) => policy.tokens.push(token.clone()),
         None => policy.tokens.push(v1::Token { created_at_ms: now_ms, ..token.clone() }),
     }
     Ok(())

@@ -112,6 +112,16 @@ fn a_token_id_is_never_reassigned() {
 }
 
 #[test]
+fn a_restored_token_keeps_its_time_of_creation() {
+    for (given, stored) in [(0, 7), (3, 3), (9, 7)] {
+        let mut policy = v1::Policy::default();
+        let token = v1::Token { created_at_ms: given, ..token("1", 1) };
+        run(&mut policy, Change::AddToken(token), 0).unwrap();
+        assert_eq!(policy.tokens[0].created_at_ms, stored);
+    }
+}
+
+#[test]
 fn grants_of_deleted_keyspaces_go_and_the_rest_is_bounded() {
     let mut policy = v1::Policy { grants: grants(Role::Read, 3, "").grants, ..Default::default() };
     let many = |count: usize, bytes: usize| {
