@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use coracle_proto::feed_keys::QUEUES;
+use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::{peer, v1};
 use parking_lot::Mutex;
@@ -163,6 +163,7 @@ impl Rule {
         let keyspace = keyspace.as_ref().map_or("", |keyspace| keyspace.name.as_str());
         let remedy = match keyspace {
             QUEUES => "it takes no new tasks: let the workers catch up",
+            SUBSCRIPTIONS => "it takes no new subscriptions: remove those that are unused",
             _ => "only reads and deletes pass: free space with `coracle delete-range`",
         };
         let message = format!(
