@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use coracle_proto::v1;
 use coracle_server_base::metrics::{Family, Gauge, Metrics};
+use coracle_server_base::rounds::Rounds;
 use coracle_server_planner::operations_record::has_ended;
 
 use super::record::{Backups, Entry};
@@ -100,6 +101,14 @@ fn roughly(ms: u64) -> String {
     }
 }
 
+/// Records whether any backup's latest pruning has failed. The tries themselves are too far apart
+/// to count as one round that keeps failing.
+pub(super) fn record_pruning(rounds: &Rounds, backups: &Backups) {
+    let failed = backups.entries.iter().find(|(_, it)| !it.prune_error.is_empty());
+    let error = failed.map(|(name, it)| format!("backup {name}: {}", it.prune_error));
+    rounds.record("prune old bases", &error.map_or(Ok(()), Err));
+}
+
 /// Sets the gauges of these backups and restores, and removes all other series.
 pub(super) fn export(metrics: &Metrics, backups: &Backups, restores: &[v1::Job]) {
     let per_backup = |family: &Family<Gauge, 1>, value: fn(&Entry) -> Option<u64>| {
@@ -127,6 +136,7 @@ fn replace(family: &Family<Gauge, 1>, series: impl Iterator<Item = (String, u64)
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use coracle_raft::clock::HybridTime;
     use coracle_server_base::metrics::Build;
@@ -180,6 +190,20 @@ mod tests {
             jobs::complete(&mut backups, FIRST, &plan, NOW);
             assert_eq!(names(&backups, 0), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pruning_that_keeps_failing_is_a_failing_round() {
+        let (rounds, mut backups) = (Rounds::default(), created(DAY_MS));
+        backups.entries.get_mut("main").unwrap().prune_error = "denied".to_owned();
+        for _ in 0..=12 {
+            assert!(rounds.failing().is_empty());
+            tokio::time::advance(std::time::Duration::from_secs(5)).await;
+            record_pruning(&rounds, &backups);
+        }
+        assert_eq!(rounds.failing()[0].error, "backup main: denied");
+        record_pruning(&rounds, &created(DAY_MS));
+        assert!(rounds.failing().is_empty());
     }
 
     #[test]

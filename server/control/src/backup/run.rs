@@ -54,7 +54,7 @@ impl BackupControl {
         }
     }
 
-    /// Keeps the gauges current, and the copy of the restores from which warnings are derived.
+    /// Keeps the gauges current, and the state of restores and pruning that warnings report.
     async fn export_job_gauges(&self) {
         let mut changes = self.record.subscribe();
         loop {
@@ -62,6 +62,7 @@ impl BackupControl {
             match (self.load_backups().await, self.records.restore_jobs().await) {
                 (Ok(backups), Ok(restores)) => {
                     health::export(&self.metrics, &self.with_progress(&backups), &restores);
+                    health::record_pruning(&self.metrics.rounds, &backups);
                     let is_restoring = restores.iter().any(|job| !has_ended(job.state()));
                     if is_restoring || backups.running().next().is_some() {
                         pause = BUSY_INTERVAL;

@@ -15,6 +15,8 @@ use super::state::BackupControl;
 
 /// Pause before a task runs again, if the record still calls for it.
 const REPEAT_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum of that pause for a failed pruning. It doubles, because each try reads many objects.
+const PRUNE_PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Work for one backup. A change of any field restarts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +30,8 @@ enum Work {
     Prune {
         keep_ms: u64,
         keep_monthly: u32,
+        /// Whether only the failure of the latest pruning calls for it.
+        is_retry: bool,
     },
     FollowVerifications,
 }
@@ -54,8 +58,10 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
             true => (job.parts_done == job.parts_all).then_some(Work::Finish(entry.attempt())),
             false => (settings.every_ms > 0).then_some(Work::Schedule { after: job.id }),
         };
-        let prune = Work::Prune { keep_ms: settings.keep_ms, keep_monthly: settings.keep_monthly };
-        let prune = (entry.prune_due && settings.keep_ms > 0).then_some(prune);
+        let (keep_ms, keep_monthly) = (settings.keep_ms, settings.keep_monthly);
+        let prune = Work::Prune { keep_ms, keep_monthly, is_retry: !entry.prune_due };
+        let is_due = entry.prune_due || !entry.prune_error.is_empty();
+        let prune = (is_due && keep_ms > 0).then_some(prune);
         let follow = entry.complete.is_some().then_some(Work::FollowVerifications);
         let task = |work| Task::Backup { name: name.clone(), created_ms: entry.created_ms, work };
         tasks.extend([next, prune, follow].into_iter().flatten().map(task));
@@ -97,11 +103,15 @@ impl BackupControl {
     }
 
     async fn repeat_task(&self, task: Task) {
+        let mut pause = REPEAT_PAUSE;
         loop {
             if let Err(fault) = self.run_task(&task).await {
                 tracing::info!(?task, %fault, "a step of a backup failed, and is repeated");
             }
-            sleep(REPEAT_PAUSE).await;
+            sleep(pause).await;
+            if matches!(task, Task::Backup { work: Work::Prune { is_retry: true, .. }, .. }) {
+                pause = (pause * 2).min(PRUNE_PAUSE_MAX);
+            }
         }
     }
 
@@ -154,9 +164,14 @@ mod tests {
         jobs::add_arcs(&mut backups, FIRST, 2, Totals { arcs: 1, ..Totals::default() });
         assert_eq!(works(&backups), [Work::Finish(FIRST)]);
         jobs::complete(&mut backups, FIRST, &plan(), NOW);
-        let (next, prune) =
-            (Work::Schedule { after: FIRST.job }, Work::Prune { keep_ms: 5, keep_monthly: 0 });
-        assert_eq!(works(&backups), [next, prune, Work::FollowVerifications]);
+        let next = Work::Schedule { after: FIRST.job };
+        let prune = |is_retry| Work::Prune { keep_ms: 5, keep_monthly: 0, is_retry };
+        assert_eq!(works(&backups), [next, prune(false), Work::FollowVerifications]);
+        let denied = Err("denied".to_owned());
+        jobs::pruned(backups.entries.get_mut("main").unwrap(), FIRST.job, &denied, NOW);
+        assert_eq!(works(&backups), [next, prune(true), Work::FollowVerifications]);
+        jobs::pruned(backups.entries.get_mut("main").unwrap(), FIRST.job, &Ok(()), NOW);
+        assert_eq!(works(&backups), [next, Work::FollowVerifications]);
     }
 
     #[test]

@@ -142,6 +142,19 @@ async fn a_schedule_continues_when_pruning_fails() {
 }
 
 #[tokio::test]
+async fn a_failed_pruning_is_repeated_without_a_new_base() {
+    let (controller, nodes) = start().await;
+    nodes.buckets.deny_deletes(true);
+    for _ in 0..3 {
+        back_up_and_prune(&controller).await;
+    }
+    assert!(!backup(&controller).await.prune_error.is_empty());
+    nodes.buckets.deny_deletes(false);
+    run_until(&controller, async || backup(&controller).await.prune_error.is_empty()).await;
+    assert_eq!(bases(&nodes).await.len(), 2);
+}
+
+#[tokio::test]
 async fn an_unusable_bucket_records_nothing_and_an_idle_cluster_sends_nothing() {
     let (controller, nodes) = start().await;
     let elsewhere = v1::BackupSettings { url: "s3://bucket/other".to_owned(), ..single() };
