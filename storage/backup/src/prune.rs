@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_proto::utc::calendar_day;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::base::Base;
@@ -18,6 +19,7 @@ use crate::catalog::{self, BaseName, CALLS_MAX};
 use crate::error::Error;
 use crate::keys::Keys;
 use crate::layout;
+use crate::manifest::JSON_BYTES_MAX;
 
 /// Complete bases that stay whatever their age, so that one damaged base is not the only one.
 const COMPLETE_MIN: usize = 2;
@@ -33,6 +35,12 @@ pub struct Retention {
     pub keep_ms: u64,
     /// The first base of this many calendar months (UTC) stays, counting the current month.
     pub keep_monthly: u32,
+}
+
+/// The restores whose bases a pruning must keep.
+pub trait Restores: Sync {
+    /// Returns whether a restore that began before this call needs the base of this version.
+    fn need(&self, version: u64) -> BoxFuture<'_, Result<bool, Error>>;
 }
 
 /// Returns the bases to remove, oldest first.
@@ -92,8 +100,8 @@ fn month(ms: u64) -> u64 {
 }
 
 /// Removes the bases of [`plan`], for one cluster or all, and returns them. Also removes outdated
-/// probes and records of verification. The bases with the versions `in_use` stay whatever their
-/// age. A dry run makes the same checks and removes nothing.
+/// probes and records of verification. The bases that `restores` need stay whatever their age. A
+/// dry run checks only the bucket, and removes nothing.
 ///
 /// Fails before removing anything if an object of an affected cluster's newest complete base is
 /// missing or has the wrong size; the error names it. After an interruption, call it again.
@@ -102,14 +110,13 @@ pub async fn prune(
     keys: &Keys,
     retention: Retention,
     cluster_id: Option<&str>,
-    in_use: &[u64],
+    restores: Option<&dyn Restores>,
     now_ms: u64,
     dry_run: bool,
 ) -> Result<Vec<BaseName>, Error> {
     let mut bases = catalog::list(&*bucket).await?;
     bases.retain(|base| cluster_id.is_none_or(|id| base.cluster_id == id));
-    let mut expired = plan(&bases, retention, now_ms);
-    expired.retain(|base| !in_use.contains(&base.version));
+    let expired = plan(&bases, retention, now_ms);
     let newest = newest_complete(&bases, now_ms);
     for base in &newest {
         if expired.iter().any(|old| old.cluster_id == base.cluster_id) {
@@ -120,17 +127,54 @@ pub async fn prune(
     if dry_run {
         return Ok(expired);
     }
-    for base in &expired {
-        remove_objects(&*bucket, base).await?;
+    let mut removed = Vec::new();
+    for base in expired {
+        if let Some(restores) = restores
+            && !withdraw(&*bucket, &base, restores).await?
+        {
+            continue;
+        }
+        remove_objects(&*bucket, &base).await?;
+        removed.push(base);
     }
-    bases.retain(|base| !expired.contains(base));
+    bases.retain(|base| !removed.contains(base));
     for base in &newest {
         // The caller must still learn which bases are gone. The next run tries again.
-        if let Err(error) = remove_markers(&*bucket, base, &bases, &expired, now_ms).await {
+        if let Err(error) = remove_markers(&*bucket, base, &bases, &removed, now_ms).await {
             tracing::warn!(%error, "cannot remove a backup's old probes and verifications");
         }
     }
-    Ok(expired)
+    Ok(removed)
+}
+
+/// Deletes a base's manifest unless a restore needs the base. Returns whether its files may go.
+///
+/// A restore first begins and then looks for the manifest; this first deletes the manifest and then
+/// looks for restores. So at least one of them notices the other.
+async fn withdraw(
+    bucket: &dyn Bucket,
+    base: &BaseName,
+    restores: &dyn Restores,
+) -> Result<bool, Error> {
+    if restores.need(base.version).await? {
+        return Ok(false);
+    }
+    if !base.complete {
+        return Ok(true);
+    }
+    let name = layout::manifest(&base.folder);
+    let manifest = match bucket.get(&name, JSON_BYTES_MAX).await {
+        Ok(manifest) => manifest,
+        Err(error @ Error::Unavailable { .. }) => return Err(error),
+        // No restore can read it either, for example in an archive's storage class.
+        Err(_) => return Ok(true),
+    };
+    bucket.delete(&name).await?;
+    let is_needed = restores.need(base.version).await;
+    if is_needed != Ok(false) {
+        bucket.put(&name, manifest).await?;
+    }
+    Ok(!is_needed?)
 }
 
 /// Returns, for each cluster, the base on which its plan relies.

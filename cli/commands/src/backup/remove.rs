@@ -32,7 +32,7 @@ pub(super) async fn prune(args: &PruneBackup, output: &Output) -> Result<(), Fai
         keep_monthly: args.keep_monthly.unwrap_or(0),
     };
     let (bucket, keys) = (location.bucket.clone(), &location.keys);
-    let removed = prune::prune(bucket, keys, retention, None, &[], now_ms(), args.dry_run);
+    let removed = prune::prune(bucket, keys, retention, None, None, now_ms(), args.dry_run);
     let removed = removed.await.map_err(|error| failure("prune the backup", &error))?;
     print(&location, &removed, args.dry_run, output)
 }

@@ -1,11 +1,13 @@
 //! Tests what pruning removes from a bucket, and when it refuses.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use coracle_backup::catalog::BaseName;
-use coracle_backup::prune::{self, Retention};
+use coracle_backup::prune::{self, Restores, Retention};
 use coracle_backup::{Error, Keys, layout, verify};
+use futures_util::future::BoxFuture;
 
 use crate::fixture::{Backup, bad_object, sendable};
 
@@ -15,7 +17,7 @@ const NOW_MS: u64 = 1000;
 async fn run(backup: &Backup, dry_run: bool) -> Result<Vec<BaseName>, Error> {
     let (bucket, keys) = (Arc::clone(&backup.bucket), Keys::default());
     let retention = Retention::default();
-    sendable(prune::prune(bucket, &keys, retention, Some("a"), &[], NOW_MS, dry_run)).await
+    sendable(prune::prune(bucket, &keys, retention, Some("a"), None, NOW_MS, dry_run)).await
 }
 
 #[tokio::test]
@@ -35,14 +37,35 @@ async fn only_the_old_bases_of_the_cluster_go() {
     assert_eq!(backup.store.objects(), kept);
 }
 
+/// A restore that begins after some questions.
+struct Restore {
+    version: u64,
+    begins_after: u64,
+    questions: AtomicU64,
+}
+
+impl Restores for Restore {
+    fn need(&self, version: u64) -> BoxFuture<'_, Result<bool, Error>> {
+        let has_begun = self.questions.fetch_add(1, Ordering::Relaxed) >= self.begins_after;
+        Box::pin(async move { Ok(has_begun && version == self.version) })
+    }
+}
+
 #[tokio::test]
-async fn a_base_in_use_stays() {
-    let backup = Backup::new();
-    let [used, old, _, _] = [1, 2, 3, 4].map(|ms| backup.write("a", ms));
-    let (bucket, keys, in_use) = (Arc::clone(&backup.bucket), Keys::default(), [used.version]);
-    let removed = prune::prune(bucket, &keys, Retention::default(), None, &in_use, NOW_MS, false);
-    assert_eq!(removed.await, Ok(vec![old]));
-    assert_eq!(backup.bases().await[0], used);
+async fn a_base_stays_even_if_its_restore_begins_during_the_pruning() {
+    // The older base takes two questions. The third precedes the deletion of the manifest.
+    for begins_after in 0..=3 {
+        let backup = Backup::new();
+        let [used, _, _] = [2, 3, 4].map(|ms| backup.write("a", ms));
+        let kept = backup.store.objects();
+        let old = backup.write("a", 1);
+        let restore = Restore { version: used.version, begins_after, questions: AtomicU64::new(0) };
+        let (bucket, keys) = (Arc::clone(&backup.bucket), Keys::default());
+        let retention = Retention::default();
+        let removed = prune::prune(bucket, &keys, retention, None, Some(&restore), NOW_MS, false);
+        assert_eq!(removed.await, Ok(vec![old]));
+        assert_eq!(backup.store.objects(), kept, "after {begins_after} questions");
+    }
 }
 
 #[tokio::test]
