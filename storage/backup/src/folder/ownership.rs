@@ -65,7 +65,9 @@ impl Ownership {
     /// have neither.
     fn apply(&self, file: &File, mode: u32) {
         let group = Some(self.group);
-        if fchown(file, self.user, group).or_else(|_| fchown(file, None, group)).is_ok() {
+        let has_group = fchown(file, self.user, group).or_else(|_| fchown(file, None, group));
+        // For a writer outside the group, even an unchanged mode clears an inherited setgid bit.
+        if has_group.is_ok() && !file.metadata().is_ok_and(|it| it.mode() & 0o7777 == mode) {
             let _ = file.set_permissions(Permissions::from_mode(mode));
         }
     }
