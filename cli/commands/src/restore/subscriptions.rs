@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use coracle_backup::manifest::Manifest;
 use coracle_proto::feed_keys::{SUBSCRIPTIONS, SubscriptionKey, parse_subscription_key};
+use coracle_proto::shard_map::DEFAULT_KEYSPACE;
 use coracle_proto::v1;
 use prost::Message;
 
-/// The id for a subscription whose keyspace is missing here, or was deleted before the backup. No
-/// client's keyspace has it, so the subscription fails instead of following a stranger.
-const ORPHANED: u32 = 0;
+/// The id for a subscription whose keyspace is missing here, or was deleted before the backup. It
+/// never fits the name, since `default` cannot be deleted, so the subscription fails instead of
+/// following a stranger. Nodes take 0 for any id, and members of 0.2.0 accept a higher one.
+const ORPHANED: u32 = DEFAULT_KEYSPACE.0;
 
 /// The ids of keyspaces in one base and in this cluster.
 pub(super) struct Renumbering {

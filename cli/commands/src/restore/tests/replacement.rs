@@ -146,7 +146,7 @@ async fn subscriptions_follow_their_keyspace_unless_it_was_deleted_before() {
     let listed = fixture.client.admin().keyspaces().await.unwrap();
     let orders = listed.iter().find(|it| it.name == "orders").unwrap().id;
     assert_ne!(orders, ORDERS);
-    for (key, id) in [("mailer/settings", orders), ("orphan/settings", 0)] {
+    for (key, id) in [("mailer/settings", orders), ("orphan/settings", 1)] {
         let entry = fixture.client.keyspace("subscriptions").get(key).await.unwrap().unwrap();
         assert_eq!(entry.value, Bytes::from(settings(id).encode_to_vec()), "{key}");
     }
