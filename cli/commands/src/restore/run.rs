@@ -148,15 +148,15 @@ impl<'a, C: Control> Run<'a, C> {
         // No other client writes to a closed keyspace, so nothing in it is kept as newer.
         let began = Version(if self.is_fenced() { u64::MAX } else { self.position.borrow().began });
         let ids = self.keyspace_ids().await?;
+        let cluster_id = self.client.admin().cached_map().cluster_id;
+        let here = Destination { cluster_id: &cluster_id, ids: &ids };
         let writer = Arc::new(Writer::new(&self.plan.options, targets, began));
         tokio::select! {
-            result = self.write(&writer, &ids, &mut erasures) => result?,
+            result = self.write(&writer, here, &mut erasures) => result?,
             stop = self.keep_reporting() => return Err(stop),
             never = self.show_progress() => match never {},
         }
         let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
-        let cluster_id = self.client.admin().cached_map().cluster_id;
-        let here = Destination { cluster_id: &cluster_id, ids: &ids };
         let newer = &erasures.newer_policies;
         let entries = policy::restore(self.control, &self.plan, newer, here, self.output).await?;
         if self.is_fenced() {
@@ -269,7 +269,7 @@ impl<'a, C: Control> Run<'a, C> {
     async fn write(
         &self,
         writer: &Arc<Writer>,
-        ids: &BTreeMap<String, u32>,
+        here: Destination<'_>,
         erasures: &mut Erasures,
     ) -> Result<(), Stop> {
         loop {
@@ -279,7 +279,7 @@ impl<'a, C: Control> Run<'a, C> {
                 self.position.replace(Position { erasures: hash.clone(), ..Position::default() });
             }
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
-            let renumbering = Renumbering::new(plan.base.manifest(), ids);
+            let renumbering = Renumbering::new(&plan, here);
             let pass = Pass { plan, writer: writer.clone(), erased, renumbering, bytes_done };
             copy(pass, &self.position).await?;
             erasures.add(self.control.erasures().await?.unwrap_or_default());

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_backup::manifest::Manifest;
 use coracle_proto::feed_keys::{SUBSCRIPTIONS, SubscriptionKey, parse_subscription_key};
 use coracle_proto::shard_map::DEFAULT_KEYSPACE;
 use coracle_proto::v1;
 use prost::Message;
+
+use super::plan::Plan;
+use super::policy::Destination;
 
 /// The id for a subscription whose keyspace is missing here, or was deleted before the backup. It
 /// never fits the name, since `default` cannot be deleted, so the subscription fails instead of
@@ -16,24 +18,28 @@ const ORPHANED: u32 = DEFAULT_KEYSPACE.0;
 
 /// The ids of keyspaces in one base and in this cluster.
 pub(super) struct Renumbering {
-    /// The id of the keyspace `subscriptions` in the base.
+    /// The id of the keyspace `subscriptions` in the base; `None` if its records stay as they are.
     subscriptions: Option<u32>,
     /// By name, the id in the base and the id here. A base may lack that of a keyspace left out.
     ids: BTreeMap<String, (Option<u32>, u32)>,
 }
 
 impl Renumbering {
-    /// Pairs the keyspaces of a base with those of this cluster, which `here` lists by name.
-    pub(super) fn new(manifest: &Manifest, here: &BTreeMap<String, u32>) -> Renumbering {
+    /// Pairs the keyspaces of a base with those of this cluster.
+    pub(super) fn new(plan: &Plan, here: Destination<'_>) -> Renumbering {
+        let manifest = plan.base.manifest();
         let left_out = manifest.without.iter().map(|name| (name, None));
         let known = manifest.keyspaces.iter().chain(&manifest.omitted);
         let mut ids = BTreeMap::new();
         for (name, old) in left_out.chain(known.map(|it| (&it.name, Some(it.id)))) {
-            if let Some(new) = here.get(name) {
+            if let Some(new) = here.ids.get(name) {
                 ids.insert(name.clone(), (old, *new));
             }
         }
-        let subscriptions = manifest.keyspaces.iter().find(|it| it.name == SUBSCRIPTIONS);
+        // In the base's own cluster, another id means another keyspace, unless this restore fills it.
+        let keeps_ids = manifest.cluster_id == here.cluster_id && plan.options.keyspace.is_some();
+        let subscriptions =
+            manifest.keyspaces.iter().find(|it| it.name == SUBSCRIPTIONS).filter(|_| !keeps_ids);
         Renumbering { subscriptions: subscriptions.map(|it| it.id), ids }
     }
 

@@ -153,6 +153,23 @@ async fn subscriptions_follow_their_keyspace_unless_it_was_deleted_before() {
 }
 
 #[tokio::test]
+async fn subscriptions_that_return_alone_follow_no_keyspace_that_was_created_again() {
+    let fixture = Fixture::new().await;
+    fixture.cluster.create_keyspace("subscriptions", EntityRule::Delimiter(b'/'));
+    let name = "orders".to_owned();
+    let settings =
+        v1::SubscriptionRecord { keyspace: name, keyspace_id: ORDERS, ..Default::default() };
+    let value = Bytes::from(settings.encode_to_vec());
+    let records = vec![Record { value: value.clone(), ..record(8, "mailer/settings", "") }];
+    let cluster_id = fixture.client.admin().cached_map().cluster_id;
+    let keyspaces = vec![keyspace(8, "subscriptions")];
+    fixture.add_base_with(1, records, Manifest { cluster_id, keyspaces, ..Manifest::default() });
+    fixture.restore("-k subscriptions --in-place").await.unwrap();
+    let entry = fixture.client.keyspace("subscriptions").get("mailer/settings").await.unwrap();
+    assert_eq!(entry.unwrap().value, value);
+}
+
+#[tokio::test]
 async fn the_newest_base_is_refused_if_a_lost_cluster_has_returned() {
     let fixture = Fixture::new().await;
     let successor = || Manifest {
