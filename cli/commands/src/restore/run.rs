@@ -160,13 +160,13 @@ impl<'a, C: Control> Run<'a, C> {
         let newer = &erasures.newer_policies;
         let entries = policy::restore(self.control, &self.plan, newer, here, self.output).await?;
         if self.is_fenced() {
-            self.switch_logs_off().await;
             self.hand_over(&erasures).await?;
             if writer.may_write_late() {
                 self.replace_fence().await?;
             }
         }
         self.report(RestoreStep::Finish, "").await?;
+        self.switch_logs_off().await;
         let subscriptions = self.restored_subscriptions().await;
         let has_new_erasures = self.position.borrow().erasures != self.erased(&erasures).1;
         Ok(Ok(Summary {
@@ -199,9 +199,12 @@ impl<'a, C: Control> Run<'a, C> {
         Ok(ids)
     }
 
-    /// Switches off the change logs that were off in the backup. One that stays on loses nothing,
-    /// so a refusal does not keep the keyspaces closed.
+    /// Switches off the change logs that were off in the backup. Nodes check that against the
+    /// subscriptions, whose keyspace must be open by now. A log that stays on loses nothing.
     async fn switch_logs_off(&self) {
+        if !self.is_fenced() {
+            return;
+        }
         for selected in self.plan.keyspaces.iter().filter(|it| it.source.change_log_off) {
             let name = &selected.target.name;
             if let Err(error) = self.control.switch_log_off(name).await {

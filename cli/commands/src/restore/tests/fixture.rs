@@ -285,6 +285,7 @@ impl Control for Fixture {
     }
 
     async fn switch_log_off(&self, name: &str) -> Result<(), Error> {
+        assert!(self.job.borrow().is_none(), "nodes cannot read closed subscriptions");
         self.logs_off.borrow_mut().push(name.to_owned());
         Ok(())
     }
