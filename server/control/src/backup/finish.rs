@@ -12,6 +12,7 @@ use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
+use coracle_server_security::access::change::drop_deleted;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -54,12 +55,15 @@ impl BackupControl {
         arcs.sort_by_key(|arc| arc.start);
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         // Erasures are read last, so that a restore repeats those that ran during the upload too.
-        let (policy, _) = self.records.load_policy().await?;
+        let (mut policy, _) = self.records.load_policy().await?;
         let erasures = self.all_erasures().await?;
         // The others that are left out are partly restored, and must not come back empty and open.
         let (mut omitted, _) = self.records.load_keyspaces().await?;
         let requested = &entry.settings.without;
         omitted.retain(|it| plan.without.contains(&it.name) && requested.contains(&it.name));
+        // The record may still have entries of a deleted keyspace, under its successor's name.
+        let keyspaces = planned_keyspaces(&plan)?;
+        drop_deleted(&mut policy, &|id| keyspaces.iter().chain(&omitted).any(|it| it.id == id));
         Ok(Manifest {
             cluster_id: map.cluster_id().to_owned(),
             continues: map.continues().unwrap_or_default().to_owned(),
@@ -70,7 +74,7 @@ impl BackupControl {
             hash_seed: map.hash_seed(),
             replicas: map.replicas() as u32,
             nodes: members(&map).len() as u32,
-            keyspaces: planned_keyspaces(&plan)?,
+            keyspaces,
             without: plan.without,
             omitted,
             policy: policy.encode_to_vec().into(),

@@ -78,6 +78,18 @@ async fn the_whole_policy_comes_with_all_keyspaces_and_a_part_with_one() {
 }
 
 #[tokio::test]
+async fn the_entries_of_a_deleted_keyspace_do_not_go_to_its_successor() {
+    let fixture = Fixture::new().await;
+    let deleted = || scope(3, "orders");
+    let (limits, audit_rules) = (vec![limit("old", deleted())], vec![audit(deleted())]);
+    let policy = v1::Policy { limits, audit_rules, ..Default::default() };
+    let grants = vec![v1::Grant { keyspace: deleted(), ..Default::default() }];
+    fixture.add_base_with(1, Vec::new(), Manifest { grants, ..with_policy(&policy) });
+    fixture.restore("--all --with-grants").await.unwrap();
+    assert!(fixture.changes.take().is_empty() && fixture.grants.take().is_empty());
+}
+
+#[tokio::test]
 async fn the_clusters_own_entries_and_its_stricter_mode_stay() {
     let fixture = Fixture::new().await;
     let limits = vec![limit("all", scope(0, "*"))];
