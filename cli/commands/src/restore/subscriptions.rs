@@ -36,7 +36,7 @@ impl Renumbering {
                 ids.insert(name.clone(), (old, *new));
             }
         }
-        // In the base's own cluster, another id means another keyspace, unless this restore fills it.
+        // In the base's own cluster, another id means another keyspace, unless --all fills it.
         let keeps_ids = manifest.cluster_id == here.cluster_id && plan.options.keyspace.is_some();
         let subscriptions =
             manifest.keyspaces.iter().find(|it| it.name == SUBSCRIPTIONS).filter(|_| !keeps_ids);
