@@ -148,25 +148,25 @@ impl<'a, C: Control> Run<'a, C> {
         // No other client writes to a closed keyspace, so nothing in it is kept as newer.
         let began = Version(if self.is_fenced() { u64::MAX } else { self.position.borrow().began });
         let ids = self.keyspace_ids().await?;
+        let cluster_id = self.client.admin().cached_map().cluster_id;
+        let here = Destination { cluster_id: &cluster_id, ids: &ids };
         let writer = Arc::new(Writer::new(&self.plan.options, targets, began));
         tokio::select! {
-            result = self.write(&writer, &ids, &mut erasures) => result?,
+            result = self.write(&writer, here, &mut erasures) => result?,
             stop = self.keep_reporting() => return Err(stop),
             never = self.show_progress() => match never {},
         }
         let (grants, with_grants) = (self.plan.grants(), self.plan.options.with_grants);
-        let cluster_id = self.client.admin().cached_map().cluster_id;
-        let here = Destination { cluster_id: &cluster_id, ids: &ids };
         let newer = &erasures.newer_policies;
         let entries = policy::restore(self.control, &self.plan, newer, here, self.output).await?;
         if self.is_fenced() {
-            self.switch_logs_off().await;
             self.hand_over(&erasures).await?;
             if writer.may_write_late() {
                 self.replace_fence().await?;
             }
         }
         self.report(RestoreStep::Finish, "").await?;
+        self.switch_logs_off().await;
         let subscriptions = self.restored_subscriptions().await;
         let has_new_erasures = self.position.borrow().erasures != self.erased(&erasures).1;
         Ok(Ok(Summary {
@@ -199,9 +199,12 @@ impl<'a, C: Control> Run<'a, C> {
         Ok(ids)
     }
 
-    /// Switches off the change logs that were off in the backup. One that stays on loses nothing,
-    /// so a refusal does not keep the keyspaces closed.
+    /// Switches off the change logs that were off in the backup. Nodes check that against the
+    /// subscriptions, whose keyspace must be open by now. A log that stays on loses nothing.
     async fn switch_logs_off(&self) {
+        if !self.is_fenced() {
+            return;
+        }
         for selected in self.plan.keyspaces.iter().filter(|it| it.source.change_log_off) {
             let name = &selected.target.name;
             if let Err(error) = self.control.switch_log_off(name).await {
@@ -269,7 +272,7 @@ impl<'a, C: Control> Run<'a, C> {
     async fn write(
         &self,
         writer: &Arc<Writer>,
-        ids: &BTreeMap<String, u32>,
+        here: Destination<'_>,
         erasures: &mut Erasures,
     ) -> Result<(), Stop> {
         loop {
@@ -279,7 +282,7 @@ impl<'a, C: Control> Run<'a, C> {
                 self.position.replace(Position { erasures: hash.clone(), ..Position::default() });
             }
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
-            let renumbering = Renumbering::new(plan.base.manifest(), ids);
+            let renumbering = Renumbering::new(&plan, here);
             let pass = Pass { plan, writer: writer.clone(), erased, renumbering, bytes_done };
             copy(pass, &self.position).await?;
             erasures.add(self.control.erasures().await?.unwrap_or_default());

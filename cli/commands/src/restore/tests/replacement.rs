@@ -78,6 +78,18 @@ async fn the_whole_policy_comes_with_all_keyspaces_and_a_part_with_one() {
 }
 
 #[tokio::test]
+async fn the_entries_of_a_deleted_keyspace_do_not_go_to_its_successor() {
+    let fixture = Fixture::new().await;
+    let deleted = || scope(3, "orders");
+    let (limits, audit_rules) = (vec![limit("old", deleted())], vec![audit(deleted())]);
+    let policy = v1::Policy { limits, audit_rules, ..Default::default() };
+    let grants = vec![v1::Grant { keyspace: deleted(), ..Default::default() }];
+    fixture.add_base_with(1, Vec::new(), Manifest { grants, ..with_policy(&policy) });
+    fixture.restore("--all --with-grants").await.unwrap();
+    assert!(fixture.changes.take().is_empty() && fixture.grants.take().is_empty());
+}
+
+#[tokio::test]
 async fn the_clusters_own_entries_and_its_stricter_mode_stay() {
     let fixture = Fixture::new().await;
     let limits = vec![limit("all", scope(0, "*"))];
@@ -146,10 +158,27 @@ async fn subscriptions_follow_their_keyspace_unless_it_was_deleted_before() {
     let listed = fixture.client.admin().keyspaces().await.unwrap();
     let orders = listed.iter().find(|it| it.name == "orders").unwrap().id;
     assert_ne!(orders, ORDERS);
-    for (key, id) in [("mailer/settings", orders), ("orphan/settings", 0)] {
+    for (key, id) in [("mailer/settings", orders), ("orphan/settings", 1)] {
         let entry = fixture.client.keyspace("subscriptions").get(key).await.unwrap().unwrap();
         assert_eq!(entry.value, Bytes::from(settings(id).encode_to_vec()), "{key}");
     }
+}
+
+#[tokio::test]
+async fn subscriptions_that_return_alone_follow_no_keyspace_that_was_created_again() {
+    let fixture = Fixture::new().await;
+    fixture.cluster.create_keyspace("subscriptions", EntityRule::Delimiter(b'/'));
+    let name = "orders".to_owned();
+    let settings =
+        v1::SubscriptionRecord { keyspace: name, keyspace_id: ORDERS, ..Default::default() };
+    let value = Bytes::from(settings.encode_to_vec());
+    let records = vec![Record { value: value.clone(), ..record(8, "mailer/settings", "") }];
+    let cluster_id = fixture.client.admin().cached_map().cluster_id;
+    let keyspaces = vec![keyspace(8, "subscriptions")];
+    fixture.add_base_with(1, records, Manifest { cluster_id, keyspaces, ..Manifest::default() });
+    fixture.restore("-k subscriptions --in-place").await.unwrap();
+    let entry = fixture.client.keyspace("subscriptions").get("mailer/settings").await.unwrap();
+    assert_eq!(entry.unwrap().value, value);
 }
 
 #[tokio::test]
