@@ -7,10 +7,12 @@ use std::time::Duration;
 use coracle_proto::feed_keys::{
     PARTITIONS, QUEUES, SUBSCRIPTIONS, SubscriptionKey, subscription_key,
 };
+use coracle_proto::formats::COUNTER_TTL;
 use coracle_proto::reason::Reason;
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
+use coracle_raft::command::Settings;
 use coracle_server_request::context::Origin;
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
@@ -26,7 +28,13 @@ const KEEP: Duration = Duration::from_secs(3_600);
 
 /// Starts the nodes with keyspaces `subscriptions` and `queues` of the entity rule of `model`.
 async fn with_keyspace_like(model: &str) -> Nodes {
-    let (nodes, mut map) = (Nodes::start().await, shard_map(2));
+    let nodes = Nodes::start().await;
+    install(&nodes, model, shard_map(2));
+    nodes
+}
+
+/// Gives both nodes `map`, with these two keyspaces added.
+fn install(nodes: &Nodes, model: &str, mut map: v1::ShardMap) {
     let model = map.keyspaces.iter().find(|keyspace| keyspace.name == model).unwrap().clone();
     for (id, name) in [(3, SUBSCRIPTIONS), (4, QUEUES)] {
         map.keyspaces.push(v1::Keyspace { id, name: name.to_owned(), ..model.clone() });
@@ -34,7 +42,6 @@ async fn with_keyspace_like(model: &str) -> Nodes {
     for node in [&nodes.one, &nodes.two] {
         node.map.update_from_proto(&map).unwrap();
     }
-    nodes
 }
 
 /// Starts the nodes with a subscription of `default`. Returns its cursor, a write to shard 1.
@@ -146,6 +153,63 @@ async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     assert!(read(&nodes.one, request(1, middle)).await.is_ok());
     roomy.round().await.unwrap();
     assert_eq!(read(&nodes.one, request(1, middle)).await.unwrap_err().reason, Reason::VersionGone);
+    nodes.stop().await;
+}
+
+/// Runs a round on both nodes, and returns whether they report a gap of the only subscription.
+async fn has_gap(nodes: &Nodes) -> bool {
+    let mut lags = Vec::new();
+    for retention in [retention(&nodes.one, false), retention(&nodes.two, false)] {
+        retention.round().await.unwrap();
+        lags.extend(retention.subscriptions());
+    }
+    assert_eq!(lags.len(), 1, "{lags:?}");
+    lags[0].has_gap
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cursor_from_before_the_change_logs_is_a_gap() {
+    let nodes = Nodes::start_at(COUNTER_TTL).await;
+    install(&nodes, "rows", v1::ShardMap { active_version: COUNTER_TTL, ..shard_map(2) });
+    subscribe(&nodes).await;
+    nodes.clock.advance(Duration::from_secs(1));
+    for shard in 1..=4 {
+        write(&nodes.one, shard, "not logged").await;
+    }
+    install(&nodes, "rows", shard_map(3));
+    // A snapshot waits for the entries that start the change logs.
+    let logged = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    assert!(has_gap(&nodes).await);
+    seek(&nodes.one, logged).await;
+    assert!(!has_gap(&nodes).await);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_log_that_is_or_was_off_is_a_gap() {
+    let (nodes, _) = subscribed().await;
+    let switch_in_map = |revision: u64, is_off: bool| {
+        let mut map = shard_map(2 + revision);
+        (map.keyspaces[1].revision, map.keyspaces[1].change_log_off) = (revision, is_off);
+        install(&nodes, "rows", map);
+    };
+    assert!(!has_gap(&nodes).await);
+    switch_in_map(1, true);
+    assert!(has_gap(&nodes).await, "only the map shows it");
+
+    switch_in_map(2, false);
+    nodes.clock.advance(Duration::from_secs(1));
+    for (node, shard) in [(&nodes.one, 1), (&nodes.one, 2), (&nodes.two, 3), (&nodes.two, 4)] {
+        let group = node.host.group(ShardId(shard)).unwrap();
+        for (revision, change_log_off) in [(1, true), (2, false)] {
+            let settings = Settings { keyspace: 1, history_ms: 60_000, revision, change_log_off };
+            group.update_settings(vec![settings]).await.unwrap();
+        }
+    }
+    assert!(has_gap(&nodes).await, "only the shards show it");
+    let now = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    seek(&nodes.one, now).await;
+    assert!(!has_gap(&nodes).await);
     nodes.stop().await;
 }
 
