@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, NodeId, SYSTEM_KEYSPACE_NAME,
+    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME,
 };
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::HybridTime;
@@ -134,6 +134,14 @@ impl Controller {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
         };
+        if request.change_log_off == Some(true) && self.is_unguarded_subscribed(&request.name) {
+            let error = format!(
+                "keyspace {} has a subscription, which needs its change log: remove it with \
+                 `coracle subscription rm`, and try again some seconds later",
+                request.name
+            );
+            return crate::reply::refused_for(Reason::InvalidArgument, &error);
+        }
         let mut updated = None;
         let changed = self.records.change(|map, _| {
             let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
@@ -165,6 +173,17 @@ impl Controller {
             self.propagate_settings(&map).await;
         }
         reply
+    }
+
+    /// Returns whether the most recent local replica keeps a keyspace's changes for a subscription,
+    /// while requests may enter through a node of 0.2.0, which reads no subscriptions for them.
+    fn is_unguarded_subscribed(&self, name: &str) -> bool {
+        let map = self.map.current().filter(|map| map.active_version() < formats::FULLER_RECORDS);
+        let id = map.and_then(|map| map.keyspace(name).map(|it| it.id.0));
+        let groups = self.host.groups().into_iter().filter(|group| group.shard() != META_SHARD);
+        let newest = groups.max_by_key(|group| group.clock());
+        let holds = newest.map(|group| group.holds()).unwrap_or_default();
+        holds.iter().any(|hold| Some(hold.keyspace) == id && !hold.is_for_watches())
     }
 
     /// Builds the reply to a keyspace change. `why` is the message if the change itself was
