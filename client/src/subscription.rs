@@ -39,7 +39,7 @@ pub use member::{Delivery, Member, Message};
 pub use settings::Settings;
 
 use runner::explain;
-use shares::{missing_error, orphan_error};
+use shares::{encode_partition, missing_error, orphan_error};
 
 /// Length of a name: that of a queue's, less the `-failed` of its dead-letter queue.
 const NAME_MAX: usize = 57;
@@ -154,7 +154,7 @@ impl NewSubscription {
     }
 
     /// First delivers the keys that exist at its start, as puts. Members have the time of `keep`
-    /// for that. A member of 0.2.0 skips those of its partitions.
+    /// for that. Until then, a member of 0.2.0 ends with an error.
     pub fn with_snapshot(self) -> NewSubscription {
         NewSubscription { with_existing: true, ..self }
     }
@@ -385,7 +385,8 @@ impl Subscription {
             let cursors = vec![cursors::arc_of(number, after.0)];
             let existing = with_existing.then(v1::ExistingKeys::default);
             let record = v1::PartitionRecord { cursors, existing, ..Default::default() };
-            Operation::put(self.key(SubscriptionKey::Partition(number)), record.encode_to_vec())
+            let key = self.key(SubscriptionKey::Partition(number));
+            Operation::put(key, encode_partition(number, record))
         };
         Ok((0..PARTITIONS).map(put).collect())
     }

@@ -7,13 +7,12 @@ use std::time::Duration;
 use coracle_proto::feed_keys::{SUBSCRIPTIONS, SubscriptionKey, subscription_key};
 use coracle_proto::v1;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::letters;
 use super::partition::Partition;
-use super::shares::{Roster, Stored, orphan_error};
+use super::shares::{Roster, Stored, encode_partition, orphan_error};
 use super::state::{State, as_written};
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -414,7 +413,8 @@ impl Runner {
 
     fn put(&self, stored: &Stored) -> Operation {
         let key = self.key(SubscriptionKey::Partition(stored.number));
-        Operation::put(key, stored.record.encode_to_vec()).if_version(stored.lease)
+        let value = encode_partition(stored.number, stored.record.clone());
+        Operation::put(key, value).if_version(stored.lease)
     }
 
     fn key(&self, key: SubscriptionKey<'_>) -> Vec<u8> {

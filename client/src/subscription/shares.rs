@@ -6,9 +6,13 @@ use coracle_proto::feed_keys::{PARTITIONS, SubscriptionKey, parse_subscription_k
 use coracle_proto::v1;
 use prost::Message;
 
-use super::cursors::Cursors;
+use super::cursors::{Cursors, arc_of};
 use crate::answer::{KeyValue, Version};
 use crate::error::{Error, ErrorKind};
+
+/// The version of a surplus arc in each record with existing keys left. Members of 0.2.0 would skip
+/// those keys, and refuse such cursors instead. Nodes hold the lowest version, which it never is.
+const GUARD_VERSION: u64 = u64::MAX;
 
 /// The keys of one subscription at one version.
 pub(super) struct Roster {
@@ -49,7 +53,7 @@ impl Roster {
                 }
                 Some(SubscriptionKey::Member(id)) => members.extend([id.to_owned()]),
                 Some(SubscriptionKey::Partition(number)) => {
-                    let record = v1::PartitionRecord::decode(&entry.value[..]).unwrap_or_default();
+                    let record = decode_partition(&entry.value);
                     if let Some(cursors) = Cursors::from_wire(number, &record.cursors) {
                         partitions.push(Stored { number, record, cursors, lease: entry.version });
                     }
@@ -88,6 +92,21 @@ impl Roster {
     }
 }
 
+/// Returns the value of a partition's key.
+pub(super) fn encode_partition(number: u8, mut record: v1::PartitionRecord) -> Vec<u8> {
+    if record.existing.is_some() {
+        record.cursors.push(arc_of(number, GUARD_VERSION));
+    }
+    record.encode_to_vec()
+}
+
+/// Reverses [`encode_partition`]. Any other value gives a record without cursors.
+fn decode_partition(value: &[u8]) -> v1::PartitionRecord {
+    let mut record = v1::PartitionRecord::decode(value).unwrap_or_default();
+    record.cursors.retain(|arc| arc.version != GUARD_VERSION);
+    record
+}
+
 pub(super) fn missing_error(name: &str) -> Error {
     let message = format!("no subscription {name:?}: run `coracle subscription create` first");
     Error::unsent(ErrorKind::NotFound, message)
@@ -103,7 +122,6 @@ pub(super) fn orphan_error(kind: ErrorKind, name: &str, keyspace: &str) -> Error
 
 #[cfg(test)]
 mod tests {
-    use super::super::cursors::arc_of;
     use super::*;
 
     fn roster(members: usize, owner: &str) -> Roster {
@@ -118,6 +136,22 @@ mod tests {
             members: (0..members).map(|id| format!("{id:02}")).collect(),
             partitions: (0..PARTITIONS).map(stored).collect(),
             version: Version(1),
+        }
+    }
+
+    #[test]
+    fn only_a_member_that_knows_existing_keys_accepts_their_partition() {
+        for number in 0..PARTITIONS {
+            for existing in [None, Some(v1::ExistingKeys::default())] {
+                let cursors = vec![arc_of(number, 7)];
+                let record = v1::PartitionRecord { cursors, existing, ..Default::default() };
+                let value = encode_partition(number, record.clone());
+                assert_eq!(decode_partition(&value), record);
+                // What members and nodes of 0.2.0 read.
+                let arcs = v1::PartitionRecord::decode(&value[..]).unwrap().cursors;
+                assert_eq!(Cursors::from_wire(number, &arcs).is_none(), record.existing.is_some());
+                assert_eq!(arcs.iter().map(|arc| arc.version).min(), Some(7));
+            }
         }
     }
 
