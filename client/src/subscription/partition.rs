@@ -383,6 +383,10 @@ impl Partition {
 
     /// Returns the existing keys that are not acknowledged.
     fn existing_left(&self) -> Option<v1::ExistingKeys> {
+        // The scan may have failed on another shard, so a successor's watch need not find the gap.
+        if self.gap.is_some() {
+            return self.stored.record.existing.clone();
+        }
         let from_key = match (&self.existing, self.first()) {
             (Existing::Done, _) | (Existing::Scanned, None) => return None,
             (_, Some(open)) => open.change.key.clone(),

@@ -119,6 +119,17 @@ fn cursors_pass_a_gap_only_once_it_is_reported() {
     assert_eq!(partition.unsaved(false).unwrap().record.cursors, [arc_of(0, 9)]);
 }
 
+#[test]
+fn existing_keys_are_given_up_only_once_their_gap_is_reported() {
+    let (mut stored, now) = (partition().stored, Instant::now());
+    stored.record.existing = Some(v1::ExistingKeys::default());
+    let mut partition = Partition::new(stored, 0, Retries::default());
+    partition.skip_to(9);
+    assert!(partition.unsaved(true).unwrap().record.existing.is_some());
+    assert_eq!(partition.offer(now, (0, now), true), Some(Offer::Gap { after: 1, oldest: 9 }));
+    assert_eq!(partition.unsaved(true).unwrap().record.existing, None);
+}
+
 /// Acknowledges all changes, and returns how many of them waited for a stored attempt.
 fn drain(partition: &mut Partition, now: Instant) -> usize {
     let mut counted = 0;
