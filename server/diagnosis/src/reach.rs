@@ -103,11 +103,12 @@ fn undialable(view: &View<'_>, findings: &mut Findings) {
     }
 }
 
-/// Returns the later member that has the peer address of `node`.
+/// Returns the new member that runs at the peer address of `node`, and so replaces it.
 fn successor(view: &View<'_>, node: u64) -> Option<u64> {
     let old = view.members.get(&node)?;
     let mut later = view.members.range(node..);
-    later.find(|(_, new)| share_address(old, new)).map(|(id, _)| *id)
+    let is_new = |id: u64| view.status(id).is_some_and(|status| status.start_count == 1);
+    later.find(|(_, new)| share_address(old, new) && is_new(new.id)).map(|(id, _)| *id)
 }
 
 fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {

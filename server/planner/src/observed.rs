@@ -225,13 +225,22 @@ impl ObservedState {
     }
 
     /// Finds the nodes that a new one has replaced, as when a pod returns with an empty volume.
-    pub fn note_replaced(&mut self, map: &v1::ShardMap, now: Instant) {
+    ///
+    /// `is_new` tells whether a node is in its first start. One that has restarted may merely have
+    /// been handed the address, as when containers start in another order.
+    pub fn note_replaced(
+        &mut self,
+        map: &v1::ShardMap,
+        is_new: impl Fn(u64) -> bool,
+        now: Instant,
+    ) {
         let is_replaced = |old: &&v1::Node| {
             let succeeds = |new: &v1::Node| {
                 new.id > old.id
                     && new.join_nonce != 0
                     && new.peer_address == old.peer_address
                     && self.is_available(new.id)
+                    && is_new(new.id)
             };
             self.unreachable.contains_key(&old.id)
                 && !self.may_have_contact(old.id, now)

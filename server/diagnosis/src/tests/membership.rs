@@ -42,6 +42,8 @@ fn a_replaced_node_names_its_successor() {
     let finding = first(&snapshot);
     assert!(finding.evidence.ends_with("the new node n4 has its address"), "{finding:?}");
     assert!(finding.advice.starts_with("wait"), "{finding:?}");
+    status(&mut snapshot, 4).start_count = 2;
+    assert!(first(&snapshot).advice.starts_with("start n3"), "n4 has only changed its address");
 }
 
 #[test]

@@ -25,7 +25,10 @@ impl Controller {
             observed.nodes = Some((nodes, Instant::now()));
         }
         observed.prune(map);
-        observed.note_replaced(map, Instant::now());
+        let is_new = |node: u64| {
+            self.commands.known_nodes().iter().any(|it| it.node == node && it.start_count == 1)
+        };
+        observed.note_replaced(map, is_new, Instant::now());
         // Rediscover the leaders of these shards.
         for shard in std::mem::take(&mut observed.to_recheck) {
             state.last_turn.remove(&shard);
