@@ -122,8 +122,12 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
 }
 
 fn is_replaced(hub: &Hub, peer: &Peer) -> bool {
+    let peers = hub.peers();
+    let runs = |node: NodeId| {
+        peers.get(&node).and_then(|it| it.since_contact()).is_some_and(|age| age < REPLACED_AFTER)
+    };
     peer.since_contact().unwrap_or_else(|| peer.age()) >= REPLACED_AFTER
-        && hub.directory(|directory| directory.has_successor(peer.node))
+        && hub.directory(|directory| directory.has_successor(peer.node, runs))
 }
 
 /// Computes the exponential backoff between `BACKOFF_MIN` and `BACKOFF_MAX`. The jitter `jitter` keeps

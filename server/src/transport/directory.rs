@@ -142,11 +142,12 @@ impl Directory {
         self.nodes.values().map(|entry| &entry.known)
     }
 
-    /// Returns whether a later node, possibly this one, advertises the peer address of `node`.
-    pub(crate) fn has_successor(&self, node: NodeId) -> bool {
+    /// Returns whether a later node advertises the peer address of `node`, and is this one or runs.
+    pub(crate) fn has_successor(&self, node: NodeId, runs: impl Fn(NodeId) -> bool) -> bool {
         let Some(old) = self.get(node) else { return false };
-        let mut nodes = self.nodes().chain([&self.local]);
-        nodes.any(|new| new.node > old.node && new.peer_address == old.peer_address)
+        let succeeds =
+            |new: &KnownNode| new.node > old.node && new.peer_address == old.peer_address;
+        succeeds(&self.local) || self.nodes().any(|new| succeeds(new) && runs(NodeId(new.node)))
     }
 
     pub(crate) fn unjoined(&self, now: Instant) -> Vec<KnownNode> {
@@ -550,8 +551,10 @@ mod tests {
             |id, address: &str| KnownNode { peer_address: address.to_owned(), ..node(id, 1, id) };
         let known = [at(2, "a:1"), at(3, "n9:1"), at(4, "b:1"), at(5, "a:1")];
         directory.learn_all(&known, Instant::now(), &mut DirectoryChanges::default());
-        let found = [2, 3, 4, 5, 6].map(|id| directory.has_successor(NodeId(id)));
+        let found = [2, 3, 4, 5, 6].map(|id| directory.has_successor(NodeId(id), |_| true));
         assert_eq!(found, [true, true, false, false, false]);
+        let found = [2, 3].map(|id| directory.has_successor(NodeId(id), |_| false));
+        assert_eq!(found, [false, true], "n2 may be back at its address");
     }
 
     #[test]
