@@ -211,11 +211,9 @@ impl Controller {
         }
     }
 
-    /// Records the result of a round's access to the records. A node that is no longer the
-    /// controller has not failed.
+    /// Records the result of a round's access to the records.
     pub(super) fn note_round<T>(&self, task: &'static str, result: &Result<T, RecordsError>) {
-        let error = result.as_ref().err().filter(|it| !matches!(it, RecordsError::NotLeader));
-        self.rounds.record(task, &error.map_or(Ok(()), Err));
+        self.rounds.record(task, &round_result(result));
     }
 
     pub(super) async fn create_replica(&self, create: peer::CreateReplica) -> Result<(), String> {
@@ -561,6 +559,14 @@ fn pruned_nodes(map: &BTreeSet<u64>, peer: &[peer::KnownNode]) -> Vec<u64> {
     let last = map.last().copied().unwrap_or(0);
     let peer = peer.iter().map(|peer| peer.node);
     peer.filter(|node| *node != 0 && *node < last && !map.contains(node)).collect()
+}
+
+/// Judges a round's access to the records. A node that is no longer the controller has not failed.
+pub(super) fn round_result<T>(result: &Result<T, RecordsError>) -> Result<(), &RecordsError> {
+    match result {
+        Ok(_) | Err(RecordsError::NotLeader) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::round::Ask;
 use super::state::{AccessControl, ObservedAccess, quotas};
+use crate::controller::round_result;
 use crate::nodes::{leads_meta, members, serving_nodes};
 
 /// Interval between rounds.
@@ -57,9 +58,12 @@ impl AccessControl {
             let is_recent = |(at, known): &(Instant, Vec<NodeId>)| {
                 at.elapsed() < ROUND_INTERVAL && *known == nodes
             };
-            if !progress.round.as_ref().is_some_and(is_recent)
-                && let Ok((policy, _)) = self.records.load_policy().await
-            {
+            if progress.round.as_ref().is_some_and(is_recent) {
+                continue;
+            }
+            let loaded = self.records.load_policy().await;
+            self.rounds.record("read the access policy", &round_result(&loaded));
+            if let Ok((policy, _)) = loaded {
                 progress.round = Some((Instant::now(), nodes));
                 self.run_round(&policy, &mut progress).await;
             }
@@ -74,6 +78,7 @@ impl AccessControl {
         let keyspaces: Vec<u32> = quotas(&policy.limits).map(|(keyspace, _)| keyspace).collect();
         let ask = Ask::Demands(if estimates { keyspaces.clone() } else { Vec::new() });
         let mut nodes = self.access_round(policy, &ask).await;
+        self.note_access_round(&nodes);
         nodes.retain(|node| node.usage.error.is_empty());
         let highest = nodes.iter().filter_map(|node| node.usage.revision).max();
         if let Some(highest) = highest.filter(|highest| *highest > policy.revision) {
@@ -100,7 +105,9 @@ impl AccessControl {
             Ok(())
         };
         // After a failure, the next round tries again.
-        if let Ok(Ok(raised)) = self.records.change_policy(raise).await
+        let raised = self.records.change_policy(raise).await;
+        self.rounds.record("raise the revision of the access policy", &round_result(&raised));
+        if let Ok(Ok(raised)) = raised
             && raised.changed
         {
             tracing::warn!(

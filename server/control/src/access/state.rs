@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_proto::{peer, v1};
 use coracle_raft::host::Host;
 use coracle_server_base::net::Net;
+use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_security::access::Access;
 use coracle_server_security::jwt::Refresher;
@@ -28,6 +29,7 @@ pub struct AccessControl {
     pub(super) access: Arc<Access>,
     pub(super) net: Arc<dyn Net>,
     pub(super) exec: Arc<dyn Exec>,
+    pub(super) rounds: Arc<Rounds>,
     /// Cleared when this node loses meta leadership.
     pub(super) observed: Mutex<ObservedAccess>,
 }
@@ -43,6 +45,7 @@ impl AccessControl {
             access: parts.access.clone(),
             net: parts.net.clone(),
             exec: parts.exec.clone(),
+            rounds: parts.metrics.rounds.clone(),
             observed: Mutex::default(),
         }
     }

@@ -25,6 +25,9 @@ impl AccessControl {
         // The policy applies immediately, even if the disk is full or hangs.
         access.install(policy, nodes);
         let _ = tokio::time::timeout(DISK_WAIT, access.store()).await;
+        let is_stored = access.stored_revision() >= Some(access.policy().revision);
+        let written = is_stored.then_some(()).ok_or("its disk hangs, or its log says why");
+        self.rounds.record("store the access policy", &written);
         let usage = access.report(update.with_callers).encode_to_vec().into();
         if update.has_quotas {
             access.limits().set_over_quota(&update.over_quota);
