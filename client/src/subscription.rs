@@ -16,6 +16,7 @@ use coracle_proto::feed_keys::{
 };
 use coracle_proto::{formats, limits, v1};
 use prost::Message as _;
+use tokio::time::timeout;
 
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -24,6 +25,7 @@ use crate::queue::Retries;
 use crate::queue::store::{self, millis, time_ms};
 use crate::request::{Operation, version_zero_error};
 use crate::topology::ClusterMap;
+use crate::watch::{OnOutage, RawWatch};
 
 mod settings;
 mod letters;
@@ -47,6 +49,11 @@ const NAME_MAX: usize = 57;
 /// Shortest history of a subscribed keyspace. It keeps the changes until nodes have read the
 /// cursors, which they do every 10 s.
 const HISTORY_MIN: Duration = Duration::from_secs(60);
+
+/// Wait for a watch to reach all shards before a subscription is created.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Checks of that watch: as many as a node answers in this time.
+const ANNOUNCE_CHECKS_MAX: u64 = 8;
 
 /// A handle to a subscription. Cheap to clone.
 #[derive(Clone)]
@@ -199,6 +206,8 @@ impl Subscription {
             );
             return Err(Error::unsent(ErrorKind::TooLarge, message));
         }
+        // A caller that may not watch can still create.
+        let _ = timeout(ANNOUNCE_TIMEOUT, self.announce(&settings)).await;
         let mut operations = self.free_partitions(new.after, new.with_existing).await?;
         operations.push(Operation::put(key, settings.encode_to_vec()).if_absent());
         Ok(keyspace.batch(operations).await?.applied.is_some())
@@ -362,6 +371,25 @@ impl Subscription {
             return Err(Error::from_fault(coracle_proto::feed::log_off(keyspace), 0, false));
         }
         Ok(info.id)
+    }
+
+    /// Watches a new subscription's keys until all shards have answered. They then hold the history
+    /// through an outage that begins before the nodes have found the subscription.
+    async fn announce(&self, settings: &v1::SubscriptionRecord) -> Result<(), Error> {
+        let prefix = settings.prefix.clone();
+        let request = v1::WatchRequest { prefix, keys_only: true, check: 1, ..Default::default() };
+        let context = self.client.call_context(&settings.keyspace);
+        let mut watch = RawWatch::new(context, request, OnOutage::Fail);
+        loop {
+            let response = watch.next().await?;
+            if response.checked == 0 {
+                continue;
+            }
+            if response.unchecked.is_empty() || response.checked >= ANNOUNCE_CHECKS_MAX {
+                return Ok(());
+            }
+            watch.check(response.checked + 1);
+        }
     }
 
     /// Returns the puts that leave every partition without an owner, at `after` or the present.

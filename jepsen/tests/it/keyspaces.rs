@@ -111,6 +111,31 @@ fn a_keyspace_created_again_refuses_the_versions_of_its_predecessor() {
 }
 
 #[test]
+fn a_new_subscription_keeps_its_changes_through_an_outage_before_the_first_round() {
+    run(3, async |cluster| {
+        cluster.bootstrap().await.expect("a cluster");
+        let client = new_client(cluster, "operator").await;
+        let mailer = client.subscribe("mailer");
+        mailer.create(NewSubscription::new("default")).await.expect("created");
+        let start = mailer.info().await.expect("its cursor").acknowledged;
+        sleep(Duration::from_millis(100)).await;
+        (0..3).for_each(|at| cluster.crash(at, Down::Process, Loss::All));
+        sleep(Duration::from_secs(120)).await;
+        for at in 0..3 {
+            cluster.boot(at).await.expect("a restart");
+        }
+        // Right after the outage, and once the holds of watches have ended.
+        for wait_s in [0, 70] {
+            sleep(Duration::from_secs(wait_s)).await;
+            assert_writable(cluster).await;
+            let reader = new_client(cluster, "reader").await;
+            let keys = reader.keyspace("default").scan(..).at(start).stream();
+            keys.try_collect::<Vec<_>>().await.expect("every shard has the cursor's version");
+        }
+    });
+}
+
+#[test]
 fn a_new_subscription_guards_the_settings_of_its_keyspace_at_once() {
     run(3, async |cluster| {
         cluster.bootstrap().await.expect("a cluster");

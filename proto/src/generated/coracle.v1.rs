@@ -869,7 +869,8 @@ pub struct PartitionRecord {
     #[prost(message, optional, tag = "3")]
     pub attempts: ::core::option::Option<DeliveryAttempts>,
     /// Set until the partition's existing keys are acknowledged. The cursors stay at the version at
-    /// which the owner scans them.
+    /// which the owner scans them. They then end with one more arc, the whole partition at version
+    /// 2^64 - 1, so that members that ignore this field fail.
     #[prost(message, optional, tag = "4")]
     pub existing: ::core::option::Option<ExistingKeys>,
 }
@@ -6439,7 +6440,7 @@ pub struct Token {
     /// End of its validity in milliseconds since 1970; 0 for none.
     #[prost(uint64, tag = "4")]
     pub expires_at_ms: u64,
-    /// Time of creation, which the cluster sets.
+    /// Time of creation. The cluster sets it, unless it is in the past, as that of a restored token.
     #[prost(uint64, tag = "5")]
     pub created_at_ms: u64,
 }

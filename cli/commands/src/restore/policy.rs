@@ -165,20 +165,21 @@ fn missing(
             changes.push(Change::SetAudit(v1::AuditRule { keyspace: Some(scope), ..rule.clone() }));
         }
     }
+    // Before the limits, or each that names one of them would cause a warning.
+    if is_whole {
+        let is_new = |issuer: &&v1::Issuer| current.issuers.iter().all(|it| it.name != issuer.name);
+        changes.extend(issuers.iter().filter(is_new).cloned().map(Change::SetIssuer));
+        let is_new = |token: &&v1::Token| current.tokens.iter().all(|it| it.id != token.id);
+        changes.extend(tokens.iter().filter(is_new).cloned().map(Change::AddToken));
+    }
     for limit in limits {
         let Some(scope) = new_scope(&limit.keyspace) else { continue };
         if !current.limits.iter().any(|it| it.name == limit.name && is_live(&it.keyspace)) {
             changes.push(Change::SetLimit(v1::Limit { keyspace: Some(scope), ..limit.clone() }));
         }
     }
-    if is_whole {
-        let is_new = |issuer: &&v1::Issuer| current.issuers.iter().all(|it| it.name != issuer.name);
-        changes.extend(issuers.iter().filter(is_new).cloned().map(Change::SetIssuer));
-        let is_new = |token: &&v1::Token| current.tokens.iter().all(|it| it.id != token.id);
-        changes.extend(tokens.iter().filter(is_new).cloned().map(Change::AddToken));
-        if rank(backed_up.mode()) > rank(current.mode()) {
-            changes.push(Change::Mode(backed_up.mode));
-        }
+    if is_whole && rank(backed_up.mode()) > rank(current.mode()) {
+        changes.push(Change::Mode(backed_up.mode));
     }
     changes
 }

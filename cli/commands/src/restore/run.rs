@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_backup::layout;
 use coracle_client::admin::access::Erasure;
 use coracle_client::admin::{OperationId, RestoreStep, UpdateRestore};
 use coracle_client::{Client, Version};
@@ -26,7 +27,7 @@ use super::plan::{Mode, Plan};
 use super::policy::{self, Destination};
 use super::position::Position;
 use super::prepare::{Prepared, not_empty, probe};
-use super::retry::{Stop, call};
+use super::retry::{Stop, call, fetch};
 use super::subscriptions::Renumbering;
 use super::summary::{self, Stopped, Summary};
 use super::sweep::sweep;
@@ -239,8 +240,8 @@ impl<'a, C: Control> Run<'a, C> {
         self.plan.names().into_iter().map(target).collect()
     }
 
-    /// Records the first position, unless an earlier run has. Returns the refusal instead if a
-    /// keyspace got keys before it was closed.
+    /// Records the first position, unless an earlier run has. Returns the refusal instead if the
+    /// base was pruned before the restore began, or a keyspace got keys before it was closed.
     async fn start(&self, targets: &[Target]) -> Result<Option<Failure>, Stop> {
         if self.plan.options.mode == Mode::Closed && self.id.is_none() {
             // The keyspaces of this dry run may be missing or closed.
@@ -252,6 +253,14 @@ impl<'a, C: Control> Run<'a, C> {
         read.map_err(|error| Failure::call(format!("read keyspace {}", first.name), &error))?;
         if self.has_started.get() {
             return Ok(None);
+        }
+        // Pruning deletes the manifest first, and spares the base from now on.
+        let (bucket, name) = (self.plan.base.bucket(), layout::manifest(self.plan.base.folder()));
+        if fetch(|| bucket.size(&name)).await == Ok(None) {
+            let version = self.plan.version();
+            let what = format!("base {version} was just deleted: nothing was restored");
+            let next = format!("choose another one: coracle backup ls {}", bucket.url());
+            return Ok(Some(Failure::new(Exit::Precondition, what).next(next)));
         }
         for target in targets {
             let found = probe(&target.handle, &target.name).await?;

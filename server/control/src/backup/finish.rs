@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_backup::manifest::Manifest;
-use coracle_backup::prune::{Retention, prune, remove};
+use coracle_backup::prune::{Restores, Retention, prune, remove};
 use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use coracle_server_security::access::change::drop_deleted;
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +24,7 @@ use super::record::{Backups, Entry};
 use super::state::{BackupControl, Progress};
 use super::store::{StoredAttempt, planned_keyspaces};
 use crate::nodes::members;
+use crate::records::Records;
 
 /// First and longest pause after a failed put of a manifest. It doubles in between.
 const PUT_PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -176,7 +178,7 @@ impl BackupControl {
         let result = self.try_prune(entry, map.cluster_id()).await;
         let name = &entry.settings.name;
         if let Err(why) = &result {
-            tracing::warn!(backup = name, why, "failed to prune; trying again after the next base");
+            tracing::warn!(backup = name, why, "failed to prune; trying again later");
         }
         let after = entry.complete.as_ref().map_or(0, |job| job.id);
         let now_ms = self.records.now_ms();
@@ -195,13 +197,17 @@ impl BackupControl {
             return Err("the controller's clock is out of bounds: coracle doctor".to_owned());
         }
         let (bucket, keys) = (self.open_bucket(entry)?, self.uploader.keys());
-        remove_abandoned(&*bucket, entry, cluster_id).await.map_err(|error| error.to_string())?;
+        // A mere retry could remove the files of an attempt whose manifest may still arrive.
+        if entry.prune_due {
+            let removed = remove_abandoned(&*bucket, entry, cluster_id).await;
+            removed.map_err(|error| error.to_string())?;
+        }
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
         let retention = Retention { keep_ms, keep_monthly };
-        let began_ms = entry.complete.as_ref().map_or(0, |job| job.began_ms);
-        let used = self.records.bases_in_use(began_ms).await.map_err(|error| error.to_string())?;
-        let removed = prune(bucket, &keys, retention, Some(cluster_id), &used, now_ms, false).await;
-        let count = removed.map_err(|error| error.to_string())?.len();
+        let since_ms = entry.complete.as_ref().map_or(0, |job| job.began_ms);
+        let used = RecordedRestores { records: self.records.clone(), since_ms };
+        let pruning = prune(bucket, &keys, retention, Some(cluster_id), Some(&used), now_ms, false);
+        let count = pruning.await.map_err(|error| error.to_string())?.len();
         if count > 0 {
             tracing::info!(backup = entry.settings.name, count, "pruned bases");
         }
@@ -242,6 +248,24 @@ impl BackupControl {
     fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
         let opened = self.uploader.open(&entry.job.url);
         opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
+    }
+}
+
+/// The restores into this cluster that can continue, or that ended at or after `since_ms`.
+struct RecordedRestores {
+    records: Arc<Records>,
+    since_ms: u64,
+}
+
+impl Restores for RecordedRestores {
+    fn need(&self, version: u64) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            let used = self.records.bases_in_use(self.since_ms).await;
+            used.map(|used| used.contains(&version)).map_err(|error| Error::Unavailable {
+                object: "the record of restores".to_owned(),
+                why: error.to_string(),
+            })
+        })
     }
 }
 

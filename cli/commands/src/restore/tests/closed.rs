@@ -117,6 +117,18 @@ async fn a_missing_or_cut_file_is_found_before_anything_changes() {
 }
 
 #[tokio::test]
+async fn a_base_that_is_pruned_before_the_restore_begins_replaces_nothing() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(5, "a"));
+    fixture.put("users", "03", "b").await;
+    let prepared = fixture.prepare("--all --replace").await.unwrap();
+    fixture.buckets.remove(&fixture.manifest(1));
+    assert_eq!(fixture.execute(prepared).await.unwrap_err().exit, Exit::Precondition);
+    assert_eq!(fixture.last_step(), Some(RestoreStep::Abandon));
+    assert_eq!(fixture.contents("users").await["03"], "b");
+}
+
+#[tokio::test]
 async fn replacing_makes_a_keyspace_with_keys_equal_to_the_backup() {
     let fixture = Fixture::new().await;
     fixture.add_base(1, users(5, "a"));

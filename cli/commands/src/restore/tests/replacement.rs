@@ -60,10 +60,10 @@ async fn the_whole_policy_comes_with_all_keyspaces_and_a_part_with_one() {
     let whole = [
         Change::RevokeKey(revoked("bob")),
         Change::SetAudit(audit(scope(0, "users"))),
-        Change::SetLimit(limit("all", scope(0, "*"))),
-        Change::SetLimit(limit("own", scope(0, "users"))),
         Change::SetIssuer(issuer()),
         Change::AddToken(token("a")),
+        Change::SetLimit(limit("all", scope(0, "*"))),
+        Change::SetLimit(limit("own", scope(0, "users"))),
         Change::Mode(AccessMode::Enforced.into()),
     ];
     assert_eq!(fixture.changes.take(), whole);
