@@ -246,7 +246,7 @@ fn largest_entry_crosses_thin_links() {
         let put = |number: usize| Operation::put(format!("e/{number}"), value.clone());
         let puts = || (0..BATCH_BYTES_MAX / VALUE_BYTES_MAX).map(put);
         let written = retry_overloaded(|| large.batch(puts()).timeout(TRANSFER_TIMEOUT)).await;
-        written.unwrap_or_else(|error| panic!("the batch: {error}"));
+        let _ = written.unwrap_or_else(|error| panic!("the batch: {error}"));
         it.say("the batch is acknowledged");
         it.assert_serves(2).await;
         let newest = (0..3).map(|at| it.applied(at)).max().expect("three nodes");

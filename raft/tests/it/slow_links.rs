@@ -1,5 +1,7 @@
 //! Tests which leaders resign when the transport reports slow links.
 
+#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

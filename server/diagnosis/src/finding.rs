@@ -20,6 +20,7 @@ pub(super) const CLUSTER: u64 = 0;
 const TEXT_MAX: usize = 1_000;
 
 /// Returns the problems that can cause `problem`, the likeliest first. The relation has no cycle.
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(super) fn causes(problem: Problem) -> &'static [Problem] {
     match problem {
         QuorumLost | UnderReplicated => {

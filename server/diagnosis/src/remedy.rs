@@ -20,6 +20,7 @@ pub const COMMAND_EXAMPLES: &[&str] = &[
 ];
 
 /// Builds the finding of a node's problem, with its remedy.
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &str) -> Draft {
     let draft = Draft::new(problem, node, evidence);
     let advice = match problem {
