@@ -131,6 +131,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's messages reach other nodes late or never."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#network_slow"
+      - alert: CoracleAddressUnreachable
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="address_unreachable"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: address_unreachable
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node runs, but the others cannot dial the peer address that it advertises."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#address_unreachable"
       - alert: CoracleOldCopy
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="old_copy"}[2m])) > 0
         for: 3m
@@ -275,6 +284,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}An operation has been blocked or failing for a long time."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#operation_stuck"
+      - alert: CoracleRoundFailing
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="round_failing"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: round_failing
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's background work fails every time."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#round_failing"
       - alert: CoracleCapacityLow
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="capacity_low"}[2m])) > 0
         for: 30m
@@ -284,6 +302,24 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster lacks the disk space or processors to do without one node."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#capacity_low"
+      - alert: CoracleZoneToleranceLost
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="zone_tolerance_lost"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: zone_tolerance_lost
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster has several zones, but shards would lose their quorum with one of them."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#zone_tolerance_lost"
+      - alert: CoracleNodeUnused
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="node_unused"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: node_unused
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node that has left the cluster is running."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#node_unused"
       - alert: CoracleSettingsDiffer
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="settings_differ"}[2m])) > 0
         for: 10m
@@ -336,7 +372,7 @@ groups:
           severity: warning
           problem: insecure
         annotations:
-          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node accepts plain text although access control is enforced."
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Others can pose as a node, in plain text or with a certificate from a client CA."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#insecure"
       - alert: CoracleAuditEventsLost
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="audit_lost"}[2m])) > 0
@@ -365,6 +401,24 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A scheduled backup has passed no verification for two weeks."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_unverified"
+      - alert: CoracleBackupPartial
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="backup_partial"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: backup_partial
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The latest base of a scheduled backup lacks a keyspace whose restore was unfinished."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_partial"
+      - alert: CoracleRestorePaused
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="restore_paused"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: restore_paused
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A restore is unfinished, and no client runs it."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#restore_paused"
       - alert: CoracleSubscriptionLate
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="subscription_late"}[2m])) > 0
         for: 5m
@@ -383,3 +437,30 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A subscription has lost changes that its members had not acknowledged."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#subscription_gap"
+      - alert: CoracleSubscriptionNotHeld
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="subscription_not_held"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: subscription_not_held
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A subscription's keyspace is gone, or the nodes cannot read its cursors."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#subscription_not_held"
+      - alert: CoracleDeadLetters
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="dead_letters"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: dead_letters
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A subscription has changes that used up their attempts."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#dead_letters"
+      - alert: CoracleDeadTasks
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="dead_tasks"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: dead_tasks
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A queue has tasks that used up their attempts."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#dead_tasks"
