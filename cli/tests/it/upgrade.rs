@@ -216,7 +216,12 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     node.run(&["put", "before", "1"]);
     let status = json(&["upgrade", "status"]);
     assert!(status["activeVersion"] == 1 && status["canFinalize"] == true, "{status}");
-    assert!(has_hint());
+    // `status` dials the address in the map, which learns the node's new port a moment later.
+    let began = Instant::now();
+    while !has_hint() {
+        assert!(began.elapsed() < TIMEOUT, "{:?}", node.attempt(&["status"]));
+        std::thread::sleep(Duration::from_millis(100));
+    }
     let watch = ["watch", "--prefix", "before", "--with-snapshot", "--limit", "2"];
     let refused = node.attempt(&watch);
     assert!(text(&refused.stderr).contains("coracle upgrade finalize"), "{refused:?}");

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME,
+    DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::HybridTime;
@@ -58,8 +58,12 @@ impl Controller {
             Ok(request) => request,
             Err(error) => return refused(format!("not a request: {error}")),
         };
-        // A client's keys in a new keyspace would block the restore.
-        if self.map.current().is_some_and(|map| map.awaits_restore()) {
+        // A client's keys in a new keyspace would block the restore. The cached map may lag.
+        let records = match self.records.load().await {
+            Ok(records) => records,
+            Err(error) => return self.reply(Err(error)),
+        };
+        if ShardMap::from_proto(&records.map).is_ok_and(|map| map.awaits_restore()) {
             let why = "the cluster is closed until its restore: run `coracle restore`, or `coracle \
                        keyspace open default` to use it empty";
             return crate::reply::refused_for(Reason::KeyspaceClosed, why);
