@@ -362,6 +362,11 @@ impl Retention {
             };
             let lag_ms = HybridTime(found.version).ms().saturating_sub(HybridTime(*lowest).ms());
             let keep_ms = settings.keep_ms.min(KEEP_MS_MAX);
+            // Only the keyspace's own history is left then, so say it before that ends.
+            if lag_ms > keyspace.history_ms / 2 && (self.is_short_of_space)(shard.id) {
+                let why = format!("subscription {name} keeps no changes: a disk is short of space");
+                report.unheld.push((shard.id, why));
+            }
             let has_gap = lag_ms > keep_ms.max(keyspace.history_ms)
                 || self.is_gone(keyspace, *lowest)
                 || self.was_unlogged(shard, keyspace, *lowest, deadline).await;

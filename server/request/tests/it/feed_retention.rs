@@ -87,6 +87,23 @@ fn retention(node: &Node, is_short_of_space: bool) -> Arc<Retention> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lack_of_space_is_reported_before_it_costs_changes() {
+    let (nodes, _) = subscribed().await;
+    let both = [retention(&nodes.one, true), retention(&nodes.two, true)];
+    let unheld = async || {
+        for retention in &both {
+            retention.round().await.unwrap();
+        }
+        both.iter().flat_map(|retention| retention.unheld()).collect::<Vec<_>>()
+    };
+    assert_eq!(unheld().await, [""; 0]);
+    nodes.clock.advance(MINUTE * 3 / 4);
+    write(&nodes.one, 1, "a").await;
+    assert_eq!(unheld().await, ["subscription mailer keeps no changes: a disk is short of space"]);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn history_waits_for_a_subscription_until_its_keep_ends() {
     let (nodes, cursor) = subscribed().await;
     let both = [retention(&nodes.one, false), retention(&nodes.two, false)];
