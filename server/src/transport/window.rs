@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::message::ENVELOPE_BYTES;
 
-/// Delay that one connection may add to its link. A heartbeat must pass the queues of several.
+/// Delay that one connection may add to its link. A heartbeat must pass the queues of several. A
+/// long route gets a quarter of its round trip, if that is more, or its jitter would be a queue.
 const QUEUE_TARGET: Duration = Duration::from_millis(40);
 /// Smallest window: about [`QUEUE_TARGET`] at 1 Mbit/s.
 const LIMIT_MIN: u64 = 4 << 10;
@@ -22,10 +23,12 @@ const LIMIT_FIRST: u64 = 8 << 10;
 const BUDGET_MIN: usize = 1400;
 /// Envelopes that fill a window, so that the link stays busy while a receipt returns.
 const ENVELOPES: u64 = 4;
-/// Time for which a measurement holds. The link may have become slower since.
+/// Time for which a measurement holds, beyond two round trips. The link may have become slower.
 const MEMORY: Duration = Duration::from_secs(2);
 /// Seconds between two drains of a congested connection. Each costs a round trip, and one per probe.
 const DRAIN_PERIOD_SECS: u64 = 4;
+/// Round trips between two drains, at least, so that they cost a long route a quarter at most.
+const DRAIN_ROUND_TRIPS: u32 = 4 * (1 + PROBES as u32);
 /// Small envelopes that follow a drain one by one. The first may still wait behind other connections.
 const PROBES: u8 = 3;
 /// Period over which the rate is measured. A shorter congestion is a burst.
@@ -64,6 +67,7 @@ pub(super) struct Window {
     period: u64,
     /// Those of the [`PROBES`] that are still to be sent.
     probes: u8,
+    drained_at: Option<Instant>,
     limit: u64,
     /// When a measurement last set `limit`.
     limit_at: Instant,
@@ -85,6 +89,7 @@ impl Window {
             origin,
             period: 0,
             probes: 0,
+            drained_at: None,
             limit: LIMIT_FIRST,
             limit_at: origin,
             sent: 0,
@@ -101,7 +106,8 @@ impl Window {
     pub(super) fn budget(&mut self, now: Instant) -> Option<usize> {
         let drains = self.drains(now);
         if self.marks.is_empty() {
-            if self.backlog.is_none() && self.last_mark.is_some_and(|(at, _)| now >= at + MEMORY) {
+            if self.backlog.is_none() && self.last_mark.is_some_and(|(at, _)| self.is_old(at, now))
+            {
                 (self.limit, self.received) = (LIMIT_FIRST, self.sent);
             }
             if drains {
@@ -143,12 +149,13 @@ impl Window {
         let elapsed = now - mark.sent_at;
         self.round_trip = if mark.remeasures { elapsed } else { self.round_trip.min(elapsed) };
         let queue = elapsed - self.round_trip;
-        let fitting = fitting_limit(mark.in_transit, self.round_trip, queue);
+        let target = QUEUE_TARGET.max(self.round_trip / 4);
+        let fitting = fitting_limit(mark.in_transit, self.round_trip, queue, target);
         // Without a long queue, a low result shows only that there was little to send.
-        if fitting >= self.limit || queue > QUEUE_TARGET || now >= self.limit_at + MEMORY {
+        if fitting >= self.limit || queue > target || self.is_old(self.limit_at, now) {
             (self.limit, self.limit_at) = (fitting, now);
         }
-        if queue > QUEUE_TARGET / 2 {
+        if queue > target / 2 {
             self.queue_at = Some(now);
         }
         // Steady traffic on a long route always has a mark in transit.
@@ -196,12 +203,19 @@ impl Window {
     fn drains(&mut self, now: Instant) -> bool {
         let period = (now - self.origin).as_secs() / DRAIN_PERIOD_SECS;
         let begins = std::mem::replace(&mut self.period, period) < period;
+        let pause = self.round_trip.saturating_mul(DRAIN_ROUND_TRIPS);
+        let is_due = begins && self.drained_at.is_none_or(|at| now - at >= pause);
         if self.backlog.is_none() {
             self.probes = 0;
-        } else if begins && self.has_queue(now) {
-            self.probes = PROBES;
+        } else if is_due && self.probes == 0 && self.has_queue(now) {
+            (self.probes, self.drained_at) = (PROBES, Some(now));
         }
         self.probes > 0
+    }
+
+    /// Returns whether a measurement from `at` no longer holds.
+    fn is_old(&self, at: Instant, now: Instant) -> bool {
+        now - at >= self.round_trip.saturating_mul(2).saturating_add(MEMORY)
     }
 
     fn has_queue(&self, now: Instant) -> bool {
@@ -214,13 +228,13 @@ impl Window {
     }
 }
 
-/// Computes the window that causes a queue of [`QUEUE_TARGET`], given that `in_transit` bytes caused
-/// one of `queue`.
-fn fitting_limit(in_transit: u64, round_trip: Duration, queue: Duration) -> u64 {
+/// Computes the window that causes a queue of `target`, given that `in_transit` bytes caused one of
+/// `queue`.
+fn fitting_limit(in_transit: u64, round_trip: Duration, queue: Duration, target: Duration) -> u64 {
     let elapsed = (round_trip + queue).max(Duration::from_micros(1));
-    let gain = (round_trip + QUEUE_TARGET).div_duration_f64(elapsed);
+    let gain = (round_trip + target).div_duration_f64(elapsed);
     // A long route must fill in few round trips, and a shaper passes a first burst at any rate.
-    let gain_min = if queue < QUEUE_TARGET / 4 { 2.0 } else { 0.0 };
+    let gain_min = if queue < target / 4 { 2.0 } else { 0.0 };
     ((in_transit as f64 * gain.clamp(gain_min, 4.0)) as u64).max(LIMIT_MIN)
 }
 
@@ -286,6 +300,17 @@ mod tests {
             window.record_receipt(false, now);
             assert_eq!(window.congested_rate(now), None, "step {step}");
         }
+    }
+
+    #[test]
+    fn window_fills_a_route_that_takes_seconds() {
+        let mut path = Path::new();
+        path.run(1_250_000, 1);
+        for _ in 0..4 {
+            path.run(1_250_000, 2_000);
+        }
+        let (used, _) = path.run(1_250_000, 2_000);
+        assert!(used > 0.3, "{used}");
     }
 
     #[test]

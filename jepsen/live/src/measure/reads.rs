@@ -42,6 +42,7 @@ async fn check_with_lag(opts: &Options) -> Result<bool, String> {
     cluster.delay_node(opts.delay()).await?;
     // Wait until all traffic in flight has the full delay.
     tokio::time::sleep(2 * opts.delay()).await;
+    await_steady_lag(opts, &cluster, &ticker).await?;
     let terms = cluster.terms().await?;
     let mut passed = lag(opts, &cluster, &ticker).await?;
     passed &= reads_sessions::check(opts, &cluster, &proxies, &ticker).await?;
@@ -56,6 +57,26 @@ async fn check_with_lag(opts: &Options) -> Result<bool, String> {
     println!("elections meanwhile: {elections}");
     ticker.stop().await;
     Ok(passed)
+}
+
+/// Waits until the leader's window fits the longer route, which takes some round trips. The lag is
+/// then little more than the delay.
+async fn await_steady_lag(
+    opts: &Options,
+    cluster: &Cluster,
+    ticker: &Ticker,
+) -> Result<(), String> {
+    let deadline = tokio::time::Instant::now() + 40 * opts.delay();
+    loop {
+        let lag = Quantiles::of(&reads_bounded::ages(cluster, ticker).await?);
+        if lag.p50 <= 2 * opts.delay() {
+            return Ok(());
+        }
+        if tokio::time::Instant::now() >= deadline {
+            return Err(format!("n{} does not keep up over the delayed link: {lag}", LAGGING + 1));
+        }
+        tokio::time::sleep(opts.delay()).await;
+    }
 }
 
 /// Measures the follower's lag with unbounded stale reads, and returns whether it is large enough

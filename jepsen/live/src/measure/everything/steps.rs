@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_client::ErrorKind;
+use futures_util::future::try_join_all;
 use rand::RngExt;
 
 use super::refusals::Request::{Put, Watch};
@@ -15,9 +16,10 @@ use crate::measure::testbed::until;
 
 /// The keyspace that is above its quota.
 const FULL: &str = "full";
-/// Its quota, and its size in bytes that do not compress.
+/// Its quota, and its contents, which do not compress.
 const QUOTA: &str = "16KiB";
-const FULL_BYTES: usize = 256 << 10;
+const FULL_KEYS: usize = 2_048;
+const VALUE_BYTES: usize = 128;
 /// The certificate whose only grant is on [`ORDERS`].
 const TENANT: &str = "tenant";
 /// Deadline for a restarted node to allow the next restart.
@@ -45,9 +47,13 @@ pub(super) async fn switch_on(testbed: &mut Testbed) -> Result<(), String> {
 async fn exceed_quota(testbed: &mut Testbed) -> Result<(), String> {
     testbed.operator.run(&format!("keyspace create {FULL}")).await?;
     testbed.grant(APP, FULL).await?;
-    let ballast: Vec<u8> = (0..FULL_BYTES).map(|_| rand::rng().random()).collect();
-    let written = testbed.client(APP)?.keyspace(FULL).put("ballast", ballast).await;
-    written.map_err(|error| format!("fill {FULL}: {error}"))?;
+    let full = testbed.client(APP)?.keyspace(FULL);
+    // Many small values, because the estimate counts unflushed ones by their store's average size.
+    let puts = (0..FULL_KEYS).map(|number| {
+        let value: Vec<u8> = (0..VALUE_BYTES).map(|_| rand::rng().random()).collect();
+        full.put(format!("ballast-{number}"), value).into_future()
+    });
+    try_join_all(puts).await.map_err(|error| format!("fill {FULL}: {error}"))?;
     testbed.operator.run(&format!("limit set small --keyspace {FULL} --stored {QUOTA}")).await?;
     expect(testbed, "a write above the quota", APP, Put(FULL), ErrorKind::QuotaExceeded);
     Ok(())

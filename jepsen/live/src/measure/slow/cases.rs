@@ -36,7 +36,7 @@ pub(super) struct Case {
     pub(super) about: &'static str,
     /// Extra server settings, as `key=value`.
     pub(super) settings: &'static [&'static str],
-    /// The problem that `doctor` must list first at some time, if any.
+    /// The problem that `doctor` must list first at some time, if any. " or " separates alternatives.
     pub(super) cause: Option<&'static str>,
     /// The longest time without an acknowledged write.
     pub(super) gap_max: Duration,
@@ -110,7 +110,8 @@ pub(super) const CASES: &[Case] = &[
     Case {
         name: "starved",
         about: "every node has a tenth of a core",
-        cause: Some("cpu_starved"),
+        // On a fast machine, the load stays just below the limit.
+        cause: Some("cpu_starved or capacity_low"),
         gap_max: Duration::from_secs(30),
         steps: |testbed| Box::pin(async move { testbed.limit_cpu(&ALL, CPU_SHARE) }),
         ..SYNCS_OF_ONE
