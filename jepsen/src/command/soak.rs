@@ -135,10 +135,12 @@ impl Soak {
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
         let limit = if clock == Clock::Real { REAL_TIME_MAX } else { VIRTUAL_TIME_MAX };
+        // Once, because the path ends in " (deleted)" after a build has replaced the program.
+        let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
         let mut rows = Vec::new();
         for part in self.selected().filter(|part| part.clock == clock) {
             let (start, log) = (Instant::now(), dir.join(format!("{}.log", part.name)));
-            let verdict = match self.start(part, dir, &log) {
+            let verdict = match self.start(&program, part, dir, &log) {
                 Ok(mut child) => {
                     let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
                     let verdict = tokio::select! {
@@ -171,8 +173,7 @@ impl Soak {
     }
 
     /// Starts a part in a process group of its own, which `stop` can end as a whole.
-    fn start(&self, part: &Part, dir: &Path, log: &Path) -> Result<Child, String> {
-        let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
+    fn start(&self, program: &Path, part: &Part, dir: &Path, log: &Path) -> Result<Child, String> {
         let niceness = if part.clock == Clock::Real { "0" } else { "19" };
         let mut command = Command::new("nice");
         command.args(["-n", niceness]).arg(program);
