@@ -45,6 +45,8 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let duration = Duration::from_secs_f64(opts.minutes * 60.0);
     let cluster = Cluster::start(opts.program.as_deref(), opts.nodes).await?;
     let client = cluster.client().clone();
+    // A transfer that balances the load would count as an election.
+    super::moves::disable_balancer(&client).await?;
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let shards = map.shards.len().saturating_sub(1).max(1);
     let per_shard = (opts.writers as usize).div_ceil(shards);
