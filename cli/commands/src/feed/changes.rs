@@ -14,7 +14,7 @@ use crate::encoding::{self, Text};
 use crate::failure::Failure;
 use crate::output::{Output, timestamp};
 
-/// Silence after which the user is told. Even a quiet watch gets resolved versions.
+/// Time without a response after which the command warns. An idle watch still gets resolved versions.
 const SILENCE_MAX: Duration = RESOLVED_INTERVAL.saturating_add(Duration::from_secs(5));
 
 #[derive(Default, Serialize)]

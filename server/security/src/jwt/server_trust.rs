@@ -13,8 +13,8 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 pub(super) struct ServerTrust {
     roots: RootCertStore,
     /// Certificates that the server may present as its own. `openssl req -x509` marks its result as
-    /// a CA, which rustls refuses for a server. Their names do not matter, because whoever has the
-    /// key of a trusted CA can sign any name.
+    /// a CA, which rustls refuses for a server. Host names are not checked, because the private key
+    /// of a trusted CA can sign any name.
     pinned: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }

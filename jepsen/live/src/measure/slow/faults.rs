@@ -125,7 +125,7 @@ impl Testbed {
         options.read(true).write(true).custom_flags(OFlags::NONBLOCK.bits() as i32);
         let mut pipe = options.open(&log).map_err(failed)?;
         self.cluster.restart(at)?;
-        // The node keeps the pipe open, and whoever reads the log must not wait for it.
+        // The node keeps the pipe open. Restore the log file, or the harness would block reading it.
         fs::rename(&aside, &log).map_err(failed)?;
         moves::caught_up(&mut self.cluster, at).await?;
         self.cluster.lead_all(at).await?;
