@@ -44,6 +44,9 @@ mod response;
 /// finishes its fastest request well within it.
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
 
+/// Size up to which a late write is retried through another replica: half a second at 1 Mbit/s.
+const DETOUR_BYTES_MAX: usize = 64 << 10;
+
 /// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -497,7 +500,7 @@ impl<'a> RetryLoop<'a> {
         }
         let now = Instant::now();
         let retry_after_ms = failed.fault.retry_after_ms;
-        let step = decide(&AttemptInfo {
+        let mut step = decide(&AttemptInfo {
             failure: failed.failure,
             backoffs: self.backoffs,
             fast_retries: self.fast_retries,
@@ -507,6 +510,9 @@ impl<'a> RetryLoop<'a> {
             remaining: self.deadline.saturating_duration_since(now),
             jitter: self.driver.watcher.random(),
         });
+        if step.decision == Decision::OtherReplica && self.stays_with_leader(route, &failed) {
+            step.decision = Decision::KnownLeader;
+        }
         tracing::debug!(
             shard = route.shard.0,
             node = failed.node.map(|node| node.0),
@@ -529,6 +535,18 @@ impl<'a> RetryLoop<'a> {
         self.prepare_retry(route, &failed, step.decision).await;
         self.last_error = Some(failed);
         Ok(())
+    }
+
+    /// Returns whether a large write has merely outlasted an attempt on the leader. Another replica
+    /// would forward all of it again, over the links that the first attempt is waiting for. A leader
+    /// that has fallen silent is avoided anyway.
+    fn stays_with_leader(&self, route: &Route, failed: &AttemptError) -> bool {
+        let is_late =
+            failed.failure == Failure::TimedOut || failed.fault.reason == Reason::OutcomeUnknown;
+        is_late
+            && failed.node == route.leader.node
+            && self.is_write
+            && self.call.operation.encoded_len() > DETOUR_BYTES_MAX
     }
 
     /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That
