@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::entity::successor;
 use coracle_proto::feed_keys::QUEUES;
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{Epoch, KeyspaceId, Shard, ShardId};
 use coracle_proto::v1;
 use coracle_storage_env::exec::Exec;
@@ -27,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const WAIT_FACTOR: u32 = 20;
 /// Longest wait between rounds, since a round may have waited for a shard rather than worked.
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// Time for one shard. Beyond it the figures cover only the keys read so far.
+/// Time for one shard. Beyond it the count fails.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Waiting tasks of a queue that are counted, and likewise dead ones: about 0.1 s of reading. The
 /// rest is skipped.
@@ -120,6 +121,7 @@ impl Queues {
         let led: Vec<ShardId> =
             self.peers.leader.led_groups().iter().map(|group| group.shard()).collect();
         self.shards.lock().retain(|shard, _| led.contains(shard));
+        let mut result = Ok(());
         for id in led {
             let Some(shard) = map.shard(id) else { continue };
             let of = (keyspace, shard.epoch);
@@ -130,9 +132,19 @@ impl Queues {
                     continue;
                 }
             }
-            let (version, queues) = self.count(shard).await;
-            self.shards.lock().insert(id, Counted { of, version, queues });
+            let mut counter = Counter::default();
+            let counted = self.count(shard, &mut counter).await;
+            let mut shards = self.shards.lock();
+            let mut queues = counter.queues;
+            if let Err(fault) = &counted {
+                result = Err(format!("shard {id}: {}", fault.reason.as_str()));
+                if let Some(last) = shards.remove(&id).filter(|last| last.of == of) {
+                    keep_unread(&mut queues, last.queues);
+                }
+            }
+            shards.insert(id, Counted { of, version: counted.ok(), queues });
         }
+        self.peers.router().metrics().rounds.record("count the tasks of queues", &result);
     }
 
     async fn run(self: Arc<Self>, stop: CancellationToken) {
@@ -148,10 +160,10 @@ impl Queues {
         let _: Option<()> = stop.run_until_cancelled(rounds).await;
     }
 
-    /// Returns the queues of a shard, and a version up to which they include all changes.
-    async fn count(&self, shard: &Shard) -> (Option<u64>, BTreeMap<String, Tally>) {
+    /// Counts the queues of a shard, and returns a version up to which they include all changes.
+    async fn count(&self, shard: &Shard, counter: &mut Counter) -> Result<u64, Fault> {
         let (router, ctx) = (self.peers.router(), RequestContext::internal(SHARD_TIMEOUT));
-        let (mut counter, mut first_version) = (Counter::default(), None);
+        let mut first_version = None;
         loop {
             let request = v1::ScanRequest {
                 keyspace: QUEUES.to_owned(),
@@ -161,17 +173,24 @@ impl Queues {
                 ..Default::default()
             };
             let visited = walk::visit(router, request, ctx, |task| counter.add(&task.key)).await;
-            let (version, is_whole) = match visited {
-                Ok(visited) => visited,
-                Err(fault) => {
-                    tracing::debug!(shard = %shard.id, %fault, "cannot count the tasks of queues");
-                    return (None, counter.queues);
-                }
-            };
-            first_version = first_version.or(Some(version));
+            let (version, is_whole) = visited?;
+            let version = *first_version.get_or_insert(version);
             if is_whole || counter.queues.len() >= QUEUES_MAX {
-                return (first_version, counter.queues);
+                return Ok(version);
             }
+        }
+    }
+}
+
+/// Completes a count that broke off with the last one, so that a failure hides no dead task. No
+/// figure falls until a count is whole.
+fn keep_unread(queues: &mut BTreeMap<String, Tally>, last: BTreeMap<String, Tally>) {
+    for (name, old) in last {
+        if let Some(new) = queues.get_mut(&name) {
+            (new.tasks, new.dead) = (new.tasks.max(old.tasks), new.dead.max(old.dead));
+            new.first_due_ms = new.first_due_ms.or(old.first_due_ms);
+        } else if queues.len() < QUEUES_MAX {
+            queues.insert(name, old);
         }
     }
 }
@@ -221,6 +240,18 @@ fn section_end(key: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_count_hides_no_dead_task() {
+        let count = |keys: &[&str]| {
+            let mut counter = Counter::default();
+            assert!(keys.iter().all(|key| counter.add(key.as_bytes()).is_continue()));
+            counter.queues
+        };
+        let mut partial = count(&["a/dead/1", "a/dead/2", "b/created"]);
+        keep_unread(&mut partial, count(&["a/dead/1", "b/dead/1", "c/dead/1"]));
+        assert_eq!(partial.values().map(|tally| tally.dead).collect::<Vec<_>>(), [2, 1, 1]);
+    }
 
     #[test]
     fn a_long_section_is_skipped_up_to_the_next() {
