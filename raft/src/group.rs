@@ -269,6 +269,12 @@ impl Group {
         self.reads.linearizable(deadline, read).await
     }
 
+    /// Asks the leader what is committed, and returns whether this replica still lacks some of it
+    /// after `patience`, which must exceed a second. It is false if no leader answers.
+    pub async fn stays_behind(&self, patience: Duration) -> bool {
+        self.reads.stays_behind(patience).await
+    }
+
     /// Like [`Group::read`], but tries a cached read first; for the newest versions of a few keys.
     /// On a cache miss the reader returns an error, which `read` must propagate, and `read` runs
     /// again on a full view. The cached attempt blocks the group's other reads.

@@ -300,6 +300,17 @@ impl ReadBatcher {
         })
     }
 
+    /// Returns whether the leader has committed entries that this replica does not apply within
+    /// `patience`. Without a leader that answers, nothing is known to be missing.
+    pub(crate) async fn stays_behind(&self, patience: Duration) -> bool {
+        let deadline = Instant::now() + patience;
+        if self.linearizable(deadline, |_| ()).await != Err(GroupError::TooStale) {
+            return false;
+        }
+        let Some((index, _)) = *self.lag.lock() else { return false };
+        tokio::time::timeout_at(deadline, self.state.wait_for_index(index)).await.is_err()
+    }
+
     /// Handles a peer's read index request.
     pub(crate) async fn read_index_for_peer(&self) -> PeerResponse {
         match self.request(ReadItem::IndexForPeer).await {

@@ -85,6 +85,22 @@ async fn follower_read_waits_for_acknowledged_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_notices_that_it_stays_behind() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "old").await;
+    let (id, follower) = cluster.follower().await;
+    cluster.net.held.lock().insert(id);
+    cluster.put("k0", "new").await;
+    let until = soon(20_000);
+    while !follower.stays_behind(Duration::from_millis(1_500)).await {
+        assert!(Instant::now() < until, "the follower lacks an entry");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    cluster.net.held.lock().clear();
+    assert!(!follower.stays_behind(Duration::from_secs(20)).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deposed_leader_returns_no_read_index() {
     let mut cluster = TestCluster::of(5).await;
     cluster.put("k0", "old").await;

@@ -1,4 +1,5 @@
-//! Waits for a restarted node's replicas to catch up, and reports the progress.
+//! Waits for a restarted node's replicas to catch up, and reports the progress. Later it looks
+//! for voters that have fallen behind, but only while somebody asks.
 //!
 //! `admission` decides which requests are rejected meanwhile.
 
@@ -11,7 +12,8 @@ use coracle_raft::group::Group;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
 use coracle_server_request::admission::Admission;
-use tokio::sync::watch;
+use futures_util::future::join_all;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -24,19 +26,26 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which the node reports ready regardless. One shard without a quorum must not hide the
 /// node's other shards from clients that use only ready nodes.
 pub(crate) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// Time within which a voter must apply what is committed. Under full load it takes under a second.
+const LAG_MAX: Duration = Duration::from_secs(10);
+/// Shortest wait between searches for such voters, which cost each follower one request.
+const LAG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Numbers of replicas still catching up after a restart.
 pub(crate) struct CatchUp {
     /// Those that readiness waits for: none after [`CATCH_UP_MAX`].
     remaining: watch::Sender<usize>,
-    /// All of them, however long they take.
+    /// All of them, however long they take. Later, the voters that have fallen behind.
     behind: AtomicUsize,
+    /// Requests a search for those voters.
+    asked: Notify,
 }
 
 impl CatchUp {
     /// Starts the count at `replicas`.
     pub(crate) fn new(replicas: usize) -> Arc<CatchUp> {
-        Arc::new(CatchUp { remaining: watch::Sender::new(replicas), behind: replicas.into() })
+        let remaining = watch::Sender::new(replicas);
+        Arc::new(CatchUp { remaining, behind: replicas.into(), asked: Notify::new() })
     }
 
     /// Returns the number of replicas still catching up, or 0 after [`CATCH_UP_MAX`].
@@ -44,8 +53,9 @@ impl CatchUp {
         *self.remaining.borrow()
     }
 
-    /// Returns the number of replicas still catching up, also after [`CATCH_UP_MAX`].
+    /// Returns the number of replicas that were behind at the last look, and requests another.
     pub(crate) fn behind(&self) -> usize {
+        self.asked.notify_one();
         self.behind.load(Ordering::Relaxed)
     }
 
@@ -73,7 +83,7 @@ impl CatchUp {
                 left.send_modify(|left| *left = left.saturating_sub(1));
             }
         };
-        let mut all = pin!(futures_util::future::join_all(groups.into_iter().map(wait)));
+        let mut all = pin!(join_all(groups.into_iter().map(wait)));
         let is_late = tokio::select! {
             () = stop.cancelled() => return,
             result = tokio::time::timeout(CATCH_UP_MAX, &mut all) => result.is_err(),
@@ -86,6 +96,22 @@ impl CatchUp {
                 "replicas have no leader after {CATCH_UP_MAX:?}: the node serves without them"
             );
             stop.run_until_cancelled(all).await;
+        }
+        stop.run_until_cancelled(self.watch_lag(&host)).await;
+    }
+
+    /// Counts the voters that stay behind their leaders, when asked and until none does.
+    async fn watch_lag(&self, host: &Host) {
+        loop {
+            if self.behind.load(Ordering::Relaxed) == 0 {
+                self.asked.notified().await;
+            }
+            let mut voters = host.groups();
+            voters.retain(|group| group.status().state == RaftRole::Follower);
+            let lagging = join_all(voters.iter().map(|group| group.stays_behind(LAG_MAX))).await;
+            self.behind.store(lagging.into_iter().filter(|it| *it).count(), Ordering::Relaxed);
+            drop(voters);
+            tokio::time::sleep(LAG_INTERVAL).await;
         }
     }
 }
