@@ -11,6 +11,7 @@ mod removal;
 mod quarantine;
 mod prepared_child;
 mod split_child;
+mod survivor;
 mod log_purge;
 mod garbage;
 mod cleanup;
@@ -59,6 +60,7 @@ use replica_dir::{clear_dir, write_initial};
 
 pub use apply_watch::StalledApply;
 pub use log_budget::LogBudget;
+pub use survivor::{LogSurvey, Rebuild};
 
 /// Interval between checks of the shared log's size.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);

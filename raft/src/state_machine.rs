@@ -8,6 +8,7 @@ mod child_backlog;
 mod live_state;
 mod applied_state;
 mod inline;
+mod replay;
 mod durability;
 mod read_view;
 mod merge;

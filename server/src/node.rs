@@ -6,7 +6,8 @@
 //!
 //! `context` holds the state of both phases. `assembly` builds the components of the second and
 //! joins them through `adapters`. `run` supplies the real env. `shutdown` drains on SIGTERM.
-//! `diagnosis` collects what `coracle_server_diagnosis` judges.
+//! `diagnosis` collects what `coracle_server_diagnosis` judges. `recovery` rebuilds groups that have
+//! lost their majority.
 
 mod adapters;
 mod catch_up;
@@ -19,6 +20,7 @@ mod member;
 mod vitals;
 mod lateness;
 mod planned_stops;
+mod stored_recovery;
 mod context;
 mod gauges;
 mod persist;
@@ -31,6 +33,7 @@ mod peer_statuses;
 mod alerts;
 mod diagnosis;
 mod stored_lease;
+mod recovery;
 mod assembly;
 mod shutdown;
 mod in_flight;
@@ -54,6 +57,7 @@ use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
 use coracle_proto::v1::feed_service_server::FeedServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
+use coracle_proto::v1::recovery_service_server::RecoveryServiceServer;
 use coracle_raft::host::Host;
 use coracle_server_base::config::AuditTarget;
 use coracle_server_base::identity;
@@ -77,6 +81,7 @@ use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
 use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
+use crate::rpc::recovery::RecoveryApi;
 use crate::rpc::{cluster_check, response_bytes};
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
@@ -86,6 +91,7 @@ use health::NodeHealth;
 use member::Member;
 use operator::still_starting;
 use peer_handler::PeerHandler;
+use recovery::NodeRecovery;
 
 pub use context::{Addresses, NodeParts};
 
@@ -119,6 +125,7 @@ impl Node {
             http: http.local_address(),
         };
         let ctx = NodeContext::new(parts, data_dir, &addresses, (tls, audit), backup_keys);
+        ctx.load_recovery().inspect_err(|_| ctx.stop.cancel())?;
         let exec = ctx.parts.exec.clone();
         let stop = ctx.stop.clone();
         let (health, health_server) = Health::new().await;
@@ -336,6 +343,7 @@ impl NodeContext {
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
         let feed =
             Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
+        let recovery = RecoveryApi(NodeRecovery::new(self.clone()));
         let limit = MESSAGE_BYTES_MAX;
         let routes = common
             .add_service(
@@ -353,6 +361,7 @@ impl NodeContext {
                     .max_encoding_message_size(limit),
             )
             .add_service(AdminServiceServer::new(Admin(self.clone())))
+            .add_service(RecoveryServiceServer::new(recovery).max_decoding_message_size(limit))
             .add_service(AccessServiceServer::new(access).max_encoding_message_size(limit))
             .add_service(BackupServiceServer::new(backups).max_encoding_message_size(limit));
         // The cluster id is checked first: another cluster's client must move on, not fail.

@@ -242,6 +242,19 @@ impl GroupState {
         self.store(batch);
     }
 
+    /// Turns a survivor's state into that of a new group, whose log begins at `start`. The lost
+    /// replicas may have assigned versions and applied request ids up to `lost_until_ms`.
+    pub(crate) fn rebuild(&mut self, descriptor: Descriptor, start: Position, lost_until_ms: u64) {
+        let version = self.ceiling.max(lost_until_ms << 16) + 1;
+        (self.clock, self.ceiling) = (version, version);
+        self.descriptor = Some(descriptor);
+        self.dedup.evicted_ms = self.dedup.evicted_ms.max(lost_until_ms);
+        // A merge that was only announced would forbid adding voters.
+        self.merge = MergeState::default();
+        self.lineage.inherit(version, start);
+        self.history.end_entry(version);
+    }
+
     /// Raises the epoch after a membership entry, so that commands planned for the old membership
     /// fail.
     pub fn apply_membership(&mut self) {

@@ -241,7 +241,7 @@ impl Host {
 
 /// Campaigns until the child has a leader. Its replicas are identical, and its clients are
 /// connected to the parent's leader.
-async fn campaign_until_elected(child: &Arc<Group>) {
+pub(super) async fn campaign_until_elected(child: &Arc<Group>) {
     let until = tokio::time::Instant::now() + CAMPAIGN_MAX;
     let mut pause = CAMPAIGN_PAUSE_MIN;
     while child.status().leader.is_none() && tokio::time::Instant::now() < until {
@@ -255,7 +255,7 @@ async fn campaign_until_elected(child: &Arc<Group>) {
 }
 
 /// Writes the metadata that turns the parent's checkpoint into the child's store.
-fn write_records(
+pub(super) fn write_records(
     store: &ReplicaState,
     descriptor: &Descriptor,
     mut state: GroupState,

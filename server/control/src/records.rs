@@ -15,7 +15,7 @@
 //! never overwrite each other, and an epoch identifies exactly one map.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,12 +55,20 @@ pub struct Records {
     clock: Arc<dyn Clock>,
     client: u64,
     sequence: AtomicU64,
+    /// See [`Records::set_withheld`].
+    withheld: AtomicBool,
 }
 
 impl Records {
     /// Creates the accessor. `client` is the random client id for writes until the node restarts.
     pub fn new(host: Arc<Host>, clock: Arc<dyn Clock>, client: u64) -> Self {
-        Self { host, clock, client, sequence: AtomicU64::new(1) }
+        Self { host, clock, client, sequence: AtomicU64::new(1), withheld: AtomicBool::new(false) }
+    }
+
+    /// Hides the records from all but a recovery, or shows them again. A rebuilt meta group's
+    /// records may be stale, and a controller that acted on them would undo later changes.
+    pub fn set_withheld(&self, withheld: bool) {
+        self.withheld.store(withheld, Ordering::Release);
     }
 
     /// Returns a nonzero id for an operator's request, unique across nodes and restarts.
@@ -80,6 +88,14 @@ impl Records {
     }
 
     fn group(&self) -> Result<Arc<Group>, RecordsError> {
+        match self.withheld.load(Ordering::Acquire) {
+            true => Err(RecordsError::NotLeader),
+            false => self.meta_group(),
+        }
+    }
+
+    /// Returns the local meta replica, even while the records are withheld.
+    pub(super) fn meta_group(&self) -> Result<Arc<Group>, RecordsError> {
         self.host.group(META_SHARD).ok_or(RecordsError::NotLeader)
     }
 
@@ -191,7 +207,7 @@ impl Records {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         let mut unknown = None;
         loop {
-            let group = match self.group() {
+            let group = match self.meta_group() {
                 Ok(group) => group,
                 Err(error) => return Err(unknown.map_or(error, RecordsError::Unknown)),
             };
@@ -238,7 +254,7 @@ pub(super) fn unreadable(error: &dyn std::fmt::Display) -> RecordsError {
     RecordsError::Unavailable(error.to_string())
 }
 
-fn unavailable(error: GroupError) -> RecordsError {
+pub(super) fn unavailable(error: GroupError) -> RecordsError {
     match error {
         GroupError::NotLeader { .. } | GroupError::Stopped => RecordsError::NotLeader,
         other => RecordsError::Unavailable(other.to_string()),

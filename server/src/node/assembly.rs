@@ -92,6 +92,7 @@ impl Member {
         // rollback is not missed.
         ctx.gossip.rollback().set_host(host.clone());
         host.quarantine(&ctx.data_dir.starts().lost_replicas, LOST_REASON).await;
+        ctx.stop_replaced_replicas(&host).await;
         host.open_all(&recovery).await.map_err(|error| error.to_string())?;
         all_open.store(true, Ordering::Release);
         let record = parts.config.node.data_dir.join("FORGOTTEN");
@@ -100,6 +101,7 @@ impl Member {
         let uploader = start_uploader(ctx, &identity, &host)?;
         let records =
             Arc::new(Records::new(host.clone(), clock.clone(), ctx.draw("records client")));
+        records.set_withheld(ctx.awaits_recovered_map());
         let controller = Arc::new(Controller::new(ControllerParts {
             host: host.clone(),
             records,

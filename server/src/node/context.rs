@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coracle_backup::{Buckets, Keys};
 use coracle_proto::peer::{self, KnownNode};
+use coracle_proto::v1::StoredRecovery;
 use coracle_raft::types::NodeId;
 use coracle_server_base::clock::{Clock, PeerClocks};
 use coracle_server_base::config::Config;
@@ -100,6 +101,8 @@ pub(crate) struct NodeContext {
     pub(super) member: watch::Sender<Option<Arc<Member>>>,
     /// Log of a copied data directory, parked until the copy is verified.
     pub(super) unverified_log: Mutex<Option<OpenLog>>,
+    /// Copy of the file `RECOVERY`.
+    pub(super) recovery: Mutex<StoredRecovery>,
     pub(super) rng: Mutex<StdRng>,
     pub(super) started_at: Instant,
     /// Serializes bootstraps; concurrent ones would write two plans.
@@ -171,6 +174,7 @@ impl NodeContext {
             stop,
             member: watch::Sender::new(None),
             unverified_log: Mutex::default(),
+            recovery: Mutex::default(),
             rng: Mutex::new(rng),
             started_at: Instant::now(),
             init_lock: tokio::sync::Mutex::default(),

@@ -9,6 +9,7 @@
 //! - `INIT`: plan of a bootstrap that began on this node.
 //! - `JOIN`: nonce of this node's join request.
 //! - `LEASE`: see `stored_lease`.
+//! - `RECOVERY`: see `stored_recovery`.
 //! - `SALT`: prevents client data from being mistaken for log records.
 //! - `SEEN`: start histories of the other nodes.
 

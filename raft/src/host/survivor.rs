@@ -1,0 +1,182 @@
+//! Rebuilds a group that has lost its majority, from one surviving replica.
+//!
+//! The survivor's whole log is applied to a copy of its store, since even the last entries may have
+//! been acknowledged. The copy then becomes a group with one voter, by the steps of a split child
+//! (`split_child`). The survivor itself does not change, so after a crash the work begins again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+use bytes::BytesMut;
+use coracle_storage::log::{Log, LogEntry};
+use coracle_storage::state::{Engines, OpenState, ReplicaState, checkpoint};
+use coracle_storage::{Error, ReplicaId};
+use tokio::sync::oneshot;
+
+use super::replica_dir::copy_store;
+use super::split_child::{campaign_until_elected, write_records};
+use super::{Host, LockKey, log_callback, log_result};
+use crate::apply::CHILD_START;
+use crate::command::descriptor::Descriptor;
+use crate::command::needs_own_batch;
+use crate::entry::{decode_payload, put_vote};
+use crate::group::Group;
+use crate::log_store::READ_BYTES_MAX;
+use crate::state_machine::{AppliedState, store_dir};
+use crate::types::{
+    Entry, MemberNode, Membership, NodeId, Position, ShardId, StoredMembership, Vote, id_bytes,
+    id_from_bytes, log_id, position,
+};
+
+/// Lead of a rebuilt group's first term over the survivor's last. The meta group keeps its shard
+/// id, and of two leader hints the higher term wins.
+const TERM_LEAD: u64 = 1_000_000;
+
+/// What a replica's log and state mean for a recovery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogSurvey {
+    /// The last entry in the log.
+    pub last: Position,
+    /// Whether a split or merge has begun in the log or the state, and has not ended.
+    pub reshaping: bool,
+}
+
+/// A group to build from a survivor.
+#[derive(Debug, Clone)]
+pub struct Rebuild {
+    /// The surviving replica, which must be quarantined.
+    pub survivor: ReplicaId,
+    /// The new group's only voter.
+    pub replica: ReplicaId,
+    /// This node.
+    pub node: NodeId,
+    /// The new group's descriptor, with the survivor's arc.
+    pub descriptor: Descriptor,
+    /// A time after all that the lost replicas did. New versions are later, and request ids up to
+    /// it are refused unless their result is stored.
+    pub lost_until_ms: u64,
+}
+
+impl Host {
+    /// Describes a running replica for the choice of a survivor.
+    pub async fn survey(&self, group: &Group) -> Result<LogSurvey, Error> {
+        let (log, replica) = (self.context.log.clone(), group.replica());
+        // Read before the merge's progress, so that no entry is missed between the two.
+        let applied = group.state().applied();
+        let merge = group.merge_status();
+        let mut reshaping = merge.merging.is_some()
+            || merge.frozen.is_some()
+            || merge.absorbed.is_some_and(|absorbed| !absorbed.flushed);
+        self.run_blocking(move || {
+            read_to_end(&log, replica, applied.index + 1, |entries| {
+                reshaping |= entries.iter().any(|entry| needs_own_batch(&entry.payload));
+                Ok(())
+            })?;
+            Ok(LogSurvey { last: last_position(&log, replica)?.unwrap_or(applied), reshaping })
+        })
+        .await
+    }
+
+    /// Builds and starts the new group, unless it runs. Durable when it returns. The caller must
+    /// not drop the future, because a partial creation would block the shard until a restart.
+    pub async fn rebuild(&self, plan: Rebuild) -> Result<(), Error> {
+        let (shard, replica) = (ShardId(plan.descriptor.shard), plan.replica);
+        let _shard = self.locks.lock(LockKey::Shard(shard)).await;
+        let _survivor = self.locks.lock(LockKey::Replica(plan.survivor)).await;
+        let _replica = self.locks.lock(LockKey::Replica(replica)).await;
+        if self.group(shard).is_some_and(|group| group.replica() == replica) {
+            return Ok(());
+        }
+        if self.ever_existed(replica)? {
+            let why = format!("the new replica {} exists but is not running", replica.0);
+            return Err(Error::invalid(why));
+        }
+        if !self.has_failed(plan.survivor) {
+            return Err(Error::invalid(format!("replica {} is not stopped", plan.survivor.0)));
+        }
+        let log = &self.context.log;
+        let term = last_position(log, plan.survivor)?.map_or(0, |last| last.term) + TERM_LEAD;
+        let (engines, shards) = (self.context.engines.clone(), self.shards_dir.clone());
+        let (entries, descriptor) = (log.clone(), plan.descriptor.clone());
+        let build = move || build_store(&*engines, &entries, &shards, &plan);
+        let state = self.run_blocking(build).await?;
+
+        let mut vote = BytesMut::new();
+        put_vote(&mut vote, &Vote::new(term, replica.0));
+        let (done, created) = oneshot::channel();
+        log.create(replica, log_callback(done));
+        let (done, voted) = oneshot::channel();
+        log.save_vote(replica, vote.freeze(), log_callback(done));
+        let (done, purged) = oneshot::channel();
+        log.purge(replica, CHILD_START.index, id_bytes(&log_id(CHILD_START)), log_callback(done));
+        log_result(created.await)?;
+        log_result(voted.await)?;
+        log_result(purged.await)?;
+        let store_path = store_dir(&self.shards_dir, replica.0);
+        let group = self.start(replica, store_path, state, descriptor, false).await?;
+        campaign_until_elected(&group).await;
+        Ok(())
+    }
+}
+
+/// Creates the new replica's store; durable when it returns. Blocks.
+fn build_store(
+    engines: &dyn Engines,
+    log: &Log,
+    shards: &Path,
+    plan: &Rebuild,
+) -> Result<AppliedState, Error> {
+    let dir = store_dir(shards, plan.replica.0);
+    let failed = |error: io::Error| Error::io(&dir, error);
+    let copy = {
+        let survivor_dir = store_dir(shards, plan.survivor.0);
+        let survivor = ReplicaState::open(engines, &survivor_dir, OpenState { create: false })?;
+        copy_store(engines, &survivor, &dir)?
+    };
+    let state = AppliedState::open(copy).map_err(failed)?;
+    read_to_end(log, plan.survivor, state.next_index(), |entries| {
+        let decode = |entry: LogEntry| decode_payload(id_from_bytes(&entry.id), entry.payload);
+        let entries: Result<Vec<Entry>, _> = entries.into_iter().map(decode).collect();
+        let entries = entries.map_err(|error| Error::invalid(error.to_string()))?;
+        state.replay(&entries).map_err(failed)
+    })?;
+    let (store, mut group) = state.into_parts().map_err(failed)?;
+    if group.descriptor.as_ref().map(|descriptor| descriptor.arc) != Some(plan.descriptor.arc) {
+        return Err(Error::invalid("its log ends with another arc than the shard map names"));
+    }
+    group.rebuild(plan.descriptor.clone(), CHILD_START, plan.lost_until_ms);
+    let nodes = BTreeMap::from([(plan.replica.0, MemberNode { node: plan.node })]);
+    let members = Membership::new(vec![BTreeSet::from([plan.replica.0])], nodes);
+    let members = members.map_err(|error| Error::invalid(error.to_string()))?;
+    let membership = StoredMembership::new(Some(log_id(CHILD_START)), members);
+    write_records(&store, &plan.descriptor, group, &membership)?;
+    store.flush()?;
+    let state = AppliedState::open(store).map_err(failed)?;
+    checkpoint::finish_create(&*engines.fs(), &dir)?;
+    Ok(state)
+}
+
+fn last_position(log: &Log, replica: ReplicaId) -> Result<Option<Position>, Error> {
+    Ok(log.state(replica)?.last.map(|(_, id)| position(&id_from_bytes(&id))))
+}
+
+/// Passes the entries from index `next` on to `visit`, in pieces. Blocks.
+fn read_to_end(
+    log: &Log,
+    replica: ReplicaId,
+    mut next: u64,
+    mut visit: impl FnMut(Vec<LogEntry>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let end = log.state(replica)?.last.map_or(0, |(index, _)| index + 1);
+    while next < end {
+        let entries = log.read(replica, next..end, READ_BYTES_MAX)?;
+        if entries.first().is_none_or(|entry| entry.index != next) {
+            let why = format!("the log of replica {} lacks entry {next}", replica.0);
+            return Err(Error::invalid(why));
+        }
+        next += entries.len() as u64;
+        visit(entries)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,294 @@
+//! Derives the new groups from the plan of a recovery, and records them in the shard map.
+//!
+//! Ids and epochs follow from the plan alone, so the nodes agree on them without a quorum. They lie
+//! far above all that the lost nodes can have assigned.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::v1::{self, NodeState};
+use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_raft::clock::HybridTime;
+use coracle_raft::command::Condition;
+use coracle_raft::state_machine::ReadView;
+use coracle_server_planner::operations_record::is_active;
+use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
+use prost::Message;
+use tokio::time::Instant;
+
+use super::records::{self, ACCESS, Records, put, puts, unavailable, unreadable};
+
+/// Time after the survey up to which versions and request ids may belong to lost writes: twice the
+/// bound on clock skew.
+pub const LOST_MARGIN: Duration = Duration::from_secs(1);
+/// Lead of new ids and epochs over those in the plan's map.
+const ID_LEAD: u64 = 1_000_000;
+/// The same for the ids of nodes and operations, which operators type, and which rise slowly.
+const SHORT_ID_LEAD: u64 = 100;
+/// Timeout of reading the records. The caller repeats the attempt.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A validated plan.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// The plan as it was sent.
+    pub proto: v1::RecoveryPlan,
+    /// The newest map that any remaining node had.
+    pub map: v1::ShardMap,
+    /// The groups to rebuild.
+    pub groups: Vec<NewGroup>,
+}
+
+/// A group with one voter that replaces one without a majority.
+#[derive(Debug, Clone)]
+pub struct NewGroup {
+    /// The replica from which it is built.
+    pub survivor: v1::Survivor,
+    /// Its entry in the new map.
+    pub shard: v1::Shard,
+    /// Its voter's id.
+    pub replica: u64,
+}
+
+impl Plan {
+    /// Validates a plan. The error is meant for the operator.
+    pub fn new(proto: v1::RecoveryPlan) -> Result<Plan, String> {
+        let map = proto.map.clone().ok_or("the plan has no shard map")?;
+        ShardMap::from_proto(&map).map_err(|error| error.to_string())?;
+        if proto.id == 0 || proto.lost.is_empty() || proto.time_ms == 0 {
+            return Err("the plan needs an id, a time and a lost node".to_owned());
+        }
+        let is_known = |id: u64| map.nodes.iter().any(|node| node.id == id);
+        if let Some(node) = proto.lost.iter().find(|node| !is_known(**node)) {
+            return Err(format!("the cluster has no node n{node}"));
+        }
+        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let first_replica = replicas.map(|replica| replica.id).max().unwrap_or(0) + ID_LEAD;
+        let first_shard = map.shards.iter().map(|shard| shard.id).max().unwrap_or(0) + ID_LEAD;
+        let (mut groups, mut planned) = (Vec::new(), BTreeSet::new());
+        for (offset, survivor) in (0_u64..).zip(&proto.survivors) {
+            let (id, node) = (survivor.shard, survivor.node);
+            let old = map.shards.iter().find(|shard| shard.id == id);
+            let old = old.ok_or_else(|| format!("the shard map has no shard {id}"))?;
+            if !planned.insert(id) || proto.lost.contains(&node) || !is_known(node) {
+                return Err(format!("shard {id} needs one survivor on a remaining node"));
+            }
+            let (replica, role) = (first_replica + offset, v1::ReplicaRole::Voter.into());
+            let shard = v1::Shard {
+                id: if id == META_SHARD.0 { id } else { first_shard + offset },
+                start: old.start,
+                end: old.end,
+                epoch: old.epoch + ID_LEAD,
+                replicas: vec![v1::Replica { id: replica, node, role, ..Default::default() }],
+                ..Default::default()
+            };
+            groups.push(NewGroup { survivor: *survivor, shard, replica });
+        }
+        let mut others = map.shards.iter().filter(|shard| !planned.contains(&shard.id));
+        if let Some(shard) = others.find(|shard| !may_have_majority(shard, &proto.lost)) {
+            return Err(format!(
+                "shard {} has lost its majority, and no remaining node has an intact replica of \
+                 it: bring one of its nodes back, or restore a backup into a new cluster",
+                shard.id
+            ));
+        }
+        Ok(Plan { proto, map, groups })
+    }
+
+    /// Returns the lowest epoch of a map that records this recovery.
+    pub fn first_epoch(&self) -> u64 {
+        self.map.epoch + ID_LEAD
+    }
+
+    /// Returns a time after all that the lost nodes did.
+    pub fn lost_until_ms(&self) -> u64 {
+        self.proto.time_ms + LOST_MARGIN.as_secs() * 1_000
+    }
+
+    /// Returns the group that replaces a shard of the plan's map.
+    pub fn replacement(&self, shard: u64) -> Option<&NewGroup> {
+        self.groups.iter().find(|group| group.survivor.shard == shard)
+    }
+
+    fn replaces(&self, shard: u64) -> bool {
+        self.replacement(shard).is_some()
+    }
+
+    /// Puts the new groups into the records, and marks the lost nodes as gone.
+    fn edit(&self, records: &mut RecordSet) -> Result<(), RecordsError> {
+        if records.map.epoch < self.map.epoch {
+            records.map = self.map.clone();
+        }
+        let map = &mut records.map;
+        for group in &self.groups {
+            let old = map.shards.iter_mut().find(|shard| shard.id == group.survivor.shard);
+            // Validating the map also finds an arc that has changed.
+            *old.ok_or_else(|| {
+                RecordsError::Refused(format!("shard {} has left the map", group.survivor.shard))
+            })? = group.shard.clone();
+        }
+        for node in map.nodes.iter_mut().filter(|node| self.proto.lost.contains(&node.id)) {
+            node.set_state(NodeState::Gone);
+        }
+        if self.groups.iter().any(|group| group.shard.id != META_SHARD.0) {
+            let readable_from = HybridTime::at_ms(self.lost_until_ms()).0;
+            let keyspaces = map.keyspaces.iter_mut();
+            for keyspace in
+                keyspaces.filter(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED)
+            {
+                // Watches and scans may have seen lost writes. The revision's entry moves the
+                // clocks of idle groups past that version.
+                keyspace.readable_from = keyspace.readable_from.max(readable_from);
+                keyspace.revision += 1;
+            }
+        }
+        map.epoch = map.epoch.max(self.first_epoch());
+        self.raise_ids(records);
+        self.drop_stale_work(records);
+        records.begin_epoch()
+    }
+
+    fn raise_ids(&self, records: &mut RecordSet) {
+        let (map, ids) = (&records.map, &mut records.ids);
+        for shard in &map.shards {
+            ids.next_shard = ids.next_shard.max(shard.id + 1);
+            let replicas = shard.replicas.iter().map(|replica| replica.id + 1);
+            ids.next_replica = replicas.fold(ids.next_replica, u64::max);
+        }
+        if self.replaces(META_SHARD.0) {
+            let nodes = map.nodes.iter().map(|node| node.id + 1);
+            ids.next_node = nodes.fold(ids.next_node, u64::max) + SHORT_ID_LEAD;
+            let keyspaces = map.keyspaces.iter().map(|keyspace| keyspace.id + 1);
+            ids.next_keyspace = keyspaces.fold(ids.next_keyspace, u32::max) + ID_LEAD as u32;
+            ids.next_shard += ID_LEAD;
+            records.operations.last_id += SHORT_ID_LEAD;
+        }
+    }
+
+    /// Drops the work that was planned for the old groups. The controller plans repairs and
+    /// decommissions anew. A reshape of other shards goes on, if its record is known to be current.
+    fn drop_stale_work(&self, records: &mut RecordSet) {
+        let goes_on = |operation: &v1::ClusterOperation| {
+            let shards = match (&operation.split, &operation.merge) {
+                (Some(split), _) => [split.shard; 2],
+                (_, Some(merge)) => [merge.left, merge.right],
+                _ => return false,
+            };
+            !self.replaces(META_SHARD.0) && !shards.into_iter().any(|shard| self.replaces(shard))
+        };
+        records.operations.list.retain(|operation| !is_active(operation) || goes_on(operation));
+        records.leaving.retain(|leaving| {
+            !self.replaces(leaving.shard)
+                && (leaving.taken_by == 0 || !self.replaces(leaving.taken_by))
+        });
+    }
+}
+
+/// Returns whether a shard can have a majority without the `lost` nodes. The map learns late of a
+/// promotion, so a replica that is about to vote counts.
+fn may_have_majority(shard: &v1::Shard, lost: &[u64]) -> bool {
+    let voters = shard.replicas.iter().filter(|replica| is_voter(replica)).count();
+    let remaining = shard.replicas.iter().filter(|replica| !lost.contains(&replica.node));
+    2 * remaining.filter(|replica| is_voter(replica) || replica.becomes_voter).count() > voters
+}
+
+impl Records {
+    /// Records a recovery, unless that is done, and returns the map. Works only on the meta group's
+    /// leader, even while the records are withheld.
+    pub async fn record_recovery(&self, plan: &Plan) -> Result<v1::ShardMap, RecordsError> {
+        let group = self.meta_group()?;
+        if !group.leads() {
+            return Err(RecordsError::NotLeader);
+        }
+        let read = group.read(Instant::now() + READ_TIMEOUT, read_with_policy_revision).await;
+        let (mut records, revision) = read.map_err(unavailable)??;
+        if records.map.epoch >= plan.first_epoch() {
+            return Ok(records.map);
+        }
+        plan.edit(&mut records)?;
+        let mut writes = puts(&records, Condition::IfVersion(records.version));
+        // A stale policy would bring back revoked grants.
+        let policy = plan.proto.policy.as_ref().filter(|policy| policy.revision > revision);
+        let policy = policy.filter(|_| plan.replaces(META_SHARD.0));
+        writes.extend(policy.map(|policy| put(Bytes::from_static(ACCESS), policy, None)));
+        match self.commit(writes).await? {
+            true => Ok(records.map),
+            false => Err(RecordsError::Unavailable("the records changed meanwhile".to_owned())),
+        }
+    }
+}
+
+fn read_with_policy_revision(state: &ReadView) -> Result<(RecordSet, u64), RecordsError> {
+    let found = state.reader.get_at(SYSTEM_KEYSPACE.0, ACCESS, u64::MAX);
+    let found = found.map_err(|error| unreadable(&error))?;
+    let policy = found.map(|found| v1::Policy::decode(found.value)).transpose();
+    let policy = policy.map_err(|error| unreadable(&error))?;
+    Ok((records::read(state)?, policy.map_or(0, |policy| policy.revision)))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::peer;
+    use coracle_server_planner::operations_record::Operations;
+
+    use super::*;
+
+    /// The meta group and shard 1 are on nodes 1 to 3, and shard 2 is on nodes 1, 4 and 5.
+    fn map(epoch: u64) -> v1::ShardMap {
+        let shard = |id: u64, start, end, nodes: [u64; 3]| {
+            let voter = |node| v1::Replica { id: id * 10 + node, node, role: 1, ..Default::default() };
+            let replicas = nodes.map(voter).to_vec();
+            v1::Shard { id, start, end, epoch: 1, replicas, ..Default::default() }
+        };
+        let shards =
+            vec![shard(0, 0, 0, [1, 2, 3]), shard(1, 0, 9, [1, 2, 3]), shard(2, 9, 0, [1, 4, 5])];
+        let node = |id| v1::Node { id, state: NodeState::Active.into(), ..Default::default() };
+        let nodes = (1..=5).map(node).collect();
+        v1::ShardMap { cluster_id: "c".to_owned(), epoch, shards, nodes, ..Default::default() }
+    }
+
+    fn plan(shards: &[u64]) -> Result<Plan, String> {
+        let survivor = |shard: &u64| v1::Survivor { shard: *shard, node: 1, replica: shard * 10 + 1 };
+        Plan::new(v1::RecoveryPlan {
+            id: 7,
+            lost: vec![2, 3],
+            map: Some(map(9)),
+            policy: None,
+            time_ms: 5_000,
+            survivors: shards.iter().map(survivor).collect(),
+        })
+    }
+
+    #[test]
+    fn group_without_majority_or_survivor_is_refused() {
+        assert!(plan(&[1]).unwrap_err().contains("shard 0 has lost its majority"));
+        assert!(plan(&[0, 1, 1]).unwrap_err().contains("shard 1 needs one survivor"));
+    }
+
+    #[test]
+    fn stale_records_take_the_newest_map_and_lose_their_operations() {
+        let running = v1::OperationState::Running.into();
+        let list = vec![v1::ClusterOperation { id: 1, state: running, ..Default::default() }];
+        let mut stale = map(4);
+        stale.nodes.pop();
+        let mut records = RecordSet {
+            map: stale,
+            ids: peer::IdCounters { next_node: 5, ..Default::default() },
+            leaving: Vec::new(),
+            operations: Operations { list, ..Operations::default() },
+            version: 1,
+        };
+        let plan = plan(&[0, 1]).unwrap();
+        plan.edit(&mut records).unwrap();
+        let RecordSet { map, ids, operations, .. } = records;
+        let shards: Vec<_> = map.shards.iter().map(|it| (it.id, it.replicas.len())).collect();
+        assert_eq!(shards, [(0, 1), (ID_LEAD + 3, 1), (2, 3)]);
+        let gone = map.nodes.iter().filter(|node| node.state() == NodeState::Gone);
+        assert_eq!(gone.map(|node| node.id).collect::<Vec<_>>(), [2, 3]);
+        assert!(map.epoch > plan.first_epoch() && operations.list.is_empty());
+        assert!(ids.next_node > 5 && ids.next_shard > ID_LEAD + 3);
+        assert!(plan.groups.iter().all(|group| group.replica < ids.next_replica));
+    }
+}

@@ -1,0 +1,326 @@
+//! Performs a node's part in recovering from a lost majority.
+//!
+//! `recovery.proto` lists the phases. Each finds its progress in `stored_recovery`, the local groups
+//! or the map, so it can be repeated after a crash at any point.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{META_SHARD, ShardId};
+use coracle_proto::v1::{self, RecoveryPhase};
+use coracle_raft::clock::HybridTime;
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::group::Group;
+use coracle_raft::host::Rebuild;
+use coracle_raft::types::{NodeId, Role};
+use coracle_server_control::recovery::{LOST_MARGIN, Plan};
+use coracle_storage::ReplicaId;
+use tokio::sync::{Mutex, oneshot};
+use tokio::time::{Instant, timeout};
+
+use super::context::NodeContext;
+use super::member::Member;
+use super::operator::still_starting;
+use crate::rpc::recovery::Recoverable;
+
+/// Silence after which a node may be called lost: the time after which it counts as unreachable.
+const HEARD_WITHIN: Duration = Duration::from_secs(5);
+/// Time after which a call answers that its phase goes on, so that it outlasts no deadline.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const WORKING: &str = "its work on this phase to end";
+
+/// The result of a phase: `None` if it is done, or what it waits for.
+type Progress = Result<Option<String>, Fault>;
+
+/// The recovery functions of a node.
+pub(super) struct NodeRecovery {
+    ctx: Arc<NodeContext>,
+    /// Locked while a phase runs.
+    state: Arc<Mutex<PhaseState>>,
+}
+
+struct PhaseState {
+    /// When the replaced replicas were stopped, at the latest.
+    stopped_at: Instant,
+    /// The failure of a phase whose call had already answered. The next call returns it.
+    unreported: Option<Fault>,
+}
+
+impl NodeRecovery {
+    pub(super) fn new(ctx: Arc<NodeContext>) -> Arc<NodeRecovery> {
+        let state = PhaseState { stopped_at: Instant::now(), unreported: None };
+        Arc::new(NodeRecovery { ctx, state: Arc::new(Mutex::new(state)) })
+    }
+
+    async fn run(&self, plan: &Plan, phase: RecoveryPhase, state: &mut PhaseState) -> Progress {
+        let member = self.ctx.member().ok_or_else(still_starting)?;
+        let stored = self.ctx.recovery.lock().clone();
+        let is_stored = stored.plan.as_ref().is_some_and(|it| it.id == plan.proto.id);
+        let is_recorded = self.ctx.map.epoch() >= plan.first_epoch();
+        let early = || refusal(&member, "has not completed the previous phase");
+        match phase {
+            RecoveryPhase::Unspecified => Err(invalid("the request names no phase")),
+            _ if is_stored && stored.finished => Ok(None),
+            RecoveryPhase::Check if is_stored => Ok(None),
+            RecoveryPhase::Check => self.check(&member, plan).await.map(|()| None),
+            RecoveryPhase::ShutOut => {
+                if !is_stored {
+                    self.check(&member, plan).await?;
+                    self.shut_out(&member, plan, stored).await?;
+                    state.stopped_at = Instant::now();
+                }
+                let wait = self.ctx.parts.config.raft.election_timeout_max + LOST_MARGIN;
+                let is_early = state.stopped_at.elapsed() < wait;
+                Ok(is_early.then(|| "the old leaders' leases to end".to_owned()))
+            }
+            _ if !is_stored => Err(early()),
+            // Repair may already have moved the new replicas away.
+            RecoveryPhase::Form if is_recorded => Ok(None),
+            RecoveryPhase::Form => form(&member, plan).await.map(|()| None),
+            RecoveryPhase::Record => Ok(self.record(&member, plan).await),
+            RecoveryPhase::Finish if !is_recorded => Err(early()),
+            RecoveryPhase::Finish => self.finish(&member, plan, stored).await.map(|()| None),
+        }
+    }
+
+    fn hears(&self, node: u64) -> bool {
+        self.ctx.transport.since_contact(NodeId(node)).is_some_and(|age| age < HEARD_WITHIN)
+    }
+
+    /// Refuses a plan that this node has not stored and could not carry out safely.
+    async fn check(&self, member: &Member, plan: &Plan) -> Result<(), Fault> {
+        let local = member.identity.node.0;
+        let refuse = |why: String| -> Result<(), Fault> { Err(refusal(member, &why)) };
+        if plan.map.cluster_id != member.identity.cluster_id {
+            return refuse("belongs to another cluster".to_owned());
+        }
+        if self.ctx.unfinished_recovery().is_some() || self.ctx.map.epoch() >= plan.first_epoch() {
+            return refuse("knows of another recovery: repeat `coracle recover`".to_owned());
+        }
+        if let Some(node) = plan.proto.lost.iter().find(|it| **it == local || self.hears(**it)) {
+            return refuse(format!("has contact with n{node}: stop that node, or do not name it"));
+        }
+        let groups = intact_groups(member);
+        for group in &groups {
+            let survey = member.host.survey(group).await;
+            let survey = survey.map_err(|error| unreadable(member, group, &error))?;
+            if survey.reshaping || is_ahead_of_map(group, plan) {
+                return refuse(format!(
+                    "has a replica of shard {} in an unfinished split or merge, which a recovery \
+                     cannot complete: wait if the shard has a majority; otherwise bring a lost \
+                     node back, or restore a backup into a new cluster",
+                    group.shard()
+                ));
+            }
+        }
+        for new in plan.groups.iter().filter(|new| new.survivor.node == local) {
+            let v1::Survivor { shard, replica, .. } = new.survivor;
+            let group = groups.iter().find(|it| (it.shard().0, it.replica().0) == (shard, replica));
+            let arc = group.and_then(|group| group.descriptor()).map(|it| it.arc);
+            if arc != Some(descriptor_of(&new.shard).arc) {
+                return refuse(format!(
+                    "has no intact replica {replica} with the arc of shard {shard}: bring a lost \
+                     node back, or restore a backup into a new cluster"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the plan, and stops the replicas of the shards that it replaces.
+    async fn shut_out(
+        &self,
+        member: &Member,
+        plan: &Plan,
+        before: v1::StoredRecovery,
+    ) -> Result<(), Fault> {
+        let mut stopped = Vec::new();
+        for old in plan.map.shards.iter().filter(|shard| plan.replacement(shard.id).is_some()) {
+            // The map also names replicas that are damaged, and may lack one that runs.
+            let local = old.replicas.iter().filter(|it| it.node == member.identity.node.0);
+            let running = member.host.group(ShardId(old.id)).map(|group| group.replica().0);
+            let mut replicas: Vec<u64> = local.map(|it| it.id).chain(running).collect();
+            replicas.dedup();
+            let entry = |replica| v1::StoppedReplica { shard: old.id, replica };
+            stopped.extend(replicas.into_iter().map(entry));
+        }
+        let mut shut_out = [before.shut_out, plan.proto.lost.clone()].concat();
+        shut_out.sort_unstable();
+        shut_out.dedup();
+        let stored =
+            v1::StoredRecovery { plan: Some(plan.proto.clone()), finished: false, shut_out, stopped };
+        self.store(member, stored).await?;
+        tracing::warn!(lost = ?plan.proto.lost, "a recovery has shut out the lost nodes");
+        member.controller.records.set_withheld(self.ctx.awaits_recovered_map());
+        self.ctx.stop_replaced_replicas(&member.host).await;
+        Ok(())
+    }
+
+    /// Records the new map if this node leads the meta group. Returns what it waits for.
+    async fn record(&self, member: &Member, plan: &Plan) -> Option<String> {
+        let records = &member.controller.records;
+        if self.ctx.map.epoch() < plan.first_epoch() {
+            let recorded = records.record_recovery(plan).await.map_err(|error| error.to_string());
+            let cache = |map| self.ctx.map.update_from_proto(&map).map_err(|it| it.to_string());
+            if let Err(why) = recorded.and_then(cache) {
+                return Some(format!("the new shard map ({why})"));
+            }
+        }
+        records.set_withheld(false);
+        None
+    }
+
+    /// Destroys the replaced replicas, which would keep the log from being purged.
+    async fn finish(
+        &self,
+        member: &Member,
+        plan: &Plan,
+        stored: v1::StoredRecovery,
+    ) -> Result<(), Fault> {
+        member.controller.records.set_withheld(false);
+        for old in &stored.stopped {
+            let destroyed = member.host.destroy(ShardId(old.shard), ReplicaId(old.replica)).await;
+            destroyed.map_err(|error| {
+                refusal(member, &format!("cannot remove replica {}: {error}", old.replica))
+            })?;
+        }
+        let plan = Some(v1::RecoveryPlan { id: plan.proto.id, ..Default::default() });
+        let shut_out = stored.shut_out;
+        self.store(member, v1::StoredRecovery { plan, finished: true, shut_out, stopped: vec![] })
+            .await
+    }
+
+    async fn store(&self, member: &Member, stored: v1::StoredRecovery) -> Result<(), Fault> {
+        self.ctx.store_recovery(stored).await.map_err(|why| {
+            refusal(member, &format!("cannot write {why}. Mend that, and repeat `coracle recover`"))
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Recoverable for NodeRecovery {
+    async fn survey(&self, lost: &[u64]) -> Result<v1::SurveyNodeResponse, Fault> {
+        let member = self.ctx.member().ok_or_else(still_starting)?;
+        let mut replicas = Vec::new();
+        for group in intact_groups(&member) {
+            let survey = member.host.survey(&group).await;
+            let survey = survey.map_err(|error| unreadable(&member, &group, &error))?;
+            let members = group.status().members.into_values();
+            let voters = members.filter(|it| it.role == Role::Voter);
+            replicas.push(v1::SurveyedReplica {
+                shard: group.shard().0,
+                replica: group.replica().0,
+                last_term: survey.last.term,
+                last_index: survey.last.index,
+                clock_ms: HybridTime(group.clock()).ms(),
+                voter_nodes: voters.map(|voter| voter.node.0).collect(),
+                keeps_majority: group.has_majority_without(lost),
+                reshaping: survey.reshaping,
+            });
+        }
+        let peers = self.ctx.transport.peers().into_iter().map(|peer| peer.node);
+        Ok(v1::SurveyNodeResponse {
+            node: member.identity.node.0,
+            map: self.ctx.map.current().map(|map| map.to_proto()),
+            policy: Some(v1::Policy::clone(&self.ctx.access.policy())),
+            time_ms: self.ctx.gossip.clocks.cluster_ms(),
+            hears: peers.filter(|node| self.hears(*node)).collect(),
+            replicas,
+            unfinished: self.ctx.unfinished_recovery(),
+        })
+    }
+
+    async fn advance(
+        self: Arc<Self>,
+        request: v1::AdvanceRecoveryRequest,
+    ) -> Result<v1::AdvanceRecoveryResponse, Fault> {
+        let phase = request.phase();
+        let plan = Plan::new(request.plan.unwrap_or_default()).map_err(invalid)?;
+        let answer = |waits_for: Option<String>| v1::AdvanceRecoveryResponse {
+            done: waits_for.is_none(),
+            waits_for: waits_for.unwrap_or_default(),
+        };
+        let Ok(mut state) = self.state.clone().try_lock_owned() else {
+            return Ok(answer(Some(WORKING.to_owned())));
+        };
+        if let Some(fault) = state.unreported.take() {
+            return Err(fault);
+        }
+        let (exec, (sender, result)) = (self.ctx.parts.exec.clone(), oneshot::channel());
+        let run = async move {
+            let progress = self.run(&plan, phase, &mut state).await;
+            if sender.is_closed() {
+                state.unreported = progress.err();
+            } else {
+                // Unlock first, so that the caller's next call is not turned away.
+                drop(state);
+                let _ = sender.send(progress);
+            }
+        };
+        exec.spawn("recovery", Box::pin(run));
+        match timeout(ANSWER_WITHIN, result).await {
+            Ok(Ok(progress)) => progress.map(answer),
+            _ => Ok(answer(Some(WORKING.to_owned()))),
+        }
+    }
+}
+
+/// Builds the new groups whose survivors are on this node.
+async fn form(member: &Member, plan: &Plan) -> Result<(), Fault> {
+    let node = member.identity.node;
+    for new in plan.groups.iter().filter(|new| new.survivor.node == node.0) {
+        let rebuild = Rebuild {
+            survivor: ReplicaId(new.survivor.replica),
+            replica: ReplicaId(new.replica),
+            node,
+            descriptor: descriptor_of(&new.shard),
+            lost_until_ms: plan.lost_until_ms(),
+        };
+        member.host.rebuild(rebuild).await.map_err(|error| {
+            let why = format!(
+                "cannot rebuild shard {}: {error}. Mend that, and repeat `coracle recover`",
+                new.survivor.shard
+            );
+            refusal(member, &why)
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns the local replicas that could be survivors.
+fn intact_groups(member: &Member) -> Vec<Arc<Group>> {
+    let mut groups = member.host.groups();
+    groups.retain(|group| {
+        group.descriptor().is_some() && !group.is_damaged() && group.status().failed.is_none()
+    });
+    groups
+}
+
+/// Returns whether a replica has applied a split or merge that the plan's map lacks.
+fn is_ahead_of_map(group: &Group, plan: &Plan) -> bool {
+    let Some(local) = group.descriptor() else { return false };
+    match plan.map.shards.iter().find(|shard| shard.id == local.shard) {
+        Some(shard) => local.epoch > shard.epoch && local.arc != descriptor_of(shard).arc,
+        None => local.shard >= plan.map.new_shards_from,
+    }
+}
+
+fn descriptor_of(shard: &v1::Shard) -> Descriptor {
+    let arc = (shard.id != META_SHARD.0).then_some((shard.start, shard.end));
+    Descriptor { shard: shard.id, arc, epoch: shard.epoch }
+}
+
+/// Builds a refusal whose subject is this node.
+fn refusal(member: &Member, predicate: &str) -> Fault {
+    Fault::new(Reason::Conflict, format!("n{} {predicate}", member.identity.node))
+}
+
+fn unreadable(member: &Member, group: &Group, error: &coracle_storage::Error) -> Fault {
+    let shard = group.shard();
+    refusal(member, &format!("cannot read the log of shard {shard}: {error}. Repeat the command"))
+}
+
+fn invalid(why: impl Into<String>) -> Fault {
+    Fault::new(Reason::InvalidArgument, why)
+}
