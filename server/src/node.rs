@@ -6,8 +6,8 @@
 //!
 //! `context` holds the state of both phases. `assembly` builds the components of the second and
 //! joins them through `adapters`. `run` supplies the real env. `shutdown` drains on SIGTERM.
-//! `diagnosis` collects what `coracle_server_diagnosis` judges. `recovery` rebuilds groups that have
-//! lost their majority.
+//! `diagnosis` collects what `coracle_server_diagnosis` judges. `recovery` rebuilds groups that
+//! have lost their majority.
 
 mod adapters;
 mod catch_up;

@@ -63,8 +63,8 @@ impl Group {
         Ok(Members { epoch, joint: is_joint(&stored), members: members.collect() })
     }
 
-    /// Returns whether the voters outside the `lost` nodes are a majority, by the last membership in
-    /// this replica's log.
+    /// Returns whether the voters outside the `lost` nodes are a majority, by the last membership
+    /// in this replica's log.
     pub fn has_majority_without(&self, lost: &[u64]) -> bool {
         self.raft_status.has_majority_on(|node| !lost.contains(&node.0))
     }

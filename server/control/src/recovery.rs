@@ -238,7 +238,8 @@ mod tests {
     /// The meta group and shard 1 are on nodes 1 to 3, and shard 2 is on nodes 1, 4 and 5.
     fn map(epoch: u64) -> v1::ShardMap {
         let shard = |id: u64, start, end, nodes: [u64; 3]| {
-            let voter = |node| v1::Replica { id: id * 10 + node, node, role: 1, ..Default::default() };
+            let voter =
+                |node| v1::Replica { id: id * 10 + node, node, role: 1, ..Default::default() };
             let replicas = nodes.map(voter).to_vec();
             v1::Shard { id, start, end, epoch: 1, replicas, ..Default::default() }
         };
@@ -250,7 +251,8 @@ mod tests {
     }
 
     fn plan(shards: &[u64]) -> Result<Plan, String> {
-        let survivor = |shard: &u64| v1::Survivor { shard: *shard, node: 1, replica: shard * 10 + 1 };
+        let survivor =
+            |shard: &u64| v1::Survivor { shard: *shard, node: 1, replica: shard * 10 + 1 };
         Plan::new(v1::RecoveryPlan {
             id: 7,
             lost: vec![2, 3],

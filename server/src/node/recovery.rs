@@ -1,7 +1,7 @@
 //! Performs a node's part in recovering from a lost majority.
 //!
-//! `recovery.proto` lists the phases. Each finds its progress in `stored_recovery`, the local groups
-//! or the map, so it can be repeated after a crash at any point.
+//! `recovery.proto` lists the phases. Each finds its progress in `stored_recovery`, the local
+//! groups or the map, so it can be repeated after a crash at any point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,8 +148,12 @@ impl NodeRecovery {
         let mut shut_out = [before.shut_out, plan.proto.lost.clone()].concat();
         shut_out.sort_unstable();
         shut_out.dedup();
-        let stored =
-            v1::StoredRecovery { plan: Some(plan.proto.clone()), finished: false, shut_out, stopped };
+        let stored = v1::StoredRecovery {
+            plan: Some(plan.proto.clone()),
+            finished: false,
+            shut_out,
+            stopped,
+        };
         self.store(member, stored).await?;
         tracing::warn!(lost = ?plan.proto.lost, "a recovery has shut out the lost nodes");
         member.controller.records.set_withheld(self.ctx.awaits_recovered_map());
@@ -162,7 +166,9 @@ impl NodeRecovery {
         let records = &member.controller.records;
         if self.ctx.map.epoch() < plan.first_epoch() {
             let recorded = records.record_recovery(plan).await.map_err(|error| error.to_string());
-            let cache = |map| self.ctx.map.update_from_proto(&map).map_err(|it| it.to_string());
+            let cache = |map: v1::ShardMap| {
+                self.ctx.map.update_from_proto(&map).map_err(|it| it.to_string())
+            };
             if let Err(why) = recorded.and_then(cache) {
                 return Some(format!("the new shard map ({why})"));
             }
