@@ -1,8 +1,10 @@
 //! Prompts for confirmation on the terminal. Before data is deleted, the user must type the name of
-//! its keyspace or backup, or pass `--yes`. Other irreversible commands ask for a word.
+//! its keyspace or backup, or pass `--yes`. Other irreversible commands ask for the cluster's name
+//! or for a word.
 
 use std::io::{self, BufRead, IsTerminal};
 
+use crate::context::Target;
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -33,6 +35,31 @@ pub(crate) async fn confirm_name(
 pub(crate) async fn confirm_word(word: &str, what: &str, output: &Output) -> Result<(), Failure> {
     let mismatch = format!("nothing was changed: the answer is not {word:?}");
     confirm(word, &format!("{word:?}"), what, "pass --yes", &mismatch, output).await
+}
+
+/// Requires the cluster's name, typed at a prompt or passed as a flag, because the command can lose
+/// data. `what` describes the loss.
+pub(crate) async fn confirm_cluster(
+    target: &Target,
+    cluster_id: &str,
+    what: &str,
+    confirmed: Option<&str>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let name = target.context.as_deref().unwrap_or(cluster_id);
+    let is_match = |text: &str| text == name || text == cluster_id;
+    let mismatch = |answer: &str| {
+        Failure::usage(format!("nothing was done: {answer} is not the cluster's name"))
+            .next(format!("this cluster is {name}: {}", target.describe()))
+    };
+    if let Some(confirmed) = confirmed {
+        return if is_match(confirmed) { Ok(()) } else { Err(mismatch(confirmed)) };
+    }
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(Failure::usage(what).next(format!("pass --yes-i-mean {name}")));
+    }
+    let answer = read_answer(&format!("{what}. Type {name} to continue:"), output).await?;
+    if is_match(&answer) { Ok(()) } else { Err(mismatch(&answer)) }
 }
 
 async fn confirm(

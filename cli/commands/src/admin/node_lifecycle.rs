@@ -1,7 +1,6 @@
 //! Implements the node lifecycle commands: `coracle node add`, `weight`, `drain`, `undrain`,
 //! `decommission` and `gone`.
 
-use std::io::{self, IsTerminal};
 use std::time::Instant;
 
 use coracle_client::admin::ClusterOperation;
@@ -324,7 +323,8 @@ async fn mark_gone(
             lost.join(", ")
         ));
     }
-    confirm(target, &cluster.map.cluster_id, node, confirmed, output).await?;
+    let what = format!("this removes n{node} permanently: data stored only there is lost");
+    prompt::confirm_cluster(target, &cluster.map.cluster_id, &what, confirmed, output).await?;
     let updated = client.admin().mark_gone(node).await;
     let (updated, operation) = updated.map_err(|error| {
         with_reachable_hint(start_failure(format!("mark n{node} as gone"), &error), node)
@@ -372,32 +372,6 @@ fn shards_without_quorum(map: &ClusterMap, cluster: &ClusterState, node: NodeId)
         voters.contains(&node) && live <= voters.len() / 2
     });
     lost.map(|shard| shard.id.to_string()).collect()
-}
-
-/// Requires the cluster's name, typed at a prompt or passed as a flag, because the command can lose
-/// data.
-async fn confirm(
-    target: &Target,
-    cluster_id: &str,
-    node: NodeId,
-    confirmed: Option<&str>,
-    output: &Output,
-) -> Result<(), Failure> {
-    let name = target.context.as_deref().unwrap_or(cluster_id);
-    let is_match = |text: &str| text == name || text == cluster_id;
-    let mismatch = |what: &str| {
-        Failure::usage(format!("nothing was done: {what} is not the cluster's name"))
-            .next(format!("this cluster is {name}: {}", target.describe()))
-    };
-    if let Some(confirmed) = confirmed {
-        return if is_match(confirmed) { Ok(()) } else { Err(mismatch(confirmed)) };
-    }
-    let what = format!("this removes n{node} permanently: data stored only there is lost");
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Failure::usage(what).next(format!("pass --yes-i-mean {name}")));
-    }
-    let answer = prompt::read_answer(&format!("{what}. Type {name} to continue:"), output).await?;
-    if is_match(&answer) { Ok(()) } else { Err(mismatch(&answer)) }
 }
 
 #[cfg(test)]

@@ -1,0 +1,27 @@
+//! Defines the arguments of `recover`.
+
+use clap::Args;
+use coracle_client::NodeId;
+
+use super::values::parse_node;
+
+/// See [`super::Command::Recover`].
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    coracle recover --lost n2,n3 --dry-run\n  \
+    coracle recover --lost n2,n3\n\nRebuilds each such shard from its newest remaining replica, \
+    and needs no quorum or backup.\nWrites that only the lost nodes held are lost, and those \
+    nodes can never return. All other\nnodes must run. If a recovery stops, the same command \
+    continues it. See docs/disaster.md")]
+pub struct RecoverArgs {
+    /// The nodes whose data is permanently lost, such as n2,n3
+    #[arg(long, required = true, value_name = "A,B", value_delimiter = ',')]
+    #[arg(value_parser = parse_node)]
+    pub lost: Vec<NodeId>,
+    /// Show what may be lost, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Confirm with the cluster's name instead of prompting
+    #[arg(long, value_name = "CLUSTER")]
+    pub yes_i_mean: Option<String>,
+}

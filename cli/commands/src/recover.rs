@@ -1,0 +1,70 @@
+//! Implements `coracle recover`, which rebuilds the groups that have lost their majority.
+//!
+//! `survey` asks the remaining nodes, `choose` makes the plan from their answers, `view` formats
+//! it, and `phases` takes the nodes through it. `recovery.proto` describes the calls.
+
+mod survey;
+mod choose;
+mod view;
+mod phases;
+
+use std::collections::BTreeSet;
+
+use coracle_proto::v1::RecoveryPhase;
+
+use crate::args::{Global, RecoverArgs};
+use crate::context::{EnvVars, resolve};
+use crate::failure::{Exit, Failure};
+use crate::output::Output;
+use crate::prompt;
+
+use choose::choose;
+use survey::Survey;
+use view::{RecoveryView, State};
+
+/// Runs `coracle recover`.
+pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<(), Failure> {
+    let target = resolve(global, &EnvVars::read())?;
+    let client = target.client_lazy(global)?;
+    target.check_one_cluster(&client).await?;
+    let admin = client.admin();
+    let lost: BTreeSet<u64> = args.lost.iter().map(|node| node.0).collect();
+    let id = rand::random::<u64>().max(1);
+
+    let survey = Survey::take(&admin, &target, &lost, global).await?;
+    let shown = choose(&survey, &lost, id)?;
+    let view = RecoveryView::of(&shown, &survey);
+    if view.state == State::NotNeeded {
+        return output.item("Recovery", &view, || view.outcome());
+    }
+    phases::complete(&admin, &survey, &shown, RecoveryPhase::Check, output).await?;
+    if args.dry_run {
+        return output.item("Recovery", &view, || format!("{}\n{}", view.plan(), view.outcome()));
+    }
+    output.note(&view.plan());
+    let what = format!("this removes {} permanently, and may lose writes", names(&lost));
+    let confirmed = args.yes_i_mean.as_deref();
+    prompt::confirm_cluster(&target, &view.cluster_id, &what, confirmed, output).await?;
+
+    // The prompt may have waited for long, and a lost node may have returned meanwhile.
+    let survey = Survey::take(&admin, &target, &lost, global).await?;
+    let plan = choose(&survey, &lost, id)?;
+    if !choose::is_same_loss(&shown, &plan) {
+        let what = "nothing was done: the cluster has changed since the plan was shown";
+        return Err(Failure::new(Exit::Precondition, what).next("run the same command again"));
+    }
+    for phase in phases::ALL {
+        output.note(phases::describe(phase));
+        phases::complete(&admin, &survey, &plan, phase, output).await?;
+    }
+    let view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
+    output.item("Recovery", &view, || view.outcome())
+}
+
+/// Formats nodes as `--lost` takes them.
+fn names<'a>(nodes: impl IntoIterator<Item = &'a u64>) -> String {
+    nodes.into_iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests;

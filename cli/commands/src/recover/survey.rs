@@ -1,0 +1,175 @@
+//! Finds the remaining nodes and asks each for its replicas. Needs no quorum.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_client::{Admin, Error, ErrorKind};
+use coracle_proto::v1;
+use futures_util::future::join_all;
+
+use super::names;
+use crate::admin::cluster_state::is_refusal;
+use crate::args::Global;
+use crate::context::Target;
+use crate::failure::{Exit, Failure};
+use crate::quote::printable;
+
+/// Timeout of a node's answer, unless `--timeout` replaces it. Lost machines often send nothing at
+/// all, so each survey waits this long.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The answers of all remaining nodes.
+#[derive(Debug)]
+pub(super) struct Survey {
+    /// The newest shard map.
+    pub(super) map: v1::ShardMap,
+    /// By node id.
+    pub(super) nodes: BTreeMap<u64, Remaining>,
+}
+
+/// A node that is neither lost, gone nor decommissioned.
+#[derive(Debug)]
+pub(super) struct Remaining {
+    /// The address at which it answered.
+    pub(super) address: String,
+    pub(super) report: v1::SurveyNodeResponse,
+}
+
+/// What the seeds and the nodes of their shard maps have answered, by address.
+#[derive(Default)]
+pub(super) struct Answers {
+    pub(super) reports: BTreeMap<String, v1::SurveyNodeResponse>,
+    pub(super) errors: BTreeMap<String, Error>,
+    /// The newest map of the cluster that answered first. A lost node's address may now belong to
+    /// another cluster.
+    pub(super) map: Option<v1::ShardMap>,
+}
+
+impl Survey {
+    /// Fails unless all remaining nodes answer, and no lost one does.
+    pub(super) async fn take(
+        admin: &Admin,
+        target: &Target,
+        lost: &BTreeSet<u64>,
+        global: &Global,
+    ) -> Result<Survey, Failure> {
+        let (timeout, ids) = (global.timeout.unwrap_or(TIMEOUT), Vec::from_iter(lost.clone()));
+        let (mut answers, mut asked) = (Answers::default(), BTreeSet::new());
+        let mut found = target.endpoints.clone();
+        loop {
+            found.retain(|address| asked.insert(address.clone()));
+            if found.is_empty() {
+                break;
+            }
+            let calls = found.iter().map(|it| admin.survey_node(it, &ids));
+            let results = join_all(calls.map(|call| tokio::time::timeout(timeout, call))).await;
+            for (address, result) in found.into_iter().zip(results) {
+                match result {
+                    Ok(Ok(report)) => answers.add(address, report),
+                    Ok(Err(error)) => drop(answers.errors.insert(address, error)),
+                    Err(_) => {}
+                }
+            }
+            let nodes = answers.map.iter().flat_map(|map| &map.nodes);
+            let wanted = nodes.filter(|node| is_member(node) || lost.contains(&node.id));
+            found = wanted.map(|node| node.address.clone()).collect();
+        }
+        match answers.map.take() {
+            Some(map) => answers.into_survey(map, lost),
+            None => Err(answers.no_cluster(target)),
+        }
+    }
+}
+
+impl Answers {
+    pub(super) fn add(&mut self, address: String, report: v1::SurveyNodeResponse) {
+        let Some(map) = report.map.as_ref().filter(|map| !map.cluster_id.is_empty()) else {
+            return;
+        };
+        if self.map.as_ref().is_some_and(|known| known.cluster_id != map.cluster_id) {
+            return;
+        }
+        if self.map.as_ref().is_none_or(|known| known.epoch < map.epoch) {
+            self.map = Some(map.clone());
+        }
+        self.reports.insert(address, report);
+    }
+
+    pub(super) fn into_survey(
+        self,
+        map: v1::ShardMap,
+        lost: &BTreeSet<u64>,
+    ) -> Result<Survey, Failure> {
+        if let Some(id) = lost.iter().find(|id| map.nodes.iter().all(|node| node.id != **id)) {
+            return Err(
+                Failure::usage(format!("node n{id} does not exist")).next("coracle node ls")
+            );
+        }
+        if let Some((address, report)) = self.reports.iter().find(|it| lost.contains(&it.1.node)) {
+            let what = format!("nothing was done: n{} still runs at {address}", report.node);
+            return Err(Failure::new(Exit::Precondition, printable(&what))
+                .next("leave it out of --lost, since it may hold the newest writes"));
+        }
+        let (mut nodes, mut silent) = (BTreeMap::new(), Vec::new());
+        for node in map.nodes.iter().filter(|node| is_member(node) && !lost.contains(&node.id)) {
+            // A seed may be a load balancer, which would lead later calls to another node. It is
+            // the only way to a node whose address has changed since the map was written.
+            let own = self.reports.iter().filter(|(_, report)| report.node == node.id);
+            match own.max_by_key(|(address, _)| **address == node.address) {
+                Some((address, report)) => {
+                    let (address, report) = (address.clone(), report.clone());
+                    nodes.insert(node.id, Remaining { address, report });
+                }
+                None => silent.push(node),
+            }
+        }
+        match silent.first() {
+            None => Ok(Survey { map, nodes }),
+            Some(first) => {
+                let all = lost.iter().chain(silent.iter().map(|node| &node.id));
+                Err(self.no_answer(first, &names(all.collect::<BTreeSet<_>>())))
+            }
+        }
+    }
+
+    /// Explains a remaining node's silence. `all` names the lost nodes and the silent ones.
+    fn no_answer(&self, node: &v1::Node, all: &str) -> Failure {
+        let error = self.errors.get(&node.address);
+        if let Some(failure) = error.and_then(|error| refusal(&format!("n{}", node.id), error)) {
+            return failure;
+        }
+        let why = error.map(|error| format!(": {error}")).unwrap_or_default();
+        let what =
+            format!("nothing was done: n{} does not answer at {}{why}", node.id, node.address);
+        Failure::new(Exit::Unreachable, printable(&what)).next(format!(
+            "start it, or add its new address to --endpoints; only if its data is lost too, pass \
+             --lost {all}"
+        ))
+    }
+
+    fn no_cluster(&self, target: &Target) -> Failure {
+        let refused = self.errors.iter().find_map(|(address, error)| refusal(address, error));
+        refused.unwrap_or_else(|| {
+            let what = format!("no node of a cluster answers at {}", target.describe());
+            Failure::new(Exit::Unreachable, what).next(
+                "pass a remaining node in --endpoints; if none remains, restore a backup: see \
+                 docs/disaster.md",
+            )
+        })
+    }
+}
+
+fn is_member(node: &v1::Node) -> bool {
+    !matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned)
+}
+
+/// Returns a failure if the error is from a node that runs.
+fn refusal(node: &str, error: &Error) -> Option<Failure> {
+    let failure = Failure::call(format!("survey {node}"), error);
+    match error.kind() {
+        ErrorKind::Unsupported => {
+            Some(failure.next("restart each remaining node with this release of coracle"))
+        }
+        _ => is_refusal(error).then_some(failure),
+    }
+}

@@ -1,0 +1,179 @@
+//! Tests which answers make a survey, which survivors a plan takes, and how the plan is shown.
+
+use clap::Parser;
+use coracle_proto::v1;
+
+use super::survey::Answers;
+use super::*;
+use crate::args::Cli;
+
+/// Builds the map of n1 to n5 at `x:1` to `x:5`, with the meta group and two shards.
+fn map() -> v1::ShardMap {
+    let node = |id: u64| v1::Node { id, address: format!("x:{id}"), ..Default::default() };
+    let shard = |(id, start, end)| v1::Shard { id, start, end, ..Default::default() };
+    v1::ShardMap {
+        cluster_id: "c".to_owned(),
+        epoch: 5,
+        nodes: (1..=5).map(node).collect(),
+        shards: [(0, 0, 0), (1, 0, 1 << 63), (2, 1 << 63, 0)].map(shard).to_vec(),
+        ..Default::default()
+    }
+}
+
+/// Builds a node's answer. Each replica has its shard, term, index and whether it has a majority.
+fn report(node: u64, replicas: &[(u64, u64, u64, bool)]) -> v1::SurveyNodeResponse {
+    let replica = |(shard, last_term, last_index, keeps_majority)| v1::SurveyedReplica {
+        shard,
+        replica: shard * 10 + node,
+        last_term,
+        last_index,
+        keeps_majority,
+        voter_nodes: vec![1, 4, 5],
+        ..Default::default()
+    };
+    let replicas = replicas.iter().copied().map(replica).collect();
+    v1::SurveyNodeResponse { node, map: Some(map()), replicas, ..Default::default() }
+}
+
+/// Builds the answers of n1 to n3. Only shard 2 has lost its majority.
+fn reports() -> Vec<v1::SurveyNodeResponse> {
+    let first = report(1, &[(0, 1, 9, true), (1, 1, 9, true), (2, 1, 9, false)]);
+    vec![first, report(2, &[]), report(3, &[])]
+}
+
+fn lost() -> BTreeSet<u64> {
+    BTreeSet::from([4, 5])
+}
+
+fn survey(reports: Vec<v1::SurveyNodeResponse>) -> Result<Survey, Failure> {
+    let mut answers = Answers::default();
+    for report in reports {
+        answers.add(format!("x:{}", report.node), report);
+    }
+    let map = answers.map.take().unwrap();
+    answers.into_survey(map, &lost())
+}
+
+fn plan(reports: Vec<v1::SurveyNodeResponse>) -> Result<v1::RecoveryPlan, Failure> {
+    choose(&survey(reports)?, &lost(), 7)
+}
+
+/// Lists each planned shard with its survivor's node.
+fn chosen(reports: Vec<v1::SurveyNodeResponse>) -> Vec<(u64, u64)> {
+    plan(reports).unwrap().survivors.iter().map(|it| (it.shard, it.node)).collect()
+}
+
+fn assert_refused(reports: Vec<v1::SurveyNodeResponse>, text: &str) {
+    let failure = plan(reports).unwrap_err();
+    let said = format!("{} {}", failure.what, failure.next.unwrap_or_default());
+    assert!(said.contains(text), "{said}");
+}
+
+#[test]
+fn the_highest_term_wins_and_then_the_highest_index() {
+    let reports = vec![
+        report(1, &[(0, 1, 9, true), (1, 2, 90, false), (2, 3, 10, false)]),
+        report(2, &[(1, 3, 10, false)]),
+        report(3, &[(2, 3, 11, false)]),
+    ];
+    assert_eq!(chosen(reports), [(1, 2), (2, 3)]);
+}
+
+#[test]
+fn only_the_newest_replica_knows_whether_a_majority_remains() {
+    let reports = vec![
+        report(1, &[(0, 1, 9, true), (1, 1, 8, false), (2, 1, 8, true)]),
+        report(2, &[(1, 1, 9, true), (2, 1, 9, false)]),
+        report(3, &[]),
+    ];
+    assert_eq!(chosen(reports), [(2, 2)]);
+}
+
+#[test]
+fn equal_replicas_spread_the_survivors() {
+    let all = [(0, 1, 9, false), (1, 1, 9, false), (2, 1, 9, false)];
+    let reports = vec![report(1, &all), report(2, &all), report(3, &[])];
+    assert_eq!(chosen(reports), [(0, 1), (1, 2), (2, 1)]);
+}
+
+#[test]
+fn the_plan_has_the_newest_map_policy_and_time() {
+    let mut reports = reports();
+    reports[0].policy = Some(v1::Policy { revision: 3, ..Default::default() });
+    reports[2].policy = Some(v1::Policy { revision: 2, ..Default::default() });
+    reports[1].map = Some(v1::ShardMap { epoch: 6, ..map() });
+    reports[1].time_ms = 99;
+    let plan = plan(reports).unwrap();
+    assert_eq!((plan.map.unwrap().epoch, plan.policy.unwrap().revision, plan.time_ms), (6, 3, 99));
+}
+
+#[test]
+fn a_lost_node_must_neither_answer_nor_be_heard() {
+    assert_refused([reports(), vec![report(4, &[])]].concat(), "n4 still runs at x:4");
+    let mut reports = reports();
+    reports[2].hears = vec![1, 5];
+    assert_refused(reports, "n3 still hears n5");
+}
+
+#[test]
+fn every_remaining_node_must_answer() {
+    assert_refused(reports()[..2].to_vec(), "--lost n3,n4,n5");
+}
+
+#[test]
+fn a_node_of_another_cluster_is_no_answer() {
+    let map = Some(v1::ShardMap { cluster_id: "other".to_owned(), epoch: 9, ..map() });
+    let stranger = v1::SurveyNodeResponse { map, ..report(4, &[]) };
+    assert_eq!(chosen([reports(), vec![stranger]].concat()), [(2, 1)]);
+}
+
+#[test]
+fn a_gone_node_with_voters_must_be_named() {
+    let mut map = v1::ShardMap { epoch: 6, ..map() };
+    map.nodes[2].state = v1::NodeState::Gone.into();
+    let role = v1::ReplicaRole::Voter.into();
+    map.shards[1].replicas.push(v1::Replica { node: 3, role, ..Default::default() });
+    let mut reports = reports();
+    reports[0].map = Some(map);
+    assert_refused(reports, "pass --lost n3,n4,n5");
+}
+
+#[test]
+fn an_empty_replica_is_no_survivor() {
+    let mut reports = reports();
+    reports[0].replicas[2].voter_nodes.clear();
+    assert_refused(reports, "no intact replica on the remaining nodes (2)");
+}
+
+#[test]
+fn an_unfinished_plan_is_continued_unchanged() {
+    let stored = v1::RecoveryPlan { id: 1, ..plan(reports()).unwrap() };
+    let mut reports = reports();
+    reports[0].replicas.pop();
+    reports[1].unfinished = Some(stored.clone());
+    assert_eq!(plan(reports.clone()).unwrap(), stored);
+    reports[1].unfinished = Some(v1::RecoveryPlan { lost: vec![4], ..stored });
+    assert_refused(reports, "finish it first: coracle recover --lost n4");
+}
+
+#[test]
+fn the_plan_shows_each_arc_with_the_time_of_its_last_write() {
+    let mut reports = reports();
+    reports[0].replicas[2].clock_ms = 1_000;
+    let survey = survey(reports).unwrap();
+    let view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
+    let text = view.plan();
+    for part in ["Without n4,n5", "[8000000000000000, 2^64)  n1", "00:00:01", "1 other shard"] {
+        assert!(text.contains(part), "{part} is not in:\n{text}");
+    }
+    let json = serde_json::to_value(&view).unwrap();
+    assert_eq!(json["state"].as_str(), Some("planned"));
+    assert_eq!(json["groups"][0]["lastWriteMs"].as_u64(), Some(1_000));
+}
+
+#[test]
+fn the_lost_nodes_must_be_named() {
+    let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
+    assert!(parses("coracle recover --lost n2,3 --dry-run"));
+    assert!(!parses("coracle recover") && !parses("coracle recover --lost n2,"));
+}

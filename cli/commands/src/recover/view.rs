@@ -1,0 +1,146 @@
+//! Formats a recovery's plan and its outcome, as text and as JSON.
+
+use coracle_proto::ring::Arc;
+use coracle_proto::v1;
+use coracle_server_diagnosis::shards_with_verb;
+use serde::Serialize;
+
+use super::names;
+use super::survey::Survey;
+use crate::output::{Column, plural, render, timestamp};
+
+const COLUMNS: &[Column<GroupView>] = &[
+    Column::number("SHARD", |group| group.shard.to_string()),
+    Column::text("ARC", |group| group.arc.clone().unwrap_or_else(|| "meta group".to_owned())),
+    Column::text("SURVIVOR", |group| format!("n{}", group.node)),
+    Column::number("INDEX", |group| group.last_index.map_or("-".to_owned(), |it| it.to_string())),
+    Column::text("MAY LOSE WRITES AFTER", |group| {
+        group.last_write_ms.map_or("-".to_owned(), timestamp)
+    }),
+];
+
+/// How far a recovery has come.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum State {
+    /// Every group keeps its majority.
+    NotNeeded,
+    Planned,
+    /// An earlier command has begun it.
+    Unfinished,
+    Recovered,
+}
+
+/// The result of the command.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct RecoveryView {
+    pub(super) state: State,
+    pub(super) cluster_id: String,
+    pub(super) lost: Vec<u64>,
+    /// The groups without a majority, in ring order.
+    pub(super) groups: Vec<GroupView>,
+    /// Number of shards that keep their majority, without the meta group.
+    pub(super) shards_intact: usize,
+}
+
+/// A group without a majority, and its survivor.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct GroupView {
+    /// Its id before the recovery.
+    shard: u64,
+    /// `None` for the meta group.
+    arc: Option<String>,
+    node: u64,
+    replica: u64,
+    /// `None` once the recovery has stopped the replica.
+    last_index: Option<u64>,
+    /// The same, and also if it has applied no write.
+    last_write_ms: Option<u64>,
+}
+
+impl RecoveryView {
+    pub(super) fn of(plan: &v1::RecoveryPlan, survey: &Survey) -> RecoveryView {
+        let map = plan.map.as_ref().unwrap_or(&survey.map);
+        let group = |survivor: &v1::Survivor| {
+            let shard = map.shards.iter().find(|it| it.id == survivor.shard && it.id != 0);
+            let node = survey.nodes.get(&survivor.node);
+            let mut replicas = node.into_iter().flat_map(|node| &node.report.replicas);
+            let replica = replicas.find(|replica| replica.replica == survivor.replica);
+            GroupView {
+                shard: survivor.shard,
+                arc: shard.and_then(|it| Arc::new(it.start, it.end)).map(|arc| arc.to_string()),
+                node: survivor.node,
+                replica: survivor.replica,
+                last_index: replica.map(|replica| replica.last_index),
+                last_write_ms: replica.map(|replica| replica.clock_ms).filter(|ms| *ms > 0),
+            }
+        };
+        let is_planned = |id: u64| plan.survivors.iter().any(|survivor| survivor.shard == id);
+        let state = match survey.nodes.values().any(|node| node.report.unfinished.is_some()) {
+            true => State::Unfinished,
+            false if plan.survivors.is_empty() => State::NotNeeded,
+            false => State::Planned,
+        };
+        RecoveryView {
+            state,
+            cluster_id: map.cluster_id.clone(),
+            lost: plan.lost.clone(),
+            groups: plan.survivors.iter().map(group).collect(),
+            shards_intact: map.shards.iter().filter(|it| it.id != 0 && !is_planned(it.id)).count(),
+        }
+    }
+
+    /// Formats the groups, and what their recovery may lose.
+    pub(super) fn plan(&self) -> String {
+        let have = shards_with_verb(&self.shards(), "has", "have").to_lowercase();
+        let mut lines = vec![
+            format!("Without {}, {have} no majority:\n", names(&self.lost)),
+            render(COLUMNS, &self.groups, false, true),
+        ];
+        if self.groups.iter().any(|group| group.shard != 0) {
+            lines.push(
+                "Each keeps what its survivor holds. Later writes are lost, and unacknowledged \
+                 ones may appear.\nA lost write may have taken a lock. All watches end with \
+                 VERSION_GONE."
+                    .to_owned(),
+            );
+        }
+        if self.groups.iter().any(|group| group.shard == 0) {
+            let loss = "The latest changes of keyspaces, access rules and backups may be lost.";
+            lines.push(loss.to_owned());
+        }
+        if self.shards_intact > 0 {
+            let keep = plural(self.shards_intact, "other shard keeps", "other shards keep");
+            lines.push(format!("{keep} all keys."));
+        }
+        if self.state == State::Unfinished {
+            lines.push("This recovery has begun, and can only be finished.".to_owned());
+        }
+        lines.join("\n")
+    }
+
+    /// Says what the command has done, and what comes next.
+    pub(super) fn outcome(&self) -> String {
+        let lost = names(&self.lost);
+        match self.state {
+            State::NotNeeded => format!(
+                "Nothing to recover: without {lost}, every shard has a majority. Next: coracle \
+                 doctor"
+            ),
+            State::Planned | State::Unfinished => {
+                "Dry run: nothing was changed. Next: run the command without --dry-run".to_owned()
+            }
+            State::Recovered => format!(
+                "Recovered: {} again, from a single copy. Wipe the disks of {lost} before they \
+                 start again.\nNext: start new nodes with --join, then run coracle doctor --wait 1h",
+                shards_with_verb(&self.shards(), "serves", "serve").to_lowercase()
+            ),
+        }
+    }
+
+    fn shards(&self) -> Vec<u64> {
+        self.groups.iter().map(|group| group.shard).collect()
+    }
+}
