@@ -39,8 +39,19 @@ pub(super) fn blind_observer(view: &View<'_>) -> Option<Draft> {
     };
     Some(match view.reported(node, Problem::OldCopy) {
         Some(copy) => remedy::for_node(view, Problem::OldCopy, node, &copy.detail),
-        None => remedy::for_node(view, Problem::Isolated, node, &evidence),
+        None if is_majority(heard) => remedy::for_node(view, Problem::Isolated, node, &evidence),
+        None => Draft::new(Problem::Isolated, node, &evidence).advice(format!(
+            "start nodes that are down, or repair the network between n{node} and them. {}",
+            recovery_advice(view, is_silent)
+        )),
     })
+}
+
+/// Names the last resort for a lost quorum. It loses data, so it is never a finding's command.
+fn recovery_advice(view: &View<'_>, is_lost: impl Fn(&u64) -> bool) -> String {
+    let lost = view.members.keys().filter(|node| is_lost(node));
+    let names: Vec<String> = lost.map(|node| format!("n{node}")).collect();
+    format!("Only if the data is lost: coracle recover --lost {} --dry-run", names.join(","))
 }
 
 fn not_initialized(view: &View<'_>) -> Option<Draft> {
@@ -126,7 +137,10 @@ fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
         .quiet_if(silent_ms < if contact.announced_stop { RESTART_MS } else { DOWN_MS });
     let start = format!("start n{node} with its data directory, or repair its network");
     if !can_replace {
-        draft.advice(format!("{start}: it may hold the only copy of acknowledged writes"))
+        let recovery = recovery_advice(view, |node| view.is_down(*node));
+        draft.advice(format!(
+            "{start}: it may hold the only copy of acknowledged writes. {recovery}"
+        ))
     } else if view.shards_on(node).is_empty() && (silent_ms >= RESTART_MS || successor.is_some()) {
         let advice = format!("it holds no replicas; to keep the node, {start} instead");
         draft.advice(advice).command(format!("coracle node gone n{node}"))

@@ -153,8 +153,8 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
     let (evidence, advice) = match problem {
         Problem::QuorumLost => (
             format!("{have} no majority of working voters"),
-            "bring the nodes back with their data directories; if the data is gone, restore a \
-             backup into a new cluster",
+            "bring the nodes back with their data directories; if the data is gone, see \
+             coracle recover --help",
         ),
         Problem::NoLeader => (
             format!("{have} no leader{example}"),

@@ -98,6 +98,18 @@ fn a_lost_quorum_never_suggests_giving_up_a_node() {
 }
 
 #[test]
+fn a_lost_quorum_leads_to_a_dry_run_of_the_recovery() {
+    for observer in [None, Some(1)] {
+        let mut snapshot = Snapshot { observer, ..cluster(3) };
+        kill(&mut snapshot, 2, 60_000);
+        kill(&mut snapshot, 3, 60_000);
+        let cause = first(&snapshot);
+        assert!(cause.advice.ends_with("coracle recover --lost n2,n3 --dry-run"), "{cause:?}");
+        assert_eq!(cause.command, "");
+    }
+}
+
+#[test]
 fn an_observer_without_a_majority_reports_only_its_isolation() {
     let mut snapshot = Snapshot { observer: Some(1), ..cluster(3) };
     kill(&mut snapshot, 2, 60_000);
