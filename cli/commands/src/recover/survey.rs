@@ -107,8 +107,10 @@ impl Answers {
         }
         if let Some((address, report)) = self.reports.iter().find(|it| lost.contains(&it.1.node)) {
             let what = format!("nothing was done: n{} still runs at {address}", report.node);
-            return Err(Failure::new(Exit::Precondition, printable(&what))
-                .next("leave it out of --lost, since it may hold the newest writes"));
+            return Err(Failure::new(Exit::Precondition, printable(&what)).next(
+                "leave it out of --lost, since it may hold the newest writes; to finish a \
+                 recovery that has begun, stop it",
+            ));
         }
         let (mut nodes, mut silent) = (BTreeMap::new(), Vec::new());
         for node in map.nodes.iter().filter(|node| is_member(node) && !lost.contains(&node.id)) {

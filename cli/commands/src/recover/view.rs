@@ -103,7 +103,7 @@ impl RecoveryView {
             lines.push(
                 "Each keeps what its survivor holds. Later writes are lost, and unacknowledged \
                  ones may appear.\nA lost write may have taken a lock. All watches end with \
-                 VERSION_GONE."
+                 VERSION_GONE,\nand all subscriptions get a gap."
                     .to_owned(),
             );
         }
@@ -134,7 +134,7 @@ impl RecoveryView {
             }
             State::Recovered => format!(
                 "Recovered: {} again, from a single copy. Wipe the disks of {lost} before they \
-                 start again.\nNext: start new nodes with --join, then run coracle doctor --wait 1h",
+                 start again.\nNext: start new nodes with --join, then: coracle doctor --wait 1h",
                 shards_with_verb(&self.shards(), "serves", "serve").to_lowercase()
             ),
         }

@@ -10,7 +10,7 @@ use coracle_client::topology::Shard;
 use coracle_client::{Client, ClusterMap, ErrorKind, NodeId, ShardId, Version};
 use futures_util::StreamExt;
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::moves;
 use super::testbed::{Testbed, in_directory, until};
@@ -22,6 +22,8 @@ use ledger::{Held, Load};
 const SHARDS: u32 = 6;
 /// Puts that each shard must acknowledge before the loss, and again after the recovery.
 const PUTS_MIN: usize = 10;
+/// Time for which a lost node tries to return. A node that is welcome needs under a second.
+const RETURN_TIME: Duration = Duration::from_secs(3);
 /// Deadline of each step; many elections on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -81,7 +83,7 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
     recover(testbed, &loss).await?;
     wait_for_puts(&client, &load).await?;
     check_watch(testbed, &client, before).await;
-    shut_out(testbed, loss.processes[1]).await?;
+    shut_out(testbed, loss.processes[1], loss.nodes[1]).await?;
     replace(testbed, &loss).await?;
 
     let ledger = load.stop().await?;
@@ -195,15 +197,27 @@ async fn check_watch(testbed: &mut Testbed, client: &Client, before: Version) {
     testbed.check("a watch from before the recovery gets VERSION_GONE", &problems);
 }
 
-/// Starts a lost node with its data. It must exit by itself.
-async fn shut_out(testbed: &mut Testbed, at: usize) -> Result<(), String> {
+/// Starts a lost node with its data. No remaining node may connect to it, and it may lead nothing.
+async fn shut_out(testbed: &mut Testbed, at: usize, node: NodeId) -> Result<(), String> {
     testbed.cluster.restart(at)?;
-    let why = until("the lost node exits", TIMEOUT, async || {
-        testbed.cluster.exit_reason(at).ok_or_else(|| "it runs".to_owned())
+    let cluster = &testbed.cluster;
+    until("the lost node has opened its replicas", TIMEOUT, async || {
+        let has_none = cluster.status(at).await?.groups.is_empty();
+        if has_none { Err("it has none".to_owned()) } else { Ok(()) }
     })
     .await?;
-    testbed.say(&format!("ok: the lost node exits: {}", why.lines().last().unwrap_or_default()));
-    // The exit is expected, so the cluster must forget the process.
+    sleep(RETURN_TIME).await;
+    let mut problems = Vec::new();
+    for other in testbed.others(at).into_iter().filter(|other| cluster.is_running(*other)) {
+        let status = cluster.status(other).await?;
+        if status.peers.iter().any(|peer| peer.node == node && peer.connected) {
+            problems.push(format!("n{} is connected to it", status.node.id));
+        }
+    }
+    let groups = cluster.status(at).await?.groups;
+    let led = groups.iter().filter(|group| group.role == "leader");
+    problems.extend(led.map(|group| format!("it leads shard {}", group.shard)));
+    testbed.check("a lost node that returns is shut out", &problems);
     testbed.cluster.kill(at)
 }
 
