@@ -25,8 +25,8 @@ pub trait Bucket: Send + Sync + 'static {
     fn url(&self) -> &BucketUrl;
 
     /// Writes a whole object, which is durable when the call returns. Readers never see a part of
-    /// it. Callers write a name again only with the same bytes, except for a manifest: a repeated
-    /// completion, as after a change of controller, may write other bytes that are equally valid.
+    /// it. Callers write a name again only with the same bytes, except for a manifest or delta:
+    /// a repetition, as after a change of controller, may write other bytes that are equally valid.
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>>;
 
     /// Reads a whole object. One that is larger than `bytes_max` is [`Error::Damaged`].

@@ -14,7 +14,7 @@ pub(crate) const CALLS_MAX: usize = 8;
 const SUGGESTIONS_MAX: usize = 16;
 
 /// Bits of a version below the millisecond.
-const COUNTER_BITS: u32 = 16;
+pub(crate) const COUNTER_BITS: u32 = 16;
 
 /// A base as its folder's name describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,11 @@ impl BaseName {
     pub fn time_ms(&self) -> u64 {
         self.version >> COUNTER_BITS
     }
+}
+
+/// Formats the time of a version.
+pub(crate) fn time_of(version: u64) -> String {
+    rfc3339(version >> COUNTER_BITS)
 }
 
 /// A way to select a base.

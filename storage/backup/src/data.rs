@@ -24,10 +24,10 @@ pub const FULL_BYTES: u64 = 64 << 20;
 pub const FULL_RECORDS: u64 = 1 << 20;
 
 /// Maximum key size in this format version. Beyond: the file is damaged.
-const KEY_BYTES_MAX: usize = 4 << 10;
+pub(crate) const KEY_BYTES_MAX: usize = 4 << 10;
 
 /// Maximum value size in this format version. Beyond: the file is damaged.
-const VALUE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum size of a record's numbers: five varints and the version.
 const NUMBERS_BYTES_MAX: usize = 5 * 10 + 8;
@@ -339,7 +339,7 @@ fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-fn put_varint(to: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(to: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         to.push(number as u8 | 0x80);
         number >>= 7;
@@ -347,7 +347,7 @@ fn put_varint(to: &mut Vec<u8>, mut number: u64) {
     to.push(number as u8);
 }
 
-fn take_varint(rest: &mut &[u8]) -> Option<u64> {
+pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let byte = rest.try_get_u8().ok()?;
@@ -360,7 +360,7 @@ fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     None
 }
 
-fn take_length(rest: &mut &[u8], max: usize) -> Option<usize> {
+pub(crate) fn take_length(rest: &mut &[u8], max: usize) -> Option<usize> {
     usize::try_from(take_varint(rest)?).ok().filter(|length| *length <= max)
 }
 

@@ -5,11 +5,16 @@
 
 use coracle_proto::utc::timestamp;
 
+use crate::catalog::COUNTER_BITS;
+
 /// The manifest's name within a base's folder.
 pub const MANIFEST: &str = "manifest.crb";
 
 /// Digits of a version in a name. Padding makes names sort by version.
 const VERSION_DIGITS: usize = 20;
+
+/// The end of the year 9999. Later times would not sort by their names.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Returns the folder of a backup that a cluster created at `created_ms`.
 pub fn series(created_ms: u64, cluster_id: &str) -> String {
@@ -39,6 +44,63 @@ pub fn data_file(folder: &str, shard: u64, tag: u64, n: u32) -> String {
 /// Returns the name of a shard's file list in a base's folder.
 pub fn file_list(folder: &str, shard: u64, tag: u64) -> String {
     format!("{folder}/{shard}-{tag:016x}-list.crb")
+}
+
+/// Returns the folder that holds a series' deltas.
+pub fn deltas(series: &str) -> String {
+    format!("{series}/delta")
+}
+
+/// Returns the folder of the deltas that end in the hour of `version`.
+pub(crate) fn delta_hour(series: &str, version: u64) -> String {
+    format!("{}/{}", deltas(series), &compact_time(version)[..11])
+}
+
+/// Returns the folder of the deltas that end in the minute of `version`.
+pub(crate) fn delta_minute(series: &str, version: u64) -> String {
+    format!("{}/{}", delta_hour(series, version), &compact_time(version)[11..13])
+}
+
+/// Formats the time of a version as `20261226T013000Z`.
+fn compact_time(version: u64) -> String {
+    timestamp((version >> COUNTER_BITS).min(TIME_MS_MAX)).replace(['-', ':'], "")
+}
+
+/// Returns the name of the delta with the changes above `from` and up to `to`.
+pub fn delta(series: &str, from: u64, to: u64) -> String {
+    format!("{}.crb", delta_stem(series, from, to))
+}
+
+/// Returns the name of the `n`th change file that one writer adds to a delta. Each writer and each
+/// attempt needs its own `tag`.
+pub fn change_file(series: &str, from: u64, to: u64, tag: u64, n: u32) -> String {
+    format!("{}-{tag:016x}-{n:06}.crb", delta_stem(series, from, to))
+}
+
+fn delta_stem(series: &str, from: u64, to: u64) -> String {
+    format!("{}/{to:0VERSION_DIGITS$}-{from:0VERSION_DIGITS$}", delta_minute(series, to))
+}
+
+/// Returns the name of a state that this delta is the first to name.
+pub(crate) fn delta_state(series: &str, from: u64, to: u64, tag: u64) -> String {
+    format!("{}/state-{from:0VERSION_DIGITS$}-{tag:016x}.crb", delta_hour(series, to))
+}
+
+/// Returns `from` and `to` in the last part of a name from [`delta`].
+pub fn parse_delta(name: &str) -> Option<(u64, u64)> {
+    let (to, from) = name.rsplit('/').next()?.strip_suffix(".crb")?.split_once('-')?;
+    let (from, to) = (parse_digits(from, VERSION_DIGITS)?, parse_digits(to, VERSION_DIGITS)?);
+    (from < to).then_some((from, to))
+}
+
+/// Returns `to` in the last part of a name from [`delta`] or [`change_file`].
+pub(crate) fn parse_delta_end(name: &str) -> Option<u64> {
+    parse_digits(name.rsplit('/').next()?.split_once('-')?.0, VERSION_DIGITS)
+}
+
+/// Returns `from` in the last part of a name from [`delta_state`].
+pub(crate) fn parse_delta_state(last: &str) -> Option<u64> {
+    parse_digits(last.strip_prefix("state-")?.split_once('-')?.0, VERSION_DIGITS)
 }
 
 /// Returns the folder that holds a series' records of verification.
@@ -109,6 +171,20 @@ mod tests {
         assert_eq!(file_list("f", 7, 0xab), "f/7-00000000000000ab-list.crb");
         assert_eq!(verified("s", 9, 42), "s/verified/9-00000000000000000042");
         assert_eq!(probe("s", 0xab, 2), "s/probe/00000000000000ab-2");
+    }
+
+    #[test]
+    fn the_names_of_deltas_are_pinned_and_sort_by_time() {
+        let to = 1_798_248_600_999 << 16;
+        let stem = format!("s/delta/20261226T01/30/{to:020}-00000000000000000042");
+        assert_eq!(delta("s", 42, to), format!("{stem}.crb"));
+        let file = change_file("s", 42, to, 0xab, 3);
+        assert_eq!(file, format!("{stem}-00000000000000ab-000003.crb"));
+        let state = "s/delta/20261226T01/state-00000000000000000042-00000000000000ab.crb";
+        assert_eq!(delta_state("s", 42, to, 0xab), state);
+        assert_eq!(parse_delta(&delta("s", 42, to)), Some((42, to)));
+        assert_eq!((parse_delta(&file), parse_delta_end(&file)), (None, Some(to)));
+        assert!(delta_minute("s", to) < delta_minute("s", u64::MAX));
     }
 
     #[test]

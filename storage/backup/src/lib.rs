@@ -17,6 +17,7 @@ pub mod data;
 pub mod base;
 pub mod catalog;
 pub mod verify;
+pub mod delta;
 pub mod prune;
 
 pub use bucket::{Bucket, Buckets, Listing};

@@ -16,7 +16,7 @@ use crate::keys::Keys;
 use crate::layout;
 use crate::object::{self, Kind, Reader, damaged, sha256};
 
-mod json;
+pub(crate) mod json;
 
 /// Maximum size of a manifest or file list, both stored and as JSON. It bounds a reader's memory,
 /// and is twice what the most shards with the most keyspaces need. Beyond: the object is damaged.
@@ -63,7 +63,7 @@ impl ObjectRef {
         Reader::open(stored, kind, &self.name, keys, object)
     }
 
-    fn check(&self, folder: &str, size_max: u64) -> Result<(), String> {
+    pub(crate) fn check(&self, folder: &str, size_max: u64) -> Result<(), String> {
         let ObjectRef { name, size, .. } = self;
         if !layout::is_inside(folder, name) {
             return Err(format!("it names {name:?}, which is not in the base's folder"));
@@ -365,11 +365,11 @@ fn total(numbers: impl Iterator<Item = u64>) -> u64 {
     numbers.fold(0, u64::saturating_add)
 }
 
-fn to_json(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("these types have a JSON form")
 }
 
-fn read_json<T: DeserializeOwned>(reader: &mut Reader) -> Result<T, Error> {
+pub(crate) fn read_json<T: DeserializeOwned>(reader: &mut Reader) -> Result<T, Error> {
     let json = reader.read_to_end(JSON_BYTES_MAX as usize)?;
     serde_json::from_slice(&json)
         .map_err(|error| damaged(reader.object(), format!("its JSON is invalid: {error}")))

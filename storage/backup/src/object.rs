@@ -12,8 +12,11 @@ use zstd::bulk::{Compressor, Decompressor};
 use crate::error::Error;
 use crate::keys::{Key, KeyId, Keys, format_id};
 
-/// The format version that this release writes, and the newest that it reads.
+/// The format version of bases: the one that this release writes, and the newest that it reads.
 pub const FORMAT_VERSION: u16 = 1;
+
+/// The same for the objects of deltas.
+const DELTA_FORMAT_VERSION: u16 = 2;
 
 /// Uncompressed size at which a block ends. Larger blocks hardly compress better, and requests wait
 /// longer for the processor while one is compressed.
@@ -44,6 +47,18 @@ pub(crate) enum Kind {
     Data = 1,
     FileList = 2,
     Manifest = 3,
+    Delta = 4,
+    Changes = 5,
+    State = 6,
+}
+
+impl Kind {
+    fn format_version(self) -> u16 {
+        match self {
+            Kind::Data | Kind::FileList | Kind::Manifest => FORMAT_VERSION,
+            Kind::Delta | Kind::Changes | Kind::State => DELTA_FORMAT_VERSION,
+        }
+    }
 }
 
 /// Returns the SHA-256 of `bytes`.
@@ -97,7 +112,7 @@ impl Writer {
         let length = FIXED_HEADER_BYTES + name.len() + CHECKSUM_BYTES;
         let mut stored = MAGIC.to_vec();
         stored.put_u16_le(length.try_into().expect("names are far shorter than 64 KiB"));
-        stored.put_u16_le(FORMAT_VERSION);
+        stored.put_u16_le(kind.format_version());
         stored.put_u8(kind as u8);
         stored.put_u8(if key.is_some() { CIPHER_AES_256_GCM } else { CIPHER_NONE });
         stored.put_slice(&key.map(Key::raw_id).unwrap_or_default());
@@ -184,7 +199,7 @@ struct Header<'a> {
 impl<'a> Header<'a> {
     /// Checks the checksum before it interprets a field, so that damage is never mistaken for a
     /// newer format or another key.
-    fn parse(stored: &'a [u8], object: &str) -> Result<Header<'a>, Error> {
+    fn parse(stored: &'a [u8], version_max: u16, object: &str) -> Result<Header<'a>, Error> {
         if stored.len() < PREAMBLE_BYTES {
             return Err(damaged(object, format!("it has only {} bytes", stored.len())));
         }
@@ -198,10 +213,10 @@ impl<'a> Header<'a> {
         if crc32fast::hash(fields) != checksum.get_u32_le() {
             return Err(damaged(object, "its header has a wrong checksum"));
         }
-        if version > FORMAT_VERSION {
+        if version > version_max {
             return Err(Error::Invalid(format!(
                 "{object} has format version {version}, and this release reads up to version \
-                 {FORMAT_VERSION}: use a newer release of coracle"
+                 {version_max}: use a newer release of coracle"
             )));
         }
         if version == 0 || fields.len() < FIXED_HEADER_BYTES {
@@ -254,7 +269,7 @@ impl Reader {
         keys: &Keys,
         object: &str,
     ) -> Result<Reader, Error> {
-        let header = Header::parse(&stored, object)?;
+        let header = Header::parse(&stored, kind.format_version(), object)?;
         if header.name != name.as_bytes() {
             let written_as = String::from_utf8_lossy(header.name);
             return Err(damaged(object, format!("it was written as {written_as:?}")));

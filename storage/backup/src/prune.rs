@@ -1,4 +1,4 @@
-//! Decides which bases a retention no longer needs, and removes them.
+//! Decides which bases and deltas a retention no longer needs, and removes them.
 //!
 //! Each cluster's bases are judged separately, so a new cluster that writes to the same URL never
 //! displaces the bases from which it was restored.
@@ -16,6 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::base::Base;
 use crate::bucket::Bucket;
 use crate::catalog::{self, BaseName, CALLS_MAX};
+use crate::delta::Series;
 use crate::error::Error;
 use crate::keys::Keys;
 use crate::layout;
@@ -75,9 +76,7 @@ fn expired<'a>(bases: &[&'a BaseName], retention: Retention, now_ms: u64) -> Vec
     let complete: Vec<_> = bases.iter().copied().filter(|base| base.complete).collect();
     let Some(newest) = complete.last() else { return Vec::new() };
     let end_ms = now_ms.min(newest.time_ms());
-    let start_ms = end_ms.saturating_sub(retention.keep_ms);
-    let last_before = complete.partition_point(|base| base.time_ms() < start_ms).saturating_sub(1);
-    let kept_from = last_before.min(complete.len().saturating_sub(COMPLETE_MIN));
+    let kept_from = kept_from(&complete, retention, now_ms);
 
     let mut expired = Vec::new();
     let mut previous_month = None;
@@ -93,15 +92,24 @@ fn expired<'a>(bases: &[&'a BaseName], retention: Retention, now_ms: u64) -> Vec
     expired
 }
 
+/// Returns the index from which all of a cluster's complete bases stay, with their deltas.
+fn kept_from(complete: &[&BaseName], retention: Retention, now_ms: u64) -> usize {
+    let end_ms = complete.last().map_or(now_ms, |newest| now_ms.min(newest.time_ms()));
+    let start_ms = end_ms.saturating_sub(retention.keep_ms);
+    let last_before = complete.partition_point(|base| base.time_ms() < start_ms).saturating_sub(1);
+    last_before.min(complete.len().saturating_sub(COMPLETE_MIN))
+}
+
 /// Numbers the calendar months consecutively.
 fn month(ms: u64) -> u64 {
     let (year, month, _) = calendar_day(ms);
     year * 12 + month
 }
 
-/// Removes the bases of [`plan`], for one cluster or all, and returns them. Also removes outdated
-/// probes and records of verification. The bases that `restores` need stay whatever their age. A
-/// dry run checks only the bucket, and removes nothing.
+/// Removes the bases of [`plan`], for one cluster or all, and returns them. Also removes the
+/// deltas before the period's oldest base, and outdated probes and records of verification. The
+/// bases that `restores` need stay whatever their age, with all later deltas. A dry run checks only
+/// the bucket, and removes nothing.
 ///
 /// Fails before removing anything if an object of an affected cluster's newest complete base is
 /// missing or has the wrong size; the error names it. After an interruption, call it again.
@@ -138,6 +146,7 @@ pub async fn prune(
         removed.push(base);
     }
     bases.retain(|base| !removed.contains(base));
+    remove_deltas(&bucket, &bases, retention, restores, now_ms).await?;
     for base in &newest {
         // The caller must still learn which bases are gone. The next run tries again.
         if let Err(error) = remove_markers(&*bucket, base, &bases, &removed, now_ms).await {
@@ -145,6 +154,36 @@ pub async fn prune(
         }
     }
     Ok(removed)
+}
+
+/// Removes the deltas of each cluster that precede its period and the bases that restores need.
+async fn remove_deltas(
+    bucket: &Arc<dyn Bucket>,
+    bases: &[BaseName],
+    retention: Retention,
+    restores: Option<&dyn Restores>,
+    now_ms: u64,
+) -> Result<(), Error> {
+    let clusters = by_cluster(bases, now_ms);
+    for series in Series::all(bucket, &Keys::default()).await? {
+        let own = layout::parse_series(series.folder()).and_then(|id| clusters.get(id));
+        let mut complete = own.cloned().unwrap_or_default();
+        complete.retain(|base| base.complete);
+        if complete.is_empty() || !series.has_deltas().await? {
+            continue;
+        }
+        let first = kept_from(&complete, retention, now_ms);
+        let mut version = complete[first].version;
+        for older in &complete[..first] {
+            if let Some(restores) = restores
+                && restores.need(older.version).await?
+            {
+                version = version.min(older.version);
+            }
+        }
+        series.remove_up_to(version).await?;
+    }
+    Ok(())
 }
 
 /// Deletes a base's manifest unless a restore needs the base. Returns whether its files may go.
@@ -249,13 +288,13 @@ async fn remove_markers(
     delete_all(bucket, outdated).await
 }
 
-async fn empty_folder(bucket: &dyn Bucket, folder: &str) -> Result<(), Error> {
+pub(crate) async fn empty_folder(bucket: &dyn Bucket, folder: &str) -> Result<(), Error> {
     let objects = bucket.list(folder).await?.objects;
     let names = objects.into_iter().map(|(name, _)| format!("{folder}/{name}")).collect();
     delete_all(bucket, names).await
 }
 
-async fn delete_all(bucket: &dyn Bucket, names: Vec<String>) -> Result<(), Error> {
+pub(crate) async fn delete_all(bucket: &dyn Bucket, names: Vec<String>) -> Result<(), Error> {
     let deletes = stream::iter(names).map(|name| async move { bucket.delete(&name).await });
     deletes.buffered(CALLS_MAX).try_collect().await
 }

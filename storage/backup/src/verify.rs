@@ -47,7 +47,7 @@ pub struct Report {
 }
 
 impl Report {
-    fn add(&mut self, problem: Error) {
+    pub(crate) fn add(&mut self, problem: Error) {
         if self.problems.len() < PROBLEMS_MAX {
             self.problems.push(problem);
         } else {

@@ -1,0 +1,127 @@
+//! Lists deltas by their names, and links them into a chain.
+
+use futures_util::future::try_join_all;
+
+use super::{DeltaName, Series};
+use crate::catalog::time_of;
+use crate::error::Error;
+use crate::layout;
+
+/// Folders that are listed at once. A day has 1,440 small ones, so latency dominates.
+const LISTINGS_MAX: usize = 20;
+
+/// Deltas that hold every change above `after` and up to `end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Chain {
+    /// The version after which it begins.
+    pub after: u64,
+    /// The version that it reaches: the requested one, or less if the deltas end or have a hole.
+    pub end: u64,
+    /// The deltas, ascending. Neighbours may overlap.
+    pub links: Vec<DeltaName>,
+    /// Why it ends early although later deltas exist: [`Error::Missing`] names the delta that would
+    /// close the hole, and [`Error::Invalid`] says that none was written.
+    pub hole: Option<Error>,
+}
+
+impl Series {
+    /// Lists the chain from `after` towards `up_to`, which may be `u64::MAX`. The caller checks how
+    /// far it reaches.
+    pub async fn chain(&self, after: u64, up_to: u64) -> Result<Chain, Error> {
+        let mut chain = Chain { after, end: after, ..Chain::default() };
+        for name in self.list(after, up_to).await? {
+            if chain.end >= up_to {
+                break;
+            }
+            if name.from > chain.end {
+                chain.hole = Some(self.hole(chain.end, name).await?);
+                break;
+            }
+            chain.links.push(name);
+            chain.end = name.to.min(up_to);
+        }
+        Ok(chain)
+    }
+
+    /// Returns the newest delta, whose state has the newest erasures and policy.
+    pub async fn newest(&self) -> Result<Option<DeltaName>, Error> {
+        for hour in self.hours().await?.into_iter().rev() {
+            for minute in self.subfolders(&hour).await?.into_iter().rev() {
+                if let Some(name) = self.names_in(&minute).await?.into_iter().max() {
+                    return Ok(Some(name));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Lists the deltas that end above `after`, at least until one begins at or above `up_to`. Both
+    /// their beginnings and their ends ascend: one that lies within another is left out.
+    pub(super) async fn list(&self, after: u64, up_to: u64) -> Result<Vec<DeltaName>, Error> {
+        let first_hour = layout::delta_hour(&self.folder, after);
+        let first_minute = layout::delta_minute(&self.folder, after);
+        let (mut hours, mut links) = (self.hours().await?, Vec::new());
+        hours.retain(|hour| *hour >= first_hour);
+        for hour in hours {
+            let mut minutes = self.subfolders(&hour).await?;
+            minutes.retain(|minute| *minute >= first_minute);
+            for some in minutes.chunks(LISTINGS_MAX) {
+                let listings: Vec<_> = some.iter().map(|minute| self.names_in(minute)).collect();
+                let mut names = try_join_all(listings).await?.concat();
+                names.retain(|name| name.to > after);
+                names.sort_unstable();
+                names.into_iter().for_each(|name| link(&mut links, name));
+                if links.last().is_some_and(|last| last.from >= up_to) {
+                    return Ok(links);
+                }
+            }
+        }
+        Ok(links)
+    }
+
+    /// Explains why no delta covers the versions between `end` and `next`.
+    async fn hole(&self, end: u64, next: DeltaName) -> Result<Error, Error> {
+        match self.open(next).await {
+            Ok(delta) if delta.begins => Ok(Error::Invalid(format!(
+                "the backup has a gap: it wrote no deltas from {} to {}",
+                time_of(end),
+                time_of(next.from)
+            ))),
+            Err(error @ Error::Unavailable { .. }) => Err(error),
+            _ => Ok(self.missing(end, next.from)),
+        }
+    }
+
+    /// Names the delta that would cover these versions. Several may have done so.
+    pub(super) fn missing(&self, from: u64, to: u64) -> Error {
+        Error::Missing { object: self.url(&layout::delta(&self.folder, from, to)) }
+    }
+
+    /// Lists the folders of hours, oldest first.
+    pub(super) async fn hours(&self) -> Result<Vec<String>, Error> {
+        self.subfolders(&layout::deltas(&self.folder)).await
+    }
+
+    pub(super) async fn subfolders(&self, folder: &str) -> Result<Vec<String>, Error> {
+        let folders = self.bucket.list(folder).await?.folders;
+        Ok(folders.iter().map(|last| format!("{folder}/{last}")).collect())
+    }
+
+    async fn names_in(&self, minute: &str) -> Result<Vec<DeltaName>, Error> {
+        let objects = self.bucket.list(minute).await?.objects;
+        let names = objects.iter().filter_map(|(last, _)| layout::parse_delta(last));
+        let names = names.map(|(from, to)| DeltaName { from, to });
+        Ok(names.filter(|name| layout::delta_minute(&self.folder, name.to) == minute).collect())
+    }
+}
+
+/// Adds a delta that sorts after all others, and drops those that lie within another.
+fn link(links: &mut Vec<DeltaName>, name: DeltaName) {
+    if links.last().is_some_and(|last| last.to == name.to) {
+        return;
+    }
+    while links.last().is_some_and(|last| last.from >= name.from) {
+        links.pop();
+    }
+    links.push(name);
+}

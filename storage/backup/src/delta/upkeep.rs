@@ -1,0 +1,113 @@
+//! Verifies and deletes deltas.
+
+use futures_util::StreamExt;
+
+use super::{ChangeFile, Delta, DeltaName, Series, Size};
+use crate::error::Error;
+use crate::layout;
+use crate::prune::{delete_all, empty_folder};
+use crate::verify::Report;
+
+impl Series {
+    /// Reads every delta with changes above `after` and up to `up_to`, with its state and files.
+    /// Adds each missing or damaged object to `report`, and goes on unless the bucket is
+    /// unreachable. Calls `progress` with the deltas that are done, and with their total.
+    pub async fn verify(
+        &self,
+        after: u64,
+        up_to: u64,
+        report: &mut Report,
+        progress: impl Fn(u64, u64),
+    ) -> Size {
+        let mut size = Size::default();
+        let mut names = self.list(after, up_to).await.unwrap_or_else(|problem| {
+            report.add(problem);
+            Vec::new()
+        });
+        names.retain(|name| name.from < up_to);
+        // Pruning leaves an old base without deltas, except the one that spans the next base.
+        let is_pruned = names.first().is_some_and(|first| first.to >= up_to);
+        let mut end = if is_pruned { up_to } else { after };
+        let (mut opened, mut state) = (self.open_all(names.clone()), None);
+        for (done, name) in names.iter().enumerate() {
+            progress(done as u64, names.len() as u64);
+            let Some(delta) = opened.next().await else { break };
+            let mut problems = Vec::new();
+            match delta {
+                Ok(delta) => {
+                    if name.from > end && !delta.begins {
+                        problems.push(self.missing(end, name.from));
+                    }
+                    if state.replace(delta.state.clone()).as_ref() != Some(&delta.state) {
+                        problems.extend(self.state(&delta).await.err());
+                    }
+                    self.verify_files(&delta, &mut problems).await;
+                    size.add(&delta);
+                }
+                Err(problem) => problems.push(problem),
+            }
+            end = name.to;
+            // Each of the many other deltas would fail in the same way.
+            let stops = problems.iter().any(is_general);
+            problems.into_iter().for_each(|problem| report.add(problem));
+            if stops {
+                break;
+            }
+        }
+        size
+    }
+
+    async fn verify_files(&self, delta: &Delta, problems: &mut Vec<Error>) {
+        for file in &delta.files {
+            if problems.last().is_some_and(is_general) {
+                return;
+            }
+            problems.extend(self.verify_file(file, delta.name).await.err());
+        }
+    }
+
+    async fn verify_file(&self, file: &ChangeFile, name: DeltaName) -> Result<(), Error> {
+        let mut reader = self.open_file(file, name).await?;
+        while reader.next_block()?.is_some() {}
+        Ok(())
+    }
+
+    /// Returns whether the series has a folder of deltas.
+    pub async fn has_deltas(&self) -> Result<bool, Error> {
+        Ok(!self.hours().await?.is_empty())
+    }
+
+    /// Deletes the deltas that end at or below `version`, oldest first, with their files, those of
+    /// failed attempts, and the states of earlier hours. It reads no object. After an interruption,
+    /// call it again.
+    pub async fn remove_up_to(&self, version: u64) -> Result<(), Error> {
+        let last_hour = layout::delta_hour(&self.folder, version);
+        let last_minute = layout::delta_minute(&self.folder, version);
+        let mut hours = self.hours().await?;
+        hours.retain(|hour| *hour <= last_hour);
+        for hour in hours {
+            let mut minutes = self.subfolders(&hour).await?;
+            minutes.retain(|minute| *minute <= last_minute);
+            for minute in minutes {
+                let objects = self.bucket.list(&minute).await?.objects;
+                // Deltas go first, so that none outlives its files.
+                let (deltas, files): (Vec<String>, Vec<String>) = objects
+                    .into_iter()
+                    .map(|(last, _)| format!("{minute}/{last}"))
+                    .filter(|name| layout::parse_delta_end(name).is_some_and(|to| to <= version))
+                    .partition(|name| layout::parse_delta(name).is_some());
+                delete_all(&*self.bucket, deltas).await?;
+                delete_all(&*self.bucket, files).await?;
+            }
+            if hour < last_hour {
+                empty_folder(&*self.bucket, &hour).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a problem is not one of its object alone.
+fn is_general(problem: &Error) -> bool {
+    !matches!(problem, Error::Missing { .. } | Error::Damaged { .. })
+}
