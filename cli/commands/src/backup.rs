@@ -5,6 +5,7 @@ pub mod source;
 pub(crate) mod erasures;
 mod create;
 mod status;
+mod spans;
 mod list;
 mod show;
 mod verify;

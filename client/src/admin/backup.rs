@@ -45,6 +45,25 @@ pub struct BackupSettings {
     pub keep_monthly: u32,
     /// Names of the keyspaces to leave out.
     pub without: Vec<String>,
+    /// Whether the cluster also writes deltas, so that every moment after a base can be restored.
+    pub continuous: bool,
+}
+
+/// How far the deltas of a continuous backup reach.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct DeltaStatus {
+    /// The version up to which deltas are in the bucket.
+    pub cursor: Option<u64>,
+    /// The newest time at which all keyspaces with a change log can be restored, in milliseconds
+    /// since 1970. It stands still during a gap.
+    pub restorable_ms: Option<u64>,
+    /// Names of the keyspaces without a change log, which are only in bases.
+    pub unlogged: Vec<String>,
+    /// Names of the keyspaces whose changes have a gap until the next base is complete.
+    pub gaps: Vec<String>,
+    /// Why the latest delta failed; empty if it did not.
+    pub error: String,
 }
 
 /// A backup that the cluster has recorded. Times are in milliseconds since 1970.
@@ -71,6 +90,8 @@ pub struct Backup {
     pub encrypted: bool,
     /// The time after which it is late, unless another base completes; `None` without a schedule.
     pub late_after_ms: Option<u64>,
+    /// Its deltas; `None` unless it is continuous.
+    pub deltas: Option<DeltaStatus>,
 }
 
 /// A keyspace that a restore fills.
@@ -179,6 +200,7 @@ impl BackupAdmin {
             settings: Some(settings.to_wire()),
             // From the client's generator, which a simulation seeds.
             request: self.admin.driver.watcher.random().to_bits().max(1),
+            sets_continuous: true,
         };
         let response = self.on_all_nodes(Effect::IdempotentChange, |node: Arc<Pipeline>| {
             let request = request.clone();
@@ -303,6 +325,7 @@ impl BackupSettings {
             keep_ms: optional_ms(self.keep),
             keep_monthly: self.keep_monthly,
             without: self.without.clone(),
+            continuous: self.continuous,
         }
     }
 
@@ -314,6 +337,7 @@ impl BackupSettings {
             keep: non_zero(settings.keep_ms).map(Duration::from_millis),
             keep_monthly: settings.keep_monthly,
             without: settings.without,
+            continuous: settings.continuous,
         }
     }
 }
@@ -336,6 +360,13 @@ impl Backup {
             prune_error: backup.prune_error,
             encrypted: backup.encrypted,
             late_after_ms: non_zero(backup.late_after_ms),
+            deltas: backup.deltas.map(|deltas| DeltaStatus {
+                cursor: non_zero(deltas.cursor),
+                restorable_ms: non_zero(deltas.restorable_ms),
+                unlogged: deltas.unlogged,
+                gaps: deltas.gaps,
+                error: deltas.error,
+            }),
         }
     }
 }
@@ -405,6 +436,7 @@ mod tests {
         settings.every = Some(Duration::from_secs(60));
         settings.keep = Some(Duration::from_secs(600));
         settings.keep_monthly = 3;
+        settings.continuous = true;
         settings.without = vec!["cache".to_owned()];
         assert_eq!(BackupSettings::from_wire(settings.to_wire()), settings);
         settings.every = Some(Duration::ZERO);

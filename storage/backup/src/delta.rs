@@ -213,3 +213,6 @@ fn parse(mut content: Bytes, series: &str, name: DeltaName) -> Result<Delta, Str
     let Head { begins, state, files } = head;
     Ok(Delta { name, begins, state, files, inline: change::decode(content, name)? })
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,10 +13,11 @@ use super::values::Encoding;
 /// See [`Command::Backup`](super::Command::Backup).
 #[derive(Debug, Subcommand)]
 pub enum Backup {
-    /// Back up all keyspaces at one version, once or on a schedule
+    /// Back up all keyspaces at one version: once, on a schedule, or continuously
     #[command(after_help = "Examples:\n  \
         coracle backup create main --to /mnt/backups\n  \
         coracle backup create main --to s3://b/prod --every 1d --keep 30d --keep-monthly 12\n  \
+        coracle backup create main --to s3://b/prod --every 1d --keep 30d --continuous\n  \
         coracle backup create main --to s3://bucket/prod --without cache --no-wait\n\nThe nodes \
         write to URL/NAME, which their setting backup.allow must cover. All nodes must\nshare a \
         folder. Each run makes a base: a full copy. For an existing backup, it changes only the\n\
@@ -38,7 +39,8 @@ pub enum Backup {
         coracle backup status\n  \
         coracle backup status main -o json\n\nExits with code 4 if a backup's latest base failed, \
         if it lacks a keyspace whose restore was\nunfinished, or if the backup is late: without a \
-        complete base for 1.5 intervals and 10 minutes.")]
+        complete base for 1.5 intervals and 10 minutes. So it does if\nthe newest restorable \
+        moment of a continuous backup is over a minute old.")]
     Status {
         /// Only this backup
         name: Option<String>,
@@ -49,7 +51,7 @@ pub enum Backup {
         /// Backup name
         name: String,
     },
-    /// List the bases in a bucket; needs no cluster
+    /// List the bases in a bucket, and the moments that can be restored; needs no cluster
     #[command(after_help = "Example:\n  coracle backup ls s3://bucket/prod/main")]
     Ls(LocationArgs),
     /// Show what a base holds and how to restore it; needs no cluster
@@ -58,7 +60,7 @@ pub enum Backup {
         coracle backup show /mnt/backups/main --at 2026-12-24 --key-file backup.key\n\nA date \
         alone means the end of that day in UTC.")]
     Show(SourceArgs),
-    /// Read and check every record of a base; needs no cluster
+    /// Read and check every record of a base and of its deltas; needs no cluster
     #[command(after_help = "Examples:\n  \
         coracle backup verify s3://bucket/prod/main\n  \
         coracle backup verify /mnt/backups/main --all --key-file backup.key\n\nNames each missing \
@@ -79,7 +81,7 @@ pub enum Backup {
         Keys are sorted only within each shard. Erased and expired keys are left out. After a\n\
         failure, a file is left unchanged, and a pipe ends with a line that import refuses.")]
     Export(ExportBackup),
-    /// Delete old bases; needs no cluster
+    /// Delete old bases and deltas; needs no cluster
     #[command(after_help = "Examples:\n  \
         coracle backup prune s3://bucket/prod/main --keep 30d --keep-monthly 12 --dry-run\n  \
         coracle backup prune /mnt/backups/main --keep 7d\n\nAlways keeps the two newest bases. For \
@@ -108,6 +110,12 @@ pub struct CreateBackup {
     /// Make no further bases (default for a new backup)
     #[arg(long, conflicts_with = "every")]
     pub once: bool,
+    /// Also write all changes every few seconds, so that any moment can be restored
+    #[arg(long)]
+    pub continuous: bool,
+    /// Write only bases (default for a new backup)
+    #[arg(long, conflicts_with = "continuous")]
+    pub no_continuous: bool,
     /// Delete bases that are older than this
     #[arg(long, value_name = "TIME", value_parser = parse_positive)]
     pub keep: Option<Duration>,

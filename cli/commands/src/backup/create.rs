@@ -49,6 +49,10 @@ pub(super) async fn run(
             _ => failure,
         }
     })?;
+    if settings.continuous && !backup.settings.continuous {
+        let what = format!("backup {name} is not continuous: a node's release has only bases");
+        return Err(Failure::failed(what).next("upgrade every node; coracle upgrade finalize"));
+    }
     if let Some(note) = before.and_then(|it| change_note(&it, &backup.settings)) {
         output.note(&note);
     }
@@ -91,6 +95,7 @@ fn settings(
             .next(format!("create it: coracle backup create {} --to URL", shell_word(name))));
     }
     settings.every = args.every.or(settings.every).filter(|_| !args.once);
+    settings.continuous = (args.continuous || settings.continuous) && !args.no_continuous;
     (settings.keep, settings.keep_monthly) = match args.keep_all {
         true => (None, 0),
         false => (args.keep.or(settings.keep), args.keep_monthly.unwrap_or(settings.keep_monthly)),
@@ -110,13 +115,14 @@ fn change_note(before: &BackupSettings, after: &BackupSettings) -> Option<String
 fn done_text(backup: &Backup, base: &Job) -> String {
     let key = if backup.encrypted { " --key-file FILE" } else { "" };
     let url = shell_word(&backup.url());
+    let at = if backup.settings.continuous { " --at latest" } else { "" };
     [
         format!("backup {} is complete: {}", backup.settings.name, job::totals(base)),
         format!("version   {}", base.version),
         format!("stored    {} in {url}", bytes(base.stored_bytes)),
         format!("schedule  {}", schedule_text(&backup.settings)),
         format!("verify    coracle backup verify {url}{key}"),
-        format!("restore   coracle restore {url}{key} --all"),
+        format!("restore   coracle restore {url}{key} --all{at}"),
     ]
     .join("\n")
 }
@@ -151,6 +157,16 @@ mod tests {
         assert_eq!(changed(|it| it.once = true), "once, keep 30d, keep 12 monthly, without cache");
         assert_eq!(changed(|it| it.all_keyspaces = true), "every 1d, keep 30d, keep 12 monthly");
         assert!(changed(|it| it.without = vec!["a".to_owned()]).ends_with("monthly, without a"));
+    }
+
+    #[test]
+    fn a_backup_stays_continuous_until_that_is_turned_off() {
+        let on = CreateBackup { continuous: true, ..CreateBackup::default() };
+        let continuous = settings(&on, None, Some(&daily())).unwrap();
+        assert!(schedule_text(&continuous).starts_with("every 1d, continuous, keep 30d"));
+        assert!(settings(&CreateBackup::default(), None, Some(&continuous)).unwrap().continuous);
+        let off = CreateBackup { no_continuous: true, ..CreateBackup::default() };
+        assert_eq!(settings(&off, None, Some(&continuous)).unwrap(), daily());
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::output::{Column, Output, bytes, count, timestamp};
 use crate::quote::printable;
 
 use super::source::{Location, failure};
+use super::spans::{DeltasView, Timelines};
 
 /// Manifests read at a time. Hides a bucket's latency, and keeps few of them in memory.
 const READS_AT_A_TIME: usize = 8;
@@ -75,6 +76,9 @@ pub(super) struct BaseView {
     key_id: Option<String>,
     /// Why the manifest is unreadable.
     error: Option<String>,
+    /// Absent unless deltas follow it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deltas: Option<DeltasView>,
 }
 
 impl BaseView {
@@ -96,9 +100,18 @@ const COLUMNS: &[Column<BaseView>] = &[
 
 /// Runs `coracle backup ls`.
 pub(super) async fn run(args: &LocationArgs, output: &Output) -> Result<(), Failure> {
-    let views = views(&Location::open(args).await?).await?;
+    let location = Location::open(args).await?;
+    let (mut views, timelines) = (views(&location).await?, Timelines::read(&location).await?);
+    for (view, name) in views.iter_mut().zip(&location.bases) {
+        view.deltas = timelines.view(name, &location.bases);
+    }
     output.list("BaseList", COLUMNS, &views)?;
+    let lines = timelines.lines();
+    if !output.is_json() && !lines.is_empty() {
+        output.line(&format!("\n{}", lines.join("\n")))?;
+    }
     output.flush()?;
+    timelines.warnings().iter().for_each(|warning| output.note(warning));
     for error in views.iter().filter_map(|view| view.error.as_deref()) {
         output.note(&format!("warning: {}", printable(error)));
     }
@@ -116,8 +129,14 @@ pub(super) async fn views(location: &Location) -> Result<Vec<BaseView>, Failure>
 
 async fn view(location: &Location, name: &BaseName) -> Result<BaseView, Failure> {
     let state = if name.complete { "complete" } else { "incomplete" };
-    let view =
-        BaseView { name: NameView::of(name), state, totals: None, key_id: None, error: None };
+    let view = BaseView {
+        name: NameView::of(name),
+        state,
+        totals: None,
+        key_id: None,
+        error: None,
+        deltas: None,
+    };
     if !name.complete {
         return Ok(view);
     }

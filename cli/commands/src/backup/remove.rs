@@ -1,8 +1,9 @@
-//! Implements `coracle backup prune` and `coracle backup rm`, which delete bases from a bucket.
+//! Implements `coracle backup prune` and `coracle backup rm`, which delete bases and deltas.
 
-use coracle_backup::Keys;
 use coracle_backup::catalog::BaseName;
+use coracle_backup::delta::Series;
 use coracle_backup::prune::{self, Retention};
+use coracle_backup::{Error, Keys};
 use serde::Serialize;
 
 use crate::admin::progress::now_ms;
@@ -54,6 +55,10 @@ pub(super) async fn remove(args: &RemoveBackup, output: &Output) -> Result<(), F
         confirm(&location, &selected, output).await?;
     }
     let mut progress = output.progress();
+    progress.update(|| "deleting deltas".to_owned());
+    // Before the bases, without which the command could not be repeated.
+    let removed = remove_deltas(&location, &selected, args.all).await;
+    removed.map_err(|error| failure("delete the deltas", &error))?;
     // Oldest first, so that an interruption leaves the most useful bases.
     for (done, name) in selected.iter().enumerate() {
         progress.update(|| format!("{done} of {} bases deleted", selected.len()));
@@ -63,6 +68,20 @@ pub(super) async fn remove(args: &RemoveBackup, output: &Output) -> Result<(), F
     }
     drop(progress);
     print(&location, &selected, false, output)
+}
+
+/// Deletes the deltas of each series that loses its last base and had a complete one, or of `all`.
+/// A series with only an incomplete base may be running.
+async fn remove_deltas(location: &Location, selected: &[BaseName], all: bool) -> Result<(), Error> {
+    for series in Series::all(&location.bucket, &location.keys).await? {
+        let is_own = |name: &&BaseName| name.series == series.folder();
+        let ends = selected.iter().filter(is_own).any(|name| name.complete)
+            && location.bases.iter().filter(is_own).all(|name| selected.contains(name));
+        if all || ends {
+            series.remove_up_to(u64::MAX).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn confirm(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_client::admin::{Backup, BackupSettings, Job, OperationState};
+use coracle_client::admin::{Backup, BackupSettings, DeltaStatus, Job, OperationState};
 use serde::Serialize;
 
 use crate::admin::operation::{OperationView, job_view};
@@ -10,8 +10,12 @@ use crate::admin::progress::now_ms;
 use crate::admin::{client, job};
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
-use crate::output::{Column, Output, bytes, count, duration, exact_duration};
+use crate::output::{Column, Output, bytes, count, duration, exact_duration, timestamp};
 use crate::quote::{printable, shell_word};
+
+/// Age of the newest restorable moment beyond which a continuous backup is behind. It is three
+/// times the longest pause between the deltas of an idle cluster.
+const BEHIND_MS: u64 = 60_000;
 
 /// JSON form of a backup's settings.
 #[derive(Serialize)]
@@ -24,6 +28,19 @@ pub(super) struct SettingsView {
     keep_ms: Option<u64>,
     keep_monthly: u32,
     without: Vec<String>,
+    continuous: bool,
+}
+
+/// JSON form of a [`DeltaStatus`].
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DeltasView {
+    /// A string, like all versions in JSON.
+    cursor: Option<String>,
+    restorable_ms: Option<u64>,
+    unlogged: Vec<String>,
+    gaps: Vec<String>,
+    error: String,
 }
 
 impl SettingsView {
@@ -36,6 +53,7 @@ impl SettingsView {
             keep_ms: settings.keep.map(millis),
             keep_monthly: settings.keep_monthly,
             without: settings.without.clone(),
+            continuous: settings.continuous,
         }
     }
 }
@@ -53,6 +71,8 @@ enum State {
     Cancelled,
     /// The schedule has not produced a base in time.
     Late,
+    /// The deltas have not made a recent moment restorable.
+    Behind,
     /// The latest base failed.
     Failed,
 }
@@ -62,6 +82,7 @@ impl State {
         match backup.latest.as_ref().map(|latest| latest.state) {
             Some(OperationState::Failed) => State::Failed,
             _ if backup.late_after_ms.is_some_and(|after_ms| now_ms > after_ms) => State::Late,
+            _ if is_behind(backup, now_ms) => State::Behind,
             Some(OperationState::Done) if omission(backup).is_some() => State::Partial,
             Some(OperationState::Done) => State::Ok,
             Some(OperationState::Cancelled) => State::Cancelled,
@@ -76,6 +97,7 @@ impl State {
             State::Running => "running",
             State::Cancelled => "cancelled",
             State::Late => "late",
+            State::Behind => "behind",
             State::Failed => "failed",
         }
     }
@@ -86,7 +108,7 @@ impl State {
 struct BackupView {
     #[serde(flatten)]
     settings: SettingsView,
-    /// One of ok, partial, running, cancelled, late, failed.
+    /// One of ok, partial, running, cancelled, late, behind, failed.
     state: &'static str,
     created_ms: u64,
     /// The running base, or else the latest one.
@@ -98,6 +120,8 @@ struct BackupView {
     pruned_ms: Option<u64>,
     prune_error: String,
     encrypted: bool,
+    /// Null unless it is continuous.
+    deltas: Option<DeltasView>,
     #[serde(skip)]
     backup: Backup,
     #[serde(skip)]
@@ -117,6 +141,13 @@ impl BackupView {
             pruned_ms: backup.pruned_ms,
             prune_error: backup.prune_error.clone(),
             encrypted: backup.encrypted,
+            deltas: backup.deltas.clone().map(|deltas| DeltasView {
+                cursor: deltas.cursor.map(|cursor| cursor.to_string()),
+                restorable_ms: deltas.restorable_ms,
+                unlogged: deltas.unlogged,
+                gaps: deltas.gaps,
+                error: deltas.error,
+            }),
             backup: backup.clone(),
             now_ms,
         }
@@ -197,6 +228,7 @@ pub(super) async fn end(name: &str, global: &Global, output: &Output) -> Result<
 pub(super) fn schedule_text(settings: &BackupSettings) -> String {
     let text = |word: &str, span| format!("{word} {}", exact_duration(millis(span)));
     let mut parts = vec![settings.every.map_or_else(|| "once".to_owned(), |it| text("every", it))];
+    parts.extend(settings.continuous.then(|| "continuous".to_owned()));
     parts.extend(settings.keep.map(|keep| text("keep", keep)));
     if settings.keep_monthly > 0 {
         parts.push(format!("keep {} monthly", settings.keep_monthly));
@@ -221,6 +253,37 @@ fn omission(backup: &Backup) -> Option<&str> {
     backup.complete.as_ref().map(|base| base.message.as_str()).filter(|text| !text.is_empty())
 }
 
+/// Returns whether a continuous backup has lacked a restorable moment for too long. Before the first
+/// one, the time counts from the end of the base that it needs.
+fn is_behind(backup: &Backup, now_ms: u64) -> bool {
+    let Some(deltas) = &backup.deltas else { return false };
+    let base_ms = backup.latest.as_ref().and_then(|base| base.ended_ms);
+    deltas.restorable_ms.or(base_ms).is_some_and(|ms| now_ms.saturating_sub(ms) > BEHIND_MS)
+}
+
+/// Describes the deltas of a continuous backup.
+fn delta_notes(name: &str, deltas: &DeltaStatus, now_ms: u64) -> Vec<String> {
+    let mut notes = vec![match deltas.restorable_ms {
+        Some(ms) => {
+            let age = duration(Duration::from_millis(now_ms.saturating_sub(ms)));
+            format!("{name}: restorable up to {}, {age} ago", timestamp(ms))
+        }
+        None => format!("{name}: the deltas make no moment restorable yet"),
+    }];
+    if !deltas.error.is_empty() {
+        notes.push(format!("! {name}: cannot write deltas: {}", deltas.error));
+    }
+    if !deltas.gaps.is_empty() {
+        let keyspaces = deltas.gaps.join(", ");
+        notes.push(format!("warning: {name}: a gap lasts until the next base in: {keyspaces}"));
+    }
+    if !deltas.unlogged.is_empty() {
+        let keyspaces = deltas.unlogged.join(", ");
+        notes.push(format!("{name}: only in bases, because they have no change log: {keyspaces}"));
+    }
+    notes
+}
+
 /// Returns what the table has no room for: progress, and the reasons for failures.
 fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
     let name = &backup.settings.name;
@@ -234,6 +297,7 @@ fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
         }
         _ => {}
     }
+    notes.extend(backup.deltas.iter().flat_map(|deltas| delta_notes(name, deltas, now_ms)));
     if let Some(omission) = omission(backup) {
         notes.push(format!("warning: {name}: {omission}"));
     }
@@ -246,6 +310,7 @@ fn notes(backup: &Backup, now_ms: u64) -> Vec<String> {
 fn verdict(backups: &[Backup], now_ms: u64) -> Result<(), Failure> {
     let problem = |backup: &Backup| match State::of(backup, now_ms) {
         State::Late => Some(format!("backup {} is late", backup.settings.name)),
+        State::Behind => Some(format!("the deltas of {} are behind", backup.settings.name)),
         State::Failed => Some(format!("the latest base of {} failed", backup.settings.name)),
         State::Partial => {
             Some(format!("the latest base of {} lacks keyspaces", backup.settings.name))
@@ -280,6 +345,18 @@ mod tests {
         assert_eq!(State::of(&backup, 0), State::Partial);
         assert_eq!(notes(&backup, 0), ["warning: main: left out: users"]);
         assert_eq!(verdict(&[backup], 0).unwrap_err().exit, Exit::Unhealthy);
+    }
+
+    #[test]
+    fn a_continuous_backup_shows_its_newest_moment_and_is_unhealthy_once_that_is_old() {
+        let (mut backup, mut deltas) = (backup(None, OperationState::Done), DeltaStatus::default());
+        (deltas.restorable_ms, deltas.unlogged) = (Some(1_000), vec!["cache".to_owned()]);
+        backup.deltas = Some(deltas);
+        assert_eq!(State::of(&backup, 1_000 + BEHIND_MS), State::Ok);
+        let notes = notes(&backup, 3_000);
+        assert!(notes[0].starts_with("main: restorable up to 1970-01-01T00:00:01Z"), "{notes:?}");
+        assert!(notes[1].ends_with("no change log: cache"), "{notes:?}");
+        assert_eq!(verdict(&[backup], 1_001 + BEHIND_MS).unwrap_err().exit, Exit::Unhealthy);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Parser;
 use coracle_backup::data::FileWriter;
+use coracle_backup::delta::{DeltaName, DeltaWriter, NewDelta, Series};
 use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
 use coracle_backup::{Key, Keys, layout};
 use coracle_client::EntityRule;
@@ -13,6 +14,7 @@ use coracle_proto::v1;
 use tempfile::TempDir;
 
 use super::source::{self, Location};
+use super::spans::Timelines;
 use super::{list, show};
 use crate::args::{Cli, Command, Global, LocationArgs, SourceArgs};
 use crate::failure::{Exit, Failure};
@@ -231,6 +233,28 @@ async fn ls_tells_complete_bases_from_the_others() {
     let unfinished = backup.run(&format!("verify @main --base {}", version(3))).await.unwrap_err();
     assert_eq!(unfinished.exit, Exit::Unhealthy);
     assert!(unfinished.what.ends_with("manifest.crb is missing"), "{unfinished:?}");
+}
+
+#[tokio::test]
+async fn ls_verify_and_rm_cover_the_deltas() {
+    let (backup, folder) = (Fixture::new(&[1]), layout::series(START_MS, CLUSTER));
+    let location = Location::open(&backup.location()).await.unwrap();
+    let mut writer =
+        DeltaWriter::new(Series::new(location.bucket.clone(), &folder, Keys::default()));
+    for day in 1..4 {
+        let name = DeltaName { from: version(day), to: version(day + 1) };
+        writer.put(&NewDelta { name, ..NewDelta::default() }, [0; 32]).await.unwrap();
+    }
+    backup.run("verify @main").await.unwrap();
+    fs::remove_file(backup.object(&layout::delta(&folder, version(2), version(3)))).unwrap();
+    assert_eq!(backup.run("verify @main").await.unwrap_err().exit, Exit::Unhealthy);
+    let lines = [
+        "restorable  2020-01-02T00:00:01Z to 2020-01-03T00:00:00Z",
+        "gap         2020-01-03T00:00:00Z to the next base, in all keyspaces",
+    ];
+    assert_eq!(Timelines::read(&location).await.unwrap().lines(), lines);
+    backup.run("rm @main --all --yes").await.unwrap();
+    assert!(!backup.object(&layout::deltas(&folder)).exists());
 }
 
 #[tokio::test]

@@ -1,10 +1,11 @@
-//! Implements `coracle backup verify`: reads whole bases, names each bad object, and records a
-//! success in the bucket.
+//! Implements `coracle backup verify`: reads whole bases and their deltas, names each bad object,
+//! and records a success in the bucket.
 
 use std::sync::{Mutex, PoisonError};
 
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
+use coracle_backup::delta::{Series, Size};
 use coracle_backup::verify::{self, Report};
 use serde::Serialize;
 
@@ -16,6 +17,7 @@ use crate::quote::printable;
 
 use super::list::NameView;
 use super::source::{Location, failure, words};
+use super::spans::next_base;
 
 #[derive(Serialize)]
 struct VerificationView {
@@ -26,7 +28,7 @@ struct VerificationView {
     bases: Vec<Checked>,
 }
 
-/// The result for one base.
+/// The result for one base, and the deltas up to the next.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Checked {
@@ -35,6 +37,9 @@ struct Checked {
     files: u64,
     records: u64,
     bytes: u64,
+    deltas: u64,
+    /// In the deltas.
+    changes: u64,
     #[serde(serialize_with = "as_messages")]
     problems: Vec<Error>,
     /// Number of further problems.
@@ -93,17 +98,22 @@ async fn check(location: &Location, name: &BaseName, output: &Output) -> Checked
     let base = match location.base(name).await {
         Ok(base) => base,
         Err(error) => {
-            return Checked::of(view, Report { problems: vec![error], ..Report::default() });
+            let report = Report { problems: vec![error], ..Report::default() };
+            return Checked::of(view, report, Size::default());
         }
     };
     let (progress, subject) = (Mutex::new(output.progress()), view.text());
-    let on_progress = |done: u64, total: u64| {
+    let on_progress = |part: &str, done: u64, total: u64| {
         let percent = done.saturating_mul(100) / total.max(1);
         let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.update(|| format!("{subject}: {percent} % checked"));
+        progress.update(|| format!("{subject}: {percent} %{part} checked"));
     };
-    let report = verify::verify(&base, on_progress).await;
-    Checked::of(view, report)
+    let mut report = verify::verify(&base, |done, total| on_progress("", done, total)).await;
+    let series = Series::new(location.bucket.clone(), &name.series, location.keys.clone());
+    let on_delta = |done: u64, total: u64| on_progress(" of its deltas", done, total);
+    let up_to = next_base(name, &location.bases);
+    let size = series.verify(name.version, up_to, &mut report, on_delta).await;
+    Checked::of(view, report, size)
 }
 
 /// Records a success. A failure is only a warning, because read-only credentials are enough to
@@ -119,18 +129,29 @@ async fn record(location: &Location, name: &BaseName, output: &Output) -> bool {
 }
 
 impl Checked {
-    fn of(name: NameView, report: Report) -> Checked {
+    fn of(name: NameView, report: Report, size: Size) -> Checked {
         let Report { files, records, bytes, problems, problems_omitted } = report;
-        Checked { name, files, records, bytes, problems, problems_omitted }
+        let Size { deltas, changes, .. } = size;
+        Checked { name, files, records, bytes, deltas, changes, problems, problems_omitted }
     }
 
     fn text(&self) -> String {
         let name = self.name.text();
         if self.problems.is_empty() {
             let (files, records) = (count_of(self.files, "file"), count_of(self.records, "record"));
-            return format!("{name} is intact: {files}, {records}, {}", bytes(self.bytes));
+            let text = format!("{name} is intact: {files}, {records}, {}", bytes(self.bytes));
+            if self.deltas == 0 {
+                return text;
+            }
+            let (deltas, changes) =
+                (count_of(self.deltas, "delta"), count_of(self.changes, "change"));
+            return format!("{text}; then {deltas}, {changes}");
         }
-        let state = if self.is_damaged() { "is damaged" } else { "could not be checked" };
+        let state = match (self.is_damaged(), self.deltas) {
+            (true, 0) => "is damaged",
+            (true, _) => "is damaged, or its deltas are",
+            (false, _) => "could not be checked",
+        };
         let line = |problem: &Error| format!("\n! {}", printable(&problem.to_string()));
         let mut lines: String = self.problems.iter().map(line).collect();
         if self.problems_omitted > 0 {
