@@ -3,10 +3,10 @@
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Gap, Series, Span, Timeline};
+use coracle_proto::utc::rfc3339;
 use serde::Serialize;
 
 use crate::failure::Failure;
-use crate::output::timestamp;
 use crate::quote::printable;
 
 use super::source::{Location, failure};
@@ -75,11 +75,7 @@ impl Timelines {
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (_, timeline) in &self.0 {
-            // The end of a span is rounded down, so its start is rounded up: `--at` takes both.
-            lines.extend(timeline.spans.iter().map(|span| {
-                let from = timestamp((span.from >> COUNTER_BITS) + 1_000);
-                format!("restorable  {} to {}", from.min(time(span.to)), time(span.to))
-            }));
+            lines.extend(timeline.spans.iter().map(span_line));
             lines.extend(timeline.gaps.iter().map(gap_line));
             if !timeline.unlogged.is_empty() {
                 lines.push(format!("bases only  {} (no change log)", timeline.unlogged.join(", ")));
@@ -107,6 +103,12 @@ pub(super) fn next_base(base: &BaseName, bases: &[BaseName]) -> u64 {
     own.map(|it| it.version).filter(|version| *version > base.version).min().unwrap_or(u64::MAX)
 }
 
+fn span_line(span: &Span) -> String {
+    // `--at` includes the whole millisecond, of which the last delta may cover only a part.
+    let to = span.to.saturating_sub(1 << COUNTER_BITS).max(span.from);
+    format!("restorable  {} to {}", time(span.from), time(to))
+}
+
 fn gap_line(gap: &Gap) -> String {
     let to = gap.to.map_or_else(|| "the next base".to_owned(), time);
     let scope = gap.keyspace.as_ref().map(|name| format!("keyspace {name}"));
@@ -115,5 +117,5 @@ fn gap_line(gap: &Gap) -> String {
 }
 
 fn time(version: u64) -> String {
-    timestamp(version >> COUNTER_BITS)
+    rfc3339(version >> COUNTER_BITS)
 }

@@ -246,11 +246,11 @@ async fn ls_verify_and_rm_cover_the_deltas() {
         writer.put(&NewDelta { name, ..NewDelta::default() }, [0; 32]).await.unwrap();
     }
     backup.run("verify @main").await.unwrap();
-    fs::remove_file(backup.object(&layout::delta(&folder, version(2), version(3)))).unwrap();
+    location.bucket.delete(&layout::delta(&folder, version(2), version(3))).await.unwrap();
     assert_eq!(backup.run("verify @main").await.unwrap_err().exit, Exit::Unhealthy);
     let lines = [
-        "restorable  2020-01-02T00:00:01Z to 2020-01-03T00:00:00Z",
-        "gap         2020-01-03T00:00:00Z to the next base, in all keyspaces",
+        "restorable  2020-01-02T00:00:00.000Z to 2020-01-02T23:59:59.999Z",
+        "gap         2020-01-03T00:00:00.000Z to the next base, in all keyspaces",
     ];
     assert_eq!(Timelines::read(&location).await.unwrap().lines(), lines);
     backup.run("rm @main --all --yes").await.unwrap();

@@ -3,12 +3,16 @@
 use futures_util::future::try_join_all;
 
 use super::{DeltaName, Series};
-use crate::catalog::time_of;
+use crate::catalog::{COUNTER_BITS, time_of};
 use crate::error::Error;
 use crate::layout;
 
 /// Folders that are listed at once. A day has 1,440 small ones, so latency dominates.
 const LISTINGS_MAX: usize = 20;
+
+/// How far a listing looks beyond its range for a delta that covers a hole: an hour, as versions.
+/// Writers cut a backlog into far shorter deltas. Beyond it, the hole counts as one.
+const LOOKAHEAD: u64 = 3_600_000 << COUNTER_BITS;
 
 /// Deltas that hold every change above `after` and up to `end`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,7 +75,7 @@ impl Series {
                 names.retain(|name| name.to > after);
                 names.sort_unstable();
                 names.into_iter().for_each(|name| link(&mut links, name));
-                if links.last().is_some_and(|last| last.from >= up_to) {
+                if is_enough(&links, after, up_to) {
                     return Ok(links);
                 }
             }
@@ -113,6 +117,13 @@ impl Series {
         let names = names.map(|(from, to)| DeltaName { from, to });
         Ok(names.filter(|name| layout::delta_minute(&self.folder, name.to) == minute).collect())
     }
+}
+
+/// Returns whether later deltas are of no use for the versions from `after` to `up_to`.
+fn is_enough(links: &[DeltaName], after: u64, up_to: u64) -> bool {
+    let Some(last) = links.last().filter(|last| last.from >= up_to) else { return false };
+    let extend = |end: u64, name: &DeltaName| if name.from <= end { name.to } else { end };
+    last.from - up_to >= LOOKAHEAD || links.iter().fold(after, extend) >= up_to
 }
 
 /// Adds a delta that sorts after all others, and drops those that lie within another.
