@@ -37,7 +37,7 @@ pub const INLINE_BYTES_MAX: usize = 256 << 10;
 /// Beyond: a writer refuses it, and to a reader it is damaged.
 const DELTA_BYTES_MAX: u64 = 64 << 20;
 
-/// The versions of a delta, which holds the changes above `from` and up to `to`. Names sort by `to`.
+/// The versions of a delta, which holds the changes above `from` and up to `to`. Sorts by `to`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeltaName {
     /// The highest version that it covers.

@@ -81,12 +81,12 @@ pub enum Backup {
         Keys are sorted only within each shard. Erased and expired keys are left out. After a\n\
         failure, a file is left unchanged, and a pipe ends with a line that import refuses.")]
     Export(ExportBackup),
-    /// Delete old bases and deltas; needs no cluster
+    /// Delete old bases; needs no cluster
     #[command(after_help = "Examples:\n  \
         coracle backup prune s3://bucket/prod/main --keep 30d --keep-monthly 12 --dry-run\n  \
         coracle backup prune /mnt/backups/main --keep 7d\n\nAlways keeps the two newest bases. For \
         nodes that may not delete; others prune by themselves\nafter coracle backup \
-        create --keep.")]
+        create --keep. Deltas go with the bases before them.")]
     Prune(PruneBackup),
     /// Delete one base or all; needs no cluster
     #[command(after_help = "Examples:\n  \

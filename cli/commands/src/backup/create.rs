@@ -115,14 +115,13 @@ fn change_note(before: &BackupSettings, after: &BackupSettings) -> Option<String
 fn done_text(backup: &Backup, base: &Job) -> String {
     let key = if backup.encrypted { " --key-file FILE" } else { "" };
     let url = shell_word(&backup.url());
-    let at = if backup.settings.continuous { " --at latest" } else { "" };
     [
         format!("backup {} is complete: {}", backup.settings.name, job::totals(base)),
         format!("version   {}", base.version),
         format!("stored    {} in {url}", bytes(base.stored_bytes)),
         format!("schedule  {}", schedule_text(&backup.settings)),
         format!("verify    coracle backup verify {url}{key}"),
-        format!("restore   coracle restore {url}{key} --all{at}"),
+        format!("restore   coracle restore {url}{key} --all"),
     ]
     .join("\n")
 }

@@ -253,8 +253,8 @@ fn omission(backup: &Backup) -> Option<&str> {
     backup.complete.as_ref().map(|base| base.message.as_str()).filter(|text| !text.is_empty())
 }
 
-/// Returns whether a continuous backup has lacked a restorable moment for too long. Before the first
-/// one, the time counts from the end of the base that it needs.
+/// Returns whether a continuous backup has lacked a restorable moment for too long. Before the
+/// first one, the time counts from the end of the base that it needs.
 fn is_behind(backup: &Backup, now_ms: u64) -> bool {
     let Some(deltas) = &backup.deltas else { return false };
     let base_ms = backup.latest.as_ref().and_then(|base| base.ended_ms);

@@ -153,7 +153,7 @@ async fn gaps_are_listed_and_refused_but_are_no_damage() {
     backup.write(0, 10).await;
     backup.state.logged[0].since = at(14);
     backup.write(10, 20).await;
-    backup.begins = true;
+    (backup.begins, backup.state.logged[0].since) = (true, at(30));
     backup.write(30, 40).await;
     for second in [2, 16, 32] {
         backup.base(second);

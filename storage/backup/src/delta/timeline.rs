@@ -88,7 +88,9 @@ impl Timeline {
                 continue;
             };
             let to = bases.range(since..).next().copied();
-            if seen.insert((keyspace.id, since)) && to.is_none_or(|to| to > from) {
+            let is_new = seen.insert((keyspace.id, since)) && to.is_none_or(|to| to > from);
+            let covers = |gap: &Gap| gap.keyspace.is_none() && gap.from <= from && gap.to == to;
+            if is_new && !self.gaps.iter().any(covers) {
                 self.gaps.push(Gap { from, to, keyspace: Some(keyspace.name.clone()) });
             }
         }
