@@ -7,10 +7,16 @@
 //! 3. `rounds` lets the nodes upload, and records each complete arc.
 //! 4. `finish` writes the manifest, which makes the base restorable, and prunes older bases.
 //!
-//! `settings`, `jobs`, `plan`, `attempt` and `health` decide in pure functions. Every write names
-//! its attempt and has no effect once that has ended, so the next controller continues from the
-//! records alone.
+//! A continuous backup also has a `chain` of deltas. `deltas` writes them, each from a `piece` of
+//! the change `feed`, and `holds` makes the shards keep the changes until then.
+//!
+//! `settings`, `jobs`, `plan`, `attempt`, `chain` and `health` decide in pure functions. Every
+//! write names its attempt and has no effect once that has ended, so the next controller continues
+//! from the records alone.
 
+mod chain;
+mod feed;
+mod piece;
 mod record;
 mod state;
 mod settings;
@@ -23,8 +29,10 @@ mod check;
 mod api;
 mod rounds;
 mod departure;
+mod holds;
 mod begin;
 mod finish;
+mod deltas;
 mod tasks;
 mod run;
 #[cfg(test)]
@@ -32,4 +40,5 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use feed::{ChangeFeed, FeedPlace, KeyspaceArc};
 pub use state::BackupControl;

@@ -1,6 +1,8 @@
 //! Passes requests about backups and restores to the controller and dispatches them there. Also
 //! lists and cancels their jobs.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use coracle_proto::peer::backup_call::Kind as Call;
 use coracle_proto::peer::cluster_command::Kind;
@@ -16,7 +18,19 @@ use v1::{OperationControl, OperationState};
 use crate::controller::Controller;
 use crate::reply::{is_unknown_command, refused_for};
 
+/// Time to ask for the cursor of continuous backups. Beyond it, the holds stay for another round.
+const CURSOR_TIMEOUT: Duration = Duration::from_secs(2);
+
 impl Controller {
+    /// Returns the version above which continuous backups need the changes; `None` if there is no
+    /// such backup. Callable on any node.
+    pub async fn backup_cursor(&self) -> Result<Option<u64>, Fault> {
+        let call = peer::BackupCall { kind: Some(Call::Cursor(true)), ..Default::default() };
+        let body = self.backup_call(call, Instant::now() + CURSOR_TIMEOUT).await?;
+        let peer::BackupCursor { version } = decode(body)?;
+        Ok((version != 0).then_some(version))
+    }
+
     /// Sends a request to the controller, and returns the encoded response. Callable on any node.
     pub async fn backup_call(
         &self,
@@ -49,7 +63,7 @@ impl Controller {
     }
 
     async fn dispatch_backup_call(&self, mut call: peer::BackupCall) -> Result<Vec<u8>, Fault> {
-        if !self.leads_meta() {
+        if !self.leads_meta() && !matches!(call.kind, Some(Call::RenewHolds(_))) {
             return Err(RecordsError::NotLeader.into());
         }
         let Some(kind) = call.kind.take() else {
@@ -60,6 +74,8 @@ impl Controller {
             Call::Create(body) => self.backup.create_backup(decode(body)?).await?.encode_to_vec(),
             Call::List(_) => self.backup.list_backups().await?.encode_to_vec(),
             Call::End(body) => self.backup.end_backup(decode(body)?).await?.encode_to_vec(),
+            Call::Cursor(_) => self.backup.lowest_cursor().await?.encode_to_vec(),
+            Call::RenewHolds(map) => self.backup.renew_holds(map).await.map(|()| Vec::new())?,
             Call::BeginRestore(body) => {
                 self.restore.begin_restore(decode(body)?, &call).await?.encode_to_vec()
             }

@@ -1,7 +1,7 @@
 //! Answers operators' requests about backups. The node that a request entered has authorized it.
 
 use coracle_proto::reason::Fault;
-use coracle_proto::v1;
+use coracle_proto::{formats, v1};
 
 use super::jobs::{self, Creation};
 use super::record::{Backups, Entry};
@@ -14,15 +14,21 @@ impl BackupControl {
         &self,
         request: v1::CreateBackupRequest,
     ) -> Result<v1::CreateBackupResponse, Fault> {
-        let valid = settings::validate(request.settings.unwrap_or_default())?;
+        let (sets_continuous, mut valid) =
+            (request.sets_continuous, settings::validate(request.settings.unwrap_or_default())?);
         let request = request.request;
         let backups = self.load_backups().await?;
         let backups = self.with_progress(&backups);
+        let existing = backups.entries.get(&valid.settings.name);
+        valid.settings.continuous |=
+            !sets_continuous && existing.is_some_and(|entry| entry.settings.continuous);
         if let Some(retried) = jobs::admit(&backups, &valid.settings, request)? {
             return Ok(v1::CreateBackupResponse { backup: Some(retried) });
         }
-        let keyspaces = self.records.load().await?.map.keyspaces;
-        let existing = backups.entries.get(&valid.settings.name);
+        let v1::ShardMap { keyspaces, active_version, .. } = self.records.load().await?.map;
+        if valid.settings.continuous {
+            formats::require(active_version, formats::FULLER_RECORDS, "a continuous backup")?;
+        }
         // A keyspace that is left out already may have been deleted since.
         let mut added = valid.settings.without.clone();
         added.retain(|name| existing.is_none_or(|entry| !entry.settings.without.contains(name)));
@@ -79,10 +85,12 @@ impl BackupControl {
         warnings
     }
 
-    /// Returns a copy of the record whose running jobs include the nodes' latest reports.
+    /// Returns a copy of the record whose running jobs include the nodes' latest reports,
+    /// and whose backups say why their latest delta failed.
     pub(super) fn with_progress(&self, backups: &Backups) -> Backups {
         let (mut backups, progress) = (backups.clone(), self.progress.lock());
-        for Entry { job, .. } in backups.entries.values_mut() {
+        for (name, Entry { job, delta_error, .. }) in &mut backups.entries {
+            *delta_error = self.delta_errors.lock().get(name).cloned().unwrap_or_default();
             if let Some(progress) = progress.get(&job.id) {
                 jobs::add_progress(job, progress);
             }

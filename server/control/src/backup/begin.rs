@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
-use coracle_proto::peer;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::NodeId;
+use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::jobs::{self, BACKOFF_MS_MAX, Failure};
+use super::chain;
+use super::jobs::{self, BACKOFF_MS_MAX, Failure, same_backup};
 use super::plan::{self, Selection};
-use super::record::Entry;
+use super::record::{Backups, Entry};
 use super::state::BackupControl;
 use super::store::put_plan;
 use crate::interfaces::CommandTarget;
@@ -25,11 +26,25 @@ use crate::publisher::PUBLISH_TIMEOUT;
 const FIX_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest sleep between readings of the wall clock, which may jump.
 const SLEEP_MS_MAX: u64 = 10_000;
+/// Pause before a base that deltas need, after one that failed or was cancelled.
+const NEEDED_PAUSE_MS: u64 = 60_000;
 
 impl BackupControl {
     /// Waits until a scheduled backup's next base is due, and starts it.
     pub(super) async fn start_scheduled_base(&self, entry: &Entry) -> Result<(), Fault> {
         self.sleep_until_ms(entry.next_ms, entry.settings.every_ms + BACKOFF_MS_MAX).await;
+        self.start_next_base(entry).await
+    }
+
+    /// Starts a base that the deltas of a continuous backup need.
+    pub(super) async fn start_needed_base(&self, entry: &Entry) -> Result<(), Fault> {
+        if entry.job.state() != v1::OperationState::Done {
+            self.sleep_until_ms(entry.job.ended_ms + NEEDED_PAUSE_MS, 2 * NEEDED_PAUSE_MS).await;
+        }
+        self.start_next_base(entry).await
+    }
+
+    async fn start_next_base(&self, entry: &Entry) -> Result<(), Fault> {
         let id = self.records.next_operation_id().await?;
         let (after, now_ms) = (entry.job.id, self.records.now_ms());
         self.change_backups(|backups| jobs::start_next(backups, after, id, now_ms)).await
@@ -55,13 +70,19 @@ impl BackupControl {
         &self,
         entry: &Entry,
     ) -> Result<Result<(u64, peer::BasePlan), Failure>, Fault> {
-        let starting = || Fault::new(Reason::NotInitialized, "the node is still starting");
-        let data_plane = self.data_plane.get().ok_or_else(starting)?;
+        let data_plane = self.started_data_plane()?;
         if let Err(failure) = self.recheck_if_in_doubt(entry).await {
             return Ok(Err(failure));
         }
+        let mut from = entry.chain.base_needed.max(entry.last_version + 1);
+        if entry.settings.continuous && entry.chain.cursor == 0 {
+            match self.begin_chain(entry).await? {
+                Ok(began) => from = from.max(began),
+                Err(failure) => return Ok(Err(failure)),
+            }
+        }
         let before = self.select_keyspaces(entry).await?;
-        let fixing = data_plane.fix_version(before.keyspaces.clone(), entry.last_version + 1);
+        let fixing = data_plane.fix_version(before.keyspaces.clone(), from);
         let unfixed = |why: &str| Failure::new(format!("not all shards fixed a version: {why}"));
         let ring = match timeout(FIX_TIMEOUT, fixing).await {
             Ok(Ok(ring)) => ring,
@@ -80,6 +101,29 @@ impl BackupControl {
         let arcs = plan::assign(&ring.arcs, &reports, &entry.avoided);
         let plan = arcs.map(|arcs| peer::BasePlan { keyspaces, without, arcs, fixed_ms, key_id });
         Ok(plan.map(|plan| (ring.version, plan)))
+    }
+
+    /// Sets the holds, then records the version above which deltas have every change.
+    async fn begin_chain(&self, entry: &Entry) -> Result<Result<u64, Failure>, Fault> {
+        self.renew_holds_on_nodes().await?;
+        let version = match self.started_data_plane()?.fix_version(Vec::new(), 0).await {
+            Ok(ring) => ring.version,
+            Err(fault) => {
+                let why = format!("not all shards fixed a version: {}", fault.message);
+                return Ok(Err(Failure::new(why)));
+            }
+        };
+        let (keyspaces, fences) = self.records.load_keyspaces().await?;
+        let selected = plan::select(&keyspaces, &entry.settings.without, &fences).keyspaces;
+        let chain = chain::begin(version, &selected, &keyspaces);
+        let record = |backups: &mut Backups| {
+            let entry = same_backup(backups, entry).filter(|it| it.settings.continuous);
+            if let Some(entry) = entry.filter(|it| it.chain.cursor == 0) {
+                entry.chain = chain.clone();
+            }
+        };
+        self.change_backups(record).await?;
+        Ok(Ok(version))
     }
 
     /// Checks the nodes again if an attempt could do harm. One that lacks the folder's mount would

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::attempt::{BLOCKED_MAX, base_folder, key_name};
-use super::jobs::{self, Failure};
+use super::jobs::{self, Failure, same_backup};
 use super::record::{Backups, Entry};
 use super::state::{BackupControl, Progress};
 use super::store::{StoredAttempt, planned_keyspaces};
@@ -86,7 +86,7 @@ impl BackupControl {
         })
     }
 
-    async fn all_erasures(&self) -> Result<Vec<v1::Erasure>, RecordsError> {
+    pub(super) async fn all_erasures(&self) -> Result<Vec<v1::Erasure>, RecordsError> {
         let (mut erasures, mut token) = (Vec::new(), Bytes::new());
         loop {
             let page = self.records.list_erasures(token).await?;
@@ -245,7 +245,7 @@ impl BackupControl {
         catalog::verified_ms(&*bucket, cluster_id).await.map_err(|error| error.to_string())
     }
 
-    fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
+    pub(super) fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
         let opened = self.uploader.open(&entry.job.url);
         opened.map_err(|why| format!("the controller cannot use {}: {why}", entry.job.url))
     }
@@ -302,10 +302,4 @@ async fn remove_abandoned(
         }
     }
     Ok(())
-}
-
-/// Finds a backup in a later record, unless it was ended meanwhile.
-fn same_backup<'a>(backups: &'a mut Backups, earlier: &Entry) -> Option<&'a mut Entry> {
-    let entry = backups.entries.get_mut(&earlier.settings.name);
-    entry.filter(|entry| entry.created_ms == earlier.created_ms)
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use coracle_proto::v1;
+use coracle_raft::clock::HybridTime;
 use coracle_server_base::metrics::{Family, Gauge, Metrics};
 use coracle_server_base::rounds::Rounds;
 use coracle_server_planner::operations_record::has_ended;
@@ -16,9 +17,11 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// Time without a passed verification after which a scheduled backup gets a warning. A weekly
 /// verification may fail once.
 const UNVERIFIED_AFTER_MS: u64 = 14 * DAY_MS;
+/// Age of the cursor after which a continuous backup is behind: three rounds of an idle cluster.
+const BEHIND_AFTER_MS: u64 = MINUTE_MS;
 
-/// Returns the warnings about scheduled backups. `unreadable` says, by name, why the controller
-/// cannot read the results of verifications.
+/// Returns the warnings about scheduled and continuous backups. `unreadable` says, by name, why the
+/// controller cannot read the results of verifications.
 pub(super) fn warnings(
     backups: &Backups,
     unreadable: &BTreeMap<String, String>,
@@ -30,7 +33,39 @@ pub(super) fn warnings(
         warnings.extend(partial(entry));
         warnings.extend(unverified(entry, unreadable.get(name), now_ms));
     }
+    for entry in backups.entries.values().filter(|it| it.settings.continuous) {
+        warnings.extend(behind(entry, now_ms));
+        warnings.extend(gap(entry));
+    }
     warnings
+}
+
+fn behind(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {
+    let reached_ms = match entry.chain.cursor {
+        0 => entry.job.began_ms,
+        cursor => HybridTime(cursor).ms(),
+    };
+    let age_ms = now_ms.saturating_sub(reached_ms);
+    if age_ms <= BEHIND_AFTER_MS {
+        return None;
+    }
+    let age = if age_ms < 2 * MINUTE_MS { "minute".to_owned() } else { roughly(age_ms) };
+    let mut detail = format!("the deltas of backup {} lack the last {age}", entry.settings.name);
+    if !entry.delta_error.is_empty() {
+        detail = format!("{detail}: {}", entry.delta_error);
+    }
+    Some(problem("backup_behind", detail, "coracle backup status".to_owned()))
+}
+
+fn gap(entry: &Entry) -> Option<v1::NodeProblem> {
+    let keyspaces = match entry.deltas()?.gaps.as_slice() {
+        [] => return None,
+        [name] => format!("keyspace {name}"),
+        names => format!("{} keyspaces", names.len()),
+    };
+    let name = &entry.settings.name;
+    let detail = format!("backup {name} lacks changes of {keyspaces} until its next base");
+    Some(problem("backup_gap", detail, "coracle backup status".to_owned()))
 }
 
 fn late(entry: &Entry, now_ms: u64) -> Option<v1::NodeProblem> {
@@ -118,6 +153,7 @@ pub(super) fn export(metrics: &Metrics, backups: &Backups, restores: &[v1::Job])
     per_backup(&metrics.backup_created, |it| Some(it.created_ms / 1_000));
     per_backup(&metrics.backup_interval, |it| Some(it.settings.every_ms / 1_000));
     per_backup(&metrics.backup_base, |it| Some(it.base_ms().unwrap_or(0) / 1_000));
+    per_backup(&metrics.backup_restorable, |it| Some(it.deltas()?.restorable_ms / 1_000));
     per_backup(&metrics.backup_verified, |it| Some(it.verified_ms / 1_000));
     per_backup(&metrics.backup_done_bytes, |it| it.is_running().then_some(it.job.bytes_done));
     per_backup(&metrics.backup_all_bytes, |it| it.is_running().then_some(it.job.bytes_all));
@@ -138,12 +174,11 @@ fn replace(family: &Family<Gauge, 1>, series: impl Iterator<Item = (String, u64)
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
-    use coracle_raft::clock::HybridTime;
     use coracle_server_base::metrics::Build;
 
     use super::*;
-    use crate::backup::jobs;
-    use crate::backup::testing::{FIRST, NOW, created, plan};
+    use crate::backup::testing::{FIRST, NOW, created, keyspace, plan};
+    use crate::backup::{chain, jobs};
 
     /// Returns a backup whose first base holds the data of [`NOW`].
     fn completed(every_ms: u64) -> Backups {
@@ -168,6 +203,25 @@ mod tests {
         }
         assert!(names(&completed(0), 100 * DAY_MS).is_empty(), "a single base has no schedule");
         assert_eq!(completed(0).entries["main"].to_backup().late_after_ms, 0);
+    }
+
+    #[test]
+    fn a_continuous_backup_reports_old_deltas_and_gaps() {
+        let (mut backups, version) = (completed(0), HybridTime::at_ms(NOW).0);
+        let entry = backups.entries.get_mut("main").unwrap();
+        let keyspaces = [keyspace(1, "users")];
+        entry.chain = chain::begin(version, &keyspaces, &keyspaces);
+        (entry.settings.continuous, entry.delta_error) = (true, "denied".to_owned());
+        assert!(names(&backups, MINUTE_MS).is_empty());
+        let warning = warnings(&backups, &BTreeMap::new(), NOW + 5 * MINUTE_MS).remove(0);
+        assert_eq!(warning.detail, "the deltas of backup main lack the last 5 minutes: denied");
+        let chain = &mut backups.entries.get_mut("main").unwrap().chain;
+        chain::open_gap(chain, 1, version + 1, version);
+        assert_eq!(names(&backups, MINUTE_MS + 1), ["backup_behind", "backup_gap"]);
+        let metrics = Metrics::new(&Build::default());
+        export(&metrics, &backups, &[]);
+        let line = format!("restorable_timestamp_seconds{{backup=\"main\"}} {}", NOW / 1_000);
+        assert!(metrics.render().contains(&line));
     }
 
     #[test]

@@ -16,6 +16,8 @@ use super::state::Progress;
 /// Maximum backups. With the limits of their settings, they fill less than half of one value.
 /// Beyond: `CONFLICT`.
 const BACKUPS_MAX: usize = 32;
+/// Maximum continuous backups. Each reads every change of the ring. Beyond: `CONFLICT`.
+const CONTINUOUS_MAX: usize = 2;
 /// Ended jobs to keep, besides each backup's latest and complete one. Older ones are dropped.
 const ENDED_MAX: usize = 16;
 /// Request ids kept for each backup. Retries come within seconds, and each request starts a base.
@@ -72,6 +74,13 @@ pub(super) fn admit(
     request: u64,
 ) -> Result<Option<v1::Backup>, Fault> {
     let (name, conflict) = (&settings.name, |why: String| Err(Fault::new(Reason::Conflict, why)));
+    let others = backups.entries.iter().filter(|(of, it)| *of != name && it.settings.continuous);
+    if settings.continuous && others.count() >= CONTINUOUS_MAX {
+        return conflict(format!(
+            "the cluster has {CONTINUOUS_MAX} continuous backups, the maximum: end one, which \
+             keeps its objects: coracle backup end NAME"
+        ));
+    }
     let Some(entry) = backups.entries.get(name) else {
         if backups.entries.len() < BACKUPS_MAX {
             return Ok(None);
@@ -124,6 +133,9 @@ pub(super) fn create(
     if entry.settings.keep_ms == 0 {
         entry.prune_error.clear();
     }
+    if !entry.settings.continuous {
+        entry.chain = peer::DeltaChain::default();
+    }
     if request != 0 {
         entry.requests.push(peer::AskedOperation { request, operation: id });
         keep_last(&mut entry.requests, REQUESTS_MAX);
@@ -132,7 +144,7 @@ pub(super) fn create(
     Ok(entry.to_backup())
 }
 
-/// Starts a scheduled base as job `id`, unless job `after` is no longer the backup's latest.
+/// Starts the next base as job `id`, unless job `after` is no longer the backup's latest.
 pub(super) fn start_next(backups: &mut Backups, after: u64, id: u64, now_ms: u64) {
     let is_next = |entry: &&mut Entry| entry.job.id == after && !entry.is_running();
     if let Some(entry) = backups.entries.values_mut().find(is_next) {
@@ -203,6 +215,7 @@ pub(super) fn complete(backups: &mut Backups, id: AttemptId, plan: &peer::BasePl
     entry.complete = Some(entry.job.clone());
     (entry.encrypted, entry.prune_due, entry.failures) = (!plan.key_id.is_empty(), true, 0);
     entry.avoided.clear();
+    entry.chain.bytes = 0;
 }
 
 /// Ends an attempt. The job tries again after a pause, or fails if it has no attempt left.
@@ -282,6 +295,12 @@ pub(super) fn add_progress(job: &mut v1::Job, progress: &Progress) {
     }
 }
 
+/// Finds a backup in a later record, unless it was ended meanwhile.
+pub(super) fn same_backup<'a>(backups: &'a mut Backups, earlier: &Entry) -> Option<&'a mut Entry> {
+    let entry = backups.entries.get_mut(&earlier.settings.name);
+    entry.filter(|entry| entry.created_ms == earlier.created_ms)
+}
+
 /// Returns the time until `at_ms`. A time more than `ahead_ms_max` away was set by a clock that ran
 /// ahead, and counts as reached.
 pub(super) fn remaining_ms(at_ms: u64, ahead_ms_max: u64, now_ms: u64) -> u64 {
@@ -310,7 +329,8 @@ fn keep_last<T>(items: &mut Vec<T>, count: usize) {
     items.drain(..items.len().saturating_sub(count));
 }
 
-fn shortened(mut text: String) -> String {
+/// Cuts a message to the size that the record allows.
+pub(super) fn shortened(mut text: String) -> String {
     let end = (0..=MESSAGE_BYTES_MAX).rfind(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(0));
     text

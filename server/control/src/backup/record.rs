@@ -8,6 +8,8 @@ use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use prost::Message;
 
+use super::chain;
+
 /// Time beyond one and a half intervals after which a base is late. The half is for its upload.
 const LATE_GRACE_MS: u64 = 10 * 60_000;
 
@@ -42,6 +44,10 @@ pub(crate) struct Entry {
     pub avoided: Vec<u64>,
     pub last_version: u64,
     pub prune_due: bool,
+    /// Empty until the first base of a continuous backup begins.
+    pub chain: peer::DeltaChain,
+    /// Why the latest delta failed. It is not recorded.
+    pub delta_error: String,
 }
 
 /// One attempt at a base. It has at most one version, and never runs again once it has ended.
@@ -109,6 +115,22 @@ impl Entry {
         self.complete.as_ref().map(|job| HybridTime(job.version).ms())
     }
 
+    /// Returns the version of the latest complete base; 0 if there is none.
+    pub(crate) fn base_version(&self) -> u64 {
+        self.complete.as_ref().map_or(0, |job| job.version)
+    }
+
+    /// Returns whether a continuous backup needs a base, whatever its schedule says.
+    pub(crate) fn needs_base(&self) -> bool {
+        self.settings.continuous && chain::needs_base(&self.chain, self.complete.as_ref())
+    }
+
+    /// Returns how far the deltas reach; `None` unless the backup is continuous.
+    pub(crate) fn deltas(&self) -> Option<v1::DeltaStatus> {
+        let status = || chain::status(&self.chain, self.base_version(), &self.delta_error);
+        self.settings.continuous.then(status)
+    }
+
     /// Returns the time after which the backup is late; `None` without a schedule.
     pub(crate) fn late_after_ms(&self) -> Option<u64> {
         let (since_ms, every_ms) =
@@ -129,12 +151,13 @@ impl Entry {
             prune_error: self.prune_error.clone(),
             encrypted: self.encrypted,
             late_after_ms: self.late_after_ms().unwrap_or(0),
+            deltas: self.deltas(),
         }
     }
 
     fn to_proto(&self) -> peer::BackupRecord {
         peer::BackupRecord {
-            backup: self.to_backup().encode_to_vec().into(),
+            backup: v1::Backup { deltas: None, ..self.to_backup() }.encode_to_vec().into(),
             asked: self.requests.clone(),
             has_checkpoints: self.has_checkpoints,
             failures: self.failures,
@@ -142,6 +165,7 @@ impl Entry {
             avoided: self.avoided.clone(),
             last_version: self.last_version,
             prune_due: self.prune_due,
+            chain: self.settings.continuous.then(|| self.chain.clone()),
         }
     }
 
@@ -164,6 +188,8 @@ impl Entry {
             avoided: record.avoided,
             last_version: record.last_version,
             prune_due: record.prune_due,
+            chain: record.chain.unwrap_or_default(),
+            delta_error: String::new(),
         })
     }
 }

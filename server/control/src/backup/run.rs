@@ -49,6 +49,7 @@ impl BackupControl {
             self.record.send_replace(Arc::default());
             self.progress.lock().clear();
             self.unreadable.lock().clear();
+            self.delta_errors.lock().clear();
             self.restores.lock().clear();
             self.clear_job_gauges();
         }

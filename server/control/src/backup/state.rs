@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1;
 use coracle_raft::host::Host;
 use coracle_server_base::metrics::Metrics;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::feed::ChangeFeed;
 use super::record::Backups;
 use crate::interfaces::{DataPlane, IdentityStore, PeerCommands};
 use crate::node_backup::Uploader;
@@ -35,6 +36,10 @@ pub struct BackupControl {
     pub(super) reporter: Arc<Reporter>,
     /// Empty while the node is still starting.
     pub(super) data_plane: OnceLock<Arc<dyn DataPlane>>,
+    /// Empty while the node is still starting.
+    pub(super) feed: OnceLock<Arc<dyn ChangeFeed>>,
+    /// Why the latest delta failed, by the backup's name.
+    pub(super) delta_errors: Mutex<BTreeMap<String, String>>,
     /// The newest record that this controller has read.
     pub(super) record: watch::Sender<Arc<Backups>>,
     /// Held while the record changes, so that this node's changes do not conflict with each other.
@@ -67,6 +72,8 @@ impl BackupControl {
             metrics: parts.metrics.clone(),
             reporter,
             data_plane: OnceLock::new(),
+            feed: OnceLock::new(),
+            delta_errors: Mutex::default(),
             record: watch::Sender::new(Arc::default()),
             writing: tokio::sync::Mutex::new(()),
             progress: Mutex::default(),
@@ -82,10 +89,32 @@ impl BackupControl {
         self.data_plane.get_or_init(|| data_plane);
     }
 
+    /// Connects the change feed, which is built after the controller. Later calls have no effect.
+    pub fn set_change_feed(&self, feed: Arc<dyn ChangeFeed>) {
+        self.feed.get_or_init(|| feed);
+    }
+
+    pub(super) fn started_data_plane(&self) -> Result<&Arc<dyn DataPlane>, Fault> {
+        self.data_plane.get().ok_or_else(still_starting)
+    }
+
+    pub(super) fn started_feed(&self) -> Result<&Arc<dyn ChangeFeed>, Fault> {
+        self.feed.get().ok_or_else(still_starting)
+    }
+
+    /// Returns whether the newest record that this controller has read has a continuous backup.
+    pub(crate) fn writes_deltas(&self) -> bool {
+        self.cached().entries.values().any(|entry| entry.settings.continuous)
+    }
+
     /// Returns the newest record that this controller has read.
     pub(super) fn cached(&self) -> Arc<Backups> {
         self.record.borrow().clone()
     }
+}
+
+fn still_starting() -> Fault {
+    Fault::new(Reason::NotInitialized, "the node is still starting")
 }
 
 /// What the nodes report about the arcs of a base that are not recorded as complete.

@@ -25,6 +25,10 @@ enum Work {
     Schedule {
         after: u64,
     },
+    /// Starts that base early, because the deltas need it.
+    Renew {
+        after: u64,
+    },
     Begin(AttemptId),
     Finish(AttemptId),
     Prune {
@@ -34,6 +38,10 @@ enum Work {
         is_retry: bool,
     },
     FollowVerifications,
+    /// Continues the chain of deltas that began at this version.
+    WriteDeltas {
+        began: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +64,7 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
         let next = match entry.is_running() {
             true if job.version == 0 => Some(Work::Begin(entry.attempt())),
             true => (job.parts_done == job.parts_all).then_some(Work::Finish(entry.attempt())),
+            false if entry.needs_base() => Some(Work::Renew { after: job.id }),
             false => (settings.every_ms > 0).then_some(Work::Schedule { after: job.id }),
         };
         let (keep_ms, keep_monthly) = (settings.keep_ms, settings.keep_monthly);
@@ -63,8 +72,10 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
         let is_due = entry.prune_due || !entry.prune_error.is_empty();
         let prune = (is_due && keep_ms > 0).then_some(prune);
         let follow = entry.complete.is_some().then_some(Work::FollowVerifications);
+        let began = entry.chain.began;
+        let deltas = (began != 0).then_some(Work::WriteDeltas { began });
         let task = |work| Task::Backup { name: name.clone(), created_ms: entry.created_ms, work };
-        tasks.extend([next, prune, follow].into_iter().flatten().map(task));
+        tasks.extend([next, prune, follow, deltas].into_iter().flatten().map(task));
     }
     if backups.version != 0 {
         let running = backups.running().map(|entry| entry.attempt()).collect();
@@ -85,6 +96,9 @@ impl BackupControl {
         loop {
             let backups = changes.borrow_and_update().clone();
             self.unreadable.lock().retain(|name, _| backups.entries.contains_key(name));
+            let is_continuous =
+                |name: &str| backups.entries.get(name).is_some_and(|it| it.settings.continuous);
+            self.delta_errors.lock().retain(|name, _| is_continuous(name));
             let due = due_tasks(&backups);
             running.retain(|task, _| due.contains(task));
             for task in due {
@@ -126,6 +140,8 @@ impl BackupControl {
         let Some(entry) = entry else { return Ok(()) };
         match work {
             Work::Schedule { .. } => self.start_scheduled_base(entry).await,
+            Work::Renew { .. } => self.start_needed_base(entry).await,
+            Work::WriteDeltas { .. } => self.write_deltas(entry).await,
             Work::Begin(_) => self.begin_attempt(entry).await,
             Work::Finish(_) => self.finish_base(entry).await,
             Work::Prune { .. } => self.prune_bases(entry).await,

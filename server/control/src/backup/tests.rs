@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
 
 mod cluster;
+mod continuous;
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -27,7 +28,7 @@ fn single() -> v1::BackupSettings {
 }
 
 async fn create(controller: &Controller, settings: v1::BackupSettings) -> Result<v1::Job, Fault> {
-    let request = v1::CreateBackupRequest { settings: Some(settings), request: 0 };
+    let request = v1::CreateBackupRequest { settings: Some(settings), ..Default::default() };
     Ok(controller.backup.create_backup(request).await?.backup.unwrap().latest.unwrap())
 }
 

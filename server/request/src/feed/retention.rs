@@ -9,16 +9,20 @@
 //! shards hold them all.
 //!
 //! The holds that watches need (see `holds`) are added to each round's, and raised in between.
+//! Those of continuous backups (see `backups`) are added at a cursor that the controller names.
+
+mod backups;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_proto::feed::SUBSCRIBED_HISTORY_MIN_MS;
 use coracle_proto::feed_keys::{
     KEEP_MS_MAX, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
 };
+use coracle_proto::formats;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, Shard, ShardId, ShardMap};
 use coracle_raft::apply::history::REVISION_DELETED;
@@ -36,6 +40,8 @@ use super::peers::FeedPeers;
 use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspace_of};
 use super::walk;
 use crate::fix_version::FAN_OUT_MAX;
+pub use backups::AskBackupCursor;
+use backups::Need;
 
 /// Interval between rounds: a sixth of the shortest history that a subscription accepts.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -79,7 +85,7 @@ struct Report {
     error: String,
 }
 
-/// A node's part in holding history for subscriptions and watches.
+/// A node's part in holding history for subscriptions, watches and backups.
 pub struct Retention {
     peers: Arc<FeedPeers>,
     is_short_of_space: IsShortOfSpace,
@@ -88,6 +94,9 @@ pub struct Retention {
     was_absent: AtomicBool,
     /// That keyspace and the version of its last scan, if the scan found no subscription.
     empty_at: Mutex<Option<(KeyspaceId, u64)>>,
+    ask_backup_cursor: OnceLock<AskBackupCursor>,
+    /// Held during a round, so that one from before a backup's creation cannot undo a later one.
+    running: tokio::sync::Mutex<()>,
 }
 
 impl Retention {
@@ -95,7 +104,21 @@ impl Retention {
     pub fn new(peers: Arc<FeedPeers>, is_short_of_space: IsShortOfSpace) -> Arc<Retention> {
         let (report, empty_at) = (Mutex::default(), Mutex::default());
         let was_absent = AtomicBool::new(false);
-        Arc::new(Retention { peers, is_short_of_space, report, was_absent, empty_at })
+        let (ask_backup_cursor, running) = (OnceLock::new(), tokio::sync::Mutex::new(()));
+        Arc::new(Retention {
+            peers,
+            is_short_of_space,
+            report,
+            was_absent,
+            empty_at,
+            ask_backup_cursor,
+            running,
+        })
+    }
+
+    /// Makes later rounds hold changes for continuous backups. Later calls have no effect.
+    pub fn set_backup_cursor(&self, ask: AskBackupCursor) {
+        self.ask_backup_cursor.get_or_init(|| ask);
     }
 
     /// Returns the subscriptions whose keys lie in a shard that this node leads.
@@ -176,6 +199,16 @@ impl Retention {
 
     /// Reads the cursors, and updates the holds of the shards that this node leads.
     pub async fn round(&self) -> Result<(), Fault> {
+        self.run_round(false).await
+    }
+
+    /// Runs a round because a continuous backup begins. The node must have the controller's map.
+    pub async fn round_for_backup(&self) -> Result<(), Fault> {
+        self.run_round(true).await
+    }
+
+    async fn run_round(&self, is_for_backup: bool) -> Result<(), Fault> {
+        let _running = self.running.lock().await;
         // Before the cursors are read: a shard's previous leader may have seen newer ones.
         let groups = self.peers.leader.led_groups();
         if groups.is_empty() || self.peers.check_enabled().is_err() {
@@ -185,7 +218,7 @@ impl Retention {
         let router = self.peers.router();
         let records = walk::keyspace_id(&*router.current_map()?, SUBSCRIPTIONS);
         let was_absent = self.was_absent.swap(records.is_none(), Ordering::Relaxed);
-        let read = match (records, was_absent) {
+        let read = match (records, was_absent || is_for_backup) {
             (Some(records), _) => self.read_cursors(records).await,
             // A node that was down may lead before it has the map with the keyspace.
             (None, false) => return Ok(()),
@@ -202,15 +235,36 @@ impl Retention {
             }
         };
         let holds = holds_of(&map, &found.all, found.version);
+        let need = self.need_of_backups(&map, &groups, is_for_backup).await;
         let mut updates = Vec::new();
         for group in &groups {
-            updates.push(timeout(STEP_TIMEOUT, self.update(group, holds.clone(), found.version)));
+            let update = self.update(group, holds.clone(), &need, found.version);
+            updates.push(timeout(STEP_TIMEOUT, update));
         }
         // The next round checks again, whatever the outcome.
         join_all(updates).await;
         let report = self.report_of(&map, &found).await;
         *self.report.lock() = report;
         Ok(())
+    }
+
+    /// Asks the controller what continuous backups need. Their polls leave holds like those of
+    /// watches, so a node whose shards have no hold need not ask.
+    async fn need_of_backups(&self, map: &ShardMap, groups: &[Arc<Group>], begins: bool) -> Need {
+        let may_exist = map.active_version() >= formats::FULLER_RECORDS
+            && (begins || groups.iter().any(|group| !group.holds().is_empty()));
+        let Some(ask) = self.ask_backup_cursor.get().filter(|_| may_exist) else {
+            return Need::Nothing;
+        };
+        match ask().await {
+            Ok(Some(cursor)) => {
+                let ids = map.keyspaces().map(|keyspace| keyspace.id.0);
+                let keyspaces = ids.filter(|id| watchable_history_ms(map, *id).is_some()).collect();
+                Need::Changes { keyspaces, cursor }
+            }
+            Ok(None) => Need::Nothing,
+            Err(_) => Need::Unknown,
+        }
     }
 
     /// Returns all subscriptions. A scan costs each quiet shard a log entry, so one that found
@@ -288,16 +342,21 @@ impl Retention {
         self.replicate(group, holds, read_at).await;
     }
 
-    async fn update(&self, group: &Group, mut holds: Vec<Hold>, read_at: u64) {
+    async fn update(&self, group: &Group, subscribed: Vec<Hold>, need: &Need, read_at: u64) {
         if !self.has_current_holds(group).await {
             return;
         }
-        let shard = group.shard();
+        let (shard, mut holds) = (group.shard(), need.add_to(subscribed, &group.holds()));
         holds.retain(|hold| group.settings_revision(hold.keyspace) != REVISION_DELETED);
         let gives_up = !holds.is_empty() && (self.is_short_of_space)(shard);
         if gives_up {
+            // Without subscriptions, `read_at` stands still.
+            let now = match need {
+                Need::Nothing => read_at,
+                _ => self.peers.router().newest_version(),
+            };
             for hold in &mut holds {
-                hold.version = raised(hold.version, group.threshold(hold.keyspace), read_at);
+                hold.version = raised(hold.version, group.threshold(hold.keyspace), now);
             }
         }
         self.replicate(group, holds, read_at).await;

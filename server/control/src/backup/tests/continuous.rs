@@ -1,0 +1,261 @@
+//! Tests continuous backups against a scripted change feed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_backup::delta::{Change, Series};
+use coracle_backup::{BucketUrl, Buckets, Keys};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::{formats, peer, v1};
+use coracle_raft::clock::{Clock, HybridTime};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::cluster::{ALLOWED, Nodes, next_controller, start};
+use super::{backup, complete, create, run_until, single};
+use crate::backup::piece::{BYTES_MAX, Piece};
+use crate::backup::record::Backups;
+use crate::backup::testing::keyspace;
+use crate::controller::Controller;
+use crate::{ChangeFeed, FeedPlace, KeyspaceArc};
+
+const USERS: u32 = 2;
+/// Where the feed's only shard turns out to be split.
+const SPLIT: u64 = 1 << 63;
+const RING: KeyspaceArc = KeyspaceArc { keyspace: USERS, start: 0, end: 0 };
+
+/// The change log of the keyspace [`USERS`]. A page has one change.
+#[derive(Default)]
+struct Feed {
+    /// By ascending version.
+    log: Mutex<Vec<v1::Change>>,
+    /// The GC threshold.
+    oldest: AtomicU64,
+    has_holds: AtomicBool,
+}
+
+impl Feed {
+    fn write(&self, version: u64, value: Option<Bytes>) {
+        let mut log = self.log.lock();
+        let (key, position) = (format!("k{}", log.len() % 3), (log.len() as u64 % 2) * SPLIT);
+        let entry = value.map(|value| v1::Entry { value, version, expires_at_ms: 7 });
+        log.push(v1::Change { key: key.into(), version, entry, position, ..Default::default() });
+    }
+}
+
+impl ChangeFeed for Feed {
+    fn changed(
+        &self,
+        _: Vec<u32>,
+        after: u64,
+    ) -> BoxFuture<'static, Result<Vec<KeyspaceArc>, Fault>> {
+        let has_changed = self.log.lock().iter().any(|change| change.version > after);
+        ready(Ok(if has_changed { vec![RING] } else { Vec::new() })).boxed()
+    }
+
+    fn changes(
+        &self,
+        place: FeedPlace,
+        reach: u64,
+    ) -> BoxFuture<'static, Result<peer::ChangesResponse, Fault>> {
+        if place.after < self.oldest.load(SeqCst) {
+            return ready(Err(Fault::new(Reason::VersionGone, "gone"))).boxed();
+        }
+        let (log, start) = (self.log.lock(), place.arc.start);
+        let next = log.iter().find(|it| it.position == start && it.version > place.after);
+        let page = peer::ChangesResponse {
+            end: if start == 0 { SPLIT } else { 0 },
+            changes: next.iter().map(|change| change.encode_to_vec().into()).collect(),
+            upto: next.map_or(reach, |change| change.version),
+            more: next.is_some(),
+            ..Default::default()
+        };
+        ready(Ok(page)).boxed()
+    }
+
+    fn renew_holds(&self) -> BoxFuture<'static, Result<(), Fault>> {
+        self.has_holds.store(true, SeqCst);
+        ready(Ok(())).boxed()
+    }
+}
+
+fn continuous(name: &str) -> v1::BackupSettings {
+    v1::BackupSettings { name: name.to_owned(), continuous: true, ..single() }
+}
+
+/// Raises the active version, and creates the keyspace.
+async fn finalize(controller: &Controller) {
+    let changed = controller.records.change(|map, _| {
+        map.active_version = formats::FULLER_RECORDS;
+        let kind = Some(v1::entity_rule::Kind::Whole(v1::WholeKey {}));
+        let entity_rule = Some(v1::EntityRule { kind });
+        map.keyspaces.push(v1::Keyspace { entity_rule, ..keyspace(USERS, "users") });
+        Ok(true)
+    });
+    changed.await.unwrap();
+}
+
+/// Starts a controller whose continuous backup has a complete base.
+async fn backed_up() -> (Controller, Arc<Nodes>, Arc<Feed>) {
+    let ((controller, nodes), feed) = (start().await, Arc::new(Feed::default()));
+    controller.backup.set_change_feed(feed.clone());
+    finalize(&controller).await;
+    create(&controller, continuous("main")).await.unwrap();
+    complete(&controller).await;
+    assert!(feed.has_holds.load(SeqCst), "the holds precede the base");
+    (controller, nodes, feed)
+}
+
+async fn chain(controller: &Controller) -> peer::DeltaChain {
+    controller.backup.load_backups().await.unwrap().entries["main"].chain.clone()
+}
+
+/// Returns a version above all that were fixed so far.
+fn soon(nodes: &Nodes) -> u64 {
+    HybridTime::at_ms(Clock::now_ms(nodes) + 5).0
+}
+
+async fn series(nodes: &Nodes) -> Series {
+    let bucket = nodes.buckets.open(&BucketUrl::parse(ALLOWED).unwrap().join("main")).unwrap();
+    Series::all(&bucket, &Keys::default()).await.unwrap().remove(0)
+}
+
+/// Checks that the bucket has exactly the feed's changes up to the cursor. Returns how many deltas
+/// hold them.
+async fn check_chain(controller: &Controller, nodes: &Nodes, feed: &Feed) -> usize {
+    let (recorded, series) = (chain(controller).await, series(nodes).await);
+    let chain = series.chain(recorded.began, recorded.cursor).await.unwrap();
+    assert_eq!((chain.end, &chain.hole), (recorded.cursor, &None));
+    let (mut changes, mut found) = (series.changes(&chain, None), Vec::new());
+    while let Some(batch) = changes.next().await.unwrap() {
+        found.extend(batch.changes);
+    }
+    found.sort_by_key(|change| change.version);
+    let stored = |change: &v1::Change| Change {
+        keyspace: USERS,
+        key: change.key.clone(),
+        value: change.entry.as_ref().map(|entry| entry.value.clone()),
+        version: change.version,
+        expires_at_ms: if change.entry.is_some() { 7 } else { 0 },
+    };
+    let written: Vec<Change> = feed.log.lock().iter().map(stored).collect();
+    assert!(found == written, "{} changes were written, {} found", written.len(), found.len());
+    chain.links.len()
+}
+
+#[tokio::test]
+async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller() {
+    let (controller, nodes, feed) = backed_up().await;
+    nodes.buckets.set_unavailable(true);
+    let (before, first) = (chain(&controller).await.cursor, soon(&nodes));
+    feed.write(first, Some(vec![1; 300 << 10].into()));
+    feed.write(first + 1, None);
+    feed.write(first + 2, Some(Bytes::new()));
+    let has_failed = async || !backup(&controller).await.deltas.unwrap().error.is_empty();
+    run_until(&controller, has_failed).await;
+    assert_eq!(chain(&controller).await.cursor, before, "the cursor waits for the put");
+    assert_eq!(controller.backup_cursor().await.unwrap(), Some(before));
+
+    let controller = next_controller(&controller, &nodes);
+    controller.backup.set_change_feed(feed.clone());
+    nodes.buckets.set_unavailable(false);
+    nodes.buckets.lose_put_answers(1);
+    let last = soon(&nodes).max(first + 3);
+    feed.write(last, Some("last".into()));
+    run_until(&controller, async || chain(&controller).await.cursor >= last).await;
+    check_chain(&controller, &nodes, &feed).await;
+    let deltas = backup(&controller).await.deltas.unwrap();
+    assert!(deltas.restorable_ms >= HybridTime(last).ms() && deltas.gaps.is_empty(), "{deltas:?}");
+}
+
+#[tokio::test]
+async fn a_backlog_is_cut_into_minutes_and_idle_rounds_fix_no_version() {
+    let (controller, nodes, feed) = backed_up().await;
+    nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
+        nodes.buckets.remove(name);
+    });
+    let (now, seconds) = (soon(&nodes), |count: u64| HybridTime::at_ms(count * 1_000).0);
+    let began = now - seconds(150);
+    let rewind = |backups: &mut Backups| {
+        let chain = &mut backups.entries.get_mut("main").unwrap().chain;
+        (chain.began, chain.cursor) = (began, began);
+        chain.keyspaces.iter_mut().for_each(|keyspace| keyspace.since = began);
+    };
+    controller.backup.change_backups(rewind).await.unwrap();
+    (1..10).for_each(|step| feed.write(began + seconds(step * 10), Some("value".into())));
+    let idle_from = Mutex::new(None);
+    let has_idled = async || {
+        if chain(&controller).await.cursor < now - seconds(1) {
+            return false;
+        }
+        let fixes = nodes.fixes.load(SeqCst);
+        let (at, then) = *idle_from.lock().get_or_insert((Instant::now(), fixes));
+        assert_eq!(fixes, then, "an idle round fixed a version");
+        at.elapsed() > Duration::from_millis(2_500)
+    };
+    run_until(&controller, has_idled).await;
+    assert!(check_chain(&controller, &nodes, &feed).await >= 3);
+}
+
+#[tokio::test]
+async fn dropped_changes_are_a_gap_until_the_base_that_they_start() {
+    let (controller, nodes, feed) = backed_up().await;
+    let (first, lost) = (backup(&controller).await.complete.unwrap(), soon(&nodes));
+    feed.write(lost, None);
+    feed.oldest.store(lost, SeqCst);
+    nodes.stuck_shard.store(1, SeqCst);
+    let is_reported =
+        async || controller.backup.warnings().iter().any(|it| it.name == "backup_gap");
+    run_until(&controller, is_reported).await;
+    let deltas = backup(&controller).await.deltas.unwrap();
+    assert!(deltas.gaps == ["users"] && deltas.restorable_ms < HybridTime(lost).ms(), "{deltas:?}");
+    let series = series(&nodes).await;
+    let newest = series.open(series.newest().await.unwrap().unwrap()).await.unwrap();
+    assert!(series.state(&newest).await.unwrap().since(USERS) > Some(first.version));
+
+    nodes.stuck_shard.store(0, SeqCst);
+    run_until(&controller, async || backup(&controller).await.deltas.unwrap().gaps.is_empty())
+        .await;
+    assert!(backup(&controller).await.complete.unwrap().id > first.id);
+}
+
+#[tokio::test]
+async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request() {
+    let (controller, _nodes) = start().await;
+    let refusal =
+        async |name: &str| create(&controller, continuous(name)).await.unwrap_err().reason;
+    assert_eq!(refusal("main").await, Reason::Unsupported);
+    finalize(&controller).await;
+    for name in ["main", "second"] {
+        let id = create(&controller, continuous(name)).await.unwrap().id;
+        controller.backup.cancel_backup_job(id).await.unwrap();
+    }
+    assert_eq!(refusal("third").await, Reason::Conflict);
+    for sets_continuous in [false, true] {
+        let request =
+            v1::CreateBackupRequest { settings: Some(single()), request: 0, sets_continuous };
+        let backup = controller.backup.create_backup(request).await.unwrap().backup.unwrap();
+        assert_eq!(backup.deltas.is_none(), sets_continuous);
+        controller.backup.cancel_backup_job(backup.latest.unwrap().id).await.unwrap();
+    }
+    let end = v1::EndBackupRequest { name: "second".to_owned() };
+    controller.backup.end_backup(end).await.unwrap();
+    assert_eq!(controller.backup_cursor().await.unwrap(), None, "the holds end");
+}
+
+#[tokio::test]
+async fn a_piece_within_its_memory_has_every_change_up_to_its_end() {
+    let (feed, value) = (Feed::default(), Bytes::from(vec![0; 1 << 20]));
+    (1..=40).for_each(|version| feed.write(version, Some(value.clone())));
+    let piece = Piece::read(&feed, vec![RING], &[(USERS, 0)].into(), 99).await.unwrap();
+    let mut versions: Vec<u64> = piece.changes.iter().map(|(_, change)| change.version).collect();
+    versions.sort_unstable();
+    assert!((1..=BYTES_MAX >> 20).contains(&versions.len()), "{versions:?}");
+    assert_eq!(versions, (1..=piece.to).collect::<Vec<_>>());
+}
