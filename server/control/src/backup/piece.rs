@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::v1;
+use coracle_proto::{peer, v1};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 
@@ -75,7 +75,7 @@ impl Piece {
     fn add_page(
         &mut self,
         place: FeedPlace,
-        page: coracle_proto::peer::ChangesResponse,
+        page: peer::ChangesResponse,
     ) -> Result<Vec<FeedPlace>, Fault> {
         for encoded in &page.changes {
             // From a slice it is copied, so that it does not keep its whole page in memory.

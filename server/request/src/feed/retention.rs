@@ -25,7 +25,7 @@ use coracle_proto::feed_keys::{
 use coracle_proto::formats;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, Shard, ShardId, ShardMap};
-use coracle_raft::apply::history::REVISION_DELETED;
+use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
@@ -382,6 +382,8 @@ impl Retention {
         if all != holds && !(self.is_short_of_space)(shard) {
             holds = all;
         }
+        // A shard takes no more, so further ones would always seem to be missing.
+        holds.truncate(KEYSPACES_MAX);
         if !needs_entry(&held, &holds, |keyspace| group.threshold(keyspace)) {
             return;
         }

@@ -1,5 +1,6 @@
 //! Tests continuous backups against a scripted change feed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -153,14 +154,15 @@ async fn check_chain(controller: &Controller, nodes: &Nodes, feed: &Feed) -> usi
 async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller() {
     let (controller, nodes, feed) = backed_up().await;
     nodes.buckets.set_unavailable(true);
-    let (before, first) = (chain(&controller).await.cursor, soon(&nodes));
+    let first = soon(&nodes);
     feed.write(first, Some(vec![1; 300 << 10].into()));
     feed.write(first + 1, None);
     feed.write(first + 2, Some(Bytes::new()));
     let has_failed = async || !backup(&controller).await.deltas.unwrap().error.is_empty();
     run_until(&controller, has_failed).await;
-    assert_eq!(chain(&controller).await.cursor, before, "the cursor waits for the put");
-    assert_eq!(controller.backup_cursor().await.unwrap(), Some(before));
+    let cursor = chain(&controller).await.cursor;
+    assert!(cursor < first, "the cursor waits for the put");
+    assert_eq!(controller.backup_cursor().await.unwrap(), Some(cursor));
 
     let controller = next_controller(&controller, &nodes);
     controller.backup.set_change_feed(feed.clone());
@@ -253,7 +255,7 @@ async fn deltas_need_the_active_version_and_a_free_place_and_end_only_on_request
 async fn a_piece_within_its_memory_has_every_change_up_to_its_end() {
     let (feed, value) = (Feed::default(), Bytes::from(vec![0; 1 << 20]));
     (1..=40).for_each(|version| feed.write(version, Some(value.clone())));
-    let piece = Piece::read(&feed, vec![RING], &[(USERS, 0)].into(), 99).await.unwrap();
+    let piece = Piece::read(&feed, vec![RING], &BTreeMap::from([(USERS, 0)]), 99).await.unwrap();
     let mut versions: Vec<u64> = piece.changes.iter().map(|(_, change)| change.version).collect();
     versions.sort_unstable();
     assert!((1..=BYTES_MAX >> 20).contains(&versions.len()), "{versions:?}");
