@@ -91,7 +91,7 @@ pub(super) fn read_after(chain: &DeltaChain) -> BTreeMap<u32, u64> {
     logged.map(|it| (it.id, chain.cursor.max(it.since).max(it.readable_from))).collect()
 }
 
-/// Moves the cursor past a delta that is in the bucket. `next` is the chain that the delta followed.
+/// Moves the cursor past a delta that is in the bucket. `next` is the chain with its keyspaces.
 /// Changes nothing if the cursor has moved since.
 pub(super) fn advance(chain: &mut DeltaChain, next: &DeltaChain, to: u64, stored_bytes: u64) {
     if (chain.began, chain.cursor) == (next.began, next.cursor) {

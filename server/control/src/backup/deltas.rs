@@ -2,7 +2,7 @@
 //! cursor and that version, and puts them. Only then does it record the new cursor.
 //!
 //! While the bucket is away, the controller keeps one delta in memory and reads nothing more. The
-//! shards hold the rest. A deposed controller's delta is true as well, and readers skip the overlap.
+//! shards hold the rest. A deposed controller's delta is true too, and readers skip the overlap.
 
 use std::sync::Arc;
 use std::time::Duration;

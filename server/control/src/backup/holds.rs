@@ -42,7 +42,7 @@ impl BackupControl {
     /// round, and a change that is dropped before then shows as a gap.
     pub(super) async fn renew_holds_on_nodes(&self) -> Result<(), Fault> {
         let recorded = self.records.load().await?.map;
-        // The poll starts missing change logs, and makes each leader ask for the cursor from now on.
+        // The poll starts missing change logs, and makes each leader keep asking for the cursor.
         let selected = recorded.keyspaces.iter().filter(|it| holds_user_data(it));
         let logged: Vec<u32> = selected.filter(|it| !it.change_log_off).map(|it| it.id).collect();
         self.started_feed()?.changed(logged, 0).await?;

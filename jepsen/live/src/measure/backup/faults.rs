@@ -25,7 +25,8 @@ const CHECKPOINTS_MS: u64 = 4_000;
 /// Time for the client to reconnect to the last restarted node, and for impatient requests to end.
 const CALM_DOWN: Duration = Duration::from_secs(2);
 
-/// Takes the backup `main`. Returns its job, and the time in which only the bucket was away.
+/// Starts the continuous backup `main`. Returns the job of its base, and the time in which only the
+/// bucket was away.
 pub(super) async fn back_up(
     testbed: &mut Testbed,
     load: &Load,
@@ -33,7 +34,8 @@ pub(super) async fn back_up(
     s3: Option<&S3>,
 ) -> Result<(Job, Option<Range<Instant>>), String> {
     let acknowledged = load.highest_version();
-    let mut command = testbed.operator.spawn(&format!("backup create main --to {to}"))?;
+    let create = format!("backup create main --to {to} --continuous");
+    let mut command = testbed.operator.spawn(&create)?;
     let is_uploading = |job: &Job| {
         job.version != 0
             && (job.bytes_done > 0 || now_ms() > version_ms(job.version) + CHECKPOINTS_MS)

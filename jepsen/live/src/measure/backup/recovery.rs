@@ -15,17 +15,17 @@ const SHARDS: u32 = 5;
 /// Bytes per second of the restore, so that it outlasts the kills.
 const RATE: &str = "1MiB";
 
-/// Replaces the cluster `cluster_id` by one restored from `source`: a URL and its key file. `old`
-/// is a client of the lost cluster.
+/// Replaces the cluster `cluster_id` by one restored from a backup. `location` is its URL with the
+/// key file, and `source` also names the base. `old` is a client of the lost cluster.
 pub(super) async fn recover(
     testbed: &mut Testbed,
-    source: &str,
+    (location, source): (&str, &str),
     cluster_id: &str,
     old: &Client,
 ) -> Result<(), String> {
     (0..testbed.cluster.len()).try_for_each(|at| testbed.cluster.destroy(at))?;
     testbed.say("wiped all disks");
-    testbed.operator.run(&format!("backup verify {source}")).await?;
+    testbed.operator.run(&format!("backup verify {location}")).await?;
     testbed.say("ok: the backup verifies without a cluster");
 
     // Replaces the harness's own client, so that only the checks depend on an old one.

@@ -1,6 +1,6 @@
 //! Runs the test `restore`: an encrypted backup under load and faults, the loss of all disks, a
 //! restore under kills, and restores into the living cluster. Each result is compared with the
-//! clients' ledger at the base's version, V.
+//! clients' ledger at the base's version, V, or at a later moment that the deltas give.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use super::load::{DEFAULT, KEYSPACES, Load, ORDERS, Request, SENSORS, fill, valu
 use super::reading::{self, scan};
 use super::retry::RawPut;
 use super::s3::{BUCKET, S3};
-use super::testbed::{self, KEY_FILE, Run, Testbed};
+use super::testbed::{self, KEY_FILE, POLL, Run, Testbed};
 use super::{faults, recovery, repairs};
 use crate::cluster::operator::{Operator, now_ms};
 use crate::cluster::process::Setup;
@@ -36,6 +36,8 @@ const BALLAST_ENTITIES: usize = 6;
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The name under which `orders` is restored beside itself.
 const COPY: &str = "orders-then";
+/// Deadline for the deltas to work off the backlog of the faults.
+const DELTAS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The place of the backup.
 struct Target {
@@ -98,6 +100,7 @@ async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
     if let Some(outage) = outage {
         check_outage(testbed, &requests, outage);
     }
+    wait_for_deltas(testbed, ledger.highest_version()).await?;
     let (known, url) = (Known { ledger, version: job.version }, format!("{}/main", target.to));
     let bases = reading::bases(&url, target.variables(), &target.keys).await?;
     let base = bases.last().ok_or("the bucket has no complete base")?;
@@ -107,8 +110,9 @@ async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
     let mut records = reading::records(base).await?;
     check_base(testbed, &known, &records);
 
-    let source = format!("{url} --key-file {KEY_FILE}");
-    recovery::recover(testbed, &source, &base.manifest().cluster_id, &client).await?;
+    let location = format!("{url} --key-file {KEY_FILE}");
+    let source = format!("{location} --base {}", known.version);
+    recovery::recover(testbed, (&location, &source), &base.manifest().cluster_id, &client).await?;
     for (name, _) in KEYSPACES {
         check_restored(testbed, &known, name, name).await?;
     }
@@ -116,7 +120,41 @@ async fn steps(testbed: &mut Testbed, target: &Target) -> Result<(), String> {
     let orders = records.remove(ORDERS).ok_or("the base has no orders")?;
     repairs::in_place(testbed, &source, &orders, false).await?;
     repairs::in_place(testbed, &source, &orders, true).await?;
-    restore_beside(testbed, &known, &source, &orders).await
+    restore_beside(testbed, &known, &source, &orders).await?;
+    restore_moments(testbed, known, &location).await
+}
+
+/// Waits until the deltas reach a version, and checks that the faults left no gap.
+async fn wait_for_deltas(testbed: &mut Testbed, version: u64) -> Result<(), String> {
+    let deadline = Instant::now() + DELTAS_TIMEOUT;
+    loop {
+        let listed = testbed.cluster.client().admin().backups().list().await;
+        let deltas = listed.as_ref().ok().and_then(|all| all.first()?.deltas.as_ref());
+        if let Some(deltas) = deltas.filter(|it| it.cursor >= Some(version)) {
+            testbed.check("the deltas reach the last write without a gap", &deltas.gaps);
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(format!("the deltas do not reach version {version}: {listed:?}"));
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Restores `orders` as it was amid the faults, and after the last write.
+async fn restore_moments(
+    testbed: &mut Testbed,
+    mut known: Known,
+    location: &str,
+) -> Result<(), String> {
+    let last = known.ledger.highest_version();
+    for (name, version) in [("orders-amid", known.version.midpoint(last)), ("orders-last", last)] {
+        let restore = format!("restore {location} --at {version} -k {ORDERS} --as {name}");
+        testbed.operator.run(&restore).await?;
+        known.version = version;
+        check_restored(testbed, &known, ORDERS, name).await?;
+    }
+    Ok(())
 }
 
 /// Creates the keyspaces, and writes keys that never change.
@@ -210,7 +248,7 @@ async fn check_restored(
         problems.push(format!("its entity rule is {rule:?}"));
     }
     let (count, ttls) = (found.len(), found.values().filter_map(|it| it.expires_at_ms).count());
-    let claim = format!("{name} equals the ledger at V: {count} keys, {ttls} of them with a TTL");
+    let claim = format!("{name} equals the ledger: {count} keys, {ttls} of them with a TTL");
     testbed.check(&claim, &problems);
     Ok(())
 }
