@@ -46,11 +46,11 @@ pub(super) fn follow(
         let known = known.get(&keyspace.id).filter(|it| !it.unlogged);
         let (since, gap_from) = known.map_or((0, 0), |it| (it.since, it.gap_from));
         next.keyspaces.push(ChainKeyspace { since, gap_from, ..of(keyspace) });
-        // A restore raises `readable_from` and the revision, and its writes cannot be read.
-        let may_be_restored = keyspace.readable_from != 0 && keyspace.revision > 1;
+        // A restore or a recovery raises `readable_from` and the revision, and so hides changes.
+        let may_hide_changes = keyspace.readable_from != 0 && keyspace.revision > 1;
         let is_complete = match known {
             Some(known) => known.readable_from == keyspace.readable_from,
-            None => keyspace.id > chain.newest_keyspace && !may_be_restored,
+            None => keyspace.id > chain.newest_keyspace && !may_hide_changes,
         };
         if !is_complete && !keyspace.change_log_off {
             open_gap(&mut next, keyspace.id, fixed.max(keyspace.readable_from), base);
