@@ -13,13 +13,14 @@ use super::values::Encoding;
     after_help = "Examples:\n  \
         coracle restore s3://b/prod/main --all\n  \
         coracle restore s3://b/prod/main -k users --as users-then --rate 16MiB\n  \
-        coracle restore s3://b/prod/main -k users --prefix order/ --in-place --dry-run\n\n\
+        coracle restore s3://b/prod/main -k users --prefix order/ --in-place --dry-run\n  \
+        coracle restore s3://b/prod/main -k users --in-place --at '10m ago'\n\n\
         Without --in-place or --replace, the keyspaces must be empty or missing. Unless in place,\n\
         they are closed until every record has been written and read back. If a restore stops,\n\
-        the same command continues it."
+        the same command continues it. Without deltas, --at selects the last base up to that time."
 )]
 pub struct RestoreArgs {
-    /// The backup and its base.
+    /// The backup and its moment.
     #[command(flatten)]
     pub source: SourceArgs,
     /// Restore every keyspace of the backup

@@ -1,10 +1,11 @@
-//! Defines the arguments that name a backup in a bucket, its keys and one of its bases.
+//! Defines the arguments that name a backup in a bucket, its keys and one of its moments.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-use super::time::parse_time;
+use super::time::{At, parse_at};
+use super::values::Encoding;
 
 /// A backup in a bucket, and the keys that decrypt it.
 #[derive(Clone, Debug, Default, Args)]
@@ -20,19 +21,48 @@ pub struct LocationArgs {
     pub allow_unencrypted: bool,
 }
 
-/// One base of a backup; by default the newest.
+/// One base or moment of a backup; by default the newest.
 #[derive(Clone, Debug, Default, Args)]
 pub struct SourceArgs {
     /// The backup and its keys.
     #[command(flatten)]
     pub location: LocationArgs,
-    /// Use the newest base up to this time, such as 2026-12-24T14:03:10Z or '2026-12-24 15:03+01'
-    #[arg(long = "at", value_name = "TIME", value_parser = parse_time, conflicts_with = "base")]
-    pub at_ms: Option<u64>,
-    /// Use the base with this version, from coracle backup ls (default: the newest)
+    /// The moment: 2026-12-24T14:03:10Z, '10m ago', a version, or latest (default: latest)
+    #[arg(long, value_name = "TIME", value_parser = parse_at, conflicts_with = "base")]
+    pub at: Option<At>,
+    /// Use the base with this version, from coracle backup ls, and none of its deltas
     #[arg(long, value_name = "VERSION")]
     pub base: Option<u64>,
     /// Restore or export although the key of a newer base is lost, and with it its erasures
+    #[arg(long)]
+    pub ignore_lost_keys: bool,
+}
+
+/// See [`Backup::Changes`](super::Backup::Changes).
+#[derive(Debug, Args)]
+pub struct BackupChanges {
+    /// The backup and its keys.
+    #[command(flatten)]
+    pub location: LocationArgs,
+    /// Keyspace, by its name at the time of each change
+    #[arg(short, long, value_name = "NAME", default_value = "default")]
+    pub keyspace: String,
+    /// Only this key
+    #[arg(long, conflicts_with = "prefix")]
+    pub key: Option<String>,
+    /// Only keys with this prefix
+    #[arg(long)]
+    pub prefix: Option<String>,
+    /// Encoding of --key and --prefix; does not affect the output
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+    /// Only changes after this time or version (default: a day before the end)
+    #[arg(long, value_name = "TIME", value_parser = parse_at)]
+    pub after: Option<At>,
+    /// Only changes up to this time or version (default: latest)
+    #[arg(long, value_name = "TIME", value_parser = parse_at)]
+    pub before: Option<At>,
+    /// List although the key of a newer base is lost, and with it its erasures
     #[arg(long)]
     pub ignore_lost_keys: bool,
 }

@@ -1,18 +1,107 @@
-//! Parses points in time: RFC 3339 and the shorter forms that people type.
+//! Parses points in time: versions, RFC 3339 and the shorter forms that people type.
 
-use coracle_proto::units::DAY_MS;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use coracle_proto::units::{DAY_MS, parse_duration, split_number};
 use coracle_proto::utc::day_start_ms;
 
 const MINUTE_MS: u64 = 60_000;
 
+/// Bits of a version below the millisecond.
+const COUNTER_BITS: u32 = 16;
+
+/// Digits of a version from 1975 on. A shorter number is more likely a date or a Unix time.
+const VERSION_DIGITS_MIN: usize = 17;
+
+/// A point in a backup's history.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum At {
+    /// The newest one that the backup holds.
+    Latest,
+    /// A version.
+    Version(u64),
+    /// The end of this millisecond since 1970.
+    Time(u64),
+    /// A time that was given by its distance from now.
+    Ago {
+        /// The distance.
+        span_ms: u64,
+        /// The time, in milliseconds since 1970.
+        ms: u64,
+    },
+}
+
+impl At {
+    /// Returns the highest version that it includes; `None` for [`At::Latest`].
+    pub fn version(self) -> Option<u64> {
+        match self {
+            At::Latest => None,
+            At::Version(version) => Some(version),
+            At::Time(ms) | At::Ago { ms, .. } => {
+                Some(ms.saturating_add(1).saturating_mul(1 << COUNTER_BITS) - 1)
+            }
+        }
+    }
+}
+
+/// Parses `latest`, a version, a distance such as `10m ago`, or a time.
+pub(super) fn parse_at(text: &str) -> Result<At, String> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    parse_at_from(text, now.as_millis() as u64)
+}
+
+fn parse_at_from(text: &str, now_ms: u64) -> Result<At, String> {
+    let lower = text.trim().to_ascii_lowercase();
+    if lower == "latest" {
+        return Ok(At::Latest);
+    }
+    if let Some(span) = lower.strip_suffix("ago") {
+        let span_ms = parse_span(span.trim_end());
+        let at = span_ms.and_then(|it| Some(At::Ago { span_ms: it, ms: now_ms.checked_sub(it)? }));
+        return at.ok_or_else(|| {
+            format!("invalid time {text:?}: use '30s ago', '10m ago', '2h ago' or '1d ago'")
+        });
+    }
+    match split_number(&lower) {
+        (digits, "") if digits.len() >= VERSION_DIGITS_MIN => {
+            digits.parse().map(At::Version).map_err(|_| format!("{text} is too high for a version"))
+        }
+        (digits, "") if !digits.is_empty() => Err(format!(
+            "{text:?} is ambiguous, and too short for a version: write a time as \
+             2026-12-24T14:03:10Z"
+        )),
+        (_, rest) if rest.starts_with(['/', '.']) => Err(format!(
+            "{text:?} is ambiguous, because day and month have no common order: write year, month \
+             and day, as in 2026-12-24T14:03:10Z"
+        )),
+        (_, rest) if rest.starts_with(':') => Err(format!(
+            "{text:?} is ambiguous without a date: use 2026-12-24T14:03:10Z, or '10m ago'"
+        )),
+        _ => parse_time(text).map(At::Time),
+    }
+}
+
+/// Parses `10m`, `10 min` or `10 minutes` into milliseconds.
+fn parse_span(text: &str) -> Option<u64> {
+    let (amount, unit) = split_number(text);
+    let unit = match unit.trim_start() {
+        "sec" | "secs" | "second" | "seconds" => "s",
+        "min" | "mins" | "minute" | "minutes" => "m",
+        "hour" | "hours" => "h",
+        "day" | "days" => "d",
+        other => other,
+    };
+    u64::try_from(parse_duration(&format!("{amount}{unit}")).ok()?.as_millis()).ok()
+}
+
 /// Parses a time into milliseconds since 1970. Accepts a space for the `T`, lower case, and times
 /// without seconds. A time needs a zone, because a wrong guess would select the wrong data. A date
 /// alone means the end of that day in UTC.
-pub(super) fn parse_time(text: &str) -> Result<u64, String> {
+fn parse_time(text: &str) -> Result<u64, String> {
     let invalid = || {
         format!(
-            "invalid time {text:?}: use 2026-12-24T14:03:10Z, '2026-12-24 15:03+01:00', or \
-             2026-12-24 for the end of that day in UTC"
+            "invalid time {text:?}: use 2026-12-24T14:03:10Z, '2026-12-24 15:03+01:00', '10m ago', \
+             latest, a version, or 2026-12-24 for the end of that day in UTC"
         )
     };
     let upper = text.trim().to_ascii_uppercase();
@@ -22,7 +111,8 @@ pub(super) fn parse_time(text: &str) -> Result<u64, String> {
         return Ok(day_ms + DAY_MS - 1);
     }
     let rest = rest.trim_start();
-    let (clock, zone) = rest.split_at(rest.find(['Z', 'U', '+', '-', ' ']).unwrap_or(rest.len()));
+    let begins_zone = |it: char| it.is_ascii_alphabetic() || ['+', '-', ' '].contains(&it);
+    let (clock, zone) = rest.split_at(rest.find(begins_zone).unwrap_or(rest.len()));
     let clock_ms = parse_clock(clock).ok_or_else(invalid)?;
     if zone.is_empty() {
         return Err(format!(
@@ -30,7 +120,16 @@ pub(super) fn parse_time(text: &str) -> Result<u64, String> {
              {day}T{clock}+01:00"
         ));
     }
-    let offset_ms = parse_zone(zone.trim_start()).ok_or_else(invalid)?;
+    let zone = zone.trim_start();
+    let offset_ms = parse_zone(zone).ok_or_else(|| {
+        match zone.bytes().all(|it| it.is_ascii_alphabetic()) && !["AM", "PM"].contains(&zone) {
+            true => format!(
+                "invalid time {text:?}: abbreviations of zones such as {zone} are ambiguous; use \
+                 an offset such as {day}T{clock}+01:00, or UTC"
+            ),
+            false => invalid(),
+        }
+    })?;
     (day_ms + clock_ms).checked_add_signed(-offset_ms).ok_or_else(invalid)
 }
 
@@ -112,6 +211,36 @@ mod tests {
     fn a_time_without_a_zone_is_refused_with_the_remedy() {
         let error = parse_time("2026-12-24 14:03").unwrap_err();
         assert!(error.contains("no time zone") && error.contains("2026-12-24T14:03Z"), "{error}");
+    }
+
+    #[test]
+    fn versions_distances_and_latest_are_understood() {
+        let parse = |text| parse_at_from(text, LAST_SECOND_MS);
+        assert_eq!(parse("Latest"), Ok(At::Latest));
+        assert_eq!(parse("117883645132800000"), Ok(At::Version(117_883_645_132_800_000)));
+        for text in ["10m ago", "10 min ago", " 10 Minutes ago", "600s ago"] {
+            assert_eq!(parse(text), Ok(At::Ago { span_ms: 600_000, ms: LAST_SECOND_MS - 600_000 }));
+        }
+        assert_eq!(parse("2026-12-31T23:59:59.0Z"), Ok(At::Time(LAST_SECOND_MS)));
+        assert_eq!(At::Time(2).version(), Some(0x2_ffff));
+        for text in ["ago", "10 ago", "1 month ago", "99999d ago", "99999999999999999999999", ""] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_time_is_refused_by_name() {
+        for (text, why) in [
+            ("03/04/2026", "day and month"),
+            ("03.04.2026 14:03Z", "day and month"),
+            ("14:03", "without a date"),
+            ("1798761599", "too short for a version"),
+            ("2026-12-24 14:03 CST", "such as CST"),
+            ("2026-12-24T14:03ist", "such as IST"),
+        ] {
+            let error = parse_at_from(text, LAST_SECOND_MS).unwrap_err();
+            assert!(error.contains("ambiguous") && error.contains(why), "{error}");
+        }
     }
 
     #[test]

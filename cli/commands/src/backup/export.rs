@@ -1,5 +1,8 @@
-//! Implements `coracle backup export`: writes one keyspace of a base in the format of `coracle
-//! export`, one data file at a time.
+//! Implements `coracle backup export`: writes one keyspace of a moment in the format of
+//! `coracle export`, one data file at a time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use coracle_backup::Error;
 use coracle_backup::base::Base;
@@ -17,8 +20,11 @@ use crate::import::record;
 use crate::output::{Output, bytes, count, count_of};
 use crate::quote::printable;
 
-use super::erasures::{Erased, Erasures};
-use super::source::{self, failure};
+use super::erasures::Erased;
+use super::last_changes::LastChanges;
+use super::merge::{Merged, last_changes};
+use super::moment::Moment;
+use super::source::{Location, check_current, failure};
 
 /// Last line of an export that did not finish. It is a record in no format, so that what a pipe has
 /// received cannot pass for all keys.
@@ -60,16 +66,24 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let sink = Sink::create(&args.file, output)?;
     let is_stdout = matches!(sink, Sink::Stdout(_));
     let mut writer = Writer { sink, format, summary: Summary::default(), is_complete: false };
-    let source = source::open(&args.source, output).await?;
-    let keyspace = find_keyspace(source.base.manifest(), &args.keyspace)?;
-    let erasures = Erasures::read(&source.bucket, &source.keys, &source.bases, &source.base).await;
+    let backup = Location::open(&args.source.location).await?;
+    let name = backup.choose(&args.source, output)?;
+    let base = backup.base(&name).await.map_err(|error| failure("open the base", &error))?;
+    check_current(&backup.bases, &base, &args.source)?;
+    let moment = Moment::of(&backup, &name, base).select(&args.source).await;
+    let moment = moment.map_err(|error| failure("read the deltas", &error))?;
+    moment.check(&args.source, output)?;
+    moment.check_not_deleted(&args.keyspace).await?;
+    let keyspace = find_keyspace(moment.manifest(), &args.keyspace)?;
+    let erasures = moment.erasures(&backup).await;
     let erasures = erasures.map_err(|error| failure("read the erasures", &error))?;
     erasures.check_keys(&args.source)?;
     erasures.warnings().iter().for_each(|warning| output.note(&printable(warning)));
     let erased = erasures.of(keyspace, None);
     let selection = Selection { keyspace: keyspace.id, prefix: &prefix, erased, now_ms: now_ms() };
-    copy(&source.base, &selection, &mut writer, output).await?;
-    let summary = Summary { version: source.name.version.to_string(), ..writer.finish()? };
+    let changes = last_changes(&moment, BTreeSet::from([keyspace.id]), &prefix, output).await?;
+    copy(&moment.base, changes, &selection, &mut writer, output).await?;
+    let summary = Summary { version: moment.version().to_string(), ..writer.finish()? };
     if is_stdout {
         output.note(&summary.text());
         return Ok(());
@@ -87,23 +101,33 @@ fn find_keyspace<'a>(manifest: &'a Manifest, name: &str) -> Result<&'a v1::Keysp
 
 async fn copy(
     base: &Base,
+    changes: Option<Arc<LastChanges>>,
     selection: &Selection<'_>,
     writer: &mut Writer<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
     let failed = |error: Error| failure("export", &error);
     let mut progress = output.progress();
+    let mut write = |merged: Merged| {
+        for record in merged {
+            writer.offer(&record.map_err(failed)?, selection)?;
+        }
+        let Summary { records, bytes: size, .. } = writer.summary;
+        progress.update(|| format!("{}, {}", count_of(records, "record"), bytes(size)));
+        Ok::<(), Failure>(())
+    };
     for arc in &base.manifest().arcs {
         if !arc.keyspaces.iter().any(|total| total.keyspace == selection.keyspace) {
             continue;
         }
         let files = base.files(arc).await.map_err(failed)?;
         for file in files.iter().filter(|file| file.parts.iter().any(|it| selection.overlaps(it))) {
-            for record in base.read(file).await.map_err(failed)? {
-                writer.offer(&record.map_err(failed)?, selection)?;
-            }
-            let Summary { records, bytes: size, .. } = writer.summary;
-            progress.update(|| format!("{}, {}", count_of(records, "record"), bytes(size)));
+            write(Merged::base(base.read(file).await.map_err(failed)?, changes.clone()))?;
+        }
+    }
+    if let Some(changes) = changes {
+        for page in 0..changes.pages() {
+            write(Merged::changed(changes.clone(), page..page + 1))?;
         }
     }
     Ok(())

@@ -9,11 +9,13 @@ use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName, Choice};
 use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Key, Keys, RealBuckets, layout};
 
-use crate::args::{LocationArgs, SourceArgs};
+use crate::args::{At, LocationArgs, SourceArgs};
 use crate::context::read_file;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, timestamp};
 use crate::quote::{printable, shell_word};
+
+use super::erasures::version_ms;
 
 /// Comma-separated key files, used without `--key-file`. The nodes' setting `backup.keys` has
 /// another variable, with double underscores.
@@ -137,9 +139,14 @@ impl Location {
 
     /// Selects a complete base. Warns of each newer one that has no manifest.
     pub fn choose(&self, args: &SourceArgs, output: &Output) -> Result<BaseName, Failure> {
-        let choice = match (args.base, args.at_ms) {
+        let choice = match (args.base, args.at.and_then(At::version)) {
             (Some(version), _) => Choice::Version(version),
-            (None, Some(at_ms)) => Choice::AtOrBefore(at_ms),
+            (None, Some(version)) => {
+                let ms = version_ms(version);
+                let is_above =
+                    self.bases.iter().any(|it| it.time_ms() == ms && it.version > version);
+                Choice::AtOrBefore(ms.saturating_sub(u64::from(is_above)))
+            }
             (None, None) => Choice::Newest,
         };
         let chosen = catalog::choose(&self.bases, choice).map_err(|error| {

@@ -1,4 +1,4 @@
-//! Copies a base's files to the cluster, several at a time, and advances the position over those
+//! Copies a moment's files to the cluster, several at a time, and advances the position over those
 //! that are complete.
 
 use std::cell::RefCell;
@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle_backup::Error as BucketError;
-use coracle_backup::data::{Record, Records};
+use coracle_backup::data::Record;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::backup::erasures::Erased;
+use crate::backup::erasures::{Erased, version_ms};
+use crate::backup::merge::Merged;
 
 use super::decide::{Expiry, Item};
 use super::files::{Download, downloads};
@@ -99,10 +100,10 @@ async fn copy_file(pass: Arc<Pass>, download: Download) -> Result<Copied, Stop> 
 /// Decodes and writes a file's batches, and yields the size and the counts of each.
 fn copy_batches(
     pass: Arc<Pass>,
-    records: Records,
+    records: Merged,
 ) -> BoxStream<'static, Result<(u64, Counts), Stop>> {
     let writer = pass.writer.clone();
-    let decode = move |mut records: Peekable<Records>| {
+    let decode = move |mut records: Peekable<Merged>| {
         let pass = pass.clone();
         blocking(move || match pass.next_batch(&mut records) {
             Ok(batch) => Ok(batch.map(|batch| (batch, records))),
@@ -122,7 +123,7 @@ async fn write_batch(writer: Arc<Writer>, batch: Batch) -> Result<(u64, Counts),
 
 impl Pass {
     /// Decodes the next selected records; `None` at the end of the file.
-    fn next_batch(&self, records: &mut Peekable<Records>) -> Result<Option<Batch>, BucketError> {
+    fn next_batch(&self, records: &mut Peekable<Merged>) -> Result<Option<Batch>, BucketError> {
         let options = &self.plan.options;
         let renew_from = options.renew_ttl.then(|| self.plan.version());
         let paced = options.bytes_per_second.map(|rate| rate / PACED_BATCHES_PER_SECOND);
@@ -134,6 +135,8 @@ impl Pass {
             let Some(keyspace) = selected else { continue };
             bytes += (key.len() + value.len()) as u64;
             let is_erased = self.erased[keyspace].covers(&key, version);
+            // A record may have expired between its write and the moment.
+            let renew_from = renew_from.filter(|moment| expires_at_ms > version_ms(*moment));
             let expiry = Expiry::of(expires_at_ms, renew_from);
             let value = self.renumbering.apply(id, &key, value);
             items.push(Item { key, value, expiry, is_erased });

@@ -1,16 +1,18 @@
-//! Downloads a base's files in a fixed order, ahead of their use.
+//! Downloads a base's files in a fixed order, ahead of their use. The last changes of the deltas
+//! follow as one more group of files.
 //!
 //! The arcs form groups, and the arcs of a group take turns. So neighbouring files load different
 //! shards, and only the file lists of one group are in memory.
 
 use std::sync::Arc;
 
-use coracle_backup::data::Records;
 use coracle_backup::manifest::FileEntry;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use super::plan::Plan;
+use crate::backup::merge::Merged;
+
+use super::plan::{PAGES_PER_FILE, Plan};
 use super::position::Cursor;
 use super::retry::{Stop, fetch};
 use super::task::spawn;
@@ -25,11 +27,29 @@ pub(super) struct Download {
     /// See [`Plan::bytes_of`].
     pub(super) bytes: u64,
     /// `None` if the restore needs nothing from the file.
-    pub(super) records: Option<Records>,
+    pub(super) records: Option<Merged>,
 }
 
 /// Streams the files from a place on.
 pub(super) fn downloads(
+    plan: Arc<Plan>,
+    arcs_per_group: usize,
+    from: Cursor,
+) -> BoxStream<'static, Result<Download, Stop>> {
+    let base = base_downloads(plan.clone(), arcs_per_group, from);
+    let Some(changes) = plan.changes.clone() else { return base };
+    let group = plan.arcs().len().div_ceil(arcs_per_group);
+    let first = if from.group == group { from.file } else { 0 };
+    let changed = (first..plan.changed_files()).map(move |file| {
+        let pages = file * PAGES_PER_FILE..changes.pages().min((file + 1) * PAGES_PER_FILE);
+        let (next, bytes) = (Cursor { group, file: file + 1 }, changes.bytes(pages.clone()));
+        Ok(Download { next, bytes, records: Some(Merged::changed(changes.clone(), pages)) })
+    });
+    base.chain(stream::iter(changed)).boxed()
+}
+
+/// Streams the base's files from a place on, without the records that the deltas change.
+pub(super) fn base_downloads(
     plan: Arc<Plan>,
     arcs_per_group: usize,
     from: Cursor,
@@ -57,7 +77,7 @@ async fn list_group(plan: Arc<Plan>, arcs_per_group: usize, from: Cursor) -> Res
     let first = from.group * arcs_per_group;
     let mut lists = Vec::new();
     for arc in &arcs[first..arcs.len().min(first + arcs_per_group)] {
-        lists.push(fetch(|| plan.base.files(arc)).await?);
+        lists.push(fetch(|| plan.moment.base.files(arc)).await?);
     }
     let files = interleave(lists).into_iter().enumerate().skip(from.file);
     Ok(files.map(|(index, file)| Ok((Cursor { file: index + 1, ..from }, file))).collect())
@@ -65,7 +85,10 @@ async fn list_group(plan: Arc<Plan>, arcs_per_group: usize, from: Cursor) -> Res
 
 async fn download(plan: Arc<Plan>, next: Cursor, file: FileEntry) -> Result<Download, Stop> {
     let records = match plan.needs(&file) {
-        true => Some(fetch(|| plan.base.read(&file)).await?),
+        true => {
+            let records = fetch(|| plan.moment.base.read(&file)).await?;
+            Some(Merged::base(records, plan.changes.clone()))
+        }
         false => None,
     };
     Ok(Download { next, bytes: plan.bytes_of(&file), records })

@@ -1,10 +1,10 @@
-//! Determines what a restore copies from one base: its keyspaces, files and grants, and the
+//! Determines what a restore copies from one moment: its keyspaces, files and grants, and the
 //! fingerprint by which another run finds the same restore.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_backup::base::Base;
 use coracle_backup::manifest::{ArcEntry, FileEntry, Manifest};
 use coracle_client::EntityRule;
 use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
@@ -13,13 +13,19 @@ use coracle_proto::credentials::Sha256;
 use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
 use coracle_proto::v1;
 
-use crate::args::SourceArgs;
+use crate::args::{At, SourceArgs};
+use crate::backup::last_changes::LastChanges;
+use crate::backup::moment::Moment;
 use crate::failure::Failure;
 use crate::quote::printable;
 
 /// Part of every fingerprint. It changes with the order of the files or the encoding of the
 /// position, so that no release continues a restore that it would misread.
 const ORDER_VERSION: u32 = 1;
+
+/// Pages of the last changes that count as one file: up to 8,192 keys. It decides the order of the
+/// files.
+pub(super) const PAGES_PER_FILE: usize = 64;
 
 /// How a restore treats its keyspaces.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -73,24 +79,31 @@ pub(super) struct Selected {
     pub(super) is_omitted: bool,
 }
 
-/// The options, applied to one base.
+/// The options, applied to one moment.
 pub(super) struct Plan {
     pub(super) options: Options,
-    pub(super) base: Base,
+    pub(super) moment: Moment,
+    /// The selected changes since the base, once they are read; `None` without deltas.
+    pub(super) changes: Option<Arc<LastChanges>>,
     /// Sorted by their ids in the backup, like the records. Never empty.
     pub(super) keyspaces: Vec<Selected>,
 }
 
 impl Plan {
-    /// Selects the keyspaces. Fails if the base lacks them.
-    pub(super) fn new(options: Options, base: Base) -> Result<Plan, Failure> {
-        let keyspaces = select(base.manifest(), &options)?;
-        Ok(Plan { options, base, keyspaces })
+    /// Selects the keyspaces. Fails if the moment lacks them.
+    pub(super) fn new(options: Options, moment: Moment) -> Result<Plan, Failure> {
+        let keyspaces = select(&moment, &options)?;
+        Ok(Plan { options, moment, changes: None, keyspaces })
     }
 
-    /// Returns the version of the base.
+    /// See [`Moment::manifest`].
+    pub(super) fn manifest(&self) -> &Manifest {
+        self.moment.manifest()
+    }
+
+    /// Returns the version of the moment.
     pub(super) fn version(&self) -> u64 {
-        self.base.manifest().version
+        self.moment.version()
     }
 
     /// Returns the names of the keyspaces that are filled.
@@ -101,14 +114,14 @@ impl Plan {
     /// Returns the names of the keyspaces that `--all` cannot restore from this base.
     pub(super) fn left_out(&self) -> Vec<String> {
         match self.options.keyspace {
-            None => self.base.manifest().without.clone(),
+            None => self.manifest().without.clone(),
             Some(_) => Vec::new(),
         }
     }
 
     /// Returns the names of the base's keyspaces that are restored in place only if they are named.
     pub(super) fn skipped(&self) -> Vec<String> {
-        let names = self.base.manifest().keyspaces.iter().map(|keyspace| keyspace.name.clone());
+        let names = self.manifest().keyspaces.iter().map(|keyspace| keyspace.name.clone());
         names.filter(|name| self.options.skips(name)).collect()
     }
 
@@ -128,12 +141,25 @@ impl Plan {
         let is_needed = |arc: &&ArcEntry| {
             arc.keyspaces.iter().any(|total| self.index_of(total.keyspace).is_some())
         };
-        self.base.manifest().arcs.iter().filter(is_needed).collect()
+        self.manifest().arcs.iter().filter(is_needed).collect()
     }
 
     /// Returns the bytes of keys and values in the selected keyspaces, whatever their prefix.
     pub(super) fn bytes_all(&self) -> u64 {
-        let totals = self.base.manifest().arcs.iter().flat_map(|arc| &arc.keyspaces);
+        self.base_bytes() + self.changed_bytes()
+    }
+
+    fn changed_bytes(&self) -> u64 {
+        self.changes.as_ref().map_or(0, |changes| changes.bytes(0..changes.pages()))
+    }
+
+    /// Returns the number of files into which the last changes are divided.
+    pub(super) fn changed_files(&self) -> usize {
+        self.changes.as_ref().map_or(0, |changes| changes.pages().div_ceil(PAGES_PER_FILE))
+    }
+
+    fn base_bytes(&self) -> u64 {
+        let totals = self.manifest().arcs.iter().flat_map(|arc| &arc.keyspaces);
         totals.filter(|it| self.index_of(it.keyspace).is_some()).map(|it| it.bytes).sum()
     }
 
@@ -153,23 +179,25 @@ impl Plan {
 
     /// Builds the request that begins or continues the restore under a new fence.
     pub(super) fn request(&self, validate_only: bool) -> BeginRestore {
-        let (arcs, bytes_all) = (&self.base.manifest().arcs, self.bytes_all());
+        let (arcs, wanted) = (&self.manifest().arcs, self.base_bytes());
         let stored: u64 = arcs.iter().map(|arc| arc.stored_bytes).sum();
         let plain: u64 = arcs.iter().map(ArcEntry::bytes).sum();
-        let share = (u128::from(stored) * u128::from(bytes_all) / u128::from(plain.max(1))) as u64;
+        let share = (u128::from(stored) * u128::from(wanted) / u128::from(plain.max(1))) as u64;
         // The size of a prefix is unknown, and must not be refused for that of its keyspace.
-        let stored_bytes = if self.options.prefix.is_empty() { share } else { 1 };
+        let stored_bytes =
+            if self.options.prefix.is_empty() { share + self.changed_bytes() } else { 1 };
         BeginRestore {
-            url: self.base.bucket().url().to_string(),
+            url: self.moment.base.bucket().url().to_string(),
             version: self.version(),
             fingerprint: Bytes::copy_from_slice(&self.fingerprint().0),
             keyspaces: self.keyspaces.iter().map(|selected| selected.target.clone()).collect(),
             in_place: self.options.mode != Mode::Closed,
             // 0 means open, and `init --closed` uses 1.
             fence: rand::random::<u64>().max(2),
-            bytes_all,
+            bytes_all: self.bytes_all(),
             stored_bytes,
-            parts_all: self.arcs().iter().map(|arc| arc.files).sum(),
+            parts_all: self.arcs().iter().map(|arc| arc.files).sum::<u64>()
+                + self.changed_files() as u64,
             lower_versions: self.options.lower_versions,
             validate_only,
         }
@@ -180,12 +208,23 @@ impl Plan {
     /// only the same command continues with a base that it would no longer choose.
     fn fingerprint(&self) -> Sha256 {
         let options = &self.options;
-        let choice = (options.source.base, options.source.at_ms);
+        // A distance from now stays the same command, although it means another time.
+        let at = options.source.at.and_then(|at| match at {
+            At::Latest => None,
+            At::Version(number) | At::Time(number) | At::Ago { span_ms: number, .. } => {
+                Some(number)
+            }
+        });
+        let choice = (options.source.base, at);
         let mode = (options.mode != Mode::Closed, options.deletes_new_keys(), options.renew_ttl);
         let ids: Vec<u32> = self.keyspaces.iter().map(|selected| selected.source.id).collect();
-        let (base, prefix) = (self.base.folder(), &options.prefix[..]);
+        let (base, prefix) = (self.moment.base.folder(), &options.prefix[..]);
         let work = (ORDER_VERSION, base, choice, ids, self.names(), prefix, mode);
-        Sha256::of(&serde_json::to_vec(&work).expect("numbers and strings are valid JSON"))
+        let mut work = serde_json::to_vec(&work).expect("numbers and strings are valid JSON");
+        if !self.moment.is_base() {
+            work.extend(self.version().to_be_bytes());
+        }
+        Sha256::of(&work)
     }
 
     /// Returns the backup's grants on the selected keyspaces, under their new names. A restore of
@@ -200,11 +239,12 @@ impl Plan {
             let converted = Grant::new(grant.principal.clone(), role(grant.role()), keyspace);
             Some(converted.with_prefix(grant.prefix.clone()))
         };
-        self.base.manifest().grants.iter().filter_map(convert).collect()
+        self.manifest().grants.iter().filter_map(convert).collect()
     }
 }
 
-fn select(manifest: &Manifest, options: &Options) -> Result<Vec<Selected>, Failure> {
+fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> {
+    let manifest = moment.manifest();
     let held = || manifest.keyspaces.iter().filter(|it| !manifest.without.contains(&it.name));
     let is_named =
         |it: &&v1::Keyspace| options.keyspace.as_ref().is_none_or(|name| *name == it.name);
@@ -232,8 +272,9 @@ fn select(manifest: &Manifest, options: &Options) -> Result<Vec<Selected>, Failu
             Some(name) => format!("has no keyspace {name}, only: {}", names.join(", ")),
             None => "has no keyspaces that --all restores".to_owned(),
         };
-        let failure = Failure::failed(printable(&format!("base {} {what}", manifest.version)));
-        return Err(failure.next("coracle backup ls lists other bases; choose one with --base"));
+        let kind = if moment.is_base() { "base" } else { "moment" };
+        let failure = Failure::failed(printable(&format!("{kind} {} {what}", manifest.version)));
+        return Err(failure.next("coracle backup ls lists others; choose one with --at or --base"));
     }
     selected.sort_by_key(|selected| selected.source.id);
     Ok(selected)

@@ -42,7 +42,7 @@ pub(super) async fn restore(
     here: Destination<'_>,
     output: &Output,
 ) -> Result<usize, Failure> {
-    let (manifest, grants) = (plan.base.manifest(), plan.grants());
+    let (manifest, grants) = (plan.manifest(), plan.grants());
     let applies = plan.options.with_grants && !plan.options.dry_run;
     let warn = |warning: &str| output.note(&format!("warning: {}", printable(warning)));
     let backed_up = match backed_up(plan, newer) {
@@ -97,7 +97,7 @@ pub(super) async fn restore(
 /// Decodes the base's policy. An older base must not bring back a credential, so it gets the keys
 /// that were revoked later, and the latest tokens and issuers of its cluster.
 fn backed_up(plan: &Plan, newer: &[(String, Bytes)]) -> Result<v1::Policy, prost::DecodeError> {
-    let manifest = plan.base.manifest();
+    let manifest = plan.manifest();
     let mut policy = v1::Policy::decode(&manifest.policy[..])?;
     for (cluster_id, encoded) in newer.iter().filter(|(_, encoded)| !encoded.is_empty()) {
         let later = v1::Policy::decode(&encoded[..])?;
@@ -117,7 +117,7 @@ fn backed_up(plan: &Plan, newer: &[(String, Bytes)]) -> Result<v1::Policy, prost
 fn is_whole(plan: &Plan, here: Destination<'_>) -> bool {
     plan.options.keyspace.is_none()
         && plan.options.mode == Mode::Closed
-        && plan.base.manifest().cluster_id != here.cluster_id
+        && plan.manifest().cluster_id != here.cluster_id
 }
 
 /// Lists the changes that add what `current` lacks, except for grants.
@@ -151,7 +151,7 @@ fn missing(
         Some(v1::KeyspaceRef { name, id: 0 })
     };
     let mut changes = Vec::new();
-    if plan.base.manifest().cluster_id != here.cluster_id {
+    if plan.manifest().cluster_id != here.cluster_id {
         let is_new =
             |key: &&v1::RevokedKey| current.revoked.iter().all(|it| it.key_hash != key.key_hash);
         changes.extend(revoked.iter().filter(is_new).cloned().map(Change::RevokeKey));

@@ -1,5 +1,5 @@
-//! Does all that precedes a restore's first change: chooses the base, collects the erasures, and
-//! checks that the keyspaces can take the records.
+//! Does all that precedes a restore's first change: chooses the moment, reads its deltas, collects
+//! the erasures, and checks that the keyspaces can take the records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,11 +10,13 @@ use coracle_client::admin::OperationId;
 use coracle_client::{Client, Keyspace, Version};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::args::SourceArgs;
-use crate::backup::erasures::Erasures;
+use crate::args::{At, SourceArgs};
+use crate::backup::erasures::{Erasures, version_ms};
+use crate::backup::merge::last_changes;
+use crate::backup::moment::Moment;
 use crate::backup::source::{self, Location};
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, timestamp};
+use crate::output::Output;
 use crate::quote::printable;
 
 use super::control::Control;
@@ -24,6 +26,14 @@ use super::retry::{call, fetch};
 /// Newest bases that are searched for an unfinished restore if the caller may not list operations.
 /// Beyond: the restore is not continued.
 const BASES_SEARCHED_MAX: usize = 16;
+
+/// Bases before a moment on which its unfinished restore may rest. The later one may have been
+/// running when the restore began.
+const BASES_PER_MOMENT: usize = 2;
+
+/// How much later the moment that a command means today may be than that of its unfinished restore
+/// in place. Beyond: it is taken for another incident, and the restore is not continued.
+const OUTDATED_MS: u64 = 3_600_000;
 
 /// File lists that are read at once. They are small, so latency dominates.
 const LISTS_IN_FLIGHT: usize = 8;
@@ -45,27 +55,31 @@ pub(super) async fn prepare(
     output: &Output,
 ) -> Result<Prepared, Failure> {
     let plan = match find_unfinished(control, backup, options).await? {
-        Some((plan, id)) => {
+        Some((mut plan, id)) => {
             check_not_outdated(&plan, id, options, &backup.bases)?;
             let verb = if options.dry_run { "found" } else { "continuing" };
-            output.note(&format!("{verb} unfinished restore {id} from {}", describe(&plan)));
+            output.note(&format!("{verb} unfinished restore {id} from {}", plan.moment.describe()));
             if options.mode != Mode::Closed {
                 output.note("to compare the keys that it has passed, run it again when it is done");
             }
+            read_deltas(&mut plan, output).await?;
             plan
         }
         None => {
-            let plan = choose(backup, options, output).await?;
+            let mut plan = choose(backup, options, output).await?;
             if control.begin(&plan.request(true)).await?.is_none() {
                 check_keyspaces(client, &plan).await?;
             }
             check_present(&plan, &backup.bases).await?;
-            output.note(&format!("using {}", describe(&plan)));
+            output.note(&format!("using {}", plan.moment.describe()));
+            read_deltas(&mut plan, output).await?;
+            if plan.changes.as_ref().is_some_and(|changes| changes.pages() == 0) {
+                check_has_records(&plan.moment, options, &backup.bases)?;
+            }
             plan
         }
     };
-    let Location { bucket, keys, bases } = backup;
-    let erasures = fetch(|| Erasures::read(bucket, keys, bases, &plan.base)).await;
+    let erasures = fetch(|| plan.moment.erasures(backup)).await;
     let mut erasures = erasures.map_err(|error| source::failure("read the erasures", &error))?;
     erasures.check_keys(&options.source)?;
     for warning in erasures.warnings() {
@@ -77,37 +91,45 @@ pub(super) async fn prepare(
             "warning: without the monitor role, only the erasures in the bucket are repeated",
         ),
     }
-    let older = older_than(bases, plan.base.folder());
+    let older = older_than(&backup.bases, plan.moment.base.folder());
     Ok(Prepared { plan: Arc::new(plan), erasures, older })
 }
 
-/// Finds the restore that the same command began earlier, whose base may no longer be the newest.
+/// Reads the plan's deltas, so that damage in them is found before anything changes.
+async fn read_deltas(plan: &mut Plan, output: &Output) -> Result<(), Failure> {
+    let filled = plan.keyspaces.iter().filter(|selected| !selected.is_omitted);
+    let ids = filled.map(|selected| selected.source.id).collect();
+    plan.changes = last_changes(&plan.moment, ids, &plan.options.prefix, output).await?;
+    Ok(())
+}
+
+/// Finds the restore that the same command began earlier, whose moment may no longer be the newest.
 async fn find_unfinished(
     control: &impl Control,
     backup: &Location,
     options: &Options,
 ) -> Result<Option<(Plan, OperationId)>, Failure> {
-    let versions = control.unfinished().await?;
-    let is_candidate = |base: &&BaseName| {
-        base.complete && versions.as_ref().is_none_or(|versions| versions.contains(&base.version))
-    };
-    for name in backup.bases.iter().rev().filter(is_candidate).take(BASES_SEARCHED_MAX) {
-        // A base that this command cannot use is that of another restore.
-        let base = match fetch(|| backup.base(name)).await {
-            Ok(base) => base,
+    let source = &options.source;
+    for (name, version) in candidates(control.unfinished().await?, &backup.bases, source) {
+        let open = || async move {
+            Moment::of(backup, name, backup.base(name).await?).towards(version).await
+        };
+        // A moment that this command cannot use is that of another restore.
+        let moment = match fetch(open).await {
+            Ok(moment) if moment.version() == version => moment,
             Err(error @ BucketError::Unavailable { .. }) => {
                 return Err(source::failure("read the backup", &error));
             }
-            Err(_) => continue,
+            Ok(_) | Err(_) => continue,
         };
         let mut commands = vec![options.clone()];
-        if options.source.base == Some(name.version) {
-            // Naming the base also continues a restore that took it as the newest.
-            let source = SourceArgs { base: None, ..options.source.clone() };
+        if source.base == Some(version) || source.at == Some(At::Version(version)) {
+            // Naming the version also continues a restore that took it as the newest.
+            let source = SourceArgs { base: None, at: None, ..source.clone() };
             commands.push(Options { source, ..options.clone() });
         }
         for command in commands {
-            let Ok(plan) = Plan::new(command, base.clone()) else { continue };
+            let Ok(plan) = Plan::new(command, moment.clone()) else { continue };
             match control.begin(&plan.request(true)).await {
                 Ok(Some(recorded)) => return Ok(Some((plan, recorded.id))),
                 Err(failure) if failure.exit == Exit::Unreachable => return Err(failure),
@@ -118,32 +140,74 @@ async fn find_unfinished(
     Ok(None)
 }
 
-/// Refuses to continue in place with a base that is no longer the newest, unless it is named. Such
-/// a restore closes nothing, so it is easily forgotten until a later incident.
+/// Lists the bases and versions that an unfinished restore may have, newest first. `unfinished` is
+/// `None` if the caller may not list operations.
+fn candidates<'a>(
+    unfinished: Option<Vec<u64>>,
+    bases: &'a [BaseName],
+    source: &SourceArgs,
+) -> Vec<(&'a BaseName, u64)> {
+    let complete = || bases.iter().rev().filter(|base| base.complete);
+    let mut versions = unfinished.unwrap_or_else(|| {
+        let newest = complete().take(BASES_SEARCHED_MAX).map(|base| base.version);
+        newest.chain(source.at.and_then(At::version)).collect()
+    });
+    versions.sort_unstable();
+    versions.dedup();
+    let mut found = Vec::new();
+    for version in versions.into_iter().rev() {
+        let before = complete().filter(|base| base.version <= version).take(BASES_PER_MOMENT);
+        for base in before.filter(|base| source.base.is_none() || base.version == version) {
+            found.push((base, version));
+            if base.version == version {
+                break;
+            }
+        }
+    }
+    found
+}
+
+/// Refuses to continue in place with a moment that the command no longer means. Such a restore
+/// closes nothing, so it is easily forgotten until a later incident.
 fn check_not_outdated(
     plan: &Plan,
     id: OperationId,
     options: &Options,
     bases: &[BaseName],
 ) -> Result<(), Failure> {
-    let wants_newest = options.source.base.is_none() && options.source.at_ms.is_none();
-    let newest = catalog::choose(bases, Choice::Newest).map_or(0, |chosen| chosen.base.version);
-    if options.mode == Mode::Closed || !wants_newest || newest <= plan.version() {
-        return Ok(());
-    }
-    let (base, version) = (describe(plan), plan.version());
-    let what = format!("restore {id} from {base} is unfinished, and base {newest} is newer");
-    Err(Failure::new(Exit::Precondition, what).next(format!(
-        "continue it by adding --base {version}; or for the newer base, coracle operation cancel \
-         {id} and run the same command"
-    )))
+    let wanted_ms = match (options.source.base, options.source.at) {
+        _ if options.mode == Mode::Closed => return Ok(()),
+        (None, None | Some(At::Latest)) => u64::MAX,
+        (None, Some(At::Ago { ms, .. })) => ms,
+        _ => return Ok(()),
+    };
+    let (moment, version) = (&plan.moment, plan.version());
+    let chosen = catalog::choose(bases, Choice::AtOrBefore(wanted_ms));
+    let newest = chosen.map_or(0, |chosen| chosen.base.version);
+    let meant_ms = version_ms(newest).max(version_ms(moment.newest).min(wanted_ms));
+    let (kind, flag, newer) = match moment.is_base() {
+        true if newest > version => ("base", "--base", format!("base {newest} is newer")),
+        false if meant_ms > version_ms(version) + OUTDATED_MS => {
+            ("moment", "--at", "the command now means a much later moment".to_owned())
+        }
+        _ => return Ok(()),
+    };
+    let what = format!("restore {id} from {} is unfinished, and {newer}", moment.describe());
+    let anew =
+        format!("for the newer {kind}, coracle operation cancel {id} and run the same command");
+    Err(Failure::new(Exit::Precondition, what).next(match wanted_ms {
+        u64::MAX => format!("continue it by adding {flag} {version}; or {anew}"),
+        _ => format!("{anew}; for the older one, cancel it and use {flag} {version}"),
+    }))
 }
 
 /// Checks that each needed file exists with its size, while another base can still be used.
 async fn check_present(plan: &Plan, bases: &[BaseName]) -> Result<(), Failure> {
     find_files(plan).await.map_err(|error| {
         let failure = source::failure("read the backup", &error);
-        match older_than(bases, plan.base.folder()).filter(|_| failure.exit == Exit::Unhealthy) {
+        match older_than(bases, plan.moment.base.folder())
+            .filter(|_| failure.exit == Exit::Unhealthy)
+        {
             Some(older) => failure.next(format!(
                 "nothing was changed: put back a good copy of the object, or use the base before \
                  it with --base {older}"
@@ -154,7 +218,7 @@ async fn check_present(plan: &Plan, bases: &[BaseName]) -> Result<(), Failure> {
 }
 
 async fn find_files(plan: &Plan) -> Result<(), BucketError> {
-    let (base, bucket) = (&plan.base, plan.base.bucket());
+    let (base, bucket) = (&plan.moment.base, plan.moment.base.bucket());
     let listing = fetch(|| bucket.list(base.folder())).await?;
     let sizes: BTreeMap<String, u64> = listing.objects.into_iter().collect();
     let lists = plan.arcs().into_iter().map(|arc| fetch(move || base.files(arc)));
@@ -176,21 +240,42 @@ async fn find_files(plan: &Plan) -> Result<(), BucketError> {
     Ok(())
 }
 
-/// Plans a new restore of the base that the options name.
+/// Plans a new restore of the moment that the options name.
 async fn choose(backup: &Location, options: &Options, output: &Output) -> Result<Plan, Failure> {
     let name = backup.choose(&options.source, output)?;
     let base = fetch(|| backup.base(&name)).await;
     let base = base.map_err(|error| source::failure("open the base", &error))?;
     source::check_current(&backup.bases, &base, &options.source)?;
-    // A new cluster may have been backed up before its restore.
-    let is_empty = options.source.base.is_none() && base.manifest().records() == 0;
-    if let Some(older) = older_than(&backup.bases, base.folder()).filter(|_| is_empty) {
-        let what = format!("base {} has no records: nothing was restored", name.version);
-        let next =
-            format!("select the previous one with --base {older}, or this one by its version");
-        return Err(Failure::new(Exit::Precondition, what).next(next));
+    let base = Moment::of(backup, &name, base);
+    let moment = fetch(|| base.select(&options.source)).await;
+    let moment = moment.map_err(|error| source::failure("read the deltas", &error))?;
+    moment.check(&options.source, output)?;
+    if moment.is_base() {
+        check_has_records(&moment, options, &backup.bases)?;
+    } else if let Some(name) = &options.keyspace {
+        moment.check_not_deleted(name).await?;
     }
-    Plan::new(options.clone(), base)
+    Plan::new(options.clone(), moment)
+}
+
+/// Refuses an empty base that hides an older one: a new cluster may have been backed up before its
+/// restore.
+fn check_has_records(
+    moment: &Moment,
+    options: &Options,
+    bases: &[BaseName],
+) -> Result<(), Failure> {
+    let manifest = moment.base.manifest();
+    let is_empty = options.source.base.is_none() && manifest.records() == 0;
+    let Some(older) = older_than(bases, moment.base.folder()).filter(|_| is_empty) else {
+        return Ok(());
+    };
+    let what = format!("base {} has no records: nothing was restored", manifest.version);
+    let next = format!(
+        "select an earlier moment with --at, the previous base with --base {older}, or this one by \
+         its version"
+    );
+    Err(Failure::new(Exit::Precondition, what).next(next))
 }
 
 /// Refuses an open keyspace with keys before it is closed, which would interrupt its clients.
@@ -239,8 +324,4 @@ pub(super) fn not_empty(name: &str) -> Failure {
 fn older_than(bases: &[BaseName], folder: &str) -> Option<u64> {
     let before = bases.iter().take_while(|base| base.folder != folder);
     before.filter(|base| base.complete).last().map(|base| base.version)
-}
-
-fn describe(plan: &Plan) -> String {
-    format!("base {} of {}", plan.version(), timestamp(plan.base.manifest().taken_at_ms))
 }

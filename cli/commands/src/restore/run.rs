@@ -173,7 +173,8 @@ impl<'a, C: Control> Run<'a, C> {
         Ok(Ok(Summary {
             operation: self.id.map(|id| id.0),
             dry_run: self.id.is_none(),
-            base: self.plan.version().to_string(),
+            base: self.plan.moment.base.manifest().version.to_string(),
+            at: self.plan.version().to_string(),
             keyspaces: self.plan.names(),
             keyspaces_left_out: self.plan.left_out(),
             keyspaces_skipped: self.plan.skipped(),
@@ -255,9 +256,10 @@ impl<'a, C: Control> Run<'a, C> {
             return Ok(None);
         }
         // Pruning deletes the manifest first, and spares the base from now on.
-        let (bucket, name) = (self.plan.base.bucket(), layout::manifest(self.plan.base.folder()));
+        let base = &self.plan.moment.base;
+        let (bucket, name) = (base.bucket(), layout::manifest(base.folder()));
         if fetch(|| bucket.size(&name)).await == Ok(None) {
-            let version = self.plan.version();
+            let version = base.manifest().version;
             let what = format!("base {version} was just deleted: nothing was restored");
             let next = format!("choose another one: coracle backup ls {}", bucket.url());
             return Ok(Some(Failure::new(Exit::Precondition, what).next(next)));

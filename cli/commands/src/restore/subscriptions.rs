@@ -27,7 +27,7 @@ pub(super) struct Renumbering {
 impl Renumbering {
     /// Pairs the keyspaces of a base with those of this cluster.
     pub(super) fn new(plan: &Plan, here: Destination<'_>) -> Renumbering {
-        let manifest = plan.base.manifest();
+        let manifest = plan.manifest();
         let left_out = manifest.without.iter().map(|name| (name, None));
         let known = manifest.keyspaces.iter().chain(&manifest.omitted);
         let mut ids = BTreeMap::new();

@@ -24,6 +24,8 @@ pub(super) struct Summary {
     pub(super) dry_run: bool,
     /// The base's version. A string, like all versions in JSON.
     pub(super) base: String,
+    /// The version that was restored: the base's, or a later one from its deltas.
+    pub(super) at: String,
     pub(super) keyspaces: Vec<String>,
     /// With `--all`, the keyspaces that the base's cluster had and the base lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -130,7 +132,7 @@ impl Summary {
         }
         if !self.keyspaces_left_out.is_empty() {
             notes.push(printable(&format!(
-                "warning: the base leaves out keyspaces that its cluster had: {}",
+                "warning: the backup leaves out keyspaces that its cluster had: {}",
                 self.keyspaces_left_out.join(", ")
             )));
         }

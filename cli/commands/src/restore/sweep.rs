@@ -9,14 +9,14 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_backup::data::Records;
 use coracle_client::{KeyValue, Pages};
 use futures_util::TryStreamExt;
 
+use crate::backup::merge::Merged;
 use crate::failure::Failure;
 
 use super::decide::{Expiry, Item, Step};
-use super::files::downloads;
+use super::files::base_downloads;
 use super::key_index::{IndexWriter, KeyIndex};
 use super::plan::Plan;
 use super::position::{Cursor, Position};
@@ -38,8 +38,8 @@ pub(super) async fn sweep(
     {
         let mut scan = KeyScan { target, prefix: &plan.options.prefix, pages: None, last: None };
         while let Some(entries) = scan.next_page().await? {
-            let id = selected.source.id;
-            let (returned, new) = blocking(move || new_keys(index, id, entries)).await?;
+            let (id, plan) = (selected.source.id, plan.clone());
+            let (returned, new) = blocking(move || new_keys(index, &plan, id, entries)).await?;
             index = returned;
             let (mut items, mut steps) = (Vec::new(), Vec::new());
             for KeyValue { key, value, version, .. } in new {
@@ -60,10 +60,10 @@ pub(super) async fn sweep(
     Ok(())
 }
 
-/// Reads the selected keys of the base, one arc after the other.
+/// Reads the selected keys of the base that no delta changes, one arc after the other.
 async fn index_keys(plan: &Arc<Plan>) -> Result<KeyIndex, Stop> {
     let mut index = IndexWriter::new().map_err(temporary_file)?;
-    let mut files = downloads(plan.clone(), 1, Cursor::default());
+    let mut files = base_downloads(plan.clone(), 1, Cursor::default());
     while let Some(download) = files.try_next().await? {
         let (Some(records), plan) = (download.records, plan.clone()) else { continue };
         index = blocking(move || add_keys(index, &plan, records)).await?;
@@ -71,7 +71,7 @@ async fn index_keys(plan: &Arc<Plan>) -> Result<KeyIndex, Stop> {
     blocking(move || index.finish()).await.map_err(temporary_file)
 }
 
-fn add_keys(mut index: IndexWriter, plan: &Plan, records: Records) -> Result<IndexWriter, Stop> {
+fn add_keys(mut index: IndexWriter, plan: &Plan, records: Merged) -> Result<IndexWriter, Stop> {
     for record in records {
         let record = record?;
         if plan.index_of(record.keyspace).is_some() && record.key.starts_with(&plan.options.prefix)
@@ -85,12 +85,20 @@ fn add_keys(mut index: IndexWriter, plan: &Plan, records: Records) -> Result<Ind
 /// Keeps the entries whose keys the backup lacks.
 fn new_keys(
     mut index: KeyIndex,
+    plan: &Plan,
     keyspace: u32,
     entries: Vec<KeyValue>,
 ) -> Result<(KeyIndex, Vec<KeyValue>), Stop> {
     let mut new = Vec::new();
     for entry in entries {
-        if !index.contains(keyspace, &entry.key).map_err(temporary_file)? {
+        if index.contains(keyspace, &entry.key).map_err(temporary_file)? {
+            continue;
+        }
+        let last = match &plan.changes {
+            Some(changes) => changes.find(keyspace, &entry.key).map_err(temporary_file)?,
+            None => None,
+        };
+        if last.is_none_or(|change| change.is_deletion()) {
             new.push(entry);
         }
     }

@@ -3,6 +3,7 @@
 mod fixture;
 mod closed;
 mod in_place;
+mod moments;
 mod replacement;
 
 use fixture::parse;

@@ -4,6 +4,7 @@
 mod records;
 mod site;
 mod buckets;
+mod moments;
 mod recovery;
 mod restores;
 mod uploads;

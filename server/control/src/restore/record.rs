@@ -236,7 +236,7 @@ impl Records {
         Ok(list.iter().map(|restore| restore.shown(now_ms)).collect())
     }
 
-    /// Lists the versions of the bases that pruning must keep: those of restores that can continue,
+    /// Lists the versions whose bases pruning must keep: those of restores that can continue,
     /// or that ended at or after `since_ms`. A base that began by then may lack their keyspaces.
     pub(crate) async fn bases_in_use(&self, since_ms: u64) -> Result<Vec<u64>, RecordsError> {
         let (records, Restores { list, .. }) = self.load_restores().await?;

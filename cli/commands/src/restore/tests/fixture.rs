@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clap::Parser;
 use coracle_backup::data::{FileWriter, Record};
+use coracle_backup::delta::{self, DeltaName, DeltaWriter, Logged, NewDelta, Series, State};
 use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
 use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, MemoryBuckets, catalog, layout};
 use coracle_client::admin::access::Grant;
@@ -96,6 +97,16 @@ pub(super) fn erasure(prefix: &str, erased_at_ms: u64) -> v1::Erasure {
     let prefix_hash = Bytes::copy_from_slice(&Sha256::of(prefix.as_bytes()).0);
     let (keyspace, prefix_length) = (scope(USERS, "users"), prefix.len() as u32);
     v1::Erasure { keyspace, prefix_length, prefix_hash, erased_at_ms }
+}
+
+/// Returns the state of a delta in which these keyspaces are logged without a gap.
+pub(super) fn state(keyspaces: &[(u32, &str)]) -> State {
+    State {
+        cluster_id: CLUSTER.to_owned(),
+        keyspaces: keyspaces.iter().map(|(id, name)| keyspace(*id, name)).collect(),
+        logged: keyspaces.iter().map(|(id, _)| Logged { keyspace: *id, since: 0 }).collect(),
+        ..State::default()
+    }
 }
 
 impl Fixture {
@@ -194,6 +205,23 @@ impl Fixture {
         };
         let name = layout::manifest(&folder);
         put(&name, manifest.seal(&name, &keys, [0; 32]));
+    }
+
+    /// Writes the delta from the hour before up to this one, and returns its URL.
+    pub(super) async fn add_delta(
+        &self,
+        hour: u64,
+        state: State,
+        changes: &[delta::Change],
+    ) -> String {
+        let series = layout::series(self.hour(0), CLUSTER);
+        let name = DeltaName { from: self.hour(hour - 1) << 16, to: self.hour(hour) << 16 };
+        let mut inline = Vec::new();
+        changes.iter().for_each(|change| delta::encode(change, &mut inline));
+        let new = NewDelta { name, state, inline: inline.into(), ..NewDelta::default() };
+        let opened = Series::new(self.bucket.clone(), &series, Keys::default());
+        DeltaWriter::new(opened).put(&new, [0; 32]).await.unwrap();
+        self.bucket.url().object(&layout::delta(&series, name.from, name.to))
     }
 
     pub(super) async fn prepare(&self, flags: &str) -> Result<Prepared, Failure> {

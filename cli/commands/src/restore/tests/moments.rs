@@ -1,0 +1,203 @@
+//! Tests restores of a base with its deltas.
+
+use coracle_backup::delta::{Change, Logged, State};
+use coracle_client::admin::RestoreStep;
+use coracle_proto::utc::rfc3339;
+use coracle_proto::v1;
+use futures_util::TryStreamExt;
+use prost::Message;
+
+use super::fixture::{Fixture, ORDERS, USERS, erasure, scope, state, users};
+use crate::failure::Exit;
+use crate::restore::files::downloads;
+use crate::restore::position::Cursor;
+
+fn both() -> State {
+    state(&[(ORDERS, "orders"), (USERS, "users")])
+}
+
+/// Returns the version of an hour, which is the end of its delta.
+fn end(fixture: &Fixture, hour: u64) -> u64 {
+    fixture.hour(hour) << 16
+}
+
+fn change(version: u64, key: &str, value: Option<&str>) -> Change {
+    let (key, value) = (key.to_owned().into(), value.map(|it| it.to_owned().into()));
+    Change { keyspace: USERS, key, value, version, expires_at_ms: 0 }
+}
+
+async fn listed(fixture: &Fixture, keyspace: &str) -> String {
+    let contents = fixture.contents(keyspace).await.into_iter();
+    contents.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+/// Writes a base at hour 1 and deltas up to hours 2 and 3. Returns the URLs of the deltas.
+async fn history(fixture: &Fixture) -> [String; 2] {
+    fixture.add_base(1, users(3, "a"));
+    let (two, three) = (end(fixture, 2), end(fixture, 3));
+    let first = [
+        change(two - 1, "00", Some("c")),
+        change(two - 5, "00", Some("b")),
+        change(two - 4, "01", None),
+        change(two - 3, "new", Some("b")),
+    ];
+    let second = [change(three - 2, "new", None), change(three - 1, "01", Some("d"))];
+    [fixture.add_delta(2, both(), &first).await, fixture.add_delta(3, both(), &second).await]
+}
+
+#[tokio::test]
+async fn each_moment_replaces_the_keyspace_with_what_a_scan_gave_then() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    let two = end(&fixture, 2);
+    for (flags, expected) in [
+        (String::new(), "00=c 01=d 02=a"),
+        (format!("--at {}", two - 5), "00=b 01=a 02=a"),
+        (format!("--at {}", two - 2), "00=b 02=a new=b"),
+        (format!("--at {}", rfc3339(fixture.hour(2))), "00=c 02=a new=b"),
+        ("--at latest".to_owned(), "00=c 01=d 02=a"),
+        (format!("--base {}", end(&fixture, 1)), "00=a 01=a 02=a"),
+    ] {
+        fixture.restore(&format!("-k users --as then --replace {flags}")).await.unwrap();
+        assert_eq!(listed(&fixture, "then").await, expected, "{flags}");
+    }
+}
+
+#[tokio::test]
+async fn in_place_writes_no_state_before_the_moment() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    fixture.put("users", "02", "mine").await;
+    let flags = format!("-k users --in-place --at {}", end(&fixture, 2));
+    let dry = fixture.restore(&format!("{flags} --dry-run")).await.unwrap();
+    assert_eq!(listed(&fixture, "users").await, "02=mine");
+    let summary = fixture.restore(&flags).await.unwrap();
+    assert_eq!((summary.counts, summary.counts.restored), (dry.counts, 2));
+    assert_eq!(summary.at, end(&fixture, 2).to_string());
+    assert_eq!(listed(&fixture, "users").await, "00=c 02=mine new=b");
+}
+
+#[tokio::test]
+async fn a_continued_restore_keeps_its_moment_although_deltas_have_followed() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    fixture.interrupt_at.set(Some(RestoreStep::Progress));
+    fixture.restore("-k users").await.unwrap_err();
+    fixture.add_delta(4, both(), &[change(end(&fixture, 4), "02", None)]).await;
+    assert_eq!(fixture.restore("-k users").await.unwrap().at, end(&fixture, 3).to_string());
+    assert_eq!(listed(&fixture, "users").await, "00=c 01=d 02=a");
+}
+
+#[tokio::test]
+async fn an_old_moment_is_continued_in_place_only_if_it_is_named() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    fixture.interrupt_at.set(Some(RestoreStep::Progress));
+    fixture.restore("-k users --in-place").await.unwrap_err();
+    for hour in [4, 5] {
+        fixture.add_delta(hour, both(), &[]).await;
+    }
+    let at = format!("--at {}", end(&fixture, 3));
+    let refused = fixture.restore("-k users --in-place").await.unwrap_err();
+    assert!(refused.next.unwrap().contains(&at));
+    let continued = fixture.prepare(&format!("-k users --in-place {at}")).await.unwrap();
+    assert_eq!(continued.plan.options.source.at, None);
+}
+
+#[tokio::test]
+async fn every_place_continues_with_the_changes_after_it() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(5, "a"));
+    let put = |number: u32| change(end(&fixture, 2), &number.to_string(), Some("b"));
+    fixture.add_delta(2, both(), &(0..300).map(put).collect::<Vec<_>>()).await;
+    let plan = fixture.prepare("--all").await.unwrap().plan;
+    assert!(plan.changed_files() > 1);
+    let places = |from| downloads(plan.clone(), 4, from).map_ok(|it| it.next).try_collect();
+    let all: Vec<Cursor> = places(Cursor::default()).await.unwrap();
+    assert_eq!(all.len(), 5 + plan.changed_files());
+    for (index, place) in all.iter().enumerate() {
+        assert_eq!(places(*place).await.unwrap(), all[index + 1..]);
+    }
+    assert_eq!(fixture.restore("--all").await.unwrap().counts.restored, 305);
+}
+
+#[tokio::test]
+async fn a_missing_or_damaged_delta_is_named_before_anything_changes() {
+    for (index, is_missing) in [(0, true), (0, false), (1, false)] {
+        let fixture = Fixture::new().await;
+        let deltas = history(&fixture).await;
+        let delta = &deltas[index];
+        fixture.buckets.remove(delta);
+        if !is_missing {
+            fixture.buckets.insert(delta, "damaged");
+        }
+        let failure = fixture.restore("--all").await.unwrap_err();
+        assert!(failure.exit == Exit::Unhealthy && failure.what.contains(delta), "{failure:?}");
+        let at = format!("--at {}", end(&fixture, index as u64 + 1));
+        assert!(failure.next.unwrap().contains(&at) && fixture.fences.borrow().is_empty());
+        fixture.restore(&format!("--all {at}")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_time_in_a_gap_or_beyond_the_deltas_is_refused_with_the_nearest_ones() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    let beyond = fixture.restore(&format!("--all --at {}", end(&fixture, 4))).await.unwrap_err();
+    assert!(beyond.next.unwrap().contains(&end(&fixture, 3).to_string()));
+
+    let mut gap = both();
+    gap.logged[1] = Logged { keyspace: USERS, since: end(&fixture, 4) };
+    fixture.add_delta(4, gap, &[]).await;
+    fixture.add_base(5, users(1, "later"));
+    let at = format!("--at {}", end(&fixture, 4));
+    let refused = fixture.restore(&format!("--all {at}")).await.unwrap_err();
+    assert!(refused.exit == Exit::Precondition && refused.what.contains("gap"), "{refused:?}");
+    let next = refused.next.unwrap();
+    assert!([3, 5].iter().all(|hour| next.contains(&end(&fixture, *hour).to_string())), "{next}");
+    assert!(fixture.fences.borrow().is_empty());
+    fixture.restore(&format!("-k orders {at}")).await.expect("it has no gap");
+}
+
+#[tokio::test]
+async fn keyspaces_and_grants_are_those_of_the_moment() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    let grant = v1::Grant {
+        principal: "cert:a".to_owned(),
+        role: v1::Role::Read.into(),
+        keyspace: scope(9, "then"),
+        ..v1::Grant::default()
+    };
+    let policy = v1::Policy { grants: vec![grant], ..v1::Policy::default() }.encode_to_vec();
+    let later = State { policy: policy.into(), ..state(&[(ORDERS, "orders"), (9, "then")]) };
+    let put = Change { keyspace: 9, ..change(end(&fixture, 4), "k", Some("v")) };
+    fixture.add_delta(4, later.clone(), &[put]).await;
+    for hour in 5..10 {
+        fixture.add_delta(hour, later.clone(), &[]).await;
+    }
+    let summary = fixture.restore("--all --with-grants").await.unwrap();
+    assert_eq!(summary.keyspaces, ["orders", "then"]);
+    assert_eq!((listed(&fixture, "then").await, summary.grants_added), ("k=v".to_owned(), 1));
+    let deleted = fixture.restore("-k users").await.unwrap_err();
+    assert!(deleted.next.unwrap().contains(&format!("--at {}", end(&fixture, 3))));
+}
+
+#[tokio::test]
+async fn erasures_before_and_after_the_moment_and_expiry_leave_keys_out() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(30, "a"));
+    let two = end(&fixture, 2);
+    let expired = Change { expires_at_ms: fixture.hour(2), ..change(two - 1, "25", Some("b")) };
+    let earlier = erasure("0", fixture.hour(2) - 60_000);
+    let first = State { erasures: vec![earlier.clone()], ..both() };
+    fixture.add_delta(2, first, &[expired, change(two, "0again", Some("b"))]).await;
+    let second = State { erasures: vec![earlier, erasure("1", fixture.hour(3))], ..both() };
+    fixture.add_delta(3, second, &[]).await;
+    let counts = fixture.restore(&format!("-k users --renew-ttl --at {two}")).await.unwrap().counts;
+    assert_eq!((counts.restored, counts.erased, counts.expired), (10, 20, 1));
+    assert_eq!(fixture.contents("users").await["0again"], "b");
+    // A base alone also follows the erasures that only deltas list.
+    let base = format!("-k users --as then --base {}", end(&fixture, 1));
+    assert_eq!(fixture.restore(&base).await.unwrap().counts.erased, 20);
+}
