@@ -1,5 +1,7 @@
 //! Implements `coracle replica`: lists replicas with their lag, and sets the number of read
-//! replicas.
+//! replicas. `compare` compares and rebuilds them.
+
+mod compare;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -83,6 +85,10 @@ pub async fn run(command: Replica, global: &Global, output: &Output) -> Result<(
     let (_, client) = client(global).await?;
     match command {
         Replica::Ls { shard } => list(&client, shard, output).await,
+        Replica::Compare { shard } => compare::compare(&client, shard, output).await,
+        Replica::Rebuild { shard, node, dry_run, yes } => {
+            compare::rebuild(&client, (shard, node), dry_run, yes, output).await
+        }
         Replica::Set { learners: None, .. } => {
             output.list("ReadReplicasList", RULE_COLUMNS, &rules(&client).await?)
         }

@@ -1,0 +1,182 @@
+//! Tests the comparison and the rebuilding of replicas in a simulated cluster.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_client::admin::{NewKeyspace, SplitAt, Verdict};
+use coracle_client::{Client, ErrorKind, NodeId, ShardId};
+use coracle_jepsen::cluster::SimCluster;
+use coracle_jepsen::cluster::net::Down;
+use coracle_proto::shard_map::DEFAULT_KEYSPACE;
+use coracle_raft::group::Agreement;
+use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
+use coracle_storage_env::fs::faulty::Loss;
+use tokio::time::{Instant, sleep};
+
+use crate::clocks::{host, new_client, run};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn start(cluster: &SimCluster) -> Client {
+    cluster.bootstrap().await.expect("a cluster");
+    let client = new_client(cluster, "operator").await;
+    for n in 0..100 {
+        client.put(format!("k{n}"), "v").await.expect("a put");
+    }
+    client
+}
+
+/// Returns the shard of a key in the default keyspace, and the id of the node on a machine.
+fn shard_and_node(cluster: &SimCluster, key: &str, at: usize) -> (ShardId, NodeId) {
+    let map = cluster.node(at).and_then(|node| node.map()).expect("a map");
+    let shard = map.locate_key(map.keyspace("default").expect("it exists"), key.as_bytes());
+    let local = host(cluster, at).group(shard.id).expect("a replica").replica();
+    let replica = shard.replicas.iter().find(|replica| replica.id.0 == local.0);
+    (shard.id, replica.expect("it is in the map").node)
+}
+
+/// Restarts a node with a key in one of its stores that no log entry wrote.
+async fn plant(cluster: &SimCluster, at: usize, shard: ShardId, key: &str) {
+    let replica = host(cluster, at).group(shard).expect("a replica").replica();
+    cluster.stop(at, 10 * SECOND).await;
+    {
+        let engines = MapEngines::new(Arc::new(cluster.files(at)));
+        let dir = PathBuf::from(format!("/data/shards/{:016x}", replica.0));
+        let store = ReplicaState::open(&engines, &dir, OpenState { create: false });
+        let store = store.expect("the store opens");
+        let mut batch = store.indexed_batch();
+        batch.put(DEFAULT_KEYSPACE.0, key.as_bytes(), 1, b"planted", 0);
+        store.write(batch.into_batch()).expect("a write");
+        store.flush().expect("a flush");
+    }
+    cluster.boot(at).await.expect("the node starts");
+    sleep(5 * SECOND).await;
+}
+
+/// Compares a shard, and returns the replicas that are not equal.
+async fn unequal(client: &Client, shard: ShardId) -> Vec<(NodeId, Verdict)> {
+    let compared = client.admin().compare_replicas(shard).await.expect("a comparison");
+    assert_eq!(compared.len(), 3, "{compared:?}");
+    let verdicts = compared.iter().map(|replica| (replica.node, replica.verdict));
+    verdicts.filter(|(_, verdict)| *verdict != Verdict::Equal).collect()
+}
+
+fn warns(cluster: &SimCluster, at: usize) -> bool {
+    let status = cluster.node(at).expect("it runs").status();
+    status.warnings.iter().any(|warning| warning.name == "replicas_differ")
+}
+
+async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + 90 * SECOND;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[test]
+fn replicas_are_equal_under_writes_expiry_and_a_keyspace_deletion() {
+    run(3, async |cluster| {
+        let client = start(cluster).await;
+        let admin = client.admin();
+        let doomed = admin.create_keyspace(NewKeyspace::new("doomed")).await.expect("created");
+        client.keyspace("doomed").put("k", "v").await.expect("a put");
+        let is_done = Cell::new(false);
+        let write = async {
+            let mut n = 0;
+            while !is_done.get() {
+                n += 1;
+                let put = client.put(format!("t{}", n % 200), "v").ttl(SECOND);
+                put.await.expect("a put");
+                if n == 50 {
+                    admin.delete_keyspace(&doomed, false).await.expect("deleted");
+                }
+            }
+        };
+        let compare = async {
+            let mut keys = 0;
+            for shard in (1..=8).chain(1..=8).map(ShardId) {
+                let compared = admin.compare_replicas(shard).await.expect("a comparison");
+                assert!(compared.iter().all(|it| it.verdict == Verdict::Equal), "{compared:?}");
+                keys += compared[0].keys;
+            }
+            is_done.set(true);
+            keys
+        };
+        let ((), keys) = tokio::join!(write, compare);
+        assert!(keys >= 200, "each of two passes reads all lasting keys, but they read {keys}");
+    });
+}
+
+#[test]
+fn a_split_and_a_missing_node_raise_no_alarm() {
+    run(3, async |cluster| {
+        let client = start(cluster).await;
+        let (admin, (shard, node)) = (client.admin(), shard_and_node(cluster, "k1", 2));
+        let map = cluster.node(0).and_then(|node| node.map()).expect("a map");
+        let middle = map.shard(shard).and_then(|it| it.arc?.middle()).expect("a wide arc");
+        admin.split_shard(shard, SplitAt::Position(middle.0), false).await.expect("a split");
+        let end = Instant::now() + 10 * SECOND;
+        while Instant::now() < end {
+            for replica in admin.compare_replicas(shard).await.expect("a comparison") {
+                assert!(
+                    matches!(replica.verdict, Verdict::Equal | Verdict::Unknown),
+                    "{replica:?}"
+                );
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(unequal(&client, shard).await, []);
+
+        let (_, other) = shard_and_node(cluster, "k1", 1);
+        cluster.crash(2, Down::Process, Loss::All);
+        sleep(10 * SECOND).await;
+        assert_eq!(unequal(&client, shard).await, [(node, Verdict::Unknown)]);
+        assert!(!warns(cluster, 0) && !warns(cluster, 1));
+        let refused = admin.plan_rebuild(shard, other).await.expect_err("one voter would be left");
+        assert!(refused.to_string().contains("would lack a majority"), "{refused}");
+    });
+}
+
+#[test]
+fn a_replica_that_differs_is_named_until_it_is_rebuilt() {
+    run(3, async |cluster| {
+        let client = start(cluster).await;
+        let (admin, (shard, node)) = (client.admin(), shard_and_node(cluster, "planted", 2));
+        let (_, healthy) = shard_and_node(cluster, "planted", 1);
+        plant(cluster, 2, shard, "planted").await;
+        assert_eq!(unequal(&client, shard).await, [(node, Verdict::Differs)]);
+        until("the node reports the problem", || warns(cluster, 2)).await;
+
+        // The verdict outlives the controller and the replica's process.
+        (0..3).for_each(|at| cluster.crash(at, Down::Process, Loss::Nothing));
+        for at in 0..3 {
+            cluster.boot(at).await.expect("a restart");
+        }
+        until("the mark returns", || warns(cluster, 2)).await;
+        sleep(5 * SECOND).await;
+        let group = host(cluster, 2).group(shard).expect("a replica");
+        assert_eq!((group.agreement(), group.leads()), (Agreement::Differs, false));
+        assert!(!group.is_damaged() && !warns(cluster, 0) && !warns(cluster, 1));
+        let old = group.replica();
+        drop(group);
+
+        let refused = admin.plan_rebuild(shard, healthy).await.expect_err("the wrong replica");
+        assert_eq!(refused.kind(), ErrorKind::Conflict, "{refused}");
+        let plan = admin.plan_rebuild(shard, node).await.expect("a plan");
+        assert_eq!((plan.verdict, plan.remaining_nodes.len()), (Verdict::Differs, 2));
+        admin.rebuild_replica(&plan).await.expect("marked");
+        until("a new replica votes", || {
+            let map = cluster.node(0).and_then(|node| node.map()).expect("a map");
+            let voters = map.shard(shard).expect("the shard").voters();
+            voters.filter(|voter| voter.id.0 != old.0).count() == 3
+        })
+        .await;
+        sleep(5 * SECOND).await;
+        assert_eq!(unequal(&client, shard).await, []);
+        assert!(!warns(cluster, 2));
+        admin.rebuild_replica(&plan).await.expect_err("the plan names the old replica");
+    });
+}

@@ -1,0 +1,49 @@
+//! Compares the replicas of each shard once a week, and rebuilds one on an operator's request.
+//!
+//! The controller takes one shard at a time. A replica fixes a version, every replica hashes its
+//! live keys at that version, and the controller records the verdicts. Because the version is
+//! fixed, neither lag nor expiry nor compaction can change a hash. A replica that cannot supply the
+//! version is left out.
+//!
+//! The record is the only state: the schedule follows from it, and the controller repeats its marks
+//! to the replicas. Nothing is rebuilt unasked, because that would destroy a defect's evidence.
+
+mod record;
+mod verdict;
+mod replica;
+mod round;
+mod marks;
+mod api;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::node_backup::Hasher;
+
+/// One node's state of comparisons.
+pub(crate) struct Comparisons {
+    hasher: Hasher,
+    /// The shards for which operators wait, each with the lowest sequence number that serves them.
+    /// They ask repeatedly, so a new controller learns of them again.
+    requested: Mutex<BTreeMap<u64, u64>>,
+    is_running: AtomicBool,
+    /// Notified when a shard is requested.
+    has_request: Notify,
+    /// Notified when the record changes.
+    has_marks: Notify,
+}
+
+impl Comparisons {
+    pub(crate) fn new(hasher: Hasher) -> Comparisons {
+        Comparisons {
+            hasher,
+            requested: Mutex::default(),
+            is_running: AtomicBool::new(false),
+            has_request: Notify::new(),
+            has_marks: Notify::new(),
+        }
+    }
+}
