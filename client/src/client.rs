@@ -58,7 +58,7 @@ const SEED_SCHEMES: [&str; 3] = ["coracle://", "grpc://", "http://"];
 /// Its methods use the keyspace `default`; for others see [`Client::keyspace`].
 #[derive(Clone)]
 pub struct Client {
-    default: Keyspace,
+    pub(crate) default: Keyspace,
 }
 
 /// A handle to one keyspace. Cheap to clone.
@@ -322,6 +322,11 @@ impl Keyspace {
     pub fn watch(&self, range: impl KeyRange) -> Watch {
         Watch::new(self.context.clone(), range)
     }
+
+    /// Returns the context of calls whose reads must be current, whatever the handle's default.
+    pub(crate) fn linearizable_context(&self) -> CallContext {
+        self.with_consistency(Consistency::Linearizable).context
+    }
 }
 
 impl Builder {
@@ -458,7 +463,7 @@ impl Builder {
 
     /// Seeds all random choices, for simulations. These include the client id, so two clients of
     /// one cluster must never share a seed: the cluster would treat one's writes as retries of the
-    /// other's. The near cache of a seeded client ignores the wall clock.
+    /// other's. The near cache and the locks of a seeded client ignore the wall clock.
     pub fn seed(mut self, seed: u64) -> Builder {
         self.seed = Some(seed);
         self.settings.cache.ignores_wall_clock = true;

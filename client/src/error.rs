@@ -26,7 +26,7 @@ pub enum ErrorKind {
     InvalidArgument,
     /// The request exceeds a limit, which the message names.
     TooLarge,
-    /// The keys of an atomic batch belong to several entities.
+    /// The keys of an atomic batch or a transaction belong to several entities.
     CrossEntity,
     /// No such keyspace, shard or node.
     NotFound,
@@ -67,6 +67,12 @@ pub enum ErrorKind {
     KeyspaceClosed,
     /// A node cannot use a backup's bucket; the message names the node and the cause.
     BucketUnusable,
+    /// Others changed keys that a transaction had read, which the message names. Nothing was
+    /// written.
+    TransactionConflict,
+    /// A condition that the caller gave to a transaction, such as a lock's guard, is false. The
+    /// message names its key. Nothing was written.
+    ConditionFailed,
 }
 
 /// The contents of an error.
@@ -146,6 +152,7 @@ impl Error {
                 | ErrorKind::Overloaded
                 | ErrorKind::TimedOut
                 | ErrorKind::RateLimited
+                | ErrorKind::TransactionConflict
         );
         is_transient && self.0.outcome == Outcome::NotApplied
     }

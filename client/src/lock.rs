@@ -1,0 +1,171 @@
+//! Provides named locks that renew themselves and have fencing tokens. `claim` writes one holder's
+//! key, and `key_watch` wakes those who wait. `docs/transactions.md` has the guarantees.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use crate::answer::Version;
+use crate::client::{Client, Keyspace};
+use crate::driver::TIMEOUT_MAX;
+use crate::error::Error;
+use crate::request::{CallContext, Operation};
+
+mod claim;
+mod key_watch;
+
+use claim::Claim;
+pub(crate) use claim::payload_of;
+pub(crate) use key_watch::{KeyWatch, is_passing};
+
+/// The TTL of an election, and a good one for most locks: it outlasts several failovers.
+pub const TTL_DEFAULT: Duration = Duration::from_secs(30);
+
+/// The shortest TTL. A holder gives up 2 s early to allow for wrong clocks, and the rest must
+/// outlast a failover. A shorter one fails with `InvalidArgument`.
+pub const TTL_MIN: Duration = Duration::from_secs(5);
+
+/// A named lock, which nobody need hold yet. Cheap to clone.
+///
+/// Waiters have no order, and a holder that asks again waits like any other. Dropping the future of
+/// an acquisition is safe: if it has taken the lock, the client releases it.
+#[derive(Clone)]
+#[must_use = "call acquire, try_acquire or acquire_within"]
+pub struct NamedLock {
+    pub(crate) context: CallContext,
+    pub(crate) key: Bytes,
+    pub(crate) ttl: Duration,
+    /// What an election's observers see.
+    pub(crate) payload: Bytes,
+}
+
+/// An acquired lock. The client renews it until it is released, dropped or lost.
+///
+/// Dropping it releases it in the background, so call [`Lock::release`] before the process ends.
+#[must_use = "dropping a lock releases it"]
+pub struct Lock {
+    claim: Arc<Claim>,
+    token: Version,
+}
+
+impl Client {
+    /// See [`Keyspace::lock`].
+    pub fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> NamedLock {
+        self.default.lock(name, ttl)
+    }
+}
+
+impl Keyspace {
+    /// Names a lock, which is the key `name` of this keyspace. If its holder dies, it is free after
+    /// `ttl`, which must be at least [`TTL_MIN`].
+    pub fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> NamedLock {
+        let context = self.linearizable_context();
+        NamedLock { context, key: name.into(), ttl, payload: Bytes::new() }
+    }
+}
+
+impl NamedLock {
+    /// Waits for the lock without a limit, also through outages of the cluster.
+    pub async fn acquire(&self) -> Result<Lock, Error> {
+        loop {
+            if let Some(lock) = self.acquire_within(TIMEOUT_MAX).await? {
+                return Ok(lock);
+            }
+        }
+    }
+
+    /// Takes the lock if it is free. Returns `None` if it is held.
+    pub async fn try_acquire(&self) -> Result<Option<Lock>, Error> {
+        if self.ttl < TTL_MIN {
+            return Err(Error::invalid(format!(
+                "the ttl of a lock is {:?}, must be at least {TTL_MIN:?}",
+                self.ttl
+            )));
+        }
+        Claim::acquire(self).await
+    }
+
+    /// Waits for the lock for at most `wait`, but always completes one attempt. Returns `None` if
+    /// it is still held then, or the last error if the cluster is failing.
+    pub async fn acquire_within(&self, wait: Duration) -> Result<Option<Lock>, Error> {
+        let deadline = Instant::now() + wait.min(TIMEOUT_MAX);
+        let mut last = self.try_acquire().await;
+        let mut watch = KeyWatch::new(self.context.clone(), self.key.clone());
+        let is_open = |last: &Result<Option<Lock>, Error>| match last {
+            Ok(lock) => lock.is_none(),
+            Err(error) => is_passing(error),
+        };
+        while is_open(&last) && Instant::now() < deadline {
+            // Reading first keeps the waiters' failed attempts out of the shard's log.
+            let attempt = async {
+                match watch.next().await? {
+                    Some(_) => Ok(None),
+                    None => self.try_acquire().await,
+                }
+            };
+            match timeout_at(deadline, attempt).await {
+                Ok(result) => last = result,
+                Err(_) => break,
+            }
+        }
+        last
+    }
+}
+
+impl Lock {
+    /// Returns the lock's name, which is its key.
+    pub fn name(&self) -> &Bytes {
+        &self.claim.key
+    }
+
+    /// Returns the fencing token: the version of the write that acquired the lock. Renewals keep
+    /// it, and every later holder gets a higher one. A resource outside Coracle must refuse tokens
+    /// below the highest that it has seen.
+    pub fn token(&self) -> Version {
+        self.token
+    }
+
+    /// Returns a check for a batch or transaction in the lock's entity. It fails once the lock has
+    /// expired, been released or changed hands, whatever the clocks show.
+    pub fn guard(&self) -> Operation {
+        Operation::check(self.claim.key.clone()).if_value(self.claim.value.clone())
+    }
+
+    /// Returns whether the lock is still held, without asking the cluster. It turns false for good
+    /// on release, when a renewal is refused, when the client is closed, and 99 % of the TTL less
+    /// 2 s after the last successful renewal was first sent.
+    pub fn is_held(&self) -> bool {
+        !self.claim.remaining().is_zero()
+    }
+
+    /// Completes when [`Lock::is_held`] turns false. The future may outlive the lock.
+    pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.claim.ended.clone().cancelled_owned()
+    }
+
+    /// Releases the lock. Returns false if it had expired, changed hands or been released. After an
+    /// error the lock is no longer renewed, and is free after its TTL at the latest.
+    pub async fn release(&self) -> Result<bool, Error> {
+        self.claim.release().await
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.claim.ended.cancel();
+        self.claim.dropped.cancel();
+    }
+}
+
+impl fmt::Debug for Lock {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Lock")
+            .field("name", self.name())
+            .field("token", &self.token)
+            .field("is_held", &self.is_held())
+            .finish()
+    }
+}
