@@ -1,0 +1,178 @@
+//! Tests transactions within one entity: what a run sees, conflicts, conditions and lost answers.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use coracle_client::testing::FakeCluster;
+use coracle_client::transaction::{Ending, Finished, RUNS_MAX};
+use coracle_client::{
+    EntityRule, Error, ErrorKind, Keyspace, Operation, Outcome, Transaction, Version,
+};
+use futures_util::future::join_all;
+
+use crate::harness::{number, start};
+
+async fn setup() -> (FakeCluster, Keyspace) {
+    let fake = start(3, 4);
+    fake.create_keyspace("shop", EntityRule::Delimiter(b'/'));
+    let shop = fake.client().await.keyspace("shop");
+    (fake, shop)
+}
+
+async fn count_up(tx: Transaction) -> Result<i64, Error> {
+    let count = tx.get("7/count").await?.map_or(0, |entry| number(&entry.value)) + 1;
+    tx.put("7/count", count.to_string())?;
+    Ok(count)
+}
+
+async fn stored_count(shop: &Keyspace) -> i64 {
+    number(&shop.get("7/count").await.unwrap().expect("the counter exists").value)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_sees_its_own_writes_and_commits_them_at_one_version() {
+    let (_fake, shop) = setup().await;
+    shop.put("7/old", "x").await.unwrap();
+    let mut transact = shop.transaction();
+    let tx = transact.begin().unwrap();
+    assert_eq!(tx.get("7/old").await.unwrap().unwrap().value, "x");
+    tx.delete("7/old").unwrap();
+    tx.put("7/a", "first").unwrap();
+    tx.put("7/a", "second").unwrap();
+    tx.apply(Operation::put("7/b", "brief").ttl(Duration::from_secs(9))).unwrap();
+    let seen = tx.multi_get(["7/old", "7/a"]).await.unwrap();
+    let own = seen[1].as_ref().unwrap();
+    assert!(seen[0].is_none() && own.value == "second" && own.version == Version(0), "{seen:?}");
+    assert_eq!(shop.get("7/a").await.unwrap(), None);
+
+    let finished = transact.finish(Ending::Commit).await.unwrap();
+    let stored = shop.multi_get(["7/old", "7/a", "7/b"]).await.unwrap();
+    let [None, Some(a), Some(b)] = &stored[..] else { panic!("{stored:?}") };
+    assert_eq!(finished, Finished::Done(Some(a.version)));
+    assert!(a.value == "second" && b.version == a.version && b.expires_at_ms.is_some());
+    assert!(tx.put("7/a", "late").is_err() && tx.get("7/a").await.is_err());
+    assert!(transact.begin().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rivals_lose_no_update() {
+    let (fake, shop) = setup().await;
+    fake.delay(Duration::from_millis(2));
+    let counts = join_all((0..8).map(|_| shop.transact(count_up))).await;
+    let mut counts: Vec<i64> = counts.into_iter().map(Result::unwrap).collect();
+    counts.sort_unstable();
+    assert_eq!((counts, stored_count(&shop).await), ((1..=8).collect::<Vec<i64>>(), 8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_never_sees_two_states_even_of_a_key_that_comes_and_goes() {
+    let (_fake, shop) = setup().await;
+    let mut transact = shop.transaction();
+    let tx = transact.begin().unwrap();
+    assert_eq!(tx.get("7/a").await.unwrap(), None);
+    let both = [Operation::put("7/a", "x"), Operation::put("7/b", "x")];
+    assert!(shop.batch(both).await.unwrap().applied.is_some());
+    let error = tx.get("7/b").await.unwrap_err();
+    assert!(error.kind() == ErrorKind::TransactionConflict && error.to_string().contains("7/a"));
+    // The key is absent again, but neither a result nor an error of that run may stand.
+    shop.delete("7/a").await.unwrap();
+    assert_eq!(transact.finish(Ending::Abort).await.unwrap(), Finished::Again);
+
+    let tx = transact.begin().unwrap();
+    assert!(tx.get("7/a").await.unwrap().is_none() && tx.get("7/b").await.unwrap().is_some());
+    assert_eq!(transact.finish(Ending::Commit).await.unwrap(), Finished::Done(None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_appears_or_expires_before_the_commit_starts_another_run() {
+    let (fake, shop) = setup().await;
+    let mut transact = shop.transaction();
+    let tx = transact.begin().unwrap();
+    assert_eq!(tx.get("7/a").await.unwrap(), None);
+    tx.put("7/b", "x").unwrap();
+    shop.put("7/a", "x").ttl(Duration::from_secs(5)).await.unwrap();
+    assert_eq!(transact.finish(Ending::Commit).await.unwrap(), Finished::Again);
+
+    let tx = transact.begin().unwrap();
+    assert!(tx.get("7/a").await.unwrap().is_some());
+    tx.put("7/b", "x").unwrap();
+    fake.advance(Duration::from_secs(6));
+    assert_eq!(transact.finish(Ending::Commit).await.unwrap(), Finished::Again);
+    assert_eq!(shop.get("7/b").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_entity_fails_at_once_even_if_the_error_is_ignored() {
+    let (fake, shop) = setup().await;
+    let requests = fake.requests_seen();
+    let ended = shop.transact(|tx| async move {
+        tx.put("7/a", "x")?;
+        assert!(tx.get("8/b").await.is_err());
+        Ok::<(), Error>(())
+    });
+    let error = ended.await.unwrap_err();
+    assert_eq!((error.kind(), error.reason()), (ErrorKind::CrossEntity, Some("CROSS_ENTITY")));
+    assert!(error.to_string().contains("\"7/a\" and \"8/b\""), "{error}");
+    assert_eq!(fake.requests_seen(), requests);
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_conflicts_name_the_key() {
+    let (_fake, shop) = setup().await;
+    let (shop, runs) = (&shop, &Cell::new(0));
+    let ended = shop.transact(|tx| async move {
+        runs.set(runs.get() + 1);
+        count_up(tx).await?;
+        shop.put("7/count", "100").await
+    });
+    let error = ended.await.unwrap_err();
+    assert_eq!((error.kind(), runs.get()), (ErrorKind::TransactionConflict, RUNS_MAX));
+    assert!(error.is_retryable() && error.to_string().contains("\"7/count\""), "{error}");
+    assert_eq!(stored_count(shop).await, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_false_condition_is_final_unless_a_read_has_changed() {
+    let (_fake, shop) = setup().await;
+    let mut transact = shop.transaction();
+    let run = async |tx: Transaction| {
+        tx.apply(Operation::check("7/state").if_value("open")).unwrap();
+        count_up(tx).await.unwrap();
+    };
+    run(transact.begin().unwrap()).await;
+    shop.put("7/count", "5").await.unwrap();
+    assert_eq!(transact.finish(Ending::Commit).await.unwrap(), Finished::Again);
+    run(transact.begin().unwrap()).await;
+    let error = transact.finish(Ending::Commit).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::ConditionFailed && error.to_string().contains("7/state"));
+    assert_eq!(stored_count(&shop).await, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_answer_never_starts_another_run() {
+    let (fake, shop) = setup().await;
+    fake.lose_answers(1);
+    assert_eq!(shop.transact(count_up).await.unwrap(), 1);
+    assert_eq!((fake.counts().duplicates, stored_count(&shop).await), (1, 1));
+
+    fake.lose_answers(u64::MAX);
+    let mut transact = shop.transaction().timeout(Duration::from_secs(3));
+    count_up(transact.begin().unwrap()).await.unwrap();
+    let error = transact.finish(Ending::Commit).await.unwrap_err();
+    assert_eq!((error.outcome(), error.is_retryable()), (Outcome::Unknown, false), "{error}");
+    assert!(transact.begin().is_err());
+    fake.lose_answers(0);
+    assert_eq!(stored_count(&shop).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_and_locks_can_be_spawned() {
+    let (_fake, shop) = setup().await;
+    let task = tokio::spawn(async move {
+        let named = shop.lock("7/lock", Duration::from_secs(5));
+        let lock = named.acquire().await?;
+        shop.transact(count_up).await?;
+        lock.release().await
+    });
+    assert!(task.await.unwrap().unwrap());
+}
