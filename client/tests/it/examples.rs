@@ -34,9 +34,9 @@ mod session;
 mod thumbnails;
 
 #[tokio::test(start_paused = true)]
-async fn lock_fences_off_a_paused_holder() {
+async fn lock_fences_off_a_former_holder() {
     let fake = FakeCluster::start();
-    lock::run(&fake.client().await, async |pause| fake.advance(pause)).await.expect("success");
+    finish(lock::run(&fake.client().await)).await;
 }
 
 #[tokio::test(start_paused = true)]
