@@ -2,7 +2,7 @@
 //!
 //! Each read also repeats the run's earlier reads, in one linearizable request that one shard
 //! serves from one state. If none has changed, all that the run has seen was current at that
-//! moment, whatever came and went before. This needs no history, no clock and no log entry.
+//! moment, whatever came and went before. This needs neither history nor a clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
