@@ -31,6 +31,29 @@ pub enum Answer {
     Stats(Stats),
     /// The estimated cluster time, by which TTLs expire, in milliseconds since 1970.
     ServerTime(u64),
+    /// The lock; `None` if it is held and the call does not wait.
+    Acquired(Option<Grant>),
+    /// Whether the lock ended before the timeout.
+    Lost(bool),
+    /// The leader's value; `None` if nobody leads.
+    Leader(Option<Bytes>),
+    /// The number of the transaction, which is that of the call.
+    Begun(u64),
+    /// Whether the function must run again. If not, the caller returns its result or its error.
+    Again(bool),
+}
+
+/// An acquired lock.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Grant {
+    /// The number of the lock, which is that of the call.
+    pub number: u64,
+    /// The fencing token.
+    pub token: Version,
+    /// The lock's key.
+    pub key: Bytes,
+    /// The value that the key has while the lock is held. A guard checks it.
+    pub value: Bytes,
 }
 
 /// The result of a single write. A failed condition is not an error.

@@ -38,6 +38,30 @@ pub enum Kind {
     ScanPage(Scan),
     /// Deletes a range, or a part of it. Answers `Deleted`.
     DeleteRange(DeleteRange),
+    /// Acquires a lock, which the handle then renews under the number of this call. Answers
+    /// `Acquired`. A call that waits has no default timeout.
+    Acquire(Acquire),
+    /// Waits until the lock with this number has ended, without a default timeout. Answers `Lost`.
+    WaitLost(u64),
+    /// Releases the lock with this number, unless it has ended. Answers `Done`.
+    Release(u64),
+    /// Reads the leader of the election with this name. Answers `Leader`.
+    Leader(Bytes),
+    /// Waits until the leader's value differs from the given one, without a timeout. Answers
+    /// `Leader`.
+    NextLeader(Bytes, Option<Bytes>),
+    /// Starts a transaction, which the handle keeps until this call is cancelled. The timeout
+    /// covers all its runs. Answers `Begun`.
+    Begin,
+    /// Reads keys in the current run of a transaction. Answers `Entries`.
+    ReadIn(Step, Vec<Bytes>),
+    /// Ends the current run of a transaction. Answers `Again`.
+    Finish {
+        /// The transaction, and the run's last writes.
+        step: Step,
+        /// Whether the function raised an error. The run's reads are then only validated.
+        has_failed: bool,
+    },
     /// Answers `SessionMark`.
     SessionMark,
     /// Merges another client's session mark. Answers `Done`.
@@ -49,6 +73,32 @@ pub enum Kind {
     /// Does what [`Handle::close`](crate::Handle::close) does. Answers `Done` once the client's
     /// tasks have ended, also if it was closed before.
     Close,
+}
+
+/// The request for a lock.
+#[derive(Clone, Debug)]
+pub struct Acquire {
+    /// The lock's key.
+    pub name: Bytes,
+    /// `None` for 30 s.
+    pub ttl: Option<Duration>,
+    /// The value with which to campaign in an election, which always waits.
+    pub value: Option<Bytes>,
+    /// Whether to wait for the current holder.
+    pub waits: bool,
+}
+
+/// The part that all calls within a transaction share. It carries the run's writes, so that a write
+/// needs no call of its own.
+#[derive(Clone, Debug)]
+pub struct Step {
+    /// The number of the transaction.
+    pub number: u64,
+    /// The number of the run's writes before `writes`. A caller repeats writes until a call with
+    /// them is answered, because a cancelled call may never have started.
+    pub skipped: usize,
+    /// Puts and deletes without a condition, and checks.
+    pub writes: Vec<Operation>,
 }
 
 /// The options of a get or multi-get.
@@ -177,7 +227,7 @@ impl Call {
 
     /// Returns whether the call may change data.
     pub fn is_write(&self) -> bool {
-        matches!(self.kind, Kind::Write(_) | Kind::Batch(_) | Kind::DeleteRange(_))
+        matches!(self.kind, Kind::Write(_) | Kind::Batch(_) | Kind::DeleteRange(_) | Kind::Release(_) | Kind::Finish { has_failed: false, .. })
     }
 
     /// Refuses contradictory options, as [`Handle::submit`](crate::Handle::submit) does.
@@ -191,6 +241,9 @@ impl Call {
             Kind::Write(operation) => operation.check(),
             Kind::Batch(operations) => operations.iter().try_for_each(Operation::check),
             Kind::DeleteRange(delete) => delete.check(),
+            Kind::ReadIn(step, _) | Kind::Finish { step, .. } => {
+                step.writes.iter().try_for_each(Operation::check)
+            }
             _ => Ok(()),
         }
     }

@@ -3,9 +3,9 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_client::{ErrorKind, Outcome};
 use tokio::runtime::Runtime;
@@ -13,11 +13,15 @@ use tokio::sync::oneshot;
 
 use crate::failure::Failure;
 use crate::log;
+use crate::pending::{PendingCalls, RELEASE_WAIT_MAX};
 use crate::process::{PerProcess, Process, lock};
 
 /// Maximum wait for name lookups and file reads before a fork or at shutdown. One that takes longer
 /// probably hangs, and is left running.
 const BLOCKING_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Interval at which the end of a program looks whether its locks are released.
+const RELEASE_POLL: Duration = Duration::from_millis(1);
 
 /// One thread with its runtime, both started by the first call. Clones share them; dropping the
 /// last clone and the last handle shuts them down.
@@ -34,6 +38,8 @@ pub(crate) struct Core {
     /// Whether `state.thread` is set, for calls to read without the lock.
     is_running: AtomicBool,
     blocking: Arc<BlockingThreads>,
+    /// The clients that have made a call, and so may hold locks.
+    clients: Mutex<Vec<Weak<PendingCalls>>>,
 }
 
 #[derive(Default)]
@@ -89,8 +95,14 @@ impl Engine {
         Process::record_fork();
     }
 
-    /// Closes all handles, joins the thread, and waits up to 1 s for name lookups and file reads.
-    /// Pending and later calls fail with `Closed`.
+    /// Releases the locks of all handles at the program's end, and waits up to 1 s for that. Calls
+    /// that wait for a lock fail with `Closed`. The handles stay usable.
+    pub fn release_locks(&self) {
+        self.core(Process::current()).release_locks();
+    }
+
+    /// Releases all locks, closes all handles, joins the thread, and waits up to 1 s for name
+    /// lookups and file reads. Pending and later calls fail with `Closed`.
     pub fn shutdown(&self) {
         self.core(Process::current()).shutdown();
     }
@@ -112,6 +124,24 @@ impl Core {
     /// Returns the runtime, after [`Core::ensure_started`].
     pub(crate) fn runtime(&self) -> Result<tokio::runtime::Handle, Failure> {
         self.start(&mut lock(&self.state))
+    }
+
+    /// Records a client, so that its locks are released at the end.
+    pub(crate) fn register(&self, calls: &Arc<PendingCalls>) {
+        let mut clients = lock(&self.clients);
+        clients.retain(|client| client.strong_count() > 0);
+        clients.push(Arc::downgrade(calls));
+    }
+
+    fn release_locks(&self) {
+        let clients: Vec<_> = lock(&self.clients).iter().filter_map(Weak::upgrade).collect();
+        clients.iter().for_each(|client| client.give_up_locks());
+        let started = Instant::now();
+        while clients.iter().any(|client| client.keepers.receiver_count() > 0)
+            && started.elapsed() < RELEASE_WAIT_MAX
+        {
+            std::thread::sleep(RELEASE_POLL);
+        }
     }
 
     fn start(&self, state: &mut State) -> Result<tokio::runtime::Handle, Failure> {
@@ -163,6 +193,7 @@ impl Core {
     }
 
     fn shutdown(&self) {
+        self.release_locks();
         let mut state = lock(&self.state);
         state.is_shut_down = true;
         self.join(&mut state);
@@ -190,7 +221,6 @@ fn cannot_start(error: io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-    use std::time::Instant;
 
     use super::*;
 

@@ -15,8 +15,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::answer::{Answer, WriteResult};
 use crate::call::{Action, Condition, DeleteMode, DeleteRange, Kind, Operation, ReadOptions, Scan};
 use crate::failure::{Failure, interrupted};
+use crate::pending::PendingCalls;
 use crate::resume::{NextStep, OpenDelete, Resumption};
 use crate::settings::set;
+use crate::{locks, transaction};
 
 /// Time after the deadline at which a call of several requests is stopped. Until then the Rust
 /// client can report its own, more precise error.
@@ -32,10 +34,18 @@ pub(crate) struct Deadline {
     pub(crate) is_explicit: bool,
 }
 
+/// The number of a call, and the client's calls, among which it may leave a lock or transaction.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub(crate) calls: &'a Arc<PendingCalls>,
+    pub(crate) id: u64,
+}
+
 /// Runs a call. Boxes all but gets, so that their tasks stay small.
 pub(crate) async fn execute(
     client: &Client,
     resumption: &Arc<Resumption>,
+    caller: Caller<'_>,
     keyspace: Keyspace,
     kind: Kind,
     deadline: Deadline,
@@ -68,6 +78,16 @@ pub(crate) async fn execute(
             }
             Box::pin(resumption.guard(client, &delete.resume_token, true, run)).await
         }
+        Kind::Acquire(lock) => Box::pin(locks::acquire(caller, keyspace, lock, deadline)).await,
+        Kind::WaitLost(number) => Box::pin(locks::wait_lost(caller, number, deadline)).await,
+        Kind::Release(number) => Box::pin(locks::release(caller, number)).await,
+        Kind::Leader(name) => Box::pin(locks::leader(keyspace, name, deadline)).await,
+        Kind::NextLeader(name, known) => Box::pin(locks::next_leader(keyspace, name, known)).await,
+        Kind::Begin => Box::pin(transaction::begin(caller, keyspace, deadline)).await,
+        Kind::ReadIn(step, keys) => Box::pin(transaction::read(caller, step, keys)).await,
+        Kind::Finish { step, has_failed } => {
+            Box::pin(transaction::finish(caller, step, has_failed)).await
+        }
         Kind::Connect => {
             Box::pin(client.ready(timeout)).await?;
             Ok(Answer::Done)
@@ -89,8 +109,13 @@ pub(crate) async fn execute(
 }
 
 impl Deadline {
-    fn remaining(self) -> Duration {
+    pub(crate) fn remaining(self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the remaining time, for a call to which the client's timeout does not apply.
+    pub(crate) fn explicit(self) -> Option<Duration> {
+        self.is_explicit.then(|| self.remaining())
     }
 
     /// Stops a call whose requests each have the whole timeout. Others need no timer of their own.
@@ -161,7 +186,7 @@ async fn write(
     Ok(WriteResult { version, mark, current, counter: None, served })
 }
 
-fn batch_operation(Operation { key, action, condition }: Operation) -> coracle_client::Operation {
+pub(crate) fn batch_operation(Operation { key, action, condition }: Operation) -> coracle_client::Operation {
     use coracle_client::Operation;
     let operation = match action {
         Action::Put { value, ttl } => set(Operation::put(key, value), ttl, Operation::ttl),

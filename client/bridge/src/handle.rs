@@ -85,6 +85,7 @@ impl Handle {
         if local.worker.get().is_none() {
             let runtime = core.runtime()?;
             local.worker.get_or_init(|| {
+                core.register(&local.calls);
                 runtime.spawn(Worker::new(target.clone(), local.calls.clone()).run());
             });
         }
@@ -93,8 +94,17 @@ impl Handle {
 
     /// Stops a call and frees its place at once. The outcome of a write is then unknown. Returns
     /// false if the call is not pending: its answer is in the mailbox, or was taken.
+    ///
+    /// Also after its answer, this gives up the call's lock or transaction. The lock is released in
+    /// the background.
     pub fn cancel(&self, id: u64) -> bool {
         self.local(Process::current()).calls.cancel(id)
+    }
+
+    /// Returns whether the lock that this call acquired is still held. A child process holds none
+    /// of its parent's locks.
+    pub fn is_held(&self, id: u64) -> bool {
+        self.local(Process::current()).calls.kept_lock(id).is_some_and(|kept| kept.is_held())
     }
 
     /// Returns the number of calls that have neither ended nor been cancelled.
@@ -103,7 +113,7 @@ impl Handle {
     }
 
     /// Closes the client without blocking. Pending and later calls fail with `Closed`. The outcome
-    /// of a write that has started is unknown.
+    /// of a write that has started is unknown. Locks are released in the background.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         self.local(Process::current()).calls.close(Failure::closed);

@@ -18,13 +18,15 @@ mod engine;
 mod resume;
 mod execute;
 mod pending;
+mod locks;
+mod transaction;
 mod worker;
 mod handle;
 mod memory;
 
-pub use answer::{Answer, Reply, WriteResult};
+pub use answer::{Answer, Grant, Reply, WriteResult};
 pub use call::{
-    Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, Range, ReadOptions, Scan,
+    Acquire, Step, Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, Range, ReadOptions, Scan,
 };
 pub use coracle_client::testing::Counts;
 pub use coracle_client::{

@@ -1,19 +1,23 @@
-//! Tracks a client's calls from submission to answer. Callers and the engine's thread share it.
+//! Tracks a client's calls from submission to answer, and the locks and transactions that outlast
+//! their calls. Callers and the engine's thread share it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use coracle_client::{ErrorKind, Outcome};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::answer::Answer;
-use crate::call::Call;
+use crate::call::{Call, Kind};
 use crate::failure::{Failure, interrupted};
+use crate::locks::KeptLock;
 use crate::mailbox::Inbox;
 use crate::process::lock;
+use crate::transaction::KeptTransaction;
 
 /// Maximum pending calls of one client, which bounds its memory if a program does not await them.
 /// Further calls fail with `Overloaded`.
@@ -22,6 +26,10 @@ pub const PENDING_MAX: usize = 65_536;
 /// Maximum calls that the worker starts at once. The rest wait until timers and sockets have had
 /// their turn, so that a burst does not make other calls miss their timeouts.
 const START_MAX: usize = 1_024;
+
+/// Maximum wait for releases when a client closes or the program ends, so that an unreachable
+/// cluster delays neither for long. A lock that takes longer expires after its TTL.
+pub(crate) const RELEASE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The pending calls of one client.
 ///
@@ -32,6 +40,14 @@ pub(crate) struct PendingCalls {
     state: Mutex<State>,
     /// Notified when the queue gets its first call, and when the worker should end.
     pub(crate) changed: Notify,
+    /// Has a receiver for each task that may still have a lock to release.
+    pub(crate) keepers: watch::Sender<()>,
+}
+
+/// What a call leaves behind, under its number. Dropping it gives that up.
+pub(crate) enum Holding {
+    Lock(Arc<KeptLock>),
+    Transaction(Arc<KeptTransaction>),
 }
 
 /// A call that has not started.
@@ -39,6 +55,15 @@ pub(crate) struct Queued {
     pub(crate) id: u64,
     pub(crate) call: Call,
     pub(crate) submitted: Instant,
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        match self {
+            Holding::Lock(kept) => kept.give_up(),
+            Holding::Transaction(kept) => kept.give_up(),
+        }
+    }
 }
 
 /// What the worker does after starting the calls that it took.
@@ -54,6 +79,8 @@ pub(crate) enum Next {
 #[derive(Default)]
 struct State {
     calls: HashMap<u64, Pending>,
+    /// At most [`PENDING_MAX`].
+    holdings: HashMap<u64, Holding>,
     /// May also hold cancelled calls, whose tasks are aborted before they run.
     queue: VecDeque<Queued>,
     /// The end of the last call that had a task.
@@ -69,6 +96,7 @@ struct State {
 struct Pending {
     inbox: Arc<Inbox>,
     is_write: bool,
+    is_acquire: bool,
     /// `None` as long as nothing can have been sent.
     task: Option<AbortHandle>,
 }
@@ -90,7 +118,8 @@ impl PendingCalls {
         let Entry::Vacant(place) = state.calls.entry(id) else {
             return Err(Failure::invalid(format!("call {id} is pending: use another number")));
         };
-        place.insert(Pending { inbox, is_write: call.is_write(), task: None });
+        let is_acquire = matches!(call.kind, Kind::Acquire(_));
+        place.insert(Pending { inbox, is_write: call.is_write(), is_acquire, task: None });
         state.queue.push_back(Queued { id, call, submitted });
         let is_first = state.queue.len() == 1;
         drop(state);
@@ -134,9 +163,68 @@ impl PendingCalls {
         }
     }
 
-    /// Ends a call without an answer. Returns whether it was pending.
+    /// Keeps what a pending call has created. A call that has ended keeps nothing, because nobody
+    /// would give it up.
+    pub(crate) fn hold(&self, id: u64, holding: Holding) -> Result<(), Failure> {
+        let mut state = lock(&self.state);
+        if !state.calls.contains_key(&id) {
+            return Err(Failure::closed(Outcome::NotApplied));
+        }
+        if state.holdings.len() >= PENDING_MAX {
+            let message =
+                format!("the client has {PENDING_MAX} locks and transactions: end some first");
+            return Err(Failure::new(ErrorKind::Overloaded, Outcome::NotApplied, message));
+        }
+        state.holdings.insert(id, holding);
+        Ok(())
+    }
+
+    pub(crate) fn kept_lock(&self, id: u64) -> Option<Arc<KeptLock>> {
+        match lock(&self.state).holdings.get(&id)? {
+            Holding::Lock(kept) => Some(kept.clone()),
+            Holding::Transaction(_) => None,
+        }
+    }
+
+    pub(crate) fn kept_transaction(&self, id: u64) -> Option<Arc<KeptTransaction>> {
+        match lock(&self.state).holdings.get(&id)? {
+            Holding::Transaction(kept) => Some(kept.clone()),
+            Holding::Lock(_) => None,
+        }
+    }
+
+    /// Gives up what a call has left behind.
+    pub(crate) fn give_up(&self, id: u64) {
+        let holding = lock(&self.state).holdings.remove(&id);
+        drop(holding);
+    }
+
+    /// Gives up all locks, and fails the calls that would acquire one.
+    pub(crate) fn give_up_locks(&self) {
+        let mut wake_ups = Vec::new();
+        let mut state = lock(&self.state);
+        let acquiring = state.calls.iter().filter(|(_, call)| call.is_acquire);
+        let acquiring: Vec<u64> = acquiring.map(|(id, _)| *id).collect();
+        for id in acquiring {
+            let Some(call) = self.remove(&mut state, id) else { continue };
+            if let Some(task) = call.task {
+                task.abort();
+            }
+            let message = "the program is ending, so it no longer waits for the lock";
+            let failure = Failure::new(ErrorKind::Closed, Outcome::NotApplied, message);
+            wake_ups.extend(call.inbox.put((id, Err(failure))));
+        }
+        state.holdings.retain(|_, holding| matches!(holding, Holding::Transaction(_)));
+        drop(state);
+        drop(wake_ups);
+    }
+
+    /// Ends a call without an answer, and gives up what it has left behind. Returns whether it was
+    /// pending.
     pub(crate) fn cancel(&self, id: u64) -> bool {
-        let Some(call) = self.remove(&mut lock(&self.state), id) else { return false };
+        let call = self.remove(&mut lock(&self.state), id);
+        self.give_up(id);
+        let Some(call) = call else { return false };
         if let Some(task) = call.task {
             task.abort();
         }
@@ -147,10 +235,11 @@ impl PendingCalls {
         lock(&self.state).calls.len()
     }
 
-    /// Returns when the client last had a call: now, if one is pending.
+    /// Returns when the client last had a call: now, if one is pending or has left something.
     pub(crate) fn last_used(&self) -> Option<Instant> {
         let state = lock(&self.state);
-        if state.calls.is_empty() { state.last_used } else { Some(Instant::now()) }
+        let is_unused = state.calls.is_empty() && state.holdings.is_empty();
+        if is_unused { state.last_used } else { Some(Instant::now()) }
     }
 
     /// Fails all calls, and refuses further ones. `failure` gets each call's outcome.
@@ -159,6 +248,7 @@ impl PendingCalls {
         let mut state = lock(&self.state);
         state.is_closed = true;
         state.queue.clear();
+        state.holdings.clear();
         for (id, call) in state.calls.drain() {
             let outcome = interrupted(call.is_write && call.task.is_some());
             if let Some(task) = call.task {
@@ -186,6 +276,12 @@ impl PendingCalls {
         if has_ended {
             self.end();
         }
+    }
+
+    /// Gives up all locks, and waits briefly until they are released.
+    pub(crate) async fn release_locks(&self) {
+        self.give_up_locks();
+        let _ = tokio::time::timeout(RELEASE_WAIT_MAX, self.keepers.closed()).await;
     }
 
     /// Records that the worker has ended, and answers the close calls.

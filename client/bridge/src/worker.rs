@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::answer::Answer;
 use crate::call::Kind;
-use crate::execute::{Deadline, execute};
+use crate::execute::{Caller, Deadline, execute};
 use crate::failure::{Failure, interrupted};
 use crate::pending::{Next, PendingCalls, Queued};
 use crate::resume::Resumption;
@@ -84,6 +84,7 @@ impl Worker {
             }
         }
         self.resumption.drop_parked();
+        calls.release_locks().await;
         if let Some(open) = self.open.take() {
             open.client.close().await;
         }
@@ -115,7 +116,8 @@ impl Worker {
         let open = self.open()?;
         let (client, keyspace) = (open.client.clone(), open.keyspace(call.keyspace));
         let task = tokio::spawn(async move {
-            let running = pin!(execute(&client, &resumption, keyspace, call.kind, deadline));
+            let caller = Caller { calls: &calls, id };
+            let running = pin!(execute(&client, &resumption, caller, keyspace, call.kind, deadline));
             let result = catch_panic(running, is_write).await;
             resumption.note_cluster(&client);
             calls.finish(id, result);
@@ -258,7 +260,8 @@ mod tests {
         let deadline = Deadline { at: Instant::now() + timeout, timeout, is_explicit: true };
         let open = worker.open()?;
         let (client, keyspace) = (open.client.clone(), open.keyspace(None));
-        match execute(&client, &worker.resumption, keyspace, kind, deadline).await? {
+        let caller = Caller { calls: &worker.calls, id: 0 };
+        match execute(&client, &worker.resumption, caller, keyspace, kind, deadline).await? {
             Answer::Page(page) => Ok(page.resume_token),
             Answer::Deleted(progress) => Ok(progress.resume_token),
             other => panic!("{other:?}"),

@@ -185,6 +185,9 @@ const SCAN = {
 const RULES = {
   call: rules(CALL),
   keyspace: rules(FRESHNESS),
+  lock: rules({ ...CALL, ttlMs: positiveDuration }),
+  expiry: rules({ ttlMs: positiveDuration }),
+  signal: rules({ signal }),
   get: rules({ ...CALL, ...FRESHNESS, at: version }, { afterWrite }),
   multiGet: rules({ ...CALL, ...FRESHNESS, at: version }),
   put: rules({ ...CALL, ttlMs: positiveDuration }, CONDITION),

@@ -84,7 +84,8 @@ class Client extends Keyspace {
   }
 
   /**
-   * Closes the connections. Pending and later calls, on all keyspaces, reject with "Closed".
+   * Releases all locks and closes the connections. Pending and later calls, on all keyspaces,
+   * reject with "Closed".
    * @returns {Promise<void>}
    */
   async close() {

@@ -4,8 +4,10 @@
 const { Client } = require("./client.js");
 const { CoracleError } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
+const { Election, Lock } = require("./locks.js");
 const { Check, Delete, Increment, Put } = require("./operations.js");
 const { Entry, KeyValue } = require("./results.js");
+const { Transaction } = require("./transaction.js");
 
 /** @typedef {import("./errors.js").ErrorKind} ErrorKind */
 /** @typedef {import("./errors.js").Outcome} Outcome */
@@ -19,10 +21,12 @@ const { Entry, KeyValue } = require("./results.js");
 /** @typedef {import("./options.js").GetOptions} GetOptions */
 /** @typedef {import("./options.js").IncrementOptions} IncrementOptions */
 /** @typedef {import("./options.js").Key} Key */
+/** @typedef {import("./options.js").LockOptions} LockOptions */
 /** @typedef {import("./options.js").MultiGetOptions} MultiGetOptions */
 /** @typedef {import("./options.js").PutOptions} PutOptions */
 /** @typedef {import("./options.js").ScanOptions} ScanOptions */
 /** @typedef {import("./options.js").Value} Value */
+/** @typedef {import("./options.js").WaitOptions} WaitOptions */
 /** @typedef {import("./results.js").BatchResult} BatchResult */
 /** @typedef {import("./results.js").DeletedRange} DeletedRange */
 /** @typedef {import("./results.js").OperationResult} OperationResult */
@@ -30,4 +34,17 @@ const { Entry, KeyValue } = require("./results.js");
 /** @typedef {import("./results.js").Stats} Stats */
 /** @typedef {import("./results.js").WriteResult} WriteResult */
 
-module.exports = { Check, Client, CoracleError, Delete, Entry, Increment, KeyValue, Keyspace, Put };
+module.exports = {
+  Check,
+  Client,
+  CoracleError,
+  Delete,
+  Election,
+  Entry,
+  Increment,
+  KeyValue,
+  Keyspace,
+  Lock,
+  Put,
+  Transaction,
+};

@@ -1,18 +1,22 @@
 // Defines the calls on the keys of one keyspace.
 "use strict";
 
-const { RULES, bytes, list, storable, text, withOptions } = require("./checks.js");
+const { RULES, bytes, list, own, storable, text, withOptions } = require("./checks.js");
 const { CoracleError, invalid } = require("./errors.js");
+const { Election, acquire } = require("./locks.js");
 const { mailbox, unwrap } = require("./mailbox.js");
 const { incrementFields, operationFields } = require("./operations.js");
+const { transact } = require("./transaction.js");
 
 /** @import { Fields } from "./checks.js" */
+/** @import { Lock } from "./locks.js" */
 /** @import { Handle } from "./native.js" */
 /** @import { Operation } from "./operations.js" */
 /** @import { CallOptions, DeleteOptions, DeleteRangeOptions, Freshness } from "./options.js" */
 /** @import { GetOptions, IncrementOptions, Key, MultiGetOptions } from "./options.js" */
-/** @import { PutOptions, ScanOptions, Value } from "./options.js" */
+/** @import { LockExpiry, LockOptions, PutOptions, ScanOptions, Value } from "./options.js" */
 /** @import { BatchResult, DeletedRange, Entry, KeyValue, Page, WriteResult } from "./results.js" */
+/** @import { Transaction } from "./transaction.js" */
 
 /**
  * The calls on one keyspace. A `Client` is the keyspace "default"; `keyspace()` returns others.
@@ -84,7 +88,7 @@ class Keyspace {
   /**
    * Writes a value, and replaces the key's time to live. The write is durable when this resolves.
    * @example
-   * const { applied } = await kv.put("lock/report", "me", { ifAbsent: true, ttlMs: 30_000 });
+   * const { applied } = await kv.put("seat/7", "Ada", { ifAbsent: true, ttlMs: 30_000 });
    * @param {Key} key
    * @param {Value} value
    * @param {PutOptions} [options]
@@ -138,6 +142,59 @@ class Keyspace {
     const batch = unwrap(await this.#send(fields, true));
     for (const result of batch.results) exact(result.counter);
     return batch;
+  }
+
+  /**
+   * Runs a function as a transaction on keys of one entity, and returns its result. The function
+   * runs again if a key that it read has changed, so it must have no other effects. At most one run
+   * commits. If the function throws, nothing is written. Rejects with "TransactionConflict" after
+   * 32 runs, or if the timeout passes between runs.
+   * @example
+   * await orders.transact(async (tx) => tx.put("7/stock", Number(await tx.get("7/stock")) - 1));
+   * @template T
+   * @param {(tx: Transaction) => T | PromiseLike<T>} body
+   * @param {CallOptions} [options] The timeout covers all runs. Default: six times the client's.
+   * @returns {Promise<T>}
+   */
+  async transact(body, options) {
+    const fields = withOptions({ kind: "begin", keyspace: this.#name }, options, RULES.call);
+    return transact(this.#handle, fields, body);
+  }
+
+  /**
+   * Waits for a lock, and renews it until it is released, even while the event loop is blocked.
+   * Waiters have no order. The lock is not reentrant.
+   * @example
+   * await using lock = await kv.lock("lock/report"); // or release() in a finally block
+   * @param {Key} name The key that stores the lock. Use it for nothing else.
+   * @param {LockOptions} [options]
+   * @returns {Promise<Lock>}
+   */
+  async lock(name, options) {
+    const fields = { kind: "lock", keyspace: this.#name, key: bytes(name, "the name") };
+    return acquire(this.#handle, withOptions(fields, options, RULES.lock));
+  }
+
+  /**
+   * Acquires a lock like `lock`, but does not wait for its holder.
+   * @param {Key} name
+   * @param {CallOptions & LockExpiry} [options]
+   * @returns {Promise<Lock | null>} Null if the lock is held.
+   */
+  async tryLock(name, options) {
+    const fields = { kind: "tryLock", keyspace: this.#name, key: bytes(name, "the name") };
+    return acquire(this.#handle, withOptions(fields, options, RULES.lock));
+  }
+
+  /**
+   * Returns an election, to campaign in or to observe.
+   * @param {Key} name The key that stores the leader. Use it for nothing else.
+   * @param {LockExpiry} [options]
+   * @returns {Election}
+   */
+  election(name, options) {
+    const fields = { keyspace: this.#name, key: own(bytes(name, "the name")) };
+    return new Election(this.#handle, withOptions(fields, options, RULES.expiry));
   }
 
   /**

@@ -45,6 +45,9 @@ class Mailbox {
   #lastId = 0;
   /** @type {Map<number, Pending>} */
   #pending = new Map();
+  /** The pending calls that do not keep the process alive. @type {Set<number>} */
+  #background = new Set();
+  #releasesAtExit = false;
   /**
    * One listener for all calls of a signal, since Node.js warns of more than ten.
    * @type {Map<AbortSignal, { ids: Set<number>, listener: () => void }>}
@@ -86,11 +89,30 @@ class Mailbox {
     const id = ++this.#lastId;
     this.#write(handle, id, fields);
     return new Promise((resolve) => {
-      if (this.#pending.size === 0) this.#keepAlive.ref();
+      if (this.#pending.size === this.#background.size) this.#keepAlive.ref();
       this.#pending.set(id, { resolve, handle, isWrite, signal });
       if (signal) this.#watch(signal, id);
       if (this.#writer.length >= UNSENT_BYTES_MAX) this.#flush();
     });
+  }
+
+  /**
+   * Starts a call that neither writes nor keeps the process alive.
+   * @param {Handle} handle
+   * @param {Fields} fields Without a signal.
+   * @returns {Promise<unknown>}
+   */
+  sendInBackground(handle, fields) {
+    const answer = this.send(handle, fields, false);
+    if (this.#pending.has(this.#lastId)) this.#background.add(this.#lastId);
+    if (this.#pending.size === this.#background.size) this.#keepAlive.unref();
+    return answer;
+  }
+
+  /** Has all locks released at the end, also by `process.exit`, which runs no native hooks. */
+  releaseLocksAtExit() {
+    if (!this.#releasesAtExit) process.once("exit", () => this.#port.releaseLocks());
+    this.#releasesAtExit = true;
   }
 
   /**
@@ -142,7 +164,8 @@ class Mailbox {
     // An answer may arrive after its call was aborted.
     if (!call) return;
     this.#pending.delete(id);
-    if (this.#pending.size === 0) this.#keepAlive.unref();
+    this.#background.delete(id);
+    if (this.#pending.size === this.#background.size) this.#keepAlive.unref();
     if (call.signal) this.#unwatch(call.signal, id);
     call.resolve(answer);
   }

@@ -9,7 +9,8 @@ const { CoracleError } = require("./errors.js");
  * A client inside the native module. It closes when it is garbage collected.
  * @typedef {object} Handle
  * @property {(calls: Buffer) => Buffer | null} submit Returns the answers of refused calls.
- * @property {(id: number) => void} cancel
+ * @property {(id: number) => void} cancel Also gives up the call's lock or transaction.
+ * @property {(id: number) => boolean} isHeld
  */
 
 /**
@@ -18,6 +19,7 @@ const { CoracleError } = require("./errors.js");
  * @property {(settings: Buffer) => Handle} open
  * @property {() => Cluster} startCluster
  * @property {() => Buffer} take
+ * @property {() => void} releaseLocks
  */
 
 /**

@@ -91,6 +91,22 @@
  * @property {string | null | undefined} [resume] The `resumeToken` of a step of an equal call.
  */
 
+/**
+ * Expiry of a lock.
+ * @typedef {object} LockExpiry
+ * @property {number | undefined} [ttlMs] Time for which the lock outlasts a dead holder. Default
+ *   30,000; at least 5,000.
+ */
+
+/**
+ * Limits of the wait for a lock. Neither affects a lock that has been acquired.
+ * @typedef {object} WaitOptions
+ * @property {number | undefined} [timeoutMs] Longest wait, after which the call rejects with
+ *   "TimedOut". Default: none.
+ * @property {AbortSignal | undefined} [signal] Ends the wait.
+ */
+
+/** @typedef {WaitOptions & LockExpiry} LockOptions */
 /** @typedef {CallOptions & Freshness & History & AfterWrite} GetOptions */
 /** @typedef {CallOptions & Freshness & History} MultiGetOptions */
 /** @typedef {CallOptions & Condition & Expiry} PutOptions */

@@ -1,6 +1,6 @@
 //! Encodes the bridge's answers in the shapes that `lib/results.js` and `lib/errors.js` declare.
 
-use coracle_bridge::{Answer, Failure, OperationOutcome, Reply, Stats, WriteResult};
+use coracle_bridge::{Answer, Failure, Grant, OperationOutcome, Reply, Stats, WriteResult};
 
 use crate::encoding::{Encode, Writer};
 
@@ -47,7 +47,22 @@ impl Encode for Answer {
             Answer::SessionMark(mark) => mark.encode(out),
             Answer::Stats(stats) => stats.encode(out),
             Answer::ServerTime(ms) => ms.encode(out),
+            Answer::Acquired(grant) => grant.encode(out),
+            Answer::Leader(value) => value.encode(out),
+            Answer::Begun(number) => number.encode(out),
+            Answer::Lost(flag) | Answer::Again(flag) => flag.encode(out),
         }
+    }
+}
+
+impl Encode for Grant {
+    fn encode(&self, out: &mut Writer) {
+        out.record(&[
+            ("number", &self.number),
+            ("token", &self.token),
+            ("key", &self.key),
+            ("value", &self.value),
+        ]);
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_bridge::{
-    Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind, Operation, Range,
+    Acquire, Step, Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind, Operation, Range,
     ReadOptions, Scan, Secret, Settings, Version, WhenFull,
 };
 
@@ -15,13 +15,24 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
         b"get" => Kind::Get(fields.bytes("key").unwrap_or_default(), read_options(fields)?),
         b"multiGet" => Kind::MultiGet(keys(fields)?, read_options(fields)?),
         b"put" | b"delete" | b"increment" => Kind::Write(operation(fields)?),
-        b"batch" => {
-            let operations = records(fields, "operations").map(|fields| operation(fields?));
-            Kind::Batch(operations.collect::<Result<_, _>>()?)
-        }
+        b"batch" => Kind::Batch(operations(fields)?),
         b"scanPage" => Kind::ScanPage(scan(fields)?),
         b"deleteRange" => Kind::DeleteRange(delete_range(fields, DeleteMode::Whole)),
         b"deleteStep" => Kind::DeleteRange(delete_range(fields, DeleteMode::Step)),
+        b"lock" => Kind::Acquire(acquire(fields, true)),
+        b"tryLock" => Kind::Acquire(acquire(fields, false)),
+        b"waitLost" => Kind::WaitLost(number(fields)?),
+        b"release" => Kind::Release(number(fields)?),
+        b"leader" => Kind::Leader(fields.bytes("key").unwrap_or_default()),
+        b"nextLeader" => {
+            Kind::NextLeader(fields.bytes("key").unwrap_or_default(), fields.bytes("known"))
+        }
+        b"begin" => Kind::Begin,
+        b"readIn" => Kind::ReadIn(step(fields)?, keys(fields)?),
+        b"finish" => {
+            let has_failed = fields.flag("hasFailed").unwrap_or_default();
+            Kind::Finish { step: step(fields)?, has_failed }
+        }
         b"connect" => Kind::Connect,
         b"sessionMark" => Kind::SessionMark,
         b"takeIn" => Kind::TakeIn(fields.bytes("mark").unwrap_or_default()),
@@ -86,6 +97,25 @@ fn keys(fields: &Record) -> Result<Vec<Bytes>, Failure> {
         _ => Err(malformed("a key")),
     });
     keys.collect()
+}
+
+fn acquire(fields: &Record, waits: bool) -> Acquire {
+    let name = fields.bytes("key").unwrap_or_default();
+    Acquire { name, ttl: fields.duration("ttlMs"), value: fields.bytes("value"), waits }
+}
+
+fn number(fields: &Record) -> Result<u64, Failure> {
+    let number = fields.number("number").map(|number| number as u64);
+    number.ok_or_else(|| malformed("the number of a lock or transaction"))
+}
+
+fn step(fields: &Record) -> Result<Step, Failure> {
+    let skipped = fields.number("skipped").unwrap_or_default() as usize;
+    Ok(Step { number: number(fields)?, skipped, writes: operations(fields)? })
+}
+
+fn operations(fields: &Record) -> Result<Vec<Operation>, Failure> {
+    records(fields, "operations").map(|fields| operation(fields?)).collect()
 }
 
 fn operation(fields: &Record) -> Result<Operation, Failure> {

@@ -78,6 +78,12 @@ impl Port {
         Cluster { memory: MemoryCluster::new(&self.engine), mailbox: Arc::clone(&self.mailbox) }
     }
 
+    /// Releases all named locks at the program's end, and waits up to 1 s for that.
+    #[napi(catch_unwind)]
+    pub fn release_locks(&self) {
+        self.engine.release_locks();
+    }
+
     /// Removes and returns all answers.
     #[napi(catch_unwind)]
     pub fn take<'env>(&self, env: &'env Env) -> Result<BufferSlice<'env>> {
@@ -109,7 +115,13 @@ impl Handle {
         (!refused.is_empty()).then(|| encode(env, &refused)).transpose()
     }
 
-    /// Stops a call and frees its place.
+    /// Returns whether the lock that this call acquired is still held.
+    #[napi(catch_unwind)]
+    pub fn is_held(&self, id: f64) -> bool {
+        self.client.is_held(id as u64)
+    }
+
+    /// Stops a call, frees its place, and gives up its lock or transaction.
     #[napi(catch_unwind)]
     pub fn cancel(&self, id: f64) {
         self.client.cancel(id as u64);

@@ -25,6 +25,8 @@ test("the README's examples run", async (t) => {
     "true 1",
     'user/42 {"name":"Ada"}',
     "true 1",
+    "2 true null",
+    "host-1",
     "tea",
     "link/b",
     "link/c",

@@ -13,6 +13,7 @@ from ._async_client import AsyncClient
 from ._client import Client
 from ._errors import (
     ClosedError,
+    ConflictError,
     CoracleError,
     DiskFullError,
     InvalidArgumentError,
@@ -23,10 +24,12 @@ from ._errors import (
     RateLimitedError,
     TimedOutError,
     TooLargeError,
+    TransactionConflictError,
     UnauthenticatedError,
     UnavailableError,
     VersionGoneError,
 )
+from ._locks import AsyncElection, AsyncLock, Election, Lock, PendingLock
 from ._native import Entry, Item
 from ._native import __version__ as __version__
 from ._operations import Check, Delete, Increment, Operation, Put
@@ -39,14 +42,19 @@ from ._results import (
     Stats,
     Written,
 )
+from ._transactions import AsyncTransaction, Transaction
 from ._types import Consistency, Data, Duration, Outcome
 
 __all__ = [
     "AsyncClient",
+    "AsyncElection",
+    "AsyncLock",
+    "AsyncTransaction",
     "BatchResult",
     "Check",
     "Client",
     "ClosedError",
+    "ConflictError",
     "Consistency",
     "CoracleError",
     "Data",
@@ -55,10 +63,12 @@ __all__ = [
     "DeletedRange",
     "DiskFullError",
     "Duration",
+    "Election",
     "Entry",
     "Increment",
     "InvalidArgumentError",
     "Item",
+    "Lock",
     "NotAllowedError",
     "NotFoundError",
     "Operation",
@@ -66,12 +76,15 @@ __all__ = [
     "Outcome",
     "OverloadedError",
     "Page",
+    "PendingLock",
     "Put",
     "QuotaExceededError",
     "RateLimitedError",
     "Stats",
     "TimedOutError",
     "TooLargeError",
+    "Transaction",
+    "TransactionConflictError",
     "UnauthenticatedError",
     "UnavailableError",
     "VersionGoneError",

@@ -1,16 +1,20 @@
 """Defines the client for asyncio. A test keeps its calls and docstrings equal to `Client`'s."""
 
-from collections.abc import AsyncGenerator, Iterable
-from typing import Any, Literal, Self, overload
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from typing import Any, Literal, Self, TypeVar, overload
 
 from ._base import BaseClient, add_results, batch_call, batch_result, key_list, pipeline_calls
 from ._errors import CoracleError, note_earlier_steps
+from ._locks import AsyncElection, AsyncLock, PendingLock
 from ._mailboxes import answer, answer_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
+from ._transactions import AsyncTransaction, transact_async
 from ._types import UNSET, Consistency, Data, Duration, Unset
+
+T = TypeVar("T")
 
 
 class AsyncClient(BaseClient):
@@ -135,6 +139,48 @@ class AsyncClient(BaseClient):
         `7/state` and `7/events` do. In the default keyspace, each key is an entity.
         """
         return batch_result(*await answer(batch_call(self._calls, operations, timeout)))
+
+    async def transact(
+        self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Duration | None = None
+    ) -> T:
+        """Runs a function as a transaction, and returns its result.
+
+        The function reads and writes through its argument. Its keys must belong to one entity; see
+        `batch`. It runs again if a key that it read has changed, so it must have no other effects.
+        At most one run commits. If the function raises, nothing is written.
+
+        Raises `TransactionConflictError` after 32 runs, or if the timeout passes between runs.
+
+        Args:
+            timeout: The timeout of all runs together; six times the client's by default.
+        """
+        return await transact_async(self._calls, function, timeout)
+
+    def lock(
+        self, name: Data, *, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> PendingLock:
+        """Waits for a lock, and renews it until it is released, even while the program hangs.
+
+        Waiters have no order. The lock is not reentrant.
+
+        Args:
+            name: The key that stores the lock. Use it for nothing else.
+            ttl: Time for which the lock outlasts a dead holder; 30 s by default, at least 5 s.
+            timeout: The longest wait, after which `TimedOutError` is raised. By default, none.
+        """
+        return PendingLock(self._calls, self._calls.lock(name, ttl, True, timeout))
+
+    async def try_lock(
+        self, name: Data, *, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> AsyncLock | None:
+        """Acquires a lock like `lock`, but returns `None` at once if it is held."""
+        call = self._calls.lock(name, ttl, False, timeout)
+        grant = await answer(call)
+        return None if grant is None else AsyncLock(self._calls, call, grant)
+
+    def election(self, name: Data, *, ttl: Duration | None = None) -> AsyncElection:
+        """Returns an election, to campaign in or to observe. See `lock` for the arguments."""
+        return AsyncElection(self._calls, name, ttl)
 
     @overload
     async def pipeline(
@@ -327,7 +373,9 @@ class AsyncClient(BaseClient):
         return Stats(*await answer(self._calls.stats()))
 
     async def close(self) -> None:
-        """Closes the connections. Pending and later calls, in all keyspaces, raise `ClosedError`.
+        """Releases all locks and closes the connections.
+
+        Pending and later calls, in all keyspaces, raise `ClosedError`.
 
         A program need not call this before it exits. `with` calls it, except on a client from
         `keyspace`, `with_consistency` or `copy`, which only borrows the connections.

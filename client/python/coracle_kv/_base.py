@@ -40,15 +40,14 @@ _INSTEAD = {
     "scan_iter": "use scan(prefix=...)",
     "flushdb": "use delete_range(all=True)",
     "watch": "pass if_version=entry.version to the write",
-    "transaction": "use batch with conditions",
-    "lock": "use put(key, owner, if_absent=True, ttl=seconds) and delete(key, if_value=owner)",
+    "transaction": "use transact(function)",
     "ping": "use connect()",
     "aclose": "use close()",
     **dict.fromkeys(["hset", "hget", "hgetall"], f"Coracle has no hashes; {_JSON}"),
     **dict.fromkeys(["lpush", "rpush", "lrange"], f"Coracle has no lists; {_JSON}"),
     **dict.fromkeys(["sadd", "zadd"], "Coracle has no sets; use one key per member, and scan"),
     **dict.fromkeys(["publish", "pubsub"], "Coracle has no pub/sub"),
-    "eval": "Coracle runs no scripts; use batch with conditions",
+    "eval": "Coracle runs no scripts; use transact(function)",
 }
 
 
@@ -234,10 +233,11 @@ def key_list(keys: Iterable[Data]) -> list[Data]:
 
 def batch_call(calls: Calls, operations: Iterable[Operation], timeout: object) -> Call[Any]:
     """Prepares a batch."""
-    return calls.batch([_batch_part(operation) for operation in operations], timeout)
+    return calls.batch([batch_part(operation) for operation in operations], timeout)
 
 
-def _batch_part(operation: object) -> tuple[Any, ...]:
+def batch_part(operation: object) -> tuple[Any, ...]:
+    """Returns an operation as the native module takes it."""
     match operation:
         case Put():
             when = condition_of(operation)

@@ -72,6 +72,18 @@ class VersionGoneError(CoracleError):
     kind = "VersionGone"
 
 
+class ConflictError(CoracleError):
+    """A check of a transaction failed, such as the guard of a lock that has passed on."""
+
+    kind = "Conflict"
+
+
+class TransactionConflictError(CoracleError):
+    """Other writers kept changing what a transaction read. The message names the keys."""
+
+    kind = "TransactionConflict"
+
+
 class UnauthenticatedError(CoracleError):
     """The certificate or token is missing, invalid, expired or revoked."""
 

@@ -39,6 +39,14 @@ pub(crate) fn convert(
             (calls, requests, nearest, moved_on, hedges, hedges_won, queued).into_py_any(py)
         }
         Ok(Answer::ServerTime(ms)) => ms.into_py_any(py),
+        Ok(Answer::Acquired(None) | Answer::Leader(None)) => Ok(py.None()),
+        Ok(Answer::Acquired(Some(grant))) => {
+            let (key, value) = (PyBytes::new(py, &grant.key), PyBytes::new(py, &grant.value));
+            (grant.token.0, key, value).into_py_any(py)
+        }
+        Ok(Answer::Leader(Some(value))) => PyBytes::new(py, &value).into_py_any(py),
+        Ok(Answer::Begun(number)) => number.into_py_any(py),
+        Ok(Answer::Lost(flag) | Answer::Again(flag)) => flag.into_py_any(py),
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_bridge::{
-    self as bridge, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation, ReadOptions,
-    Scan,
+    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation, ReadOptions,
+    Scan, Step,
 };
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
@@ -62,9 +62,14 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Stops the call, if it is pending.
+    /// Stops the call, if it is pending, and gives up its lock or transaction.
     fn cancel(&self) {
         self.handle.cancel(self.id);
+    }
+
+    /// Returns whether the lock that this call acquired is still held.
+    fn is_held(&self) -> bool {
+        self.handle.is_held(self.id)
     }
 }
 
@@ -134,16 +139,7 @@ impl Calls {
     }
 
     fn batch(&self, parts: Vec<Part<'_>>, timeout: &Object<'_>) -> PyResult<Call> {
-        let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when)| {
-            let action = match kind.to_str()? {
-                "put" => put(&argument, &ttl)?,
-                "increment" => increment(&argument, &ttl, &keep_ttl)?,
-                "delete" => Action::Delete,
-                _ => Action::Check,
-            };
-            operation(&key, action, when)
-        });
-        self.timed(Kind::Batch(operations.collect::<PyResult<_>>()?), timeout)
+        self.timed(Kind::Batch(operations(parts)?), timeout)
     }
 
     fn scan_page(
@@ -189,6 +185,70 @@ impl Calls {
         self.timed(Kind::DeleteRange(delete), timeout)
     }
 
+    fn lock(
+        &self,
+        name: &Object<'_>,
+        ttl: &Object<'_>,
+        waits: bool,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        self.timed(Kind::Acquire(acquire(name, ttl, waits)?), timeout)
+    }
+
+    fn campaign(
+        &self,
+        name: &Object<'_>,
+        value: &Object<'_>,
+        ttl: &Object<'_>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let value = Some(data("value", value)?);
+        self.timed(Kind::Acquire(Acquire { value, ..acquire(name, ttl, true)? }), timeout)
+    }
+
+    fn wait_lost(&self, number: u64, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::WaitLost(number), timeout)
+    }
+
+    fn release(&self, number: u64) -> Call {
+        self.untimed(Kind::Release(number))
+    }
+
+    fn leader(&self, name: &Object<'_>, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::Leader(data("name", name)?), timeout)
+    }
+
+    fn next_leader(&self, name: &Object<'_>, known: &Object<'_>) -> PyResult<Call> {
+        Ok(self.untimed(Kind::NextLeader(data("name", name)?, optional("known", known, data)?)))
+    }
+
+    fn begin(&self, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::Begin, timeout)
+    }
+
+    fn read_in(
+        &self,
+        number: u64,
+        skipped: usize,
+        parts: Vec<Part<'_>>,
+        keys: &Bound<'_, PyList>,
+    ) -> PyResult<Call> {
+        let keys = keys.iter().map(|key| data("a key", &key)).collect::<PyResult<_>>()?;
+        let step = Step { number, skipped, writes: operations(parts)? };
+        Ok(self.untimed(Kind::ReadIn(step, keys)))
+    }
+
+    fn finish(
+        &self,
+        number: u64,
+        skipped: usize,
+        parts: Vec<Part<'_>>,
+        has_failed: bool,
+    ) -> PyResult<Call> {
+        let step = Step { number, skipped, writes: operations(parts)? };
+        Ok(self.untimed(Kind::Finish { step, has_failed }))
+    }
+
     fn connect(&self, timeout: &Object<'_>) -> PyResult<Call> {
         self.timed(Kind::Connect, timeout)
     }
@@ -225,6 +285,10 @@ impl Calls {
         Ok(self.prepare(call))
     }
 
+    fn untimed(&self, kind: Kind) -> Call {
+        self.prepare(bridge::Call { keyspace: Some(self.keyspace.clone()), timeout: None, kind })
+    }
+
     fn prepare(&self, call: bridge::Call) -> Call {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         Call { id, handle: self.handle.clone(), call: Mutex::new(Some(call)) }
@@ -245,6 +309,24 @@ impl Calls {
             after_write,
         })
     }
+}
+
+fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
+    let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when)| {
+        let action = match kind.to_str()? {
+            "put" => put(&argument, &ttl)?,
+            "increment" => increment(&argument, &ttl, &keep_ttl)?,
+            "delete" => Action::Delete,
+            _ => Action::Check,
+        };
+        operation(&key, action, when)
+    });
+    operations.collect()
+}
+
+fn acquire(name: &Object<'_>, ttl: &Object<'_>, waits: bool) -> PyResult<Acquire> {
+    let ttl = optional("ttl", ttl, duration)?;
+    Ok(Acquire { name: data("name", name)?, ttl, value: None, waits })
 }
 
 fn operation(key: &Object<'_>, action: Action, when: When<'_>) -> PyResult<Operation> {

@@ -26,6 +26,12 @@ struct Fork {
     paused_at: Instant,
 }
 
+/// Releases all named locks at the program's end, and waits up to 1 s for that.
+#[pyfunction]
+pub(crate) fn release_locks() {
+    ENGINE.release_locks();
+}
+
 /// Joins the engine's thread before a fork.
 #[pyfunction]
 pub(crate) fn pause() {

@@ -1,5 +1,5 @@
 //! Connects the Python package `coracle_kv` to the bridge, as the module `coracle_kv._native`. It
-//! knows no event loop, and never waits for an answer.
+//! knows no event loop, and waits for no answer, except when it releases the locks at exit.
 //!
 //! Three rules keep forks and exits safe:
 //! - No function releases the GIL, so no other thread is in the bridge during a fork.
@@ -36,6 +36,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<calls::Calls>()?;
     module.add_class::<mailbox::Mailbox>()?;
     module.add_class::<memory::Cluster>()?;
+    module.add_function(wrap_pyfunction!(engine::release_locks, module)?)?;
     module.add_function(wrap_pyfunction!(engine::pause, module)?)?;
     module.add_function(wrap_pyfunction!(engine::resume, module)?)?;
     module.add_function(wrap_pyfunction!(engine::abandon, module)?)?;

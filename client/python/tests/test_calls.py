@@ -53,9 +53,16 @@ def kv(request, coracle):
 
 
 def test_both_clients_have_the_same_calls():
+    def parameters(call):
+        found = dict(inspect.signature(call).parameters)
+        if call.__name__ == "transact":
+            # Only the type of its function differs.
+            found["function"] = found["function"].replace(annotation=None)
+        return found
+
     def calls(kind):
         return {
-            name: (inspect.signature(call).parameters, call.__doc__)
+            name: (parameters(call), call.__doc__)
             for name, call in vars(kind).items()
             if not name.startswith("_")
         }

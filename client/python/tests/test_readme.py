@@ -20,8 +20,9 @@ def example(word):
 
 # A word of each example that needs no secured node, and a part of its output.
 OUTPUTS = {
-    "lock/report": 'locked\n1\nuser/42 {"name": "Ada", "admin": true}\n',
+    "seat/7": 'reserved\n1\nuser/42 {"name": "Ada", "admin": true}\n',
     "asyncio.run": "True ['7/events', '7/state']\n",
+    "def sell": "2\nTrue None\nb'host-1'\n",
     "link/": "['link/b', 'link/c']\n",
     "except CoracleError": "",
     "after_write": "Entry(value=b'2 books'",

@@ -1,0 +1,167 @@
+// Runs the functions of transactions. The native module keeps each run's reads, and decides whether
+// another run follows.
+"use strict";
+
+const { RULES, bytes, list, withOptions } = require("./checks.js");
+const { invalid } = require("./errors.js");
+const { mailbox, unwrap } = require("./mailbox.js");
+const { Check, Delete, Put, operationFields } = require("./operations.js");
+
+/** @import { Fields } from "./checks.js" */
+/** @import { Handle } from "./native.js" */
+/** @import { Operation } from "./operations.js" */
+/** @import { Expiry, Key, Value } from "./options.js" */
+/** @import { Entry } from "./results.js" */
+
+/** One run of a function. Its writes travel with its next call. */
+class Run {
+  #handle;
+  #shared;
+  /** @type {Fields[]} */
+  #writes = [];
+  /** The number of writes that the native module is known to have. */
+  #delivered = 0;
+  #hasEnded = false;
+
+  /**
+   * @param {Handle} handle
+   * @param {Fields} shared The fields of all calls of the transaction.
+   */
+  constructor(handle, shared) {
+    this.#handle = handle;
+    this.#shared = shared;
+  }
+
+  /** @param {Operation} operation */
+  add(operation) {
+    this.#checkRunning();
+    this.#writes.push(operationFields(operation));
+  }
+
+  /**
+   * @param {Key[]} keys
+   * @returns {Promise<any>}
+   */
+  async read(keys) {
+    this.#checkRunning();
+    const delivered = this.#writes.length;
+    const entries = unwrap(await this.#send({ kind: "readIn", keys }, false));
+    this.#delivered = delivered;
+    return entries;
+  }
+
+  /**
+   * @param {boolean} hasFailed
+   * @returns {Promise<boolean>} Whether another run follows.
+   */
+  async finish(hasFailed) {
+    this.#hasEnded = true;
+    return unwrap(await this.#send({ kind: "finish", hasFailed }, !hasFailed));
+  }
+
+  /**
+   * @param {Fields} fields
+   * @param {boolean} isWrite
+   */
+  #send(fields, isWrite) {
+    const step = { skipped: this.#delivered, operations: this.#writes.slice(this.#delivered) };
+    return mailbox().send(this.#handle, { ...this.#shared, ...step, ...fields }, isWrite);
+  }
+
+  #checkRunning() {
+    if (!this.#hasEnded) return;
+    throw invalid("this run of the transaction has ended: await all uses of tx in the function");
+  }
+}
+
+/** The reads and writes of one run. Reads see one version, and the run's own writes. */
+class Transaction {
+  #run;
+
+  /**
+   * Not for applications: use `transact()`.
+   * @param {Run} run
+   */
+  constructor(run) {
+    this.#run = run;
+  }
+
+  /**
+   * Reads a key. The run's own write has the version "0".
+   * @param {Key} key
+   * @returns {Promise<Entry | null>} Null if the key is absent or expired.
+   */
+  async get(key) {
+    return (await this.#run.read([bytes(key, "the key")]))[0];
+  }
+
+  /**
+   * Reads many keys concurrently.
+   * @param {Iterable<Key>} keys
+   * @returns {Promise<(Entry | null)[]>} One result for each key, in order.
+   */
+  async multiGet(keys) {
+    return this.#run.read(list(keys, "the keys").map((key) => bytes(key, "a key")));
+  }
+
+  /**
+   * Writes a value at the commit, and replaces the key's time to live.
+   * @param {Key} key
+   * @param {Value} value
+   * @param {Expiry} [options]
+   * @returns {void}
+   */
+  put(key, value, options) {
+    this.#run.add(new Put(key, value, withOptions({}, options, RULES.expiry)));
+  }
+
+  /**
+   * Deletes a key at the commit.
+   * @param {Key} key
+   * @returns {void}
+   */
+  delete(key) {
+    this.#run.add(new Delete(key));
+  }
+
+  /**
+   * Commits only if the condition holds. Otherwise `transact` rejects with "Conflict".
+   * @param {Check} condition Such as a lock's `guard()`.
+   * @returns {void}
+   */
+  check(condition) {
+    if (!(condition instanceof Check)) throw invalid("check takes a Check, such as lock.guard()");
+    this.#run.add(condition);
+  }
+}
+
+/**
+ * Runs a function until a run commits, or its error is known to rest on current data.
+ * @template T
+ * @param {Handle} handle
+ * @param {Fields} begin The fields of the first call.
+ * @param {(tx: Transaction) => T | PromiseLike<T>} body
+ * @returns {Promise<T>}
+ */
+async function transact(handle, begin, body) {
+  if (typeof body !== "function") throw invalid("transact takes a function: async (tx) => …");
+  const number = unwrap(await mailbox().send(handle, begin, false));
+  const shared = begin.signal ? { number, signal: begin.signal } : { number };
+  try {
+    for (;;) {
+      const run = new Run(handle, shared);
+      let result;
+      try {
+        result = await body(new Transaction(run));
+      } catch (error) {
+        if (await run.finish(true)) continue;
+        throw error;
+      }
+      if (!(await run.finish(false))) return result;
+    }
+  } finally {
+    handle.cancel(number);
+  }
+}
+
+module.exports = { Transaction, transact };

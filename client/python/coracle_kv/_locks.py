@@ -1,0 +1,203 @@
+"""Defines named locks and elections. The native thread keeps and renews the locks."""
+
+import atexit
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from typing import Any, Self, TypeAlias
+
+from ._errors import ClosedError, CoracleError
+from ._mailboxes import answer, wait
+from ._native import Call, Calls, release_locks
+from ._operations import Check
+from ._types import Data, Duration
+
+# The token, the key and the stored value of a lock.
+_Grant: TypeAlias = tuple[int, bytes, bytes]
+
+
+class _BaseLock:
+    """The part of `Lock` and `AsyncLock` that makes no calls."""
+
+    def __init__(self, calls: Calls, call: Call[Any], grant: _Grant) -> None:
+        self._calls, self._call, self._process = calls, call, os.getpid()
+        self._token, self._key, self._value = grant
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which rises with each acquisition.
+
+        A holder can pause right after `is_held`. So a resource outside Coracle must refuse tokens
+        below the highest that it has seen.
+        """
+        return self._token
+
+    def is_held(self) -> bool:
+        """Returns whether the lock is still held, without a request. Once false, it stays false."""
+        return self._call.is_held()
+
+    def guard(self) -> Check:
+        """Returns a check that fails once the lock has passed on, for a batch or a transaction.
+
+        The lock's name must belong to the same entity as the other keys.
+        """
+        return Check(self._key, if_value=self._value)
+
+    def __repr__(self) -> str:
+        state = "held" if self.is_held() else "not held"
+        return f"<{type(self).__name__} {self._key!r}, token {self._token}, {state}>"
+
+    def __reduce__(self) -> str:
+        raise TypeError("cannot pickle or copy a lock: pass its token or its guard()")
+
+
+class Lock(_BaseLock):
+    """An acquired lock. `with` releases it.
+
+    It is renewed until it is released, its client is closed or the program ends. After a fork,
+    only the parent holds it.
+    """
+
+    def wait_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns false if the timeout passes first."""
+        call = self._calls.wait_lost(self._call.id, timeout)
+        with contextlib.suppress(ClosedError):
+            return not self.is_held() or wait(call)
+        return True
+
+    def release(self) -> None:
+        """Releases the lock, unless it has ended. If this fails, the lock expires after its TTL."""
+        try:
+            if self._process == os.getpid():
+                with contextlib.suppress(ClosedError):
+                    wait(self._calls.release(self._call.id))
+        finally:
+            self._call.cancel()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        # An error here would hide the result of the work, and the TTL frees the lock anyway.
+        with contextlib.suppress(CoracleError):
+            self.release()
+
+
+class AsyncLock(_BaseLock):
+    """An acquired lock for asyncio. `async with` releases it. See `Lock`."""
+
+    async def wait_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns false if the timeout passes first."""
+        call = self._calls.wait_lost(self._call.id, timeout)
+        with contextlib.suppress(ClosedError):
+            return not self.is_held() or await answer(call)
+        return True
+
+    async def release(self) -> None:
+        """Releases the lock, unless it has ended. If this fails, the lock expires after its TTL."""
+        try:
+            if self._process == os.getpid():
+                with contextlib.suppress(ClosedError):
+                    await answer(self._calls.release(self._call.id))
+        finally:
+            self._call.cancel()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        with contextlib.suppress(CoracleError):
+            await self.release()
+
+
+class PendingLock(Coroutine[Any, Any, AsyncLock]):
+    """The wait for a lock. Await it, or enter it with `async with`, which also releases."""
+
+    _lock: AsyncLock
+
+    def __init__(self, calls: Calls, call: Call[Any]) -> None:
+        async def acquire() -> AsyncLock:
+            return AsyncLock(calls, call, await answer(call))
+
+        self._acquiring = acquire()
+
+    def __await__(self) -> Generator[Any, None, AsyncLock]:
+        return self._acquiring.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Makes this a coroutine, which `asyncio.create_task` requires."""
+        return self._acquiring.send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        """See `send`."""
+        return self._acquiring.throw(*exception)
+
+    def close(self) -> None:
+        """See `send`."""
+        self._acquiring.close()
+
+    async def __aenter__(self) -> AsyncLock:
+        self._lock = await self._acquiring
+        return self._lock
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._lock.__aexit__(*exception)
+
+
+class Election:
+    """An election, from `Client.election`. Its leader holds a lock that carries a value."""
+
+    def __init__(self, calls: Calls, name: Data, ttl: Duration | None) -> None:
+        self._calls, self._name, self._ttl = calls, name, ttl
+
+    def campaign(self, value: Data, *, timeout: Duration | None = None) -> Lock:
+        """Waits until this caller leads. Releasing the lock resigns.
+
+        Args:
+            value: What observers see, such as the leader's address.
+            timeout: The longest wait, after which `TimedOutError` is raised. By default, none.
+        """
+        call = self._calls.campaign(self._name, value, self._ttl, timeout)
+        return Lock(self._calls, call, wait(call))
+
+    def leader(self, *, timeout: Duration | None = None) -> bytes | None:
+        """Returns the leader's value, or `None` if nobody leads."""
+        return wait(self._calls.leader(self._name, timeout))
+
+    def observe(self) -> Generator[bytes | None, None, None]:
+        """Yields `leader()` now, and whenever it differs. It may skip leaders, but not go back."""
+        value = self.leader()
+        while True:
+            yield value
+            value = wait(self._calls.next_leader(self._name, value))
+
+
+class AsyncElection:
+    """An election, from `AsyncClient.election`. Its leader holds a lock that carries a value."""
+
+    def __init__(self, calls: Calls, name: Data, ttl: Duration | None) -> None:
+        self._calls, self._name, self._ttl = calls, name, ttl
+
+    def campaign(self, value: Data, *, timeout: Duration | None = None) -> PendingLock:
+        """Waits until this caller leads. Releasing the lock resigns.
+
+        Args:
+            value: What observers see, such as the leader's address.
+            timeout: The longest wait, after which `TimedOutError` is raised. By default, none.
+        """
+        return PendingLock(self._calls, self._calls.campaign(self._name, value, self._ttl, timeout))
+
+    async def leader(self, *, timeout: Duration | None = None) -> bytes | None:
+        """Returns the leader's value, or `None` if nobody leads."""
+        return await answer(self._calls.leader(self._name, timeout))
+
+    async def observe(self) -> AsyncGenerator[bytes | None, None]:
+        """Yields `leader()` now, and whenever it differs. It may skip leaders, but not go back."""
+        value = await self.leader()
+        while True:
+            yield value
+            value = await answer(self._calls.next_leader(self._name, value))
+
+
+# Callbacks run in reverse order, so those that the program registers later still have their locks.
+atexit.register(release_locks)

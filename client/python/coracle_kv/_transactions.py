@@ -1,0 +1,167 @@
+"""Runs the functions of transactions. The native thread keeps each run's reads, and decides whether
+another run follows."""
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, TypeVar
+
+from ._base import batch_part, key_list
+from ._errors import InvalidArgumentError
+from ._mailboxes import answer, wait
+from ._native import Call, Calls, Entry
+from ._operations import Check, Delete, Operation, Put
+from ._types import Data, Duration
+
+T = TypeVar("T")
+
+
+class _Run:
+    """One run of a function. Its writes travel with its next call."""
+
+    def __init__(self, calls: Calls, number: int) -> None:
+        self._calls, self._number = calls, number
+        self._writes: list[tuple[Any, ...]] = []
+        # The number of writes that the native thread is known to have.
+        self.delivered = 0
+        self.has_ended = False
+
+    def add(self, operation: Operation) -> None:
+        self._check_running()
+        part = batch_part(operation)
+        # Preparing a call checks the arguments, so that a mistake raises on its own line.
+        self._calls.batch([part], None)
+        self._writes.append(_copied(part))
+
+    def read(self, keys: list[Data]) -> tuple[Call[list[Entry | None]], int]:
+        """Prepares a read. Also returns the value of `delivered` after its answer."""
+        self._check_running()
+        writes = self._writes[self.delivered :]
+        call = self._calls.read_in(self._number, self.delivered, writes, keys)
+        return call, len(self._writes)
+
+    def finish(self, *, has_failed: bool) -> Call[bool]:
+        """Prepares the call that ends the run, and answers whether another follows."""
+        self.has_ended = True
+        writes = self._writes[self.delivered :]
+        return self._calls.finish(self._number, self.delivered, writes, has_failed)
+
+    def _check_running(self) -> None:
+        if self.has_ended:
+            raise InvalidArgumentError(
+                "this run of the transaction has ended: use tx only inside the function"
+            )
+
+
+class _BaseTransaction:
+    """The part of `Transaction` and `AsyncTransaction` that makes no calls."""
+
+    def __init__(self, run: _Run) -> None:
+        self._run = run
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
+        """Writes a value at the commit. Without `ttl`, the key no longer expires."""
+        self._run.add(Put(key, value, ttl=ttl))
+
+    def delete(self, key: Data) -> None:
+        """Deletes a key at the commit."""
+        self._run.add(Delete(key))
+
+    def check(self, condition: Check) -> None:
+        """Commits only if the condition, such as a lock's `guard()`, holds.
+
+        Otherwise `transact` raises `ConflictError`.
+        """
+        if not isinstance(condition, Check):  # pyright: ignore[reportUnnecessaryIsInstance]
+            found = type(condition).__name__
+            raise TypeError(f"check takes a Check, such as lock.guard(), not {found}")
+        self._run.add(condition)
+
+
+class Transaction(_BaseTransaction):
+    """The reads and writes of one run. Reads see one version, and the run's own writes."""
+
+    def get(self, key: Data) -> Entry | None:
+        """Reads a key. Returns `None` if it is absent. The run's own write has the version 0."""
+        return self.multi_get([key])[0]
+
+    def multi_get(self, keys: Iterable[Data]) -> list[Entry | None]:
+        """Reads many keys concurrently, and returns their entries in the same order."""
+        call, delivered = self._run.read(key_list(keys))
+        entries = wait(call)
+        self._run.delivered = delivered
+        return entries
+
+
+class AsyncTransaction(_BaseTransaction):
+    """The reads and writes of one run, for asyncio. Only reads are awaited."""
+
+    async def get(self, key: Data) -> Entry | None:
+        """Reads a key. Returns `None` if it is absent. The run's own write has the version 0."""
+        return (await self.multi_get([key]))[0]
+
+    async def multi_get(self, keys: Iterable[Data]) -> list[Entry | None]:
+        """Reads many keys concurrently, and returns their entries in the same order."""
+        call, delivered = self._run.read(key_list(keys))
+        entries = await answer(call)
+        self._run.delivered = delivered
+        return entries
+
+
+def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object) -> T:
+    """Runs a function until a run commits, or its exception is known to rest on current data."""
+    begin = calls.begin(timeout)
+    try:
+        wait(begin)
+        while True:
+            run = _Run(calls, begin.id)
+            try:
+                result = function(Transaction(run))
+            except Exception:
+                if not wait(run.finish(has_failed=True)):
+                    raise
+                continue
+            finally:
+                run.has_ended = True
+            _refuse_coroutine(result)
+            if not wait(run.finish(has_failed=False)):
+                return result
+    finally:
+        begin.cancel()
+
+
+async def transact_async(
+    calls: Calls, function: Callable[[AsyncTransaction], Awaitable[T]], timeout: object
+) -> T:
+    """Does for asyncio what `transact` does."""
+    begin = calls.begin(timeout)
+    try:
+        await answer(begin)
+        while True:
+            run = _Run(calls, begin.id)
+            try:
+                result = await function(AsyncTransaction(run))
+            except Exception:
+                if not await answer(run.finish(has_failed=True)):
+                    raise
+                continue
+            finally:
+                run.has_ended = True
+            if not await answer(run.finish(has_failed=False)):
+                return result
+    finally:
+        begin.cancel()
+
+
+def _refuse_coroutine(result: object) -> None:
+    """Keeps an `async def`, whose body has not run, from committing as an empty transaction."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("Client.transact cannot await the function: use def, or an AsyncClient")
+
+
+def _copied(part: Any) -> Any:
+    """Copies the buffers of an operation, which the caller may change before they are sent."""
+    kind: type = type(part)
+    if kind is tuple:
+        return tuple(map(_copied, part))
+    return bytes(part) if issubclass(kind, bytearray | memoryview) else part
