@@ -82,7 +82,7 @@ pub struct Acquire {
     pub name: Bytes,
     /// `None` for 30 s.
     pub ttl: Option<Duration>,
-    /// The value with which to campaign in an election, which always waits.
+    /// The value with which to campaign in an election.
     pub value: Option<Bytes>,
     /// Whether to wait for the current holder.
     pub waits: bool,
@@ -227,7 +227,14 @@ impl Call {
 
     /// Returns whether the call may change data.
     pub fn is_write(&self) -> bool {
-        matches!(self.kind, Kind::Write(_) | Kind::Batch(_) | Kind::DeleteRange(_) | Kind::Release(_) | Kind::Finish { has_failed: false, .. })
+        matches!(
+            self.kind,
+            Kind::Write(_)
+                | Kind::Batch(_)
+                | Kind::DeleteRange(_)
+                | Kind::Release(_)
+                | Kind::Finish { has_failed: false, .. }
+        )
     }
 
     /// Refuses contradictory options, as [`Handle::submit`](crate::Handle::submit) does.

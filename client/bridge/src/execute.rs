@@ -83,7 +83,7 @@ pub(crate) async fn execute(
         Kind::Release(number) => Box::pin(locks::release(caller, number)).await,
         Kind::Leader(name) => Box::pin(locks::leader(keyspace, name, deadline)).await,
         Kind::NextLeader(name, known) => Box::pin(locks::next_leader(keyspace, name, known)).await,
-        Kind::Begin => Box::pin(transaction::begin(caller, keyspace, deadline)).await,
+        Kind::Begin => transaction::begin(caller, &keyspace, deadline),
         Kind::ReadIn(step, keys) => Box::pin(transaction::read(caller, step, keys)).await,
         Kind::Finish { step, has_failed } => {
             Box::pin(transaction::finish(caller, step, has_failed)).await
@@ -119,7 +119,7 @@ impl Deadline {
     }
 
     /// Stops a call whose requests each have the whole timeout. Others need no timer of their own.
-    async fn enforce(
+    pub(crate) async fn enforce(
         self,
         is_write: bool,
         call: impl Future<Output = Result<Answer, Failure>>,
@@ -186,7 +186,9 @@ async fn write(
     Ok(WriteResult { version, mark, current, counter: None, served })
 }
 
-pub(crate) fn batch_operation(Operation { key, action, condition }: Operation) -> coracle_client::Operation {
+pub(crate) fn batch_operation(
+    Operation { key, action, condition }: Operation,
+) -> coracle_client::Operation {
     use coracle_client::Operation;
     let operation = match action {
         Action::Put { value, ttl } => set(Operation::put(key, value), ttl, Operation::ttl),

@@ -26,7 +26,8 @@ mod memory;
 
 pub use answer::{Answer, Grant, Reply, WriteResult};
 pub use call::{
-    Acquire, Step, Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, Range, ReadOptions, Scan,
+    Acquire, Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, Range, ReadOptions,
+    Scan, Step,
 };
 pub use coracle_client::testing::Counts;
 pub use coracle_client::{

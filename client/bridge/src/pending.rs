@@ -59,9 +59,8 @@ pub(crate) struct Queued {
 
 impl Drop for Holding {
     fn drop(&mut self) {
-        match self {
-            Holding::Lock(kept) => kept.give_up(),
-            Holding::Transaction(kept) => kept.give_up(),
+        if let Holding::Lock(kept) = self {
+            kept.give_up();
         }
     }
 }

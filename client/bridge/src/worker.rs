@@ -117,7 +117,8 @@ impl Worker {
         let (client, keyspace) = (open.client.clone(), open.keyspace(call.keyspace));
         let task = tokio::spawn(async move {
             let caller = Caller { calls: &calls, id };
-            let running = pin!(execute(&client, &resumption, caller, keyspace, call.kind, deadline));
+            let running =
+                pin!(execute(&client, &resumption, caller, keyspace, call.kind, deadline));
             let result = catch_panic(running, is_write).await;
             resumption.note_cluster(&client);
             calls.finish(id, result);

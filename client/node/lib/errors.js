@@ -7,7 +7,7 @@
  *   | "VersionGone" | "NotAllowed" | "Unsupported" | "NotInitialized" | "Unavailable"
  *   | "Overloaded" | "DiskFull" | "TimedOut" | "RetryWindowPassed" | "Corruption" | "Closed"
  *   | "Internal" | "Unauthenticated" | "RateLimited" | "QuotaExceeded" | "KeyspaceClosed"
- *   | "BucketUnusable" | "TransactionConflict" | "Aborted"} ErrorKind
+ *   | "BucketUnusable" | "TransactionConflict" | "ConditionFailed" | "Aborted"} ErrorKind
  */
 
 /**

@@ -125,7 +125,7 @@ class Transaction {
   }
 
   /**
-   * Commits only if the condition holds. Otherwise `transact` rejects with "Conflict".
+   * Commits only if the condition holds. Otherwise `transact` rejects with "ConditionFailed".
    * @param {Check} condition Such as a lock's `guard()`.
    * @returns {void}
    */

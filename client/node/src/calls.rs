@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_bridge::{
-    Acquire, Step, Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind, Operation, Range,
-    ReadOptions, Scan, Secret, Settings, Version, WhenFull,
+    Acquire, Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind,
+    Operation, Range, ReadOptions, Scan, Secret, Settings, Step, Version, WhenFull,
 };
 
 use crate::encoding::{Record, Value, malformed};

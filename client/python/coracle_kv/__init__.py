@@ -13,7 +13,7 @@ from ._async_client import AsyncClient
 from ._client import Client
 from ._errors import (
     ClosedError,
-    ConflictError,
+    ConditionFailedError,
     CoracleError,
     DiskFullError,
     InvalidArgumentError,
@@ -54,7 +54,7 @@ __all__ = [
     "Check",
     "Client",
     "ClosedError",
-    "ConflictError",
+    "ConditionFailedError",
     "Consistency",
     "CoracleError",
     "Data",

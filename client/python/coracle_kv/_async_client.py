@@ -141,7 +141,10 @@ class AsyncClient(BaseClient):
         return batch_result(*await answer(batch_call(self._calls, operations, timeout)))
 
     async def transact(
-        self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Duration | None = None
+        self,
+        function: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        timeout: Duration | None = None,
     ) -> T:
         """Runs a function as a transaction, and returns its result.
 

@@ -1,11 +1,11 @@
 """Defines the blocking client. `_async_client` has the same calls for asyncio."""
 
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Literal, Self, TypeVar, cast, overload
 
 from ._base import BaseClient, add_results, batch_call, batch_result, key_list, pipeline_calls
 from ._errors import CoracleError, note_earlier_steps
-from ._locks import Election, Lock
+from ._locks import Election, Lock, acquire
 from ._mailboxes import wait, wait_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
@@ -165,16 +165,13 @@ class Client(BaseClient):
             ttl: Time for which the lock outlasts a dead holder; 30 s by default, at least 5 s.
             timeout: The longest wait, after which `TimedOutError` is raised. By default, none.
         """
-        call = self._calls.lock(name, ttl, True, timeout)
-        return Lock(self._calls, call, wait(call))
+        return cast("Lock", acquire(self._calls, self._calls.lock(name, ttl, True, timeout)))
 
     def try_lock(
         self, name: Data, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> Lock | None:
         """Acquires a lock like `lock`, but returns `None` at once if it is held."""
-        call = self._calls.lock(name, ttl, False, timeout)
-        grant = wait(call)
-        return None if grant is None else Lock(self._calls, call, grant)
+        return acquire(self._calls, self._calls.lock(name, ttl, False, timeout))
 
     def election(self, name: Data, *, ttl: Duration | None = None) -> Election:
         """Returns an election, to campaign in or to observe. See `lock` for the arguments."""

@@ -72,10 +72,10 @@ class VersionGoneError(CoracleError):
     kind = "VersionGone"
 
 
-class ConflictError(CoracleError):
+class ConditionFailedError(CoracleError):
     """A check of a transaction failed, such as the guard of a lock that has passed on."""
 
-    kind = "Conflict"
+    kind = "ConditionFailed"
 
 
 class TransactionConflictError(CoracleError):

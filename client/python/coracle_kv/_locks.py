@@ -4,7 +4,7 @@ import atexit
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Coroutine, Generator
-from typing import Any, Self, TypeAlias
+from typing import Any, Self, TypeAlias, cast
 
 from ._errors import ClosedError, CoracleError
 from ._mailboxes import answer, wait
@@ -116,10 +116,10 @@ class PendingLock(Coroutine[Any, Any, AsyncLock]):
     _lock: AsyncLock
 
     def __init__(self, calls: Calls, call: Call[Any]) -> None:
-        async def acquire() -> AsyncLock:
+        async def granted() -> AsyncLock:
             return AsyncLock(calls, call, await answer(call))
 
-        self._acquiring = acquire()
+        self._acquiring = granted()
 
     def __await__(self) -> Generator[Any, None, AsyncLock]:
         return self._acquiring.__await__()
@@ -158,7 +158,7 @@ class Election:
             timeout: The longest wait, after which `TimedOutError` is raised. By default, none.
         """
         call = self._calls.campaign(self._name, value, self._ttl, timeout)
-        return Lock(self._calls, call, wait(call))
+        return cast("Lock", acquire(self._calls, call))
 
     def leader(self, *, timeout: Duration | None = None) -> bytes | None:
         """Returns the leader's value, or `None` if nobody leads."""
@@ -197,6 +197,17 @@ class AsyncElection:
         while True:
             yield value
             value = await answer(self._calls.next_leader(self._name, value))
+
+
+def acquire(calls: Calls, call: Call[Any]) -> Lock | None:
+    """Makes a call that acquires a lock. Returns `None` only if the call does not wait."""
+    try:
+        grant = wait(call)
+        return None if grant is None else Lock(calls, call, grant)
+    except BaseException:
+        # Ctrl-C may come after the answer, and nobody would release the lock.
+        call.cancel()
+        raise
 
 
 # Callbacks run in reverse order, so those that the program registers later still have their locks.

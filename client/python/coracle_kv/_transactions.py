@@ -69,7 +69,7 @@ class _BaseTransaction:
     def check(self, condition: Check) -> None:
         """Commits only if the condition, such as a lock's `guard()`, holds.
 
-        Otherwise `transact` raises `ConflictError`.
+        Otherwise `transact` raises `ConditionFailedError`.
         """
         if not isinstance(condition, Check):  # pyright: ignore[reportUnnecessaryIsInstance]
             found = type(condition).__name__

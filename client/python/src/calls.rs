@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_bridge::{
-    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation, ReadOptions,
-    Scan, Step,
+    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation,
+    ReadOptions, Scan, Step,
 };
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;

@@ -1,0 +1,197 @@
+//! Acquires named locks, keeps each until its holder gives it up, and observes elections.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_client::lock::TTL_DEFAULT;
+use coracle_client::{Election, Error, ErrorKind, Keyspace, Lock, NamedLock, Outcome};
+use futures_util::TryStreamExt;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{sleep, timeout, timeout_at};
+
+use crate::answer::{Answer, Grant};
+use crate::call::Acquire;
+use crate::execute::{Caller, Deadline};
+use crate::failure::Failure;
+use crate::pending::Holding;
+
+/// Pause of a waiter after a failed attempt, which the client has already retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// An acquired lock, shared by the handle and the task that will release it.
+pub(crate) struct KeptLock {
+    lock: Lock,
+    given_up: Notify,
+    /// Whether the cluster has answered a release.
+    is_released: AtomicBool,
+}
+
+/// The result of one attempt: `None` if the lock is held.
+type Attempt = Result<Option<(Holding, Grant)>, Error>;
+
+impl KeptLock {
+    pub(crate) fn is_held(&self) -> bool {
+        self.lock.is_held()
+    }
+
+    /// Has the lock released in the background. Any thread may call this.
+    pub(crate) fn give_up(&self) {
+        self.given_up.notify_one();
+    }
+
+    async fn release(&self) -> Result<(), Error> {
+        if !self.is_released.load(Ordering::Relaxed) {
+            self.lock.release().await?;
+            self.is_released.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// Runs [`Kind::Acquire`](crate::Kind::Acquire).
+///
+/// It does not wait with `NamedLock::acquire`, which hides whether an attempt is in flight. Closing
+/// must wait for such an attempt, or its lock would stay until it expires.
+pub(crate) async fn acquire(
+    caller: Caller<'_>,
+    keyspace: Keyspace,
+    Acquire { name, ttl, value, waits }: Acquire,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    let election = keyspace.election(name.clone()).ttl(ttl.unwrap_or(TTL_DEFAULT));
+    let named = election.candidate(value.unwrap_or_default());
+    let mut obstacle = "the cluster has not answered".to_owned();
+    let acquiring = async {
+        loop {
+            let (answer, answered) = oneshot::channel();
+            tokio::spawn(keep(named.clone(), caller.id, answer, caller.calls.keepers.subscribe()));
+            match answered.await.map_err(|_| Failure::closed(Outcome::NotApplied))? {
+                Ok(Some((holding, grant))) => {
+                    caller.calls.hold(caller.id, holding)?;
+                    return Ok(Answer::Acquired(Some(grant)));
+                }
+                Ok(None) if !waits => return Ok(Answer::Acquired(None)),
+                Ok(None) => {
+                    obstacle = "it is still held".to_owned();
+                    first_value(&election, Option::is_none).await?;
+                }
+                Err(error) if waits && is_passing(&error) => {
+                    obstacle = error.to_string();
+                    sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(Failure::from(error)),
+            }
+        }
+    };
+    if !deadline.is_explicit {
+        return acquiring.await;
+    }
+    let result = timeout_at(deadline.at, acquiring).await;
+    result.unwrap_or_else(|_| {
+        let message = format!(
+            "the lock \"{}\" was not acquired in time ({obstacle}): allow a longer timeout",
+            name.escape_ascii()
+        );
+        Err(Failure::new(ErrorKind::TimedOut, Outcome::NotApplied, message))
+    })
+}
+
+/// Runs [`Kind::WaitLost`](crate::Kind::WaitLost).
+pub(crate) async fn wait_lost(
+    caller: Caller<'_>,
+    number: u64,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    let Some(kept) = caller.calls.kept_lock(number) else { return Ok(Answer::Lost(true)) };
+    match deadline.explicit() {
+        Some(limit) => Ok(Answer::Lost(timeout(limit, kept.lock.lost()).await.is_ok())),
+        None => {
+            kept.lock.lost().await;
+            Ok(Answer::Lost(true))
+        }
+    }
+}
+
+/// Runs [`Kind::Release`](crate::Kind::Release).
+pub(crate) async fn release(caller: Caller<'_>, number: u64) -> Result<Answer, Failure> {
+    let Some(kept) = caller.calls.kept_lock(number) else { return Ok(Answer::Done) };
+    let result = kept.release().await;
+    caller.calls.give_up(number);
+    result?;
+    Ok(Answer::Done)
+}
+
+/// Runs [`Kind::Leader`](crate::Kind::Leader).
+pub(crate) async fn leader(
+    keyspace: Keyspace,
+    name: Bytes,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    let election = keyspace.election(name);
+    deadline.enforce(false, async { Ok(Answer::Leader(election.leader().await?)) }).await
+}
+
+/// Runs [`Kind::NextLeader`](crate::Kind::NextLeader).
+pub(crate) async fn next_leader(
+    keyspace: Keyspace,
+    name: Bytes,
+    known: Option<Bytes>,
+) -> Result<Answer, Failure> {
+    let election = keyspace.election(name);
+    first_value(&election, |value| *value != known).await.map(Answer::Leader)
+}
+
+/// Makes one attempt, and releases its lock once that is given up. Dropping the answer gives it up
+/// too. `_keeper` makes a closing client wait for this task.
+async fn keep(
+    named: NamedLock,
+    number: u64,
+    answer: oneshot::Sender<Attempt>,
+    _keeper: watch::Receiver<()>,
+) {
+    let lock = match named.try_acquire().await {
+        Ok(Some(lock)) => lock,
+        other => {
+            drop(answer.send(other.map(|_| None)));
+            return;
+        }
+    };
+    let value = lock.guard().required_value().cloned().unwrap_or_default();
+    let grant = Grant { number, token: lock.token(), key: lock.name().clone(), value };
+    let (given_up, is_released) = (Notify::new(), AtomicBool::new(false));
+    let kept = Arc::new(KeptLock { lock, given_up, is_released });
+    drop(answer.send(Ok(Some((Holding::Lock(kept.clone()), grant)))));
+    kept.given_up.notified().await;
+    if let Err(error) = kept.release().await {
+        tracing::debug!(%error, "a lock was not released, and is left to expire");
+    }
+}
+
+/// Returns the first value of the election that is wanted, beginning with the current one.
+async fn first_value(
+    election: &Election,
+    is_wanted: impl Fn(&Option<Bytes>) -> bool,
+) -> Result<Option<Bytes>, Failure> {
+    let mut values = election.observe();
+    while let Some(value) = values.try_next().await? {
+        if is_wanted(&value) {
+            return Ok(value);
+        }
+    }
+    Err(Failure::closed(Outcome::NotApplied))
+}
+
+/// Returns whether a waiter outlasts this error. Unlike a caller's write, an attempt with an unknown
+/// outcome may be repeated: the client removes what it may have written.
+fn is_passing(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Unavailable
+            | ErrorKind::Overloaded
+            | ErrorKind::TimedOut
+            | ErrorKind::RateLimited
+            | ErrorKind::RetryWindowPassed
+    )
+}

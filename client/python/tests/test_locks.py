@@ -1,0 +1,188 @@
+"""Checks transactions, locks and elections, and how their ends free what they hold."""
+
+import asyncio
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from coracle_kv import (
+    Client,
+    ClosedError,
+    ConditionFailedError,
+    InvalidArgumentError,
+    Put,
+    TimedOutError,
+    TransactionConflictError,
+)
+from programs import run, until
+
+
+@pytest.fixture
+def kv(coracle):
+    coracle.create_keyspace("orders", "delimiter:/")
+    return coracle.client(keyspace="orders")
+
+
+def test_a_transaction_sees_its_writes_and_runs_again_after_a_change(kv):
+    kv.put("7/n", "1")
+    handles = []
+
+    def double(tx):
+        handles.append(tx)
+        seen = int(tx.get("7/n"))
+        if len(handles) == 1:
+            kv.put("7/n", "5")
+        buffer = bytearray(b"%d" % (seen * 2))
+        tx.put("7/n", buffer, ttl=60)
+        buffer.clear()
+        tx.delete("7/old")
+        return [entry and entry.text for entry in tx.multi_get(["7/n", "7/old"])]
+
+    assert kv.transact(double) == ["10", None]
+    assert (len(handles), kv.get("7/n").text) == (2, "10")
+    assert kv.get("7/n").expires_at_ms
+    with pytest.raises(InvalidArgumentError, match="has ended"):
+        handles[0].put("7/n", "late")
+
+
+@pytest.mark.parametrize("error", [LookupError, KeyboardInterrupt])
+def test_a_function_that_raises_writes_nothing(kv, error):
+    def fail(tx):
+        tx.put("7/a", "x")
+        tx.get("7/b")
+        raise error
+
+    with pytest.raises(error):
+        kv.transact(fail)
+    assert kv.get("7/a") is None
+
+
+def test_mistakes_in_a_transaction_are_named(kv):
+    async def unawaited(tx):
+        tx.put("7/a", "x")
+
+    with pytest.raises(TypeError, match="AsyncClient"):
+        kv.transact(unawaited)
+    with pytest.raises(TypeError, match="value must be str or bytes"):
+        kv.transact(lambda tx: tx.put("7/a", 1))
+    with pytest.raises(InvalidArgumentError, match="entit"):
+        kv.transact(lambda tx: (tx.get("7/a"), tx.put("8/a", "x")))
+    with pytest.raises(TransactionConflictError, match="7/busy"):
+        kv.transact(lambda tx: (tx.get("7/busy"), kv.increment("7/busy"), tx.put("7/a", "x")))
+    assert kv.multi_get(["7/a", "8/a"]) == [None, None]
+
+
+def test_a_lock_excludes_others_and_its_guard_ends_with_it(kv):
+    with kv.lock("7/lock") as first:
+        assert first.is_held() and kv.try_lock("7/lock") is None
+        assert not first.wait_lost(timeout=0.01)
+        assert kv.batch([first.guard(), Put("7/a", "first")])
+        with pytest.raises(TimedOutError, match="7/lock"):
+            kv.lock("7/lock", timeout=0.05)
+        with pytest.raises(TypeError, match="token"):
+            pickle.dumps(first)
+    assert not first.is_held() and first.wait_lost()
+    with kv.lock("7/lock") as second:
+        first.release()
+        assert second.token > first.token and kv.get("7/lock")
+        with pytest.raises(ConditionFailedError, match="7/lock"):
+            kv.transact(lambda tx: (tx.check(first.guard()), tx.put("7/a", "stale")))
+    assert kv.get("7/a").text == "first"
+    with pytest.raises(InvalidArgumentError, match="at least 5s"):
+        kv.lock("7/lock", ttl=1)
+
+
+def test_a_lock_is_renewed_without_calls_until_its_key_goes(coracle):
+    kv, holder = coracle.client(), coracle.client(idle_timeout=0.05)
+    with holder.lock("lock", ttl=5) as lock:
+        until(lambda: kv.get("lock").version > lock.token)
+        kv.delete("lock")
+        assert lock.wait_lost(timeout=60) and not lock.is_held()
+
+
+def test_closing_releases_locks_and_ends_waits(coracle):
+    kv, other = coracle.client(), coracle.client()
+    with ThreadPoolExecutor() as pool, kv.lock("lock") as lock:
+        waiting = pool.submit(kv.lock, "lock")
+        kv.close()
+        assert isinstance(waiting.exception(), ClosedError)
+        assert not lock.is_held() and lock.wait_lost()
+    until(lambda: other.get("lock") is None)
+
+
+def test_tasks_transact_and_take_turns(coracle):
+    kv = coracle.async_client()
+
+    async def add(tx):
+        tx.put("n", str(int(await tx.get("n") or 0) + 1))
+
+    async def add_under_lock():
+        async with kv.lock("lock") as lock:
+            await kv.put("m", str(int(await kv.get("m") or 0) + 1))
+        assert await lock.wait_lost()
+
+    async def main():
+        await asyncio.gather(*(kv.transact(add) for _ in range(4)))
+        await asyncio.gather(*(add_under_lock() for _ in range(3)))
+        return [int(entry) for entry in await kv.multi_get(["n", "m"])]
+
+    assert asyncio.run(main()) == [4, 3]
+
+
+def test_a_cancelled_task_leaves_no_lock(coracle):
+    kv, other = coracle.async_client(attempt_timeout=0.2), coracle.client()
+
+    async def main():
+        coracle.lose_answers(1_000)
+        task = asyncio.create_task(kv.lock("lock", ttl=3600))
+        await asyncio.sleep(0)
+        until(lambda: other.get("lock"))
+        task.cancel()
+        coracle.lose_answers(0)
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    asyncio.run(main())
+    until(lambda: other.get("lock") is None)
+
+
+def test_observers_follow_the_leaders(coracle):
+    election = coracle.client().election("leader")
+    values = election.observe()
+    assert next(values) is None
+    with election.campaign("a"):
+        assert next(values) == election.leader() == b"a"
+
+    async def succeed():
+        election = coracle.async_client().election("leader")
+        async with election.campaign("b"):
+            return [await anext(election.observe()), next(values)]
+
+    assert asyncio.run(succeed()) == [b"b", b"b"]
+    assert next(values) is None
+
+
+def test_a_fork_leaves_the_lock_to_the_parent_and_the_exit_releases_it(server):
+    source = """
+        import os, signal, sys
+        from coracle_kv import Client
+        from programs import join
+
+        kv = Client(sys.argv[1], timeout=30)
+        lock = kv.lock("exit-lock", ttl=3600)
+        if (child := os.fork()) == 0:
+            assert not lock.is_held() and lock.wait_lost()
+            lock.release()
+            assert kv.try_lock("exit-lock") is None
+            sys.exit()
+        join(child)
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.1)
+            kv.lock("exit-lock")
+        except KeyboardInterrupt:
+            print(lock.is_held(), kv.get("exit-lock") is not None)
+    """
+    assert run(source, server.seeds) == "True True\n"
+    with Client(server.seeds, timeout=30) as kv:
+        until(lambda: kv.get("exit-lock") is None)
