@@ -109,7 +109,7 @@ pub(crate) async fn execute(
 }
 
 impl Deadline {
-    pub(crate) fn remaining(self) -> Duration {
+    fn remaining(self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 

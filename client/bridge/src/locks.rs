@@ -183,8 +183,8 @@ async fn first_value(
     Err(Failure::closed(Outcome::NotApplied))
 }
 
-/// Returns whether a waiter outlasts this error. Unlike a caller's write, an attempt with an unknown
-/// outcome may be repeated: the client removes what it may have written.
+/// Returns whether a waiter outlasts this error. Unlike a caller's write, an attempt with an
+/// unknown outcome may be repeated: the client removes what it may have written.
 fn is_passing(error: &Error) -> bool {
     matches!(
         error.kind(),

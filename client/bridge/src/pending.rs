@@ -57,14 +57,6 @@ pub(crate) struct Queued {
     pub(crate) submitted: Instant,
 }
 
-impl Drop for Holding {
-    fn drop(&mut self) {
-        if let Holding::Lock(kept) = self {
-            kept.give_up();
-        }
-    }
-}
-
 /// What the worker does after starting the calls that it took.
 pub(crate) enum Next {
     /// Takes more calls.
@@ -303,5 +295,13 @@ impl PendingCalls {
             self.changed.notify_one();
         }
         Some(call)
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        if let Holding::Lock(kept) = self {
+            kept.give_up();
+        }
     }
 }

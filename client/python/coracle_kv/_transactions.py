@@ -3,7 +3,7 @@ another run follows."""
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from ._base import batch_part, key_list
 from ._errors import InvalidArgumentError
@@ -161,7 +161,6 @@ def _refuse_coroutine(result: object) -> None:
 
 def _copied(part: Any) -> Any:
     """Copies the buffers of an operation, which the caller may change before they are sent."""
-    kind: type = type(part)
-    if kind is tuple:
-        return tuple(map(_copied, part))
-    return bytes(part) if issubclass(kind, bytearray | memoryview) else part
+    if isinstance(part, tuple):
+        return tuple(map(_copied, cast("tuple[object, ...]", part)))
+    return bytes(cast("bytes", part)) if isinstance(part, bytearray | memoryview) else part
