@@ -11,8 +11,8 @@ use coracle_cli_commands::context::EnvVars;
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::{
-    access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, restore,
-    slips, top, watch,
+    access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, lock,
+    recover, restore, slips, top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -54,11 +54,12 @@ fn main() -> ExitCode {
             return code(Exit::Failed);
         }
     };
-    let result = runtime.block_on(dispatch(cli, &output));
+    let mut done = code(Exit::Done);
+    let result = runtime.block_on(dispatch(cli, &output, &mut done));
     let result = result.and_then(|()| output.flush());
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match result {
-        Ok(()) => code(Exit::Done),
+        Ok(()) => done,
         Err(failure) => {
             // Flush so that earlier output precedes the error. If that fails, still print the
             // error.
@@ -73,7 +74,8 @@ fn code(exit: Exit) -> ExitCode {
     ExitCode::from(exit as u8)
 }
 
-async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
+/// Runs a command. One that passes on another program's exit code stores it in `done`.
+async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), Failure> {
     let Cli { global, command } = cli;
     match command {
         Command::Put(put) => run_request(data::put(put, &global, output), &global, output).await,
@@ -122,6 +124,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         }
         Command::Keyspace(args) => interruptible(admin::keyspace::run(args, &global, output)).await,
         Command::Upgrade(args) => interruptible(admin::upgrade::run(args, &global, output)).await,
+        Command::Recover(args) => interruptible(recover::run(args, &global, output)).await,
         Command::Backup(command) => interruptible(backup::run(command, &global, output)).await,
         Command::Cert(Cert::Local(command)) => cert::run(command, output),
         Command::Cert(Cert::Revoke { file, key }) => {
@@ -137,6 +140,7 @@ async fn dispatch(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Completion { shell } => admin::pages::completion(shell, output),
         Command::Man { dir } => admin::pages::man(dir.as_deref(), output),
         // These commands handle signals themselves.
+        Command::Lock(args) => lock::run(args, &global, output).await.map(|code| *done = code),
         Command::Restore(args) => restore::run(args, &global, output).await,
         Command::Server(server) => server::run(server, output).await,
         Command::Demo(demo) => demo::run(demo, output).await,

@@ -10,10 +10,12 @@ mod operations;
 mod jobs;
 mod reshape;
 mod replicas;
+mod compare;
 pub mod access;
 mod backup;
 mod diagnosis;
 mod activity;
+mod recovery;
 mod upgrade;
 mod change_log;
 
@@ -29,9 +31,10 @@ use tonic::{Response, Status};
 
 pub use activity::{HotKey, MethodActivity, NodeActivity, ShardActivity, SlowRequest, SlowStage};
 pub use backup::{
-    Backup, BackupAdmin, BackupSettings, BeginRestore, RestoreBegun, RestoreKeyspace, RestoreStep,
-    UpdateRestore,
+    Backup, BackupAdmin, BackupSettings, BeginRestore, DeltaStatus, RestoreBegun, RestoreKeyspace,
+    RestoreStep, UpdateRestore,
 };
+pub use compare::{ComparedReplica, Rebuild, Verdict};
 pub use diagnosis::{Diagnosis, DiagnosisAdmin, Finding, NodeSupport, Severity};
 pub use jobs::{Job, JobKind};
 pub use operations::{

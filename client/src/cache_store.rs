@@ -2,7 +2,6 @@
 //! Nothing here waits or sends: `near_cache` runs the reads and the watches.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
@@ -10,7 +9,6 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{entity, v1};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
 
 mod moment;
 mod table;
@@ -62,9 +60,7 @@ impl CacheStore {
     }
 
     pub(crate) fn now(&self) -> Moment {
-        let since_1970 = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let wall = if self.ignores_wall_clock { Duration::ZERO } else { since_1970() };
-        Moment { monotonic: Instant::now(), wall }
+        Moment::now(self.ignores_wall_clock)
     }
 
     /// Returns `None` unless the operation is a write.

@@ -17,6 +17,7 @@ use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::diagnosis_service_client::DiagnosisServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
+use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -347,6 +348,11 @@ impl Connection {
 
     pub(crate) fn diagnosis(&self) -> DiagnosisServiceClient<ClusterChannel> {
         DiagnosisServiceClient::new(self.channel.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn recovery(&self) -> RecoveryServiceClient<ClusterChannel> {
+        RecoveryServiceClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 

@@ -326,7 +326,7 @@ impl IntoFuture for Delete<When> {
 /// One operation of an atomic batch.
 #[derive(Clone, Debug)]
 #[must_use = "an operation does nothing by itself"]
-pub struct Operation(v1::Operation);
+pub struct Operation(pub(crate) v1::Operation);
 
 impl Operation {
     /// Writes a value.
@@ -388,6 +388,14 @@ impl Operation {
     /// Requires the key to have this value.
     pub fn if_value(self, value: impl Into<Bytes>) -> Operation {
         self.when(v1::condition::Kind::IfValue(value.into()))
+    }
+
+    /// Returns the value that [`Operation::if_value`] has set, as in a lock's guard.
+    pub fn required_value(&self) -> Option<&Bytes> {
+        match self.0.condition.as_ref()?.kind.as_ref()? {
+            v1::condition::Kind::IfValue(value) => Some(value),
+            _ => None,
+        }
     }
 
     fn of(key: impl Into<Bytes>, kind: v1::operation::Kind) -> Operation {

@@ -13,7 +13,7 @@ use coracle_jepsen_check::replay;
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
-    restart, saturation, scan, scan_reader, security, slow, steps, upgrade,
+    recover, restart, saturation, scan, scan_reader, security, slow, steps, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -117,6 +117,8 @@ pub enum Command {
     Hot(hot::Options),
     /// Real processes: checks that the replicas of a lost node are rebuilt automatically
     Lost(lost::Options),
+    /// Real processes: two nodes are lost under load; `recover` must keep what the survivors hold
+    Recover(recover::Options),
     /// Real processes: rolling restarts at new addresses, behind a late load balancer
     Restart(restart::Options),
     /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
@@ -213,6 +215,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Plan(cmd) => plan::run(&cmd),
         Command::Hot(cmd) => hot::run(&cmd),
         Command::Lost(cmd) => lost::run(&cmd),
+        Command::Recover(cmd) => recover::run(&cmd),
         Command::Restart(cmd) => restart::run(&cmd),
         Command::Security(cmd) => security::run(&cmd),
         Command::Restore(cmd) => backup::run_restore(cmd),

@@ -14,6 +14,7 @@ mod transfer;
 mod membership;
 mod history;
 mod change_log;
+mod mark;
 mod purge;
 mod split;
 mod merge;
@@ -60,6 +61,7 @@ pub use crate::proposer::Written;
 pub use crate::reader::read_index::FixedVersion;
 pub(crate) use bootstrap::bootstrap_entry;
 pub use history::Reclaimed;
+pub use mark::Agreement;
 pub use membership::Members;
 pub use merge::{Absorbed, Frozen, MergePlan, MergeStatus, PrepareMerge};
 pub(crate) use purge::{Keep, Purge, WaitsFor};
@@ -99,6 +101,7 @@ pub struct Group {
     load: LoadHistogram,
     /// See [`Group::is_damaged`].
     damaged: AtomicBool,
+    marks: Mutex<mark::Marks>,
     context: Arc<HostContext>,
     initial: Descriptor,
     stop: CancellationToken,
@@ -164,6 +167,7 @@ impl Group {
             stragglers: Mutex::default(),
             load: LoadHistogram::default(),
             damaged: AtomicBool::new(false),
+            marks: Mutex::default(),
             context: context.clone(),
             initial: spec.initial,
             stop,
@@ -247,10 +251,10 @@ impl Group {
         }
     }
 
-    /// Returns whether the store's files are corrupt. The replica keeps running as far as it can
-    /// and should be replaced.
+    /// Returns whether the store's files are corrupt, or an operator has asked for a rebuild. The
+    /// replica keeps running as far as it can and should be replaced.
     pub fn is_damaged(&self) -> bool {
-        self.damaged.load(Ordering::Acquire)
+        self.damaged.load(Ordering::Acquire) || self.marks.lock().awaits_rebuild
     }
 
     /// Returns the bytes that recovery would replay; 0 if the state is fully durable.
@@ -454,7 +458,7 @@ impl Group {
             // With a skewed clock or a full log it could not accept writes, and with corrupt files
             // some reads would fail.
             PeerRequest::MayLead => {
-                let is_healthy = self.context.accepts_writes() && !self.is_damaged();
+                let is_healthy = self.context.accepts_writes() && !self.is_suspect();
                 let accepts = !self.context.declines_transfers() && self.status().failed.is_none();
                 Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && accepts))
             }

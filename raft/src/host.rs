@@ -557,7 +557,7 @@ impl Host {
         }
     }
 
-    /// Transfers leadership away from damaged replicas, and opens replicas that were waiting for
+    /// Transfers leadership away from suspect replicas, and opens replicas that were waiting for
     /// disk space.
     async fn watch_stores(self: Arc<Self>) {
         loop {
@@ -568,7 +568,7 @@ impl Host {
             self.open_awaiting_space().await;
             for group in self.groups() {
                 group.check_store();
-                if group.is_damaged() && group.leads() {
+                if group.is_suspect() && group.leads() {
                     // Without an eligible voter it stays leader until the next attempt.
                     let _ =
                         group.transfer_leadership(None, Instant::now() + TRANSFER_TIMEOUT).await;

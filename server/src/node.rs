@@ -12,6 +12,7 @@
 mod adapters;
 mod catch_up;
 pub mod data_dir;
+mod change_feed;
 mod data_plane;
 mod memory;
 mod gossip;

@@ -6,8 +6,8 @@
 //! describes the rest of the path.
 //!
 //! [`feed`] serves watches and snapshots, and [`cluster`] the shard map and keyspaces. `admin`,
-//! `access`, `backup` and `diagnosis` serve operators, and [`health`] and [`http`] serve probes and
-//! metrics.
+//! `access`, `backup`, `diagnosis` and `recovery` serve operators, and [`health`] and [`http`]
+//! serve probes and metrics.
 //!
 //! [`Router::serve_client`]: coracle_server_request::router::Router::serve_client
 
@@ -27,4 +27,5 @@ pub(crate) mod admin;
 pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod diagnosis;
+pub(crate) mod recovery;
 pub mod health;

@@ -9,6 +9,7 @@ use coracle_proto::units::parse_duration;
 
 mod values;
 mod data;
+mod lock;
 mod feed;
 mod files;
 mod top;
@@ -19,6 +20,7 @@ mod source;
 mod backup;
 mod restore;
 mod doctor;
+mod recover;
 mod upgrade;
 pub mod tips;
 
@@ -38,8 +40,11 @@ pub use data::{
 pub use doctor::DoctorArgs;
 pub use feed::{CreateSubscription, Feed, Queue, Subscription, Watch};
 pub use files::{Column, Export, Import, RecordFormat, Table};
+pub use lock::LockArgs;
+pub use recover::RecoverArgs;
 pub use restore::RestoreArgs;
-pub use source::{LocationArgs, SourceArgs};
+pub use source::{BackupChanges, LocationArgs, SourceArgs};
+pub use time::At;
 pub use top::{NodeLog, Top, TopView};
 pub use upgrade::Upgrade;
 pub use values::{Encoding, parse_entity, parse_node, parse_shard};
@@ -146,6 +151,8 @@ pub enum Command {
         coracle export all.ndjson --resume all.state\n  \
         coracle export --prefix user/ | gzip >users.ndjson.gz")]
     Export(Export),
+    /// Run a command while holding a named lock
+    Lock(LockArgs),
     /// The commands of the change feed.
     #[command(flatten)]
     Feed(Feed),
@@ -222,6 +229,8 @@ pub enum Command {
     /// Show and finalize an upgrade of the nodes
     #[command(subcommand)]
     Upgrade(Upgrade),
+    /// Make shards serve again whose majority is permanently lost
+    Recover(RecoverArgs),
     /// Create, verify, export and delete backups
     #[command(subcommand)]
     Backup(Backup),
@@ -556,6 +565,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Key-value",
         &["put", "get", "increment", "delete", "batch", "delete-range", "scan", "import", "export"],
     ),
+    ("Coordination", &["lock"]),
     ("Change feed", &["watch", "subscription", "queue"]),
     (
         "Cluster",
@@ -572,6 +582,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "operation",
             "keyspace",
             "upgrade",
+            "recover",
         ],
     ),
     ("Backup", &["backup", "restore"]),

@@ -3,6 +3,9 @@
 
 pub mod source;
 pub(crate) mod erasures;
+pub(crate) mod moment;
+pub(crate) mod last_changes;
+pub(crate) mod merge;
 mod create;
 mod status;
 mod spans;
@@ -10,6 +13,7 @@ mod list;
 mod show;
 mod verify;
 mod export;
+mod changes;
 mod remove;
 
 use crate::args::{Backup, CreateBackup, Global};
@@ -29,6 +33,7 @@ pub async fn run(command: Backup, global: &Global, output: &Output) -> Result<()
         Backup::Show(args) => show::run(&args, output).await,
         Backup::Verify { source, all } => verify::run(&source, all, output).await,
         Backup::Export(args) => export::run(&args, output).await,
+        Backup::Changes(args) => changes::run(&args, output).await,
         Backup::Prune(args) => remove::prune(&args, output).await,
         Backup::Rm(args) => remove::remove(&args, output).await,
     }

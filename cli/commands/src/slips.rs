@@ -23,7 +23,8 @@ const TAKE_SETTINGS: &[&str] = &["server", "config", "doctor"];
 const OFFLINE: &[&str] = &["server", "config", "demo", "version", "completion", "man"];
 
 /// Commands that destroy data in bulk in whichever cluster they reach.
-const DESTROY: &[&str] = &["delete-range", "erase", "keyspace delete", "subscription rm"];
+const DESTROY: &[&str] =
+    &["delete-range", "erase", "keyspace delete", "subscription rm", "recover"];
 
 /// Further commands that change data or end its protection. They refuse an empty name.
 const CHANGE: &[&str] = &[

@@ -380,6 +380,20 @@ impl AdminService for FakeNode {
         Ok(Response::new(v1::TransferLeaderResponse { leader_node: leader.0 }))
     }
 
+    async fn compare_replicas(
+        &self,
+        _: Request<v1::CompareReplicasRequest>,
+    ) -> Result<Response<v1::CompareReplicasResponse>, Status> {
+        Err(Fault::new(Reason::Unsupported, "the in-memory cluster has no stores").into())
+    }
+
+    async fn rebuild_replica(
+        &self,
+        _: Request<v1::RebuildReplicaRequest>,
+    ) -> Result<Response<v1::RebuildReplicaResponse>, Status> {
+        Err(Fault::new(Reason::Unsupported, "the in-memory cluster has no stores").into())
+    }
+
     async fn compact_shard(
         &self,
         _: Request<v1::CompactShardRequest>,

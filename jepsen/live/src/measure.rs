@@ -33,6 +33,7 @@ pub mod steps;
 pub mod plan;
 pub mod hot;
 pub mod lost;
+pub mod recover;
 pub mod restart;
 pub mod security;
 pub mod backup;

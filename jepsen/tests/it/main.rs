@@ -1,6 +1,7 @@
 //! Tests simulated clusters.
 
 mod clocks;
+mod compare;
 mod keyspaces;
 mod sick_nodes;
 mod simulation;

@@ -230,7 +230,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -283,6 +283,9 @@ pub mod cluster_command {
         /// Asks a group's leader to run one step of a split or merge.
         #[prost(message, tag = "16")]
         Reshape(super::Reshape),
+        /// A step of comparing or rebuilding replicas.
+        #[prost(message, tag = "27")]
+        Compare(super::Compare),
         /// A coracle.v1.DeleteKeyspaceRequest for the controller.
         #[prost(bytes, tag = "17")]
         DeleteKeyspace(::prost::bytes::Bytes),
@@ -349,7 +352,7 @@ pub struct BackupCall {
     /// When the sender received the request, in milliseconds since 1970; 0 if its clock is wrong.
     #[prost(uint64, tag = "9")]
     pub received_ms: u64,
-    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6, 10, 11")]
     pub kind: ::core::option::Option<backup_call::Kind>,
 }
 /// Nested message and enum types in `BackupCall`.
@@ -374,6 +377,13 @@ pub mod backup_call {
         /// coracle.v1.SetKeyspaceClosedRequest.
         #[prost(bytes, tag = "6")]
         SetClosed(::prost::bytes::Bytes),
+        /// Asks how far continuous backups have come. The response is a BackupCursor.
+        #[prost(bool, tag = "10")]
+        Cursor(bool),
+        /// For any node: applies this coracle.v1.ShardMap, then updates the holds of the shards that it
+        /// leads.
+        #[prost(bytes, tag = "11")]
+        RenewHolds(::prost::bytes::Bytes),
     }
 }
 /// Succeeds once the receiver has stored this map or a newer one, and every write that it
@@ -535,6 +545,60 @@ pub struct BackupRecord {
     /// ended.
     #[prost(bool, tag = "8")]
     pub prune_due: bool,
+    /// Absent unless the backup is continuous.
+    #[prost(message, optional, tag = "9")]
+    pub chain: ::core::option::Option<DeltaChain>,
+}
+/// How far the deltas of a continuous backup have come. Empty until its first base begins.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeltaChain {
+    /// The version at which the first delta begins.
+    #[prost(uint64, tag = "1")]
+    pub began: u64,
+    /// The version at which the next one begins.
+    #[prost(uint64, tag = "2")]
+    pub cursor: u64,
+    /// The keyspaces of the latest delta, by ascending id.
+    #[prost(message, repeated, tag = "3")]
+    pub keyspaces: ::prost::alloc::vec::Vec<ChainKeyspace>,
+    /// The highest keyspace id at that time. A keyspace with a higher one was created since.
+    #[prost(uint32, tag = "4")]
+    pub newest_keyspace: u32,
+    /// A base starts unless the latest complete one has at least this version.
+    #[prost(uint64, tag = "5")]
+    pub base_needed: u64,
+    /// Size of the deltas since a base was last completed.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+}
+/// A keyspace in a DeltaChain.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChainKeyspace {
+    /// The id.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    /// The name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether it has no change log, and so is only in bases.
+    #[prost(bool, tag = "3")]
+    pub unlogged: bool,
+    /// The version above which the deltas have all its changes; 0 if they have since its creation.
+    #[prost(uint64, tag = "4")]
+    pub since: u64,
+    /// The version at which the gap that ends at `since` began; 0 if there never was one.
+    #[prost(uint64, tag = "5")]
+    pub gap_from: u64,
+    /// Its coracle.v1.Keyspace.readable_from. It rises with a restore or a recovery.
+    #[prost(uint64, tag = "6")]
+    pub readable_from: u64,
+}
+/// See BackupCall.cursor.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupCursor {
+    /// The lowest version above which a continuous backup needs the changes; 0 if none does.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
 }
 /// What one attempt at a base copies. Recorded under a key of its own when its version is fixed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -744,6 +808,101 @@ pub mod access_call {
         #[prost(bytes, tag = "5")]
         ListErasures(::prost::bytes::Bytes),
     }
+}
+/// A step of comparing or rebuilding replicas.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Compare {
+    #[prost(oneof = "compare::Kind", tags = "1, 2, 3, 4, 5")]
+    pub kind: ::core::option::Option<compare::Kind>,
+}
+/// Nested message and enum types in `Compare`.
+pub mod compare {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// A coracle.v1.CompareReplicasRequest for the controller, which the sender has authorized.
+        #[prost(bytes, tag = "1")]
+        Request(::prost::bytes::Bytes),
+        /// A coracle.v1.RebuildReplicaRequest for the controller, which the sender has authorized.
+        #[prost(bytes, tag = "2")]
+        Rebuild(::prost::bytes::Bytes),
+        /// Asks a replica of this shard to fix a version. The response is a FixedShard.
+        #[prost(uint64, tag = "3")]
+        Fix(u64),
+        /// Starts hashing a replica, or asks for the result. The response is a ReplicaHashes.
+        #[prost(message, tag = "4")]
+        Hash(super::HashReplica),
+        /// Tells a replica what is recorded about it.
+        #[prost(message, tag = "5")]
+        Mark(super::MarkReplica),
+    }
+}
+/// A version that is fixed on one shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FixedShard {
+    /// The version.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// A replica that has applied this log index has every write up to the version.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+/// Asks for the hashes of an arc's live keys at a version. A node works on one such request, and
+/// drops it for another one, or when it is no longer repeated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashReplica {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The replica.
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+    /// First position of the arc.
+    #[prost(uint64, tag = "3")]
+    pub start: u64,
+    /// One past its last position; 0 means 2^64.
+    #[prost(uint64, tag = "4")]
+    pub end: u64,
+    /// See FixedShard.
+    #[prost(uint64, tag = "5")]
+    pub version: u64,
+    /// See FixedShard.
+    #[prost(uint64, tag = "6")]
+    pub index: u64,
+    /// The keyspaces, each a coracle.v1.Keyspace.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Seed of the position hash.
+    #[prost(uint64, tag = "8")]
+    pub hash_seed: u64,
+    /// Tells the comparisons of an idle shard apart, which may have the same version.
+    #[prost(uint64, tag = "9")]
+    pub comparison: u64,
+}
+/// See HashReplica.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaHashes {
+    /// One hash for each of 256 slices of the keys; empty while the node is still reading.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub slices: ::prost::alloc::vec::Vec<u64>,
+    /// Number of keys.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+}
+/// Sets a mark that a running replica keeps in memory. Fails if the replica does not run.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkReplica {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The replica.
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+    /// A coracle.v1.ReplicaVerdict; 0 changes nothing.
+    #[prost(int32, tag = "3")]
+    pub verdict: i32,
+    /// Whether the replica must count as damaged from now on.
+    #[prost(bool, tag = "4")]
+    pub rebuild: bool,
 }
 /// Checks that a node responds, and optionally requests the status of a replica or of the node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -3431,6 +3431,111 @@ pub struct GroupStatus {
     /// Whether all data absorbed by that merge is durable on this replica.
     #[prost(bool, tag = "22")]
     pub absorbed_durable: bool,
+    /// Whether a comparison found that the replica differs from two others.
+    #[prost(bool, tag = "23")]
+    pub differs: bool,
+}
+/// See AdminService.CompareReplicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareReplicasRequest {
+    /// The shard; not the meta group.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// 0 in the first call, and then the value of its response.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+}
+/// See AdminService.CompareReplicas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CompareReplicasResponse {
+    /// The lowest ShardComparison.sequence of a comparison that began after the first call.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// The result; absent while the comparison waits or runs.
+    #[prost(message, optional, tag = "2")]
+    pub comparison: ::core::option::Option<ShardComparison>,
+}
+/// The result of comparing the replicas of one shard.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardComparison {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// First position of the compared arc.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// One past its last position; 0 means 2^64.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// Counts the cluster's comparisons, from 1.
+    #[prost(uint64, tag = "4")]
+    pub sequence: u64,
+    /// When it ended, in milliseconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub compared_ms: u64,
+    /// The version at which the keys were read; 0 if none could be fixed.
+    #[prost(uint64, tag = "6")]
+    pub version: u64,
+    /// The replicas, without those that were still joining.
+    #[prost(message, repeated, tag = "7")]
+    pub replicas: ::prost::alloc::vec::Vec<ComparedReplica>,
+    /// Whether every one of them was compared.
+    #[prost(bool, tag = "8")]
+    pub complete: bool,
+}
+/// One replica in a ShardComparison.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ComparedReplica {
+    /// The replica.
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    /// Its node.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The verdict. An incomplete comparison does not withdraw an earlier difference.
+    #[prost(enumeration = "ReplicaVerdict", tag = "3")]
+    pub verdict: i32,
+    /// Its live keys at the version.
+    #[prost(uint64, tag = "4")]
+    pub keys: u64,
+    /// In how many of the 256 slices of the keys it differs from the largest set of equal replicas.
+    #[prost(uint32, tag = "5")]
+    pub slices_differing: u32,
+    /// Why it was not compared; otherwise empty.
+    #[prost(string, tag = "6")]
+    pub message: ::prost::alloc::string::String,
+}
+/// See AdminService.RebuildReplica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RebuildReplicaRequest {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The replica's node.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The replica that must be on that node; 0 for any. With it, a retry never marks the replacement.
+    #[prost(uint64, tag = "3")]
+    pub replica: u64,
+    /// Only checks the request.
+    #[prost(bool, tag = "4")]
+    pub validate_only: bool,
+}
+/// See AdminService.RebuildReplica.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RebuildReplicaResponse {
+    /// The replica that is replaced.
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    /// Approximate bytes of its state.
+    #[prost(uint64, tag = "2")]
+    pub state_bytes: u64,
+    /// The nodes of the other working voters.
+    #[prost(uint64, repeated, tag = "3")]
+    pub remaining_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// The replica's latest verdict.
+    #[prost(enumeration = "ReplicaVerdict", tag = "4")]
+    pub verdict: i32,
 }
 /// A member of a group, as the group's leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4332,6 +4437,43 @@ pub struct FinalizeUpgradeResponse {
     #[prost(uint32, tag = "1")]
     pub active_version: u32,
 }
+/// What a comparison says about a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReplicaVerdict {
+    /// It was not compared.
+    Unspecified = 0,
+    /// It has the same keys, values, versions and expiry times as the largest set of replicas.
+    Equal = 1,
+    /// It differs from two or more replicas that agree. It gives up leading, and uploads no backups.
+    Differs = 2,
+    /// The replicas differ, and too few agree to tell which one is wrong.
+    Disputed = 3,
+}
+impl ReplicaVerdict {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPLICA_VERDICT_UNSPECIFIED",
+            Self::Equal => "REPLICA_VERDICT_EQUAL",
+            Self::Differs => "REPLICA_VERDICT_DIFFERS",
+            Self::Disputed => "REPLICA_VERDICT_DISPUTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPLICA_VERDICT_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPLICA_VERDICT_EQUAL" => Some(Self::Equal),
+            "REPLICA_VERDICT_DIFFERS" => Some(Self::Differs),
+            "REPLICA_VERDICT_DISPUTED" => Some(Self::Disputed),
+            _ => None,
+        }
+    }
+}
 /// Purpose of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4879,6 +5021,58 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AdminService", "CompactShard"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks for a comparison of a shard's replicas, and returns at once. Repeat the call with the
+        /// response's sequence until it has the result. Needs OPERATE.
+        pub async fn compare_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompareReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/CompareReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "CompareReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Marks a replica as damaged, so that the controller replaces it. Fails with CONFLICT unless the
+        /// other working voters are a majority. Needs OPERATE, or MONITOR to validate.
+        pub async fn rebuild_replica(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RebuildReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RebuildReplicaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/RebuildReplica",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "RebuildReplica"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sets the number of read replicas per shard in a zone. Returns once the setting is recorded;
         /// replicas are created and removed afterwards.
         pub async fn set_read_replicas(
@@ -5304,6 +5498,24 @@ pub mod admin_service_server {
             tonic::Response<super::CompactShardResponse>,
             tonic::Status,
         >;
+        /// Asks for a comparison of a shard's replicas, and returns at once. Repeat the call with the
+        /// response's sequence until it has the result. Needs OPERATE.
+        async fn compare_replicas(
+            &self,
+            request: tonic::Request<super::CompareReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareReplicasResponse>,
+            tonic::Status,
+        >;
+        /// Marks a replica as damaged, so that the controller replaces it. Fails with CONFLICT unless the
+        /// other working voters are a majority. Needs OPERATE, or MONITOR to validate.
+        async fn rebuild_replica(
+            &self,
+            request: tonic::Request<super::RebuildReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RebuildReplicaResponse>,
+            tonic::Status,
+        >;
         /// Sets the number of read replicas per shard in a zone. Returns once the setting is recorded;
         /// replicas are created and removed afterwards.
         async fn set_read_replicas(
@@ -5666,6 +5878,96 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompactShardSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/CompareReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompareReplicasSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::CompareReplicasRequest>
+                    for CompareReplicasSvc<T> {
+                        type Response = super::CompareReplicasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompareReplicasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::compare_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompareReplicasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/RebuildReplica" => {
+                    #[allow(non_camel_case_types)]
+                    struct RebuildReplicaSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::RebuildReplicaRequest>
+                    for RebuildReplicaSvc<T> {
+                        type Response = super::RebuildReplicaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RebuildReplicaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::rebuild_replica(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RebuildReplicaSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7655,6 +7957,30 @@ pub struct BackupSettings {
     /// Names of the keyspaces to leave out.
     #[prost(string, repeated, tag = "6")]
     pub without: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the cluster also writes deltas, so that every moment after a base can be restored.
+    /// Needs active version 4.
+    #[prost(bool, tag = "7")]
+    pub continuous: bool,
+}
+/// How far the deltas of a continuous backup reach.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeltaStatus {
+    /// The version up to which deltas are in the bucket; 0 before the first.
+    #[prost(uint64, tag = "1")]
+    pub cursor: u64,
+    /// The newest time at which all keyspaces with a change log can be restored, in milliseconds since
+    /// 1970; 0 if there is none. It stands still during a gap.
+    #[prost(uint64, tag = "2")]
+    pub restorable_ms: u64,
+    /// Names of the keyspaces without a change log, which are only in bases.
+    #[prost(string, repeated, tag = "3")]
+    pub unlogged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the keyspaces whose changes have a gap, which lasts until the next base is complete.
+    #[prost(string, repeated, tag = "4")]
+    pub gaps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why the latest delta failed; empty if it did not.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
 }
 /// A recorded backup.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7689,6 +8015,9 @@ pub struct Backup {
     /// The time after which the backup is late, unless another base completes; 0 without a schedule.
     #[prost(uint64, tag = "10")]
     pub late_after_ms: u64,
+    /// Its deltas; absent unless it is continuous.
+    #[prost(message, optional, tag = "11")]
+    pub deltas: ::core::option::Option<DeltaStatus>,
 }
 /// See BackupService.CreateBackup.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7699,6 +8028,10 @@ pub struct CreateBackupRequest {
     /// Random, and the same on every retry, so that a request starts at most one base. 0 means none.
     #[prost(uint64, tag = "2")]
     pub request: u64,
+    /// Whether `settings.continuous` may end the deltas of an existing backup. Otherwise they go on,
+    /// so that a client that does not know the setting keeps it.
+    #[prost(bool, tag = "3")]
+    pub sets_continuous: bool,
 }
 /// See BackupService.CreateBackup.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9381,6 +9714,613 @@ pub mod diagnosis_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "coracle.v1.DiagnosisService";
     impl<T> tonic::server::NamedService for DiagnosisServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// See RecoveryService.SurveyNode.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SurveyNodeRequest {
+    /// The lost nodes, for SurveyedReplica.keeps_majority.
+    #[prost(uint64, repeated, tag = "1")]
+    pub lost: ::prost::alloc::vec::Vec<u64>,
+}
+/// See RecoveryService.SurveyNode.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SurveyNodeResponse {
+    /// This node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its cached shard map.
+    #[prost(message, optional, tag = "2")]
+    pub map: ::core::option::Option<ShardMap>,
+    /// Its copy of the access policy.
+    #[prost(message, optional, tag = "3")]
+    pub policy: ::core::option::Option<Policy>,
+    /// Its cluster time in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub time_ms: u64,
+    /// The nodes that it has heard in the last 5 s.
+    #[prost(uint64, repeated, tag = "5")]
+    pub hears: ::prost::alloc::vec::Vec<u64>,
+    /// Its running replicas. Those that are damaged or rolled back are left out, and cannot be
+    /// survivors. So are those that an unfinished plan has stopped.
+    #[prost(message, repeated, tag = "6")]
+    pub replicas: ::prost::alloc::vec::Vec<SurveyedReplica>,
+    /// The plan that it has stored and not finished, if any.
+    #[prost(message, optional, tag = "7")]
+    pub unfinished: ::core::option::Option<RecoveryPlan>,
+}
+/// One running replica.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SurveyedReplica {
+    /// Its shard; 0 is the meta group.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Its id.
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+    /// The term of the last entry in its log.
+    #[prost(uint64, tag = "3")]
+    pub last_term: u64,
+    /// The index of that entry.
+    #[prost(uint64, tag = "4")]
+    pub last_index: u64,
+    /// Its group clock in milliseconds: about the time of the last write that it has applied.
+    #[prost(uint64, tag = "5")]
+    pub clock_ms: u64,
+    /// The nodes of the voters, by the last membership in its log.
+    #[prost(uint64, repeated, tag = "6")]
+    pub voter_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the voters that are not on lost nodes are a majority; in a joint configuration, of both
+    /// sets. Trust the replica with the highest last_term and last_index.
+    #[prost(bool, tag = "7")]
+    pub keeps_majority: bool,
+    /// Whether it takes part in an unfinished split or merge. RECOVERY_PHASE_CHECK then refuses.
+    #[prost(bool, tag = "8")]
+    pub reshaping: bool,
+}
+/// What a recovery does. The nodes derive the new shard and replica ids from it, so all of them must
+/// get the same plan.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoveryPlan {
+    /// A random number other than 0.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The lost nodes. They become gone, and the remaining nodes refuse them for good.
+    #[prost(uint64, repeated, tag = "2")]
+    pub lost: ::prost::alloc::vec::Vec<u64>,
+    /// The surveyed map with the highest epoch.
+    #[prost(message, optional, tag = "3")]
+    pub map: ::core::option::Option<ShardMap>,
+    /// The surveyed policy with the highest revision.
+    #[prost(message, optional, tag = "4")]
+    pub policy: ::core::option::Option<Policy>,
+    /// The highest surveyed time_ms. The recovered shards refuse request ids from before it. If any
+    /// data shard is recovered, reads and watches of earlier versions get VERSION_GONE.
+    #[prost(uint64, tag = "5")]
+    pub time_ms: u64,
+    /// One for each shard of the map that has no majority, the meta group included.
+    #[prost(message, repeated, tag = "6")]
+    pub survivors: ::prost::alloc::vec::Vec<Survivor>,
+}
+/// The replica from which a group is rebuilt: that with the highest last_term, then last_index. A
+/// data shard gets a new id; the meta group keeps 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Survivor {
+    /// The shard in RecoveryPlan.map.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The replica's node.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The replica.
+    #[prost(uint64, tag = "3")]
+    pub replica: u64,
+}
+/// See RecoveryService.AdvanceRecovery.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AdvanceRecoveryRequest {
+    /// The plan.
+    #[prost(message, optional, tag = "1")]
+    pub plan: ::core::option::Option<RecoveryPlan>,
+    /// The phase.
+    #[prost(enumeration = "RecoveryPhase", tag = "2")]
+    pub phase: i32,
+}
+/// See RecoveryService.AdvanceRecovery. It comes within about 3 s.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceRecoveryResponse {
+    /// Whether this node has completed the phase.
+    #[prost(bool, tag = "1")]
+    pub done: bool,
+    /// Otherwise, what it waits for.
+    #[prost(string, tag = "2")]
+    pub waits_for: ::prost::alloc::string::String,
+}
+/// The file RECOVERY in a node's data directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoredRecovery {
+    /// The last plan; only its id once it is finished.
+    #[prost(message, optional, tag = "1")]
+    pub plan: ::core::option::Option<RecoveryPlan>,
+    /// Whether this node has finished it.
+    #[prost(bool, tag = "2")]
+    pub finished: bool,
+    /// The lost nodes of all plans so far.
+    #[prost(uint64, repeated, tag = "3")]
+    pub shut_out: ::prost::alloc::vec::Vec<u64>,
+    /// The replicas that must not run again, until the plan is finished.
+    #[prost(message, repeated, tag = "4")]
+    pub stopped: ::prost::alloc::vec::Vec<StoppedReplica>,
+}
+/// See StoredRecovery.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoppedReplica {
+    /// Its shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Its id.
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+}
+/// The phases of a recovery, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RecoveryPhase {
+    /// Unspecified.
+    Unspecified = 0,
+    /// Changes nothing, and refuses a plan that this node could not carry out safely.
+    Check = 1,
+    /// Stores the plan, shuts out the lost nodes, stops the replicas of the planned shards, and waits
+    /// for one lease. From here on, the recovery only rolls forward.
+    ShutOut = 2,
+    /// Applies each local survivor's whole log to a copy of its store, and starts that copy as a group
+    /// with one voter.
+    Form = 3,
+    /// The meta group's leader records the new map. A node is done once it has that map.
+    Record = 4,
+    /// Destroys the stopped replicas, and marks the plan as finished.
+    Finish = 5,
+}
+impl RecoveryPhase {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RECOVERY_PHASE_UNSPECIFIED",
+            Self::Check => "RECOVERY_PHASE_CHECK",
+            Self::ShutOut => "RECOVERY_PHASE_SHUT_OUT",
+            Self::Form => "RECOVERY_PHASE_FORM",
+            Self::Record => "RECOVERY_PHASE_RECORD",
+            Self::Finish => "RECOVERY_PHASE_FINISH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RECOVERY_PHASE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RECOVERY_PHASE_CHECK" => Some(Self::Check),
+            "RECOVERY_PHASE_SHUT_OUT" => Some(Self::ShutOut),
+            "RECOVERY_PHASE_FORM" => Some(Self::Form),
+            "RECOVERY_PHASE_RECORD" => Some(Self::Record),
+            "RECOVERY_PHASE_FINISH" => Some(Self::Finish),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod recovery_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Rebuilds the groups that have lost their majority for good, each from one surviving replica.
+    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum.
+    ///
+    /// A recovery takes these steps:
+    ///
+    /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
+    ///   nor decommissioned. Give up if one is silent, or hears a lost node.
+    /// 1. If any node reports an unfinished plan, take that plan unchanged. Otherwise make one.
+    /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
+    ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
+    ///   previous one. Every round of a phase must call all nodes that are not done, because one may
+    ///   wait for another.
+    ///
+    /// Every phase is idempotent, so an interrupted recovery starts again at step 1. CONFLICT and
+    /// INVALID_ARGUMENT are refusals, whose message is meant for the operator. Ordinary repair then adds
+    /// voters.
+    #[derive(Debug, Clone)]
+    pub struct RecoveryServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl RecoveryServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> RecoveryServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RecoveryServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RecoveryServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Describes this node's replicas and contacts. Changes nothing.
+        pub async fn survey_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SurveyNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SurveyNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.RecoveryService/SurveyNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.RecoveryService", "SurveyNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Performs this node's part of one phase. It continues if the caller gives up.
+        pub async fn advance_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdvanceRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceRecoveryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.RecoveryService/AdvanceRecovery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("coracle.v1.RecoveryService", "AdvanceRecovery"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod recovery_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RecoveryServiceServer.
+    #[async_trait]
+    pub trait RecoveryService: std::marker::Send + std::marker::Sync + 'static {
+        /// Describes this node's replicas and contacts. Changes nothing.
+        async fn survey_node(
+            &self,
+            request: tonic::Request<super::SurveyNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SurveyNodeResponse>,
+            tonic::Status,
+        >;
+        /// Performs this node's part of one phase. It continues if the caller gives up.
+        async fn advance_recovery(
+            &self,
+            request: tonic::Request<super::AdvanceRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceRecoveryResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Rebuilds the groups that have lost their majority for good, each from one surviving replica.
+    /// Every call concerns only the node that receives it. It needs ADMIN, and no quorum.
+    ///
+    /// A recovery takes these steps:
+    ///
+    /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
+    ///   nor decommissioned. Give up if one is silent, or hears a lost node.
+    /// 1. If any node reports an unfinished plan, take that plan unchanged. Otherwise make one.
+    /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
+    ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
+    ///   previous one. Every round of a phase must call all nodes that are not done, because one may
+    ///   wait for another.
+    ///
+    /// Every phase is idempotent, so an interrupted recovery starts again at step 1. CONFLICT and
+    /// INVALID_ARGUMENT are refusals, whose message is meant for the operator. Ordinary repair then adds
+    /// voters.
+    #[derive(Debug)]
+    pub struct RecoveryServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RecoveryServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RecoveryServiceServer<T>
+    where
+        T: RecoveryService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.RecoveryService/SurveyNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct SurveyNodeSvc<T: RecoveryService>(pub Arc<T>);
+                    impl<
+                        T: RecoveryService,
+                    > tonic::server::UnaryService<super::SurveyNodeRequest>
+                    for SurveyNodeSvc<T> {
+                        type Response = super::SurveyNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SurveyNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RecoveryService>::survey_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SurveyNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.RecoveryService/AdvanceRecovery" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdvanceRecoverySvc<T: RecoveryService>(pub Arc<T>);
+                    impl<
+                        T: RecoveryService,
+                    > tonic::server::UnaryService<super::AdvanceRecoveryRequest>
+                    for AdvanceRecoverySvc<T> {
+                        type Response = super::AdvanceRecoveryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdvanceRecoveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RecoveryService>::advance_recovery(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdvanceRecoverySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RecoveryServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.RecoveryService";
+    impl<T> tonic::server::NamedService for RecoveryServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -11,13 +11,14 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
 /// The gRPC services, which reflection exposes.
-const PUBLIC: [&str; 6] = [
+const PUBLIC: [&str; 7] = [
     "coracle/v1/kv.proto",
     "coracle/v1/cluster.proto",
     "coracle/v1/admin.proto",
     "coracle/v1/access.proto",
     "coracle/v1/backup.proto",
     "coracle/v1/diagnosis.proto",
+    "coracle/v1/recovery.proto",
 ];
 /// The node-to-node protocol.
 const PEER: &str = "coracle/peer/v1/peer.proto";

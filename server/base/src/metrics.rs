@@ -292,6 +292,9 @@ metrics! {
     "Backups" {
         backup_base: Family<Gauge, 1>, "coracle_backup_base_timestamp_seconds", ["backup"],
             "Time of the data in the latest complete base, or 0; only on the controller";
+        backup_restorable: Family<Gauge, 1>, "coracle_backup_restorable_timestamp_seconds",
+            ["backup"],
+            "Newest time that a continuous backup can restore, or 0; only on the controller";
         backup_verified: Family<Gauge, 1>, "coracle_backup_verified_timestamp_seconds", ["backup"],
             "When `coracle backup verify` last passed, or 0; only on the controller";
         backup_created: Family<Gauge, 1>, "coracle_backup_created_timestamp_seconds", ["backup"],

@@ -39,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::AccessControl;
 use super::backup::BackupControl;
+use super::compare::Comparisons;
 use super::failpoints::Failpoints;
 use super::interfaces::{DataPlane, IdentityStore, PeerCommands};
 use super::node_backup::Uploader;
@@ -83,6 +84,7 @@ pub struct Controller {
     pub backup: BackupControl,
     pub(super) restore: RestoreControl,
     pub(super) publisher: Arc<Publisher>,
+    pub(super) comparisons: Comparisons,
     pub(super) reporter: Arc<Reporter>,
     pub(super) commands: Arc<dyn PeerCommands>,
     pub(super) identity_store: Arc<dyn IdentityStore>,
@@ -109,6 +111,7 @@ impl Controller {
             restore: RestoreControl::new(&parts, publisher.clone(), observed.clone()),
             failpoints: Failpoints::new(parts.hold_steps, parts.exec.clone()),
             rounds: parts.metrics.rounds.clone(),
+            comparisons: Comparisons::new(parts.uploader.hasher()),
             host: parts.host,
             records: parts.records,
             map: parts.map,
@@ -174,6 +177,7 @@ impl Controller {
             Kind::Elastic(request) => return self.handle_admin(request).await,
             Kind::Probe(probe) => return self.handle_probe(probe),
             Kind::Reshape(request) => return self.handle_reshape(request).await,
+            Kind::Compare(command) => return Box::pin(self.handle_compare(command)).await,
             Kind::AccessUpdate(update) => {
                 self.access.handle_access_update(update).await.map(|it| it.encode_to_vec().into())
             }

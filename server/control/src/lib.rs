@@ -12,12 +12,15 @@
 //! keyspaces while a client fills them. `access` distributes the policy. Each of the three has a
 //! struct of its own, which the controller owns and calls, and which never calls back.
 //!
+//! `compare` checks that the replicas of each shard hold the same keys.
+//!
 //! Each step is recorded first or idempotent, so the next controller can resume the work.
 
 pub mod node_backup;
 mod failpoints;
 pub mod records;
 mod access_records;
+pub mod recovery;
 mod interfaces;
 mod reply;
 mod nodes;
@@ -29,6 +32,7 @@ mod access;
 mod restore;
 mod backup;
 mod controller;
+mod compare;
 mod bootstrap;
 mod commands;
 mod api;
@@ -37,7 +41,7 @@ mod reconcile;
 mod reshape_tests;
 
 pub use access::AccessControl;
-pub use backup::BackupControl;
+pub use backup::{BackupControl, ChangeFeed, FeedPlace, KeyspaceArc};
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt, store_new_plan};
 pub use controller::Controller;
 pub use failpoints::{Failpoint, Failpoints};

@@ -12,9 +12,11 @@ mod env;
 mod directory;
 mod upload;
 mod transfer;
+mod hasher;
 mod lifecycle;
 mod uploader;
 
 pub use env::UploaderParts;
+pub(crate) use hasher::Hasher;
 pub use keys::load_keys;
 pub use uploader::Uploader;

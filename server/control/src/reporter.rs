@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Shard};
 use coracle_proto::{peer, v1};
-use coracle_raft::group::Group;
+use coracle_raft::group::{Agreement, Group};
 use coracle_raft::host::{Host, ReplicaCondition};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::Role;
@@ -103,6 +103,7 @@ impl Reporter {
             epoch: descriptor.map_or(0, |descriptor| descriptor.epoch),
             state_bytes: group.state_bytes(),
             joint: status.joint,
+            differs: group.agreement() == Agreement::Differs,
             members: if members { member_statuses(group) } else { Vec::new() },
             reads_per_second: rates.reads,
             writes_per_second: rates.writes,

@@ -74,6 +74,8 @@ problems! {
         "A node has replicas that cannot apply their committed entries."
     ReplicaDamaged "replica_damaged" Warning 1
         "A node has replicas with damaged files."
+    ReplicasDiffer "replicas_differ" Critical 1
+        "A node has replicas whose keys differ from those of the shard's other replicas."
     DiskFull "disk_full" Critical 1
         "A node has less free disk space than its reserve."
     DiskSlow "disk_slow" Critical 5
@@ -128,6 +130,10 @@ problems! {
         "A scheduled backup has passed no verification for two weeks."
     BackupPartial "backup_partial" Warning 5
         "The latest base of a scheduled backup lacks a keyspace whose restore was unfinished."
+    BackupBehind "backup_behind" Warning 1
+        "The deltas of a continuous backup lack more than the last minute."
+    BackupGap "backup_gap" Warning 5
+        "A continuous backup lacks changes of a keyspace until its next base is complete."
     RestorePaused "restore_paused" Warning 10
         "A restore is unfinished, and no client runs it."
     SubscriptionLate "subscription_late" Warning 5

@@ -50,6 +50,11 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
             "test the disk and memory of n{node}, unless it runs on an old copy of its data; the \
              controller rebuilds each replica whose shard has a quorum. See coracle operation ls"
         ),
+        // A rebuild destroys the evidence, so it is no command.
+        Problem::ReplicasDiffer => format!(
+            "save coracle support and test the disk and memory of n{node}; coracle replica compare \
+             then names the replica to rebuild"
+        ),
         Problem::ReplicaStalled => format!(
             "check the disk that holds the shards of n{node}, and its log; restart n{node} if the \
              disk works"

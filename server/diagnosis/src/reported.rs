@@ -31,6 +31,8 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     | Problem::BackupLate
                     | Problem::BackupUnverified
                     | Problem::BackupPartial
+                    | Problem::BackupBehind
+                    | Problem::BackupGap
                     | Problem::RestorePaused
                     | Problem::SubscriptionLate
                     | Problem::SubscriptionGap
@@ -79,6 +81,12 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         Problem::BackupPartial => draft.advice(format!(
             "finish the restore, or delete or open its keyspaces; then run {next}"
         )),
+        Problem::BackupBehind => {
+            draft.advice("remove the cause that coracle backup status shows; the deltas catch up")
+        }
+        Problem::BackupGap => {
+            draft.advice("wait for the next base, whose progress coracle backup status shows")
+        }
         // Only the operator knows whether the restore is still wanted.
         Problem::RestorePaused => {
             draft.advice(format!("run the same coracle restore again, or give it up: {next}"))

@@ -30,6 +30,7 @@ use coracle_storage_env::fs::Fs;
 
 use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
 use super::catch_up::CatchUp;
+use super::change_feed;
 use super::context::{NodeContext, NodeParts};
 use super::data_dir::NodeIdentity;
 use super::data_plane::LocalDataPlane;
@@ -126,6 +127,8 @@ impl Member {
         let catch_up = spawn_catch_up(ctx, &host, &router);
         let feed_peers = FeedPeers::new(router.clone(), parts.config.test.change_log);
         let snapshots = Snapshots::new(feed_peers.clone(), parts.exec.clone());
+        let retention = spawn_feed_loops(ctx, &feed_peers);
+        change_feed::connect(&controller, &feed_peers, &retention);
         Ok(Arc::new(Self {
             identity,
             host,
@@ -133,7 +136,7 @@ impl Member {
             controller,
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
-            retention: spawn_feed_loops(ctx, &feed_peers),
+            retention,
             queues: Queues::start(feed_peers.clone(), &*parts.exec, ctx.stop.clone()),
             feed_peers,
             snapshots,
@@ -175,6 +178,8 @@ fn spawn_loops(ctx: &Arc<NodeContext>, controller: &Arc<Controller>, router: &Ar
     parts.exec.spawn("deleted keyspaces", Box::pin(cleanup));
     let (control, stop) = (controller.clone(), ctx.stop.clone());
     parts.exec.spawn("replicas", Box::pin(async move { control.run_control_loops(stop).await }));
+    let (comparer, stop) = (controller.clone(), ctx.stop.clone());
+    parts.exec.spawn("compare", Box::pin(async move { comparer.run_comparisons(stop).await }));
     let (rollback, stop) = (ctx.gossip.rollback().clone(), ctx.stop.clone());
     parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
     let shed = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());

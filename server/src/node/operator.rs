@@ -137,6 +137,8 @@ impl Operator for NodeContext {
                 let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
                 let own = own.chain(self.distance_warning());
+                let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
+                let own = own.chain(differences);
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },

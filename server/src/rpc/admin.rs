@@ -101,6 +101,24 @@ impl AdminService for Admin {
         administer(&request, Role::Operate, self.run_compact_shard(request.get_ref())).await
     }
 
+    async fn compare_replicas(
+        &self,
+        request: Request<v1::CompareReplicasRequest>,
+    ) -> Result<Response<v1::CompareReplicasResponse>, Status> {
+        let (args, deadline) = (*request.get_ref(), Instant::now() + CONTROLLER_TIMEOUT);
+        let act = async { self.0.controller()?.compare_replicas(args, deadline).await };
+        administer(&request, Role::Operate, act).await
+    }
+
+    async fn rebuild_replica(
+        &self,
+        request: Request<v1::RebuildReplicaRequest>,
+    ) -> Result<Response<v1::RebuildReplicaResponse>, Status> {
+        let (args, deadline) = (*request.get_ref(), Instant::now() + CONTROLLER_TIMEOUT);
+        let act = async { self.0.controller()?.rebuild_replica(args, deadline).await };
+        administer(&request, role_for(args.validate_only), act).await
+    }
+
     async fn set_read_replicas(
         &self,
         request: Request<v1::SetReadReplicasRequest>,

@@ -15,6 +15,7 @@ mod node_diagnosis;
 mod node_auto_init;
 mod node_lifecycle;
 mod node_pods;
+mod node_recovery;
 mod node_releases;
 mod node_starts;
 mod node_upgrade;

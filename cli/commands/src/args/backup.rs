@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use coracle_proto::units::parse_duration;
 
 use super::files::RecordFormat;
-use super::source::{LocationArgs, SourceArgs};
+use super::source::{BackupChanges, LocationArgs, SourceArgs};
 use super::values::Encoding;
 
 /// See [`Command::Backup`](super::Command::Backup).
@@ -54,6 +54,12 @@ pub enum Backup {
     /// List the bases in a bucket, and the moments that can be restored; needs no cluster
     #[command(after_help = "Example:\n  coracle backup ls s3://bucket/prod/main")]
     Ls(LocationArgs),
+    /// List the changes in a continuous backup, to find the moment to restore; needs no cluster
+    #[command(after_help = "Examples:\n  \
+        coracle backup changes s3://bucket/prod/main -k users --key order/17\n  \
+        coracle backup changes /mnt/backups/main -k users --prefix order/ --after '2h ago'\n\n\
+        Each line has the --at with which a restore gives the state just before that change.")]
+    Changes(BackupChanges),
     /// Show what a base holds and how to restore it; needs no cluster
     #[command(after_help = "Examples:\n  \
         coracle backup show s3://bucket/prod/main\n  \
@@ -71,10 +77,10 @@ pub enum Backup {
         #[command(flatten)]
         source: SourceArgs,
         /// Check all complete bases
-        #[arg(long, conflicts_with_all = ["at_ms", "base"])]
+        #[arg(long, conflicts_with_all = ["at", "base"])]
         all: bool,
     },
-    /// Export a keyspace of a base to a file for coracle import; needs no cluster
+    /// Export a keyspace of a backup to a file for coracle import; needs no cluster
     #[command(after_help = "Examples:\n  \
         coracle backup export s3://bucket/prod/main -k users users.ndjson\n  \
         coracle backup export /mnt/backups/main -k users --prefix user/42/ --at 2026-12-24\n\n\

@@ -241,6 +241,32 @@ pub enum Replica {
         #[arg(value_parser = parse_shard)]
         shard: Option<ShardId>,
     },
+    /// Check that the replicas of each shard hold the same keys, as the cluster does every week;
+    /// exits with code 4 unless all were compared and are equal
+    #[command(after_help = "Examples:\n  coracle replica compare\n  coracle replica compare 7")]
+    Compare {
+        /// Only compare the replicas of this shard
+        #[arg(value_parser = parse_shard)]
+        shard: Option<ShardId>,
+    },
+    /// Replace a replica by a copy of its leader's; shows the plan and asks first
+    #[command(after_help = "Examples:\n  \
+        coracle replica rebuild 7 n3 --dry-run\n  \
+        coracle replica rebuild 7 n3")]
+    Rebuild {
+        /// The replica's shard
+        #[arg(value_parser = parse_shard)]
+        shard: ShardId,
+        /// The replica's node, such as n3
+        #[arg(value_parser = parse_node)]
+        node: NodeId,
+        /// Only show the plan
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(long, conflicts_with = "dry_run")]
+        yes: bool,
+    },
     /// Set the number of read replicas per shard, which serve reads but never vote; without
     /// --learners, show the current setting
     #[command(after_help = "Examples:\n  \

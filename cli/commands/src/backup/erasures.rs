@@ -46,11 +46,11 @@ pub(crate) struct Known {
 pub(crate) struct Erasures {
     /// The base's cluster.
     cluster_id: String,
-    /// When the base's version was fixed.
-    taken_at_ms: u64,
+    /// When the version of the base, or of the moment after it, was fixed.
+    pub(super) taken_at_ms: u64,
     known: BTreeSet<Known>,
     /// Why newer manifests could not be read.
-    unread: Vec<Error>,
+    pub(super) unread: Vec<Error>,
     /// The cluster and the encoded access policy of each newer manifest that was read. Like an
     /// erasure, a revocation holds for older bases too.
     pub(crate) newer_policies: Vec<(String, Bytes)>,
@@ -110,7 +110,7 @@ impl Erasures {
         self.known.extend(known);
     }
 
-    fn add_manifest(&mut self, manifest: &Manifest) {
+    pub(super) fn add_manifest(&mut self, manifest: &Manifest) {
         self.add(manifest.erasures.iter().filter_map(|erasure| {
             let keyspace = erasure.keyspace.as_ref()?;
             Some(Known {
@@ -137,7 +137,7 @@ impl Erasures {
     /// Returns one line for each manifest whose erasures may be missing.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let line = |error: &Error| {
-            format!("warning: {error}; an erasure that only this manifest lists is not repeated")
+            format!("warning: {error}; an erasure that only this object lists is not repeated")
         };
         self.unread.iter().map(line).collect()
     }

@@ -17,6 +17,14 @@ fn commands_in_the_backup_manual_parse() {
     assert!(problems.len() == 1 && problems[0].contains("--gone"), "{problems:?}");
 }
 
+#[test]
+fn commands_for_disasters_parse() {
+    let page = fs::read_to_string(root().join("docs/disaster.md")).unwrap();
+    let lines: Vec<&str> = page.lines().map(str::trim_start).collect();
+    let problems = invalid_commands(&lines.join("\n"));
+    assert!(problems.is_empty(), "a documented command must parse\n\n{}", problems.join("\n"));
+}
+
 /// Parses each line that begins with the program's name. Quotes are not supported.
 fn invalid_commands(text: &str) -> Vec<String> {
     let check = |line: &str| {

@@ -14,6 +14,7 @@ mod kv_commands;
 mod fd_limit;
 mod join;
 mod kill_all;
+mod lock;
 mod log_reader;
 mod moves;
 mod python;

@@ -48,6 +48,7 @@ fn touch(metrics: &Metrics) {
         &metrics.queue_tasks,
         &metrics.queue_dead_tasks,
         &metrics.backup_base,
+        &metrics.backup_restorable,
         &metrics.backup_verified,
         &metrics.backup_created,
         &metrics.backup_interval,

@@ -120,11 +120,12 @@ fn is_mutation(kind: &Kind) -> bool {
         Kind::Elastic(admin) => {
             !matches!(admin.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
         }
+        Kind::Compare(call) => matches!(call.kind, Some(peer::compare::Kind::Rebuild(_))),
         Kind::AccessCall(call) => {
             matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))
         }
         Kind::BackupCall(call) => match &call.kind {
-            Some(BackupCall::List(_)) => false,
+            Some(BackupCall::List(_) | BackupCall::Cursor(_)) => false,
             Some(BackupCall::BeginRestore(body)) => {
                 !v1::BeginRestoreRequest::decode(body.clone()).is_ok_and(|it| it.validate_only)
             }

@@ -107,6 +107,7 @@ impl Controller {
             let now_ms = self.records.checked_now_ms();
             (keyspace.readable_from, keyspace.retries_from_ms) =
                 floors(map, ids.next_keyspace, fixed, now_ms);
+            keyspace.readable_from = fixed.unwrap_or(keyspace.readable_from);
             ids.next_keyspace += 1;
             map.keyspaces.push(keyspace.clone());
             created = Some(keyspace);
@@ -123,10 +124,12 @@ impl Controller {
 
     /// Fixes a version on all shards, if a keyspace may be about to get a deleted one's name.
     /// No version of that one is higher, and no later write or scan gets a lower one.
+    /// A continuous backup needs it too: its cursor may lie below the new keyspace's history.
     async fn fix_first_version(&self, name: &str) -> Option<u64> {
         let records = self.records.load().await.ok()?;
         let exists = records.map.keyspaces.iter().any(|keyspace| keyspace.name == name);
-        if exists || !has_deleted_any(&records.map, records.ids.next_keyspace) {
+        let may_reuse_name = has_deleted_any(&records.map, records.ids.next_keyspace);
+        if exists || !(may_reuse_name || self.backup.writes_deltas()) {
             return None;
         }
         let fixing = self.restore.started_data_plane().ok()?.fix_version(Vec::new(), 0);

@@ -205,7 +205,8 @@ impl BackupControl {
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
         let retention = Retention { keep_ms, keep_monthly };
         let since_ms = entry.complete.as_ref().map_or(0, |job| job.began_ms);
-        let used = RecordedRestores { records: self.records.clone(), since_ms };
+        let used =
+            RecordedRestores { records: self.records.clone(), bucket: bucket.clone(), since_ms };
         let pruning = prune(bucket, &keys, retention, Some(cluster_id), Some(&used), now_ms, false);
         let count = pruning.await.map_err(|error| error.to_string())?.len();
         if count > 0 {
@@ -254,6 +255,7 @@ impl BackupControl {
 /// The restores into this cluster that can continue, or that ended at or after `since_ms`.
 struct RecordedRestores {
     records: Arc<Records>,
+    bucket: Arc<dyn Bucket>,
     since_ms: u64,
 }
 
@@ -261,10 +263,19 @@ impl Restores for RecordedRestores {
     fn need(&self, version: u64) -> BoxFuture<'_, Result<bool, Error>> {
         Box::pin(async move {
             let used = self.records.bases_in_use(self.since_ms).await;
-            used.map(|used| used.contains(&version)).map_err(|error| Error::Unavailable {
+            let used = used.map_err(|error| Error::Unavailable {
                 object: "the record of restores".to_owned(),
                 why: error.to_string(),
-            })
+            })?;
+            let Some(next) = used.into_iter().filter(|it| *it >= version).min() else {
+                return Ok(false);
+            };
+            if next == version {
+                return Ok(true);
+            }
+            // The restore of a moment needs the last base before it.
+            let bases = catalog::list(&*self.bucket).await?;
+            Ok(!bases.iter().any(|it| it.complete && it.version > version && it.version <= next))
         })
     }
 }

@@ -135,7 +135,7 @@ pub(super) fn assign(
     }
 }
 
-/// Lists the running, undamaged voters by shard.
+/// Lists the running, undamaged voters by shard, without those that differ from the others.
 fn candidates(
     reports: &BTreeMap<u64, peer::NodeReport>,
     avoided: &[u64],
@@ -147,7 +147,8 @@ fn candidates(
         let handicaps = (avoided.contains(&node), is_full);
         let statuses = report.replicas.iter().cloned().flat_map(v1::GroupStatus::decode);
         for status in statuses {
-            if matches!(status.role.as_str(), "leader" | "follower" | "candidate") {
+            let runs = matches!(status.role.as_str(), "leader" | "follower" | "candidate");
+            if runs && !status.differs {
                 let of_shard = candidates.entry(status.shard).or_default();
                 of_shard.push(Candidate { node, handicaps, status });
             }

@@ -45,7 +45,7 @@ impl Controller {
             MemberChange::Voters => {
                 let nonzero = |id: u64| (id != 0).then_some(ReplicaId(id));
                 let (add, remove) = (nonzero(request.replica), nonzero(request.remove));
-                if add.is_none() && group.is_damaged() {
+                if add.is_none() && group.is_suspect() {
                     // A damaged leader could not send the replacement a snapshot.
                     return refused(format!("the leader of {shard} is itself damaged"));
                 }

@@ -85,8 +85,8 @@ async fn make_checkpoint(upload: &Upload) -> Result<(), String> {
         }
         tokio::time::sleep(REPLICA_POLL).await;
     };
-    if group.is_damaged() {
-        return Err("the replica's state is damaged".to_owned());
+    if group.is_suspect() {
+        return Err("the replica's state is damaged, or differs from the others".to_owned());
     }
     let _slot = env.checkpoint_slots.acquire().await;
     // Otherwise the next attempt's checkpoints would wait for those of an ended one.

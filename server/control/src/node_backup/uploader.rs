@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::directory::{Record, UploadDir};
 use super::env::{Env, UploaderParts};
+use super::hasher::Hasher;
 use super::lifecycle;
 use super::upload::{Upload, status_of};
 
@@ -170,6 +171,11 @@ impl Uploader {
     /// Returns the keys of `backup.keys`.
     pub fn keys(&self) -> Keys {
         self.env.parts.keys.clone()
+    }
+
+    /// Creates a hasher that shares the uploads' directory and limits.
+    pub(crate) fn hasher(&self) -> Hasher {
+        Hasher::new(self.env.clone())
     }
 
     /// Returns a new random salt.

@@ -112,6 +112,7 @@ async fn every_method_needs_its_role() {
     let mut cases = data_cases();
     cases.extend(admin_cases(cluster.ports[0].peer.to_string()));
     cases.extend(diagnosis_cases());
+    cases.extend(recovery_cases());
     cases.extend(access_cases());
     cases.extend(backup_cases(begin_restore(&node).await));
     cases.extend(keyspace_cases());
@@ -246,6 +247,7 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         case("SetBalancing", &balancing, OPERATE),
         case("TransferLeader", &transfer, OPERATE),
         case("CompactShard", &v1::CompactShardRequest { shard: UNKNOWN }, OPERATE),
+        case("CompareReplicas", &(), OPERATE),
         case("StartRebalance", &(), OPERATE),
         case("MoveReplica", &replica, OPERATE),
         case("SetNodeState", &state, OPERATE),
@@ -263,6 +265,9 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         cases.push(case("SetReadReplicas", &read, allowed));
         cases.push(case("SplitShard", &split, allowed));
         cases.push(case("MergeShards", &merge, allowed));
+        let rebuild =
+            v1::RebuildReplicaRequest { shard: UNKNOWN, validate_only, ..Default::default() };
+        cases.push(case("RebuildReplica", &rebuild, allowed));
     }
     in_service("AdminService", cases)
 }
@@ -276,6 +281,12 @@ fn diagnosis_cases() -> Vec<Case> {
         case("NodeSupport", &(), OPERATE),
     ];
     in_service("DiagnosisService", cases)
+}
+
+/// There is no plan, so that an allowed request changes nothing.
+fn recovery_cases() -> Vec<Case> {
+    let cases = vec![case("SurveyNode", &(), ADMIN), case("AdvanceRecovery", &(), ADMIN)];
+    in_service("RecoveryService", cases)
 }
 
 fn access_cases() -> Vec<Case> {

@@ -22,11 +22,13 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::ReplicaStalled, "./x jepsen slow provokes it, in the case hung-store"),
     (Problem::AddressUnreachable, "the tests of the transport provoke its evidence"),
     (Problem::RoundFailing, "a round fails by itself only through a defect"),
+    (Problem::ReplicasDiffer, "the simulation provokes it, by editing a store"),
     (Problem::ZoneToleranceLost, "it follows the remedy of the case disk-full"),
     (Problem::NodeUnused, "its only remedy is to stop the node"),
     (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
     (Problem::SettingsDiffer, "./x jepsen slow provokes it, in the case mixed-timeouts"),
     (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
+    (Problem::BackupGap, "the base that it starts ends it within seconds"),
 ];
 
 fn all() -> impl Iterator<Item = &'static Case> {

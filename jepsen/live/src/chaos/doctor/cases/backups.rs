@@ -46,6 +46,14 @@ pub(super) const CASES: &[Case] = &[
         steps: |drill| Box::pin(partial(drill)),
     },
     Case {
+        name: "backup-behind",
+        about: "the folder of a continuous backup becomes unusable, and five minutes pass",
+        layout: LAYOUT,
+        expected: Expected { related: &["backup_gap"], ..Expected::of(Problem::BackupBehind, "") },
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(behind(drill)),
+    },
+    Case {
         name: "restore-paused",
         about: "a restore is interrupted and forgotten",
         layout: LAYOUT,
@@ -78,6 +86,19 @@ async fn late(drill: &mut Drill) -> Result<(), String> {
     fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)?;
     // Skip the pause before the next attempt, which is five minutes at most.
     drill.testbed.extras.set_clocks(2 * HOUR_S + 6 * 60)
+}
+
+async fn behind(drill: &mut Drill) -> Result<(), String> {
+    schedule(drill, "1d --continuous").await?;
+    let bucket = drill.testbed.extras.bucket();
+    let aside = bucket.with_extension("aside");
+    let failed = |error: std::io::Error| format!("{}: {error}", bucket.display());
+    drill.begin().await?;
+    fs::rename(&bucket, &aside).and_then(|()| fs::write(&bucket, "")).map_err(failed)?;
+    drill.testbed.extras.set_clocks(5 * 60)?;
+    drill.observe().await?;
+    drill.follow_advice("remove the cause");
+    fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)
 }
 
 async fn unverified(drill: &mut Drill) -> Result<(), String> {

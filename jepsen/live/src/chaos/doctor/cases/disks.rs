@@ -79,7 +79,11 @@ pub(super) const CASES: &[Case] = &[
         name: "bit-flips",
         about: "bits flip in a table of a running replica",
         layout: Layout::of(3, Equipment::Plain),
-        expected: Expected { is_brief: true, ..Expected::of(Problem::ReplicaDamaged, "n3") },
+        expected: Expected {
+            is_brief: true,
+            related: &["replicas_differ"],
+            ..Expected::of(Problem::ReplicaDamaged, "n3")
+        },
         needs: Needs::Nothing,
         steps: |drill| Box::pin(bit_flips(drill)),
     },
