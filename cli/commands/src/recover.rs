@@ -57,6 +57,16 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
         output.note(phases::describe(phase));
         phases::complete(&admin, &survey, &plan, phase, output).await?;
     }
+    let further = choose::lost_since(&plan, &lost);
+    if !further.is_empty() {
+        let what = format!(
+            "the recovery from the loss of {} is finished, but it did not cover {}",
+            names(&plan.lost),
+            names(&further)
+        );
+        let next = format!("coracle recover --lost {} --dry-run", names(&lost));
+        return Err(Failure::new(Exit::Precondition, what).next(next));
+    }
     let view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
     output.item("Recovery", &view, || view.outcome())
 }

@@ -59,16 +59,16 @@ async fn applied(group: &Group) -> u64 {
     group.read_local(0, soon(), |view| view.position.index).await.expect("the replica runs")
 }
 
-struct Harness {
+pub(crate) struct Harness {
     net: Arc<Net>,
-    leader: Arc<Group>,
-    follower: Arc<Group>,
+    pub(crate) leader: Arc<Group>,
+    pub(crate) follower: Arc<Group>,
     sequence: u64,
 }
 
 impl Harness {
     /// Starts a group whose followers have just acknowledged a write.
-    async fn start() -> Harness {
+    pub(crate) async fn start() -> Harness {
         let (net, mut groups) = (Arc::<Net>::default(), Vec::new());
         for node in (1..=3).map(NodeId) {
             let transport = Arc::new(CountingTransport { from: node, net: net.clone() });
@@ -89,6 +89,10 @@ impl Harness {
         harness.put().await;
         harness.net.sent.lock().clear();
         harness
+    }
+
+    pub(crate) fn follower_host(&self) -> Arc<Host> {
+        self.net.hosts.lock()[&NodeId(self.follower.replica().0)].clone()
     }
 
     /// Writes, and pauses so that openraft issues the commit notice. Returns the entry's index.

@@ -14,7 +14,7 @@ use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::Transport;
 use coracle_raft::types::NodeId;
-use coracle_storage::log::Log;
+use coracle_storage::log::{Log, Recovery};
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
@@ -67,11 +67,24 @@ pub(crate) async fn start_replica(
     exec: impl Exec,
     transport: Arc<dyn Transport>,
 ) -> (Arc<Host>, Arc<Group>) {
+    let (host, recovery) = new_host(FaultyFs::new(node.0), exec, transport);
+    host.open_all(&recovery).await.expect("the host opens");
+    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
+    let group = host.create(ReplicaId(node.0), initial).await.expect("a new replica");
+    (host, group)
+}
+
+/// Opens the log on a disk, and returns a host that has not opened its replicas.
+pub(crate) fn new_host(
+    disk: FaultyFs,
+    exec: impl Exec,
+    transport: Arc<dyn Transport>,
+) -> (Arc<Host>, Recovery) {
     let exec: Arc<dyn Exec> = Arc::new(exec);
-    let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(node.0));
+    let fs: Arc<dyn Fs> = Arc::new(disk);
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (log, recovery) =
-        Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("a new log");
+        Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("the log opens");
     let host = Host::new(HostOptions {
         shards: PathBuf::from("/shards"),
         timing: Timing::default(),
@@ -86,10 +99,7 @@ pub(crate) async fn start_replica(
         stop: CancellationToken::new(),
         on_hang: Arc::new(|| panic!("the disk hangs")),
     });
-    host.open_all(&recovery).await.expect("the host opens");
-    let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };
-    let group = host.create(ReplicaId(node.0), initial).await.expect("a new replica");
-    (host, group)
+    (host, recovery)
 }
 
 /// Returns a put of an empty value. Puts with different sequence numbers may overlap.

@@ -112,7 +112,8 @@ impl Plan {
         self.groups.iter().find(|group| group.survivor.shard == shard)
     }
 
-    fn replaces(&self, shard: u64) -> bool {
+    /// Returns whether a shard of the plan's map is rebuilt.
+    pub fn replaces(&self, shard: u64) -> bool {
         self.replacement(shard).is_some()
     }
 

@@ -58,10 +58,13 @@ impl NodeRecovery {
         let stored = self.ctx.recovery.lock().clone();
         let is_stored = stored.plan.as_ref().is_some_and(|it| it.id == plan.proto.id);
         let is_recorded = self.ctx.map.epoch() >= plan.first_epoch();
+        let is_newcomer = plan.map.nodes.iter().all(|node| node.id != member.identity.node.0);
         let early = || refusal(&member, "has not completed the previous phase");
         match phase {
             RecoveryPhase::Unspecified => Err(invalid("the request names no phase")),
             _ if is_stored && stored.finished => Ok(None),
+            // Nodes can join once the map is recorded, and have no part in the rest.
+            _ if is_newcomer && is_recorded && !is_stored => Ok(None),
             RecoveryPhase::Check if is_stored => Ok(None),
             RecoveryPhase::Check => self.check(&member, plan).await.map(|()| None),
             RecoveryPhase::ShutOut => {
@@ -101,11 +104,16 @@ impl NodeRecovery {
         if let Some(node) = plan.proto.lost.iter().find(|it| **it == local || self.hears(**it)) {
             return refuse(format!("has contact with n{node}: stop that node, or do not name it"));
         }
+        // Other shards may have split since another node stored the plan, which cannot change.
+        let newer = self.ctx.map.current().map(|map| map.to_proto());
+        let newer = newer.filter(|map| map.epoch > plan.map.epoch);
         let groups = intact_groups(member);
         for group in &groups {
+            let is_kept = !plan.replaces(META_SHARD.0) && !plan.replaces(group.shard().0);
+            let map = newer.as_ref().filter(|_| is_kept).unwrap_or(&plan.map);
             let survey = member.host.survey(group).await;
             let survey = survey.map_err(|error| unreadable(member, group, &error))?;
-            if survey.reshaping || is_ahead_of_map(group, plan) {
+            if survey.reshaping || is_ahead_of_map(group, map) {
                 return refuse(format!(
                     "has a replica of shard {} in an unfinished split or merge, which a recovery \
                      cannot complete: wait if the shard has a majority; otherwise bring a lost \
@@ -303,12 +311,12 @@ fn intact_groups(member: &Member) -> Vec<Arc<Group>> {
     groups
 }
 
-/// Returns whether a replica has applied a split or merge that the plan's map lacks.
-fn is_ahead_of_map(group: &Group, plan: &Plan) -> bool {
+/// Returns whether a replica has applied a split or merge that the map lacks.
+fn is_ahead_of_map(group: &Group, map: &v1::ShardMap) -> bool {
     let Some(local) = group.descriptor() else { return false };
-    match plan.map.shards.iter().find(|shard| shard.id == local.shard) {
+    match map.shards.iter().find(|shard| shard.id == local.shard) {
         Some(shard) => local.epoch > shard.epoch && local.arc != descriptor_of(shard).arc,
-        None => local.shard >= plan.map.new_shards_from,
+        None => local.shard >= map.new_shards_from,
     }
 }
 

@@ -249,6 +249,8 @@ async fn last_of_three_nodes_recovers_across_restarts_and_gets_new_peers() {
         cluster.start(pod).await;
         cluster.await_voters(voters).await;
     }
+    // A command that was interrupted in the last phase now also calls the new nodes.
+    cluster.run(&plan, &PHASES).await;
     cluster.expect_keys("new").await;
     cluster.stop_all().await;
 }

@@ -19,12 +19,7 @@ pub(super) fn choose(
 ) -> Result<v1::RecoveryPlan, Failure> {
     let reports = || survey.nodes.values().map(|node| &node.report);
     if let Some(plan) = reports().find_map(|report| report.unfinished.as_ref()) {
-        if BTreeSet::from_iter(plan.lost.iter().copied()) == *lost {
-            return Ok(plan.clone());
-        }
-        let named = names(&plan.lost);
-        return Err(refusal(&format!("the recovery from the loss of {named} is unfinished"))
-            .next(format!("finish it first: coracle recover --lost {named}")));
+        return check_unfinished(survey, lost, plan).map(|()| plan.clone());
     }
     check_lost(survey, lost)?;
     let policies = reports().filter_map(|report| report.policy.as_ref());
@@ -43,8 +38,39 @@ pub(super) fn is_same_loss(left: &v1::RecoveryPlan, right: &v1::RecoveryPlan) ->
     left.survivors.iter().map(|it| it.shard).eq(right.survivors.iter().map(|it| it.shard))
 }
 
-/// Fails if a lost node is heard, or if the list lacks a gone node that still counts as a voter.
-fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
+/// Returns the nodes that were lost after the plan was stored.
+pub(super) fn lost_since(plan: &v1::RecoveryPlan, lost: &BTreeSet<u64>) -> BTreeSet<u64> {
+    lost.iter().copied().filter(|node| !plan.lost.contains(node)).collect()
+}
+
+/// Fails unless a stored plan can be finished. It can do without further nodes that are silent and
+/// hold no survivor.
+fn check_unfinished(
+    survey: &Survey,
+    lost: &BTreeSet<u64>,
+    plan: &v1::RecoveryPlan,
+) -> Result<(), Failure> {
+    let named = names(&plan.lost);
+    let unfinished = format!("the recovery from the loss of {named} is unfinished");
+    if plan.lost.iter().any(|node| !lost.contains(node)) {
+        let next = format!("finish it first: coracle recover --lost {named}");
+        return Err(refusal(&unfinished).next(next));
+    }
+    let further = lost_since(plan, lost);
+    let mut survivors = plan.survivors.iter();
+    if let Some(v1::Survivor { shard, node, .. }) = survivors.find(|it| further.contains(&it.node))
+    {
+        let why = format!("{unfinished}, and n{node} holds the survivor of shard {shard}");
+        return Err(refusal(&why).next(format!(
+            "bring n{node} back, and run coracle recover --lost {named}; otherwise restore a \
+             backup into a new cluster: see docs/disaster.md"
+        )));
+    }
+    check_silent(survey, &further)
+}
+
+/// Fails if a lost node is heard.
+fn check_silent(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     for (id, node) in &survey.nodes {
         if let Some(heard) = node.report.hears.iter().find(|heard| lost.contains(*heard)) {
             return Err(refusal(&format!("n{id} still hears n{heard}")).next(format!(
@@ -53,6 +79,12 @@ fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
             )));
         }
     }
+    Ok(())
+}
+
+/// Fails if a lost node is heard, or if the list lacks a gone node that still counts as a voter.
+fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
+    check_silent(survey, lost)?;
     let replicas = survey.map.shards.iter().flat_map(|shard| &shard.replicas);
     let voters = replicas.filter(|it| it.role() == v1::ReplicaRole::Voter).map(|it| it.node);
     let unnamed: BTreeSet<u64> =
@@ -64,8 +96,9 @@ fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     }
 }
 
-/// Takes each group's newest replica, whether it votes or not. Among equals it takes the node with
-/// the fewest survivors so far, because a survivor leads its group and sends all its new copies.
+/// Takes each group's newest replica, whether it votes or not. Among equals it avoids one that
+/// differs, and then takes the node with the fewest survivors so far, because a survivor leads its
+/// group and sends all its new copies.
 fn survivors(survey: &Survey) -> Result<Vec<v1::Survivor>, Failure> {
     let mut groups: BTreeMap<u64, Vec<(u64, &v1::SurveyedReplica)>> = BTreeMap::new();
     for (id, node) in &survey.nodes {
@@ -79,7 +112,8 @@ fn survivors(survey: &Survey) -> Result<Vec<v1::Survivor>, Failure> {
         // A replica that is joining has no log yet, and so neither keys nor members.
         let replicas = groups.get(&shard).into_iter().flatten();
         let newest = replicas.filter(|it| !it.1.voter_nodes.is_empty()).max_by_key(|(node, it)| {
-            (it.last_term, it.last_index, Reverse((counts.get(node).copied(), *node)))
+            let agrees = !survey.differing.contains(&it.replica);
+            (it.last_term, it.last_index, agrees, Reverse((counts.get(node).copied(), *node)))
         });
         match newest {
             None => without.push(shard),

@@ -25,6 +25,8 @@ pub(super) struct Survey {
     pub(super) map: v1::ShardMap,
     /// By node id.
     pub(super) nodes: BTreeMap<u64, Remaining>,
+    /// The replicas that a comparison has found to differ from two others.
+    pub(super) differing: BTreeSet<u64>,
 }
 
 /// A node that is neither lost, gone nor decommissioned.
@@ -74,10 +76,21 @@ impl Survey {
             let wanted = nodes.filter(|node| is_member(node) || lost.contains(&node.id));
             found = wanted.map(|node| node.address.clone()).collect();
         }
-        match answers.map.take() {
-            Some(map) => answers.into_survey(map, lost),
-            None => Err(answers.no_cluster(target)),
+        let Some(map) = answers.map.take() else { return Err(answers.no_cluster(target)) };
+        let mut survey = answers.into_survey(map, lost)?;
+        survey.differing = survey.find_differing(admin, timeout).await;
+        Ok(survey)
+    }
+
+    /// A node that gives no status is skipped, because the marks only guide the choice.
+    async fn find_differing(&self, admin: &Admin, timeout: Duration) -> BTreeSet<u64> {
+        let mut calls = Vec::new();
+        for node in self.nodes.values() {
+            calls.push(tokio::time::timeout(timeout, admin.wire_status(&node.address)));
         }
+        let statuses = join_all(calls).await.into_iter().flatten().flatten();
+        let groups = statuses.flat_map(|status| status.groups);
+        groups.filter(|group| group.differs).map(|group| group.replica).collect()
     }
 }
 
@@ -100,7 +113,12 @@ impl Answers {
         map: v1::ShardMap,
         lost: &BTreeSet<u64>,
     ) -> Result<Survey, Failure> {
-        if let Some(id) = lost.iter().find(|id| map.nodes.iter().all(|node| node.id != **id)) {
+        // Once a recovery has recorded its map, the controller may drop the lost nodes from it.
+        let plans = || self.reports.values().filter_map(|report| report.unfinished.as_ref());
+        let is_known = |id: u64| {
+            map.nodes.iter().any(|node| node.id == id) || plans().any(|it| it.lost.contains(&id))
+        };
+        if let Some(id) = lost.iter().find(|id| !is_known(**id)) {
             return Err(
                 Failure::usage(format!("node n{id} does not exist")).next("coracle node ls")
             );
@@ -126,7 +144,7 @@ impl Answers {
             }
         }
         match silent.first() {
-            None => Ok(Survey { map, nodes }),
+            None => Ok(Survey { map, nodes, differing: BTreeSet::new() }),
             Some(first) => {
                 let all = lost.iter().chain(silent.iter().map(|node| &node.id));
                 Err(self.no_answer(first, &names(all.collect::<BTreeSet<_>>())))

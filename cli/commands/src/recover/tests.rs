@@ -152,8 +152,46 @@ fn an_unfinished_plan_is_continued_unchanged() {
     reports[0].replicas.pop();
     reports[1].unfinished = Some(stored.clone());
     assert_eq!(plan(reports.clone()).unwrap(), stored);
-    reports[1].unfinished = Some(v1::RecoveryPlan { lost: vec![4], ..stored });
-    assert_refused(reports, "finish it first: coracle recover --lost n4");
+    reports[1].unfinished = Some(v1::RecoveryPlan { lost: vec![4, 6], ..stored });
+    assert_refused(reports, "finish it first: coracle recover --lost n4,n6");
+}
+
+#[test]
+fn an_unfinished_plan_does_without_a_further_node_unless_that_has_a_survivor() {
+    let mut stored = v1::RecoveryPlan { lost: vec![4], ..plan(reports()).unwrap() };
+    let mut reports = reports();
+    reports[1].unfinished = Some(stored.clone());
+    assert_eq!(plan(reports.clone()).unwrap(), stored);
+    reports[2].hears = vec![5];
+    assert_refused(reports.clone(), "n3 still hears n5");
+    stored.survivors[0].node = 5;
+    reports[1].unfinished = Some(stored);
+    assert_refused(reports, "n5 holds the survivor of shard 2");
+}
+
+#[test]
+fn an_unfinished_plan_is_continued_after_its_lost_nodes_have_left_the_map() {
+    let stored = plan(reports()).unwrap();
+    let mut map = v1::ShardMap { epoch: 6, ..map() };
+    map.nodes.truncate(3);
+    let mut reports = reports();
+    reports[0].map = Some(map);
+    assert_refused(reports.clone(), "n4 does not exist");
+    reports[1].unfinished = Some(stored.clone());
+    assert_eq!(plan(reports).unwrap(), stored);
+}
+
+#[test]
+fn a_replica_that_differs_survives_only_with_the_newest_log_and_a_warning() {
+    for (index, node) in [(9, 2), (8, 1)] {
+        let mut reports = reports();
+        reports[1] = report(2, &[(2, 1, index, false)]);
+        let survey = Survey { differing: BTreeSet::from([21]), ..survey(reports).unwrap() };
+        let plan = choose(&survey, &lost(), 7).unwrap();
+        assert_eq!(plan.survivors[0].node, node);
+        let text = RecoveryView::of(&plan, &survey).plan();
+        assert_eq!(text.contains("shard 2 on n1 differed"), node == 1, "{text}");
+    }
 }
 
 #[test]

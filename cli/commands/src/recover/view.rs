@@ -58,6 +58,8 @@ pub(super) struct GroupView {
     last_index: Option<u64>,
     /// The same, and also if it has applied no write.
     last_write_ms: Option<u64>,
+    /// Whether a comparison has found that the survivor differs from two others.
+    differs: bool,
 }
 
 impl RecoveryView {
@@ -75,6 +77,7 @@ impl RecoveryView {
                 replica: survivor.replica,
                 last_index: replica.map(|replica| replica.last_index),
                 last_write_ms: replica.map(|replica| replica.clock_ms).filter(|ms| *ms > 0),
+                differs: survey.differing.contains(&survivor.replica),
             }
         };
         let is_planned = |id: u64| plan.survivors.iter().any(|survivor| survivor.shard == id);
@@ -110,6 +113,12 @@ impl RecoveryView {
         if self.groups.iter().any(|group| group.shard == 0) {
             let loss = "The latest changes of keyspaces, access rules and backups may be lost.";
             lines.push(loss.to_owned());
+        }
+        for GroupView { shard, node, .. } in self.groups.iter().filter(|group| group.differs) {
+            lines.push(format!(
+                "The survivor of shard {shard} on n{node} differed from two other replicas. Its \
+                 keys may be wrong,\nand new copies will equal it: check them against a backup."
+            ));
         }
         if self.shards_intact > 0 {
             let keep = plural(self.shards_intact, "other shard keeps", "other shards keep");
