@@ -219,7 +219,7 @@ impl Retention {
         let records = walk::keyspace_id(&*router.current_map()?, SUBSCRIPTIONS);
         let was_absent = self.was_absent.swap(records.is_none(), Ordering::Relaxed);
         let read = match (records, was_absent || is_for_backup) {
-            (Some(records), _) => self.read_cursors(records).await,
+            (Some(records), _) => self.read_cursors(records, &groups).await,
             // A node that was down may lead before it has the map with the keyspace.
             (None, false) => return Ok(()),
             (None, true) => {
@@ -268,10 +268,16 @@ impl Retention {
     }
 
     /// Returns all subscriptions. A scan costs each quiet shard a log entry, so one that found
-    /// nothing is repeated only after a change.
-    async fn read_cursors(&self, records: KeyspaceId) -> Result<Subscriptions, Fault> {
+    /// nothing is repeated only after a change, or if one of the `groups` has holds from a previous
+    /// leader's later scan. That shard would ignore this node's.
+    async fn read_cursors(
+        &self,
+        records: KeyspaceId,
+        groups: &[Arc<Group>],
+    ) -> Result<Subscriptions, Fault> {
         let empty_at = self.empty_at.lock().take();
-        let found = match empty_at.filter(|(id, _)| *id == records) {
+        let read_at = groups.iter().map(|group| group.holds_with_read_at().1).max().unwrap_or(0);
+        let found = match empty_at.filter(|(id, version)| *id == records && *version >= read_at) {
             Some((_, version)) if self.is_unchanged(records, version).await => {
                 Subscriptions { version, ..Default::default() }
             }

@@ -8,7 +8,7 @@ use coracle_proto::feed_keys::{
     PARTITIONS, QUEUES, SUBSCRIPTIONS, SubscriptionKey, subscription_key,
 };
 use coracle_proto::formats::COUNTER_TTL;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
@@ -17,6 +17,8 @@ use coracle_server_request::context::Origin;
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::subscriptions::check_settings;
+use futures_util::FutureExt;
+use futures_util::future::ready;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -357,4 +359,23 @@ async fn rounds_write_nothing_until_there_is_a_subscription() {
         assert_eq!(group.holds().len(), holds, "with the entity rule of {model}");
         nodes.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_waits_for_a_backup_although_a_previous_leader_scanned_later() {
+    let nodes = with_keyspace_like("rows").await;
+    let (retention, group) =
+        (retention(&nodes.one, false), nodes.one.host.group(ShardId(1)).unwrap());
+    nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    retention.round().await.unwrap();
+    let cursor = write(&nodes.one, 1, "in a delta").await;
+    group.set_holds(cursor, Vec::new()).await.unwrap();
+
+    retention.set_backup_cursor(Arc::new(move || ready(Ok::<_, Fault>(Some(cursor))).boxed()));
+    retention.round_for_backup().await.unwrap();
+    let first = write(&nodes.one, 1, "a").await;
+    nodes.clock.advance(MINUTE * 30);
+    let second = write(&nodes.one, 1, "b").await;
+    assert_eq!(versions(&read(&nodes.two, request(1, cursor)).await.unwrap()), [first, second]);
+    nodes.stop().await;
 }
