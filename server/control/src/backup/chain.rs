@@ -2,13 +2,20 @@
 //! and when they need a new base.
 //!
 //! A keyspace has a *gap* while no complete base has reached its `since`.
+//!
+//! Deleting a keyspace also drops the changes that no delta has yet. After a deletion in a backlog
+//! it stays in the chain without a log, and its `since` says up to where deltas name it as missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::peer::{ChainKeyspace, DeltaChain};
 use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 
+use super::settings::holds_user_data;
+
+/// Age of the cursor from which deltas are in a backlog. An idle cluster's stays below it.
+const BACKLOG_MS: u64 = 30_000;
 /// Size of deltas below which they start no base, however small the last one is.
 const OUTGROWN_BYTES_MIN: u64 = 256 << 20;
 /// Size as which a smaller delta counts, since a restore needs a request for each.
@@ -43,7 +50,7 @@ pub(super) fn follow(
     let newest_keyspace = all.iter().map(|it| it.id).fold(chain.newest_keyspace, u32::max);
     let mut next = DeltaChain { keyspaces: Vec::new(), newest_keyspace, ..chain.clone() };
     for keyspace in selected {
-        let known = known.get(&keyspace.id).filter(|it| !it.unlogged);
+        let known = known.get(&keyspace.id).filter(|it| !it.unlogged && !keyspace.change_log_off);
         let (since, gap_from) = known.map_or((0, 0), |it| (it.since, it.gap_from));
         next.keyspaces.push(ChainKeyspace { since, gap_from, ..of(keyspace) });
         // A restore or a recovery raises `readable_from` and the revision, and so hides changes.
@@ -56,7 +63,28 @@ pub(super) fn follow(
             open_gap(&mut next, keyspace.id, fixed.max(keyspace.readable_from), base);
         }
     }
+    next.keyspaces.extend(deleted_in_backlog(chain, all, fixed));
+    next.keyspaces.sort_by_key(|it| it.id);
     next
+}
+
+/// Returns the deleted keyspaces that may have existed during the next delta.
+fn deleted_in_backlog(chain: &DeltaChain, all: &[v1::Keyspace], fixed: u64) -> Vec<ChainKeyspace> {
+    let live: BTreeSet<u32> = all.iter().filter(|it| holds_user_data(it)).map(|it| it.id).collect();
+    let is_backlog = fixed.saturating_sub(chain.cursor) > HybridTime::at_ms(BACKLOG_MS).0;
+    let mut deleted = Vec::new();
+    for keyspace in chain.keyspaces.iter().filter(|it| !live.contains(&it.id)) {
+        let since = if is_deleted(keyspace) { keyspace.since } else { fixed };
+        if since > chain.cursor && (is_backlog || is_deleted(keyspace)) {
+            deleted.push(ChainKeyspace { unlogged: true, since, ..keyspace.clone() });
+        }
+    }
+    deleted
+}
+
+/// Returns whether a keyspace is in the chain only because it was deleted in a backlog.
+pub(super) fn is_deleted(keyspace: &ChainKeyspace) -> bool {
+    keyspace.unlogged && keyspace.since != 0
 }
 
 fn of(keyspace: &v1::Keyspace) -> ChainKeyspace {
@@ -111,7 +139,7 @@ pub(super) fn status(chain: &DeltaChain, base: u64, error: &str) -> v1::DeltaSta
     let gaps = || chain.keyspaces.iter().filter(|it| has_gap(it, base));
     let reached = gaps().map(|it| it.gap_from).fold(chain.cursor, u64::min);
     let has_base = chain.cursor != 0 && base >= chain.began;
-    let unlogged = chain.keyspaces.iter().filter(|it| it.unlogged);
+    let unlogged = chain.keyspaces.iter().filter(|it| it.unlogged && !is_deleted(it));
     v1::DeltaStatus {
         cursor: if chain.cursor == chain.began { 0 } else { chain.cursor },
         restorable_ms: if has_base { HybridTime(reached.max(base)).ms() } else { 0 },
@@ -162,6 +190,20 @@ mod tests {
         assert!(read_after(&chain).is_empty() && !needs_base(&chain, Some(&base(10))));
         assert_eq!(status(&chain, at(10), "").unlogged, ["users"]);
         assert_eq!(found(&chain, keyspace(1, "users")), gap, "its log was off");
+    }
+
+    #[test]
+    fn a_keyspace_that_was_deleted_in_a_backlog_is_named_until_that_ends() {
+        let all = [keyspace(1, "_deleted-1")];
+        let after = |chain: &DeltaChain, ms| follow(chain, &[], &all, (at(ms), at(10)));
+        assert!(after(&running(), 2_000).keyspaces.is_empty(), "there is no backlog");
+        let mut chain = after(&running(), 90_000);
+        assert!(read_after(&chain).is_empty() && status(&chain, at(10), "").unlogged.is_empty());
+        chain.cursor = at(89_000);
+        chain = after(&chain, 91_000);
+        assert!(is_deleted(&chain.keyspaces[0]) && chain.keyspaces[0].name == "users");
+        chain.cursor = at(90_000);
+        assert!(after(&chain, 200_000).keyspaces.is_empty());
     }
 
     #[test]

@@ -49,6 +49,8 @@ struct Destination {
     bucket: Arc<dyn Bucket>,
     series: String,
     writer: DeltaWriter,
+    /// The state of the last delta that this task has put.
+    state: Option<State>,
 }
 
 /// How a round ended.
@@ -75,7 +77,7 @@ impl BackupControl {
         let bucket = bucket.map_err(|why| Fault::new(Reason::BucketUnusable, why))?;
         let series = layout::series(entry.created_ms, map.cluster_id());
         let writer = DeltaWriter::new(Series::new(bucket.clone(), &series, self.uploader.keys()));
-        let mut to = Destination { bucket, series, writer };
+        let mut to = Destination { bucket, series, writer, state: None };
         let mut idle_until = Instant::now();
         loop {
             let began = Instant::now();
@@ -116,7 +118,7 @@ impl BackupControl {
         let Some(entry) = entry.filter(|it| it.chain.began == started.chain.began) else {
             return Ok(Round::Skipped);
         };
-        if may_skip && self.is_unchanged(entry).await? {
+        if may_skip && self.is_unchanged(entry, to).await? {
             return Ok(Round::Skipped);
         }
         self.check_destination(entry, to).await?;
@@ -142,6 +144,7 @@ impl BackupControl {
         let delta = NewDelta { name, begins: from == next.began, state, ..NewDelta::default() };
         let (delta, files) = self.encode_delta(delta, piece, &to.series).await?;
         let stored_bytes = self.put_delta(entry, to, &delta, files).await?;
+        to.state = Some(delta.state);
         let record = |backups: &mut Backups| {
             if let Some(entry) = same_backup(backups, entry) {
                 chain::advance(&mut entry.chain, &next, name.to, stored_bytes);
@@ -151,10 +154,11 @@ impl BackupControl {
         Ok(round)
     }
 
-    /// Returns whether neither a key nor the list of keyspaces has changed since the cursor.
-    async fn is_unchanged(&self, entry: &Entry) -> Result<bool, Fault> {
-        let (next, ..) = self.follow_keyspaces(entry, entry.chain.cursor).await?;
-        if next != entry.chain {
+    /// Returns whether no key, keyspace, erasure or grant has changed since the cursor.
+    async fn is_unchanged(&self, entry: &Entry, to: &Destination) -> Result<bool, Fault> {
+        let (next, selection, all) = self.follow_keyspaces(entry, entry.chain.cursor).await?;
+        let state = self.delta_state(&next, selection, &all, next.cursor).await?;
+        if next != entry.chain || to.state != Some(state) {
             return Ok(false);
         }
         let logged = chain::read_after(&next).into_keys().collect();
@@ -208,14 +212,20 @@ impl BackupControl {
         all: &[v1::Keyspace],
         to: u64,
     ) -> Result<State, RecordsError> {
-        let Selection { mut keyspaces, without } = selection;
+        let Selection { mut keyspaces, mut without } = selection;
         let mut logged = Vec::new();
-        for tracked in &chain.keyspaces {
+        for tracked in chain.keyspaces.iter().filter(|it| !it.unlogged) {
             // In a backlog, a keyspace may be younger than the delta.
             if tracked.since == 0 && tracked.readable_from > to {
                 keyspaces.retain(|it| it.id != tracked.id);
-            } else if !tracked.unlogged {
+            } else {
                 logged.push(Logged { keyspace: tracked.id, since: tracked.since });
+            }
+        }
+        for deleted in chain.keyspaces.iter().filter(|it| chain::is_deleted(it)) {
+            let name = &deleted.name;
+            if !without.contains(name) && keyspaces.iter().all(|it| it.name != *name) {
+                without.push(name.clone());
             }
         }
         let (mut policy, _) = self.records.load_policy().await?;

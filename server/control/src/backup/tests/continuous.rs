@@ -206,6 +206,33 @@ async fn a_backlog_is_cut_into_minutes_and_idle_rounds_fix_no_version() {
 }
 
 #[tokio::test]
+async fn a_change_of_the_state_alone_ends_the_idle_time() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let (first, changed) = (chain(&controller).await.cursor, Mutex::new(None));
+    let is_written = async || {
+        if chain(&controller).await.cursor == first {
+            return false;
+        }
+        let changed_at: Option<Instant> = *changed.lock();
+        let Some(changed_at) = changed_at else {
+            let change = controller.records.change(|map, _| {
+                let users = map.keyspaces.iter_mut().find(|it| it.id == USERS).unwrap();
+                (users.history_ms, users.revision) = (77_000, 2);
+                Ok(true)
+            });
+            change.await.unwrap();
+            *changed.lock() = Some(Instant::now());
+            return false;
+        };
+        assert!(changed_at.elapsed() < Duration::from_secs(15), "the rounds stay idle");
+        let series = series(&nodes).await;
+        let newest = series.open(series.newest().await.unwrap().unwrap()).await.unwrap();
+        series.state(&newest).await.unwrap().keyspaces.iter().any(|it| it.history_ms == 77_000)
+    };
+    run_until(&controller, is_written).await;
+}
+
+#[tokio::test]
 async fn dropped_changes_are_a_gap_until_the_base_that_they_start() {
     let (controller, nodes, feed) = backed_up().await;
     let (first, lost) = (backup(&controller).await.complete.unwrap(), soon(&nodes));
