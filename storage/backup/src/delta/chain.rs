@@ -84,7 +84,7 @@ impl Series {
     }
 
     /// Explains why no delta covers the versions between `end` and `next`.
-    async fn hole(&self, end: u64, next: DeltaName) -> Result<Error, Error> {
+    pub(super) async fn hole(&self, end: u64, next: DeltaName) -> Result<Error, Error> {
         match self.open(next).await {
             Ok(delta) if delta.begins => Ok(Error::Invalid(format!(
                 "the backup has a gap: it wrote no deltas from {} to {}",

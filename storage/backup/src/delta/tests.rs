@@ -1,9 +1,11 @@
 //! Tests deltas in a bucket in memory, from writing to pruning.
 
+use futures_util::future::BoxFuture;
+
 use super::*;
 use crate::catalog::{self, BaseName};
 use crate::manifest::{ArcEntry, FileList, Manifest};
-use crate::prune::{Retention, prune};
+use crate::prune::{Restores, Retention, prune};
 use crate::verify::Report;
 use crate::{BucketUrl, Buckets, Key, MemoryBuckets};
 
@@ -171,6 +173,49 @@ async fn gaps_are_listed_and_refused_but_are_no_damage() {
         assert!(matches!(&refused, Err(Error::Invalid(why)) if why.contains("gap")), "{refused:?}");
     }
     assert_eq!(backup.problems(2, u64::MAX).await, []);
+    assert_eq!(backup.problems(16, at(25)).await, []);
+}
+
+#[tokio::test]
+async fn verifying_an_older_base_names_the_missing_delta_before_the_next() {
+    let mut backup = Fixture::new(Keys::default());
+    backup.write(0, 10).await;
+    backup.write(20, 30).await;
+    assert_eq!(backup.problems(2, at(10)).await, []);
+    assert_eq!(backup.problems(2, at(15)).await, [backup.series.missing(at(10), at(20))]);
+}
+
+/// A restore that needs the base of this version.
+struct Restoring(u64);
+
+impl Restores for Restoring {
+    fn need(&self, version: u64) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(std::future::ready(Ok(version == self.0)))
+    }
+}
+
+#[tokio::test]
+async fn pruning_spares_the_base_and_the_deltas_of_a_restore_until_it_ends() {
+    let mut backup = Fixture::new(Keys::default());
+    for from in (0..8_000).step_by(500) {
+        backup.write(from, from + 500).await;
+    }
+    for second in [1, 1_200, 4_200, 7_800, 7_900] {
+        backup.base(second);
+    }
+    let (bucket, keys) = (Arc::clone(&backup.series.bucket), Keys::default());
+    let prune_beside = async |restoring: Restoring| {
+        let (bucket, retention) = (Arc::clone(&bucket), Retention::default());
+        let removed = prune(bucket, &keys, retention, None, Some(&restoring), 8_000_000, false);
+        removed.await.unwrap().iter().map(|base| base.version).collect::<Vec<u64>>()
+    };
+    assert_eq!(prune_beside(Restoring(at(1_200))).await, [at(1), at(4_200)]);
+    assert_eq!(backup.read(1_200, 8_000).await.unwrap(), expected(1_200, 8_000));
+    assert!(matches!(backup.read(1, 1_200).await, Err(Error::Missing { .. })));
+
+    assert_eq!(prune_beside(Restoring(0)).await, [at(1_200)]);
+    assert!(matches!(backup.read(1_200, 8_000).await, Err(Error::Missing { .. })));
+    assert_eq!(backup.read(7_800, 8_000).await.unwrap(), expected(7_800, 8_000));
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ impl Series {
             report.add(problem);
             Vec::new()
         });
+        let following = names.iter().copied().find(|name| name.from >= up_to);
         names.retain(|name| name.from < up_to);
         // Pruning leaves an old base without deltas, except the one that spans the next base.
         let is_pruned = names.first().is_some_and(|first| first.to >= up_to);
@@ -51,7 +52,14 @@ impl Series {
             let stops = problems.iter().any(is_general);
             problems.into_iter().for_each(|problem| report.add(problem));
             if stops {
-                break;
+                return size;
+            }
+        }
+        // The delta that follows shows whether the last ones before `up_to` were ever written.
+        if let Some(next) = following.filter(|_| !names.is_empty() && end < up_to) {
+            match self.hole(end, next).await {
+                Ok(Error::Invalid(_)) => {}
+                Ok(problem) | Err(problem) => report.add(problem),
             }
         }
         size
