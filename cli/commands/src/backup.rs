@@ -4,6 +4,7 @@
 pub mod source;
 pub(crate) mod erasures;
 pub(crate) mod moment;
+pub(crate) mod scratch;
 pub(crate) mod last_changes;
 pub(crate) mod merge;
 mod create;

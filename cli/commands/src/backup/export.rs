@@ -22,7 +22,7 @@ use crate::quote::printable;
 
 use super::erasures::Erased;
 use super::last_changes::LastChanges;
-use super::merge::{Merged, last_changes};
+use super::merge::{Merged, deletion_warning, last_changes};
 use super::moment::Moment;
 use super::source::{Location, check_current, failure};
 
@@ -82,6 +82,10 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let erased = erasures.of(keyspace, None);
     let selection = Selection { keyspace: keyspace.id, prefix: &prefix, erased, now_ms: now_ms() };
     let changes = last_changes(&moment, BTreeSet::from([keyspace.id]), &prefix, output).await?;
+    let deleted = changes.iter().flat_map(|changes| &changes.deleted);
+    for (name, last) in deleted.filter(|(name, _)| *name == args.keyspace) {
+        output.note(&deletion_warning(name, *last));
+    }
     copy(&moment.base, changes, &selection, &mut writer, output).await?;
     let summary = Summary { version: moment.version().to_string(), ..writer.finish()? };
     if is_stdout {

@@ -4,17 +4,17 @@
 //! The file holds the values, and an index that is sorted by a hash of the keys. So the order of
 //! the records depends only on the keys, and not on how the deltas were cut. The index is sorted in
 //! 256 partitions, and memory holds one of them and one key of each page: for 100 million keys,
-//! about 100 MiB. The file has no name, and disappears with the process.
+//! about 100 MiB.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_backup::data::Record;
 use coracle_proto::credentials::Sha256;
+
+use super::scratch::Scratch;
 
 /// One for each value of an [`Id`]'s first byte.
 const PARTITIONS: usize = 256;
@@ -47,7 +47,7 @@ pub(crate) struct Entry {
 
 /// Collects changes in any order.
 pub(crate) struct Collector {
-    file: BufWriter<File>,
+    file: BufWriter<Scratch>,
     size: u64,
     partitions: Vec<Partition>,
 }
@@ -60,16 +60,18 @@ struct Partition {
 
 /// The last change of each key.
 pub(crate) struct LastChanges {
-    file: File,
+    file: Scratch,
     /// The first id of each page of the index, and its place. Ascending.
     pages: Vec<(Id, Range<u64>)>,
     /// For each page, the bytes of its keys and values.
     page_bytes: Vec<u64>,
+    /// The keyspaces that were deleted since the base: the name and last moment of each.
+    pub(crate) deleted: Vec<(String, u64)>,
 }
 
 impl Collector {
-    pub(crate) fn new() -> io::Result<Collector> {
-        let file = BufWriter::new(tempfile::tempfile()?);
+    pub(crate) fn new(is_encrypted: bool) -> io::Result<Collector> {
+        let file = BufWriter::new(Scratch::new(is_encrypted)?);
         Ok(Collector { file, size: 0, partitions: vec![Partition::default(); PARTITIONS] })
     }
 
@@ -118,7 +120,7 @@ impl Collector {
             }
         }
         let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
-        Ok(LastChanges { file, pages, page_bytes })
+        Ok(LastChanges { file, pages, page_bytes, deleted: Vec::new() })
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<Range<u64>> {
@@ -193,7 +195,7 @@ fn encode(entries: &[Entry]) -> Vec<u8> {
     page
 }
 
-fn read_page(file: &File, place: &Range<u64>) -> io::Result<Vec<Entry>> {
+fn read_page(file: &Scratch, place: &Range<u64>) -> io::Result<Vec<Entry>> {
     let page = read(file, place)?;
     let mut rest = &page[..];
     let mut entries = Vec::with_capacity(rest.len() / ENTRY_BYTES);
@@ -206,7 +208,7 @@ fn read_page(file: &File, place: &Range<u64>) -> io::Result<Vec<Entry>> {
     Ok(entries)
 }
 
-fn read(file: &File, place: &Range<u64>) -> io::Result<Bytes> {
+fn read(file: &Scratch, place: &Range<u64>) -> io::Result<Bytes> {
     let mut bytes = vec![0; (place.end - place.start) as usize];
     file.read_exact_at(&mut bytes, place.start)?;
     Ok(bytes.into())
@@ -226,7 +228,7 @@ mod tests {
             version,
             expires_at_ms: number,
         };
-        let mut collector = Collector::new().unwrap();
+        let mut collector = Collector::new(true).unwrap();
         for (keyspace, version) in [(1, 2), (1, 3), (2, 1), (1, 1)] {
             for number in 0..KEYS {
                 let is_deletion = version == 3 && number.is_multiple_of(2);

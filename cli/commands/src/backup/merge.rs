@@ -1,7 +1,7 @@
 //! Yields the records of a moment: those of its base that no delta changes, and the last change of
 //! each other key. Every key appears at most once, so a reader sees no state between the two.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_backup::Error;
 use coracle_backup::data::{Record, Records};
-use coracle_backup::delta::{Chain, Change, Selection};
+use coracle_backup::delta::{Chain, Change, Selection, State};
 
 use crate::failure::Failure;
 use crate::output::{Output, count_of, timestamp};
@@ -17,7 +17,7 @@ use crate::quote::printable;
 
 use super::erasures::version_ms;
 use super::last_changes::{Collector, Entry, LastChanges};
-use super::moment::Moment;
+use super::moment::{Moment, at_words};
 
 /// Pauses before a delta is read again from a bucket that is away. Beyond: the command fails.
 const PAUSES_SECONDS: [u64; 7] = [0, 1, 2, 4, 8, 15, 30];
@@ -94,7 +94,8 @@ pub(crate) async fn last_changes(
     let read_after = |after: u64| {
         moment.series.changes(&Chain { after, ..moment.chain.clone() }, Some(selection.clone()))
     };
-    let (mut collector, mut progress) = (Collector::new().map_err(no_room)?, output.progress());
+    let mut collector = Collector::new(moment.is_encrypted).map_err(no_room)?;
+    let (mut roster, mut progress) = (Roster::new(moment), output.progress());
     let (mut reached, mut count, mut failures) = (moment.chain.after, 0, 0);
     let mut batches = read_after(reached);
     loop {
@@ -108,6 +109,7 @@ pub(crate) async fn last_changes(
             }
             Err(error) => return Err(moment.refusal(&error, reached)),
         };
+        roster.follow(&batch.state, reached);
         for change in batch.changes.into_iter().filter(|it| it.key.starts_with(prefix)) {
             let Change { keyspace, key, value, version, expires_at_ms } = change;
             let (is_deletion, value) = (value.is_none(), value.unwrap_or_default());
@@ -122,7 +124,58 @@ pub(crate) async fn last_changes(
             format!("{} read, up to {}", count_of(count, "change"), timestamp(version_ms(reached)))
         });
     }
-    Ok(Some(Arc::new(collector.finish().map_err(no_room)?)))
+    let mut changes = collector.finish().map_err(no_room)?;
+    changes.deleted = roster.deleted(moment);
+    Ok(Some(Arc::new(changes)))
+}
+
+/// Follows the keyspaces from a base through its deltas. A delta lists those that existed when it
+/// was written, so one that it lacks may still have existed at a moment within it.
+struct Roster {
+    state: Option<Arc<State>>,
+    /// The names of the keyspaces in `state`, or in the base, by their ids.
+    present: BTreeMap<u32, String>,
+    /// The name and the last moment of each keyspace that a delta lacked.
+    ended: BTreeMap<u32, (String, u64)>,
+}
+
+impl Roster {
+    fn new(moment: &Moment) -> Roster {
+        let base = moment.base.manifest();
+        let held = base.keyspaces.iter().filter(|it| !base.without.contains(&it.name));
+        let present = held.map(|it| (it.id, it.name.clone())).collect();
+        Roster { state: None, present, ended: BTreeMap::new() }
+    }
+
+    /// Takes the state of the delta that follows the version `reached`.
+    fn follow(&mut self, state: &Arc<State>, reached: u64) {
+        if self.state.replace(Arc::clone(state)).is_some_and(|last| Arc::ptr_eq(&last, state)) {
+            return;
+        }
+        let present = state.keyspaces.iter().map(|it| (it.id, it.name.clone())).collect();
+        for (id, name) in std::mem::replace(&mut self.present, present) {
+            if !self.present.contains_key(&id) {
+                self.ended.insert(id, (name, reached));
+            }
+        }
+    }
+
+    /// Returns the keyspaces that the moment neither has nor names as left out.
+    fn deleted(self, moment: &Moment) -> Vec<(String, u64)> {
+        let Roster { present, mut ended, .. } = self;
+        let without = &moment.manifest().without;
+        ended.retain(|id, (name, _)| !present.contains_key(id) && !without.contains(&*name));
+        ended.into_values().collect()
+    }
+}
+
+/// Warns that a moment lacks a deleted keyspace, although it may have another one of that name.
+pub(crate) fn deletion_warning(name: &str, last: u64) -> String {
+    printable(&format!(
+        "warning: a keyspace {name} was deleted before that moment or shortly after it, so its \
+         keys are left out; its last moment in the backup is {}",
+        at_words(last)
+    ))
 }
 
 fn no_room(error: io::Error) -> Failure {

@@ -23,6 +23,8 @@ use super::source::{Location, failure};
 pub(crate) struct Moment {
     pub(crate) base: Base,
     pub(super) series: Series,
+    /// Whether the command has a key, so that temporary files must not show the records.
+    pub(crate) is_encrypted: bool,
     /// From the base to the moment. It has no links if the moment is the base's.
     pub(super) chain: Chain,
     /// The base's manifest with the version, keyspaces, erasures and policy of the moment. `None`
@@ -48,6 +50,7 @@ impl Moment {
         Moment {
             base,
             series: Series::new(backup.bucket.clone(), &name.series, backup.keys.clone()),
+            is_encrypted: !backup.keys.is_empty(),
             chain: Chain { after: name.version, end: name.version, ..Chain::default() },
             manifest: None,
             unlogged: Vec::new(),
@@ -98,11 +101,12 @@ impl Moment {
         let base = self.base.manifest();
         let (mut keyspaces, mut without) = (Vec::new(), state.without.clone());
         for keyspace in state.keyspaces.iter().filter(|it| !state.without.contains(&it.name)) {
-            let is_in_base = base.keyspaces.iter().any(|it| it.id == keyspace.id)
-                && !base.without.contains(&keyspace.name);
+            let was_left_out = base.without.contains(&keyspace.name);
+            let is_in_base = !was_left_out && base.keyspaces.iter().any(|it| it.id == keyspace.id);
             let since = state.since(keyspace.id);
             // Neither source has its keys, as after a restore into it that no base has followed.
-            if !is_in_base && since.is_none_or(|since| since > base.version) {
+            let lacks_keys = |since: u64| since > base.version || (since != 0 && was_left_out);
+            if !is_in_base && since.is_none_or(lacks_keys) {
                 without.push(keyspace.name.clone());
                 continue;
             }

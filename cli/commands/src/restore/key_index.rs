@@ -1,15 +1,15 @@
 //! Answers whether a backup holds a key, for keys in ascending order, in bounded memory.
 //!
 //! A base is sorted only within each arc. So its keys go to a temporary file as one sorted run per
-//! arc, and the runs are merged. The file has no name, and disappears with the process.
+//! arc, and the runs are merged.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+
+use crate::backup::scratch::Scratch;
 
 /// Read buffer of one run: 32 MiB for the largest number of shards.
 const RUN_BUFFER_BYTES: usize = 8 << 10;
@@ -19,7 +19,7 @@ const HEADER_BYTES: u64 = 8;
 
 /// Writer of the runs.
 pub(super) struct IndexWriter {
-    file: BufWriter<File>,
+    file: BufWriter<Scratch>,
     runs: Vec<Range<u64>>,
     last: (u32, Vec<u8>),
 }
@@ -33,13 +33,13 @@ pub(super) struct KeyIndex {
 
 /// The unread part of a run.
 struct Run {
-    file: Arc<File>,
+    file: Arc<Scratch>,
     unread: Range<u64>,
 }
 
 impl IndexWriter {
-    pub(super) fn new() -> io::Result<IndexWriter> {
-        let file = BufWriter::new(tempfile::tempfile()?);
+    pub(super) fn new(is_encrypted: bool) -> io::Result<IndexWriter> {
+        let file = BufWriter::new(Scratch::new(is_encrypted)?);
         Ok(IndexWriter { file, runs: Vec::new(), last: (0, Vec::new()) })
     }
 
@@ -120,7 +120,7 @@ mod tests {
     fn finds_exactly_the_keys_of_all_runs() {
         let key = |number: u32| format!("{number:05}").into_bytes();
         let is_held = |keyspace: u32, number: u32| !(number + keyspace).is_multiple_of(3);
-        let mut writer = IndexWriter::new().unwrap();
+        let mut writer = IndexWriter::new(true).unwrap();
         for arc in 0..5 {
             for keyspace in [2, 4] {
                 for number in (arc..9_000).step_by(5).filter(|it| is_held(keyspace, *it)) {
@@ -141,6 +141,6 @@ mod tests {
 
     #[test]
     fn an_empty_backup_holds_no_key() {
-        assert!(!IndexWriter::new().unwrap().finish().unwrap().contains(1, b"a").unwrap());
+        assert!(!IndexWriter::new(false).unwrap().finish().unwrap().contains(1, b"a").unwrap());
     }
 }

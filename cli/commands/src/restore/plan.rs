@@ -119,6 +119,13 @@ impl Plan {
         }
     }
 
+    /// Returns the name and last moment of each requested keyspace that was deleted since the base.
+    pub(super) fn deleted(&self) -> Vec<(String, u64)> {
+        let mut deleted = self.changes.as_ref().map(|it| it.deleted.clone()).unwrap_or_default();
+        deleted.retain(|(name, _)| self.options.keyspace.as_ref().is_none_or(|it| it == name));
+        deleted
+    }
+
     /// Returns the names of the base's keyspaces that are restored in place only if they are named.
     pub(super) fn skipped(&self) -> Vec<String> {
         let names = self.manifest().keyspaces.iter().map(|keyspace| keyspace.name.clone());

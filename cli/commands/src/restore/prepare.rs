@@ -12,7 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::args::{At, SourceArgs};
 use crate::backup::erasures::{Erasures, version_ms};
-use crate::backup::merge::last_changes;
+use crate::backup::merge::{deletion_warning, last_changes};
 use crate::backup::moment::Moment;
 use crate::backup::source::{self, Location};
 use crate::failure::{Exit, Failure};
@@ -100,6 +100,9 @@ async fn read_deltas(plan: &mut Plan, output: &Output) -> Result<(), Failure> {
     let filled = plan.keyspaces.iter().filter(|selected| !selected.is_omitted);
     let ids = filled.map(|selected| selected.source.id).collect();
     plan.changes = last_changes(&plan.moment, ids, &plan.options.prefix, output).await?;
+    for (name, last) in plan.deleted() {
+        output.note(&deletion_warning(&name, last));
+    }
     Ok(())
 }
 

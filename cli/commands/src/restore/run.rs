@@ -177,6 +177,7 @@ impl<'a, C: Control> Run<'a, C> {
             at: self.plan.version().to_string(),
             keyspaces: self.plan.names(),
             keyspaces_left_out: self.plan.left_out(),
+            keyspaces_deleted: self.plan.deleted().into_iter().map(|(name, _)| name).collect(),
             keyspaces_skipped: self.plan.skipped(),
             subscriptions,
             counts: self.position.borrow().counts,

@@ -30,6 +30,9 @@ pub(super) struct Summary {
     /// With `--all`, the keyspaces that the base's cluster had and the base lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) keyspaces_left_out: Vec<String>,
+    /// The requested keyspaces that were deleted between the base and the moment's last delta.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) keyspaces_deleted: Vec<String>,
     /// With `--all` in place, the keyspaces that are restored only if they are named.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) keyspaces_skipped: Vec<String>,

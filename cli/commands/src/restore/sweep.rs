@@ -62,7 +62,7 @@ pub(super) async fn sweep(
 
 /// Reads the selected keys of the base that no delta changes, one arc after the other.
 async fn index_keys(plan: &Arc<Plan>) -> Result<KeyIndex, Stop> {
-    let mut index = IndexWriter::new().map_err(temporary_file)?;
+    let mut index = IndexWriter::new(plan.moment.is_encrypted).map_err(temporary_file)?;
     let mut files = base_downloads(plan.clone(), 1, Cursor::default());
     while let Some(download) = files.try_next().await? {
         let (Some(records), plan) = (download.records, plan.clone()) else { continue };

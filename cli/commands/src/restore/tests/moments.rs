@@ -1,6 +1,7 @@
 //! Tests restores of a base with its deltas.
 
 use coracle_backup::delta::{Change, Logged, State};
+use coracle_backup::manifest::Manifest;
 use coracle_client::admin::RestoreStep;
 use coracle_proto::utc::rfc3339;
 use coracle_proto::v1;
@@ -200,4 +201,34 @@ async fn erasures_before_and_after_the_moment_and_expiry_leave_keys_out() {
     // A base alone also follows the erasures that only deltas list.
     let base = format!("-k users --as then --base {}", end(&fixture, 1));
     assert_eq!(fixture.restore(&base).await.unwrap().counts.erased, 20);
+}
+
+#[tokio::test]
+async fn a_keyspace_that_the_last_delta_lacks_is_named_with_its_last_moment() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    fixture.add_delta(4, state(&[(ORDERS, "orders")]), &[]).await;
+    fixture.add_delta(5, state(&[(ORDERS, "orders"), (9, "users")]), &[]).await;
+    let last = end(&fixture, 3);
+    let users = vec![("users".to_owned(), last)];
+    for (flags, expected) in [
+        (format!("--all --at {last}"), Vec::new()),
+        (format!("--all --at {}", last + 1), users.clone()),
+        ("-k users".to_owned(), users),
+        ("-k orders".to_owned(), Vec::new()),
+    ] {
+        assert_eq!(fixture.prepare(&flags).await.unwrap().plan.deleted(), expected, "{flags}");
+    }
+    assert_eq!(fixture.restore("--all").await.unwrap().keyspaces_deleted, ["users"]);
+}
+
+#[tokio::test]
+async fn deltas_alone_restore_no_keyspace_that_is_older_than_they_are() {
+    let fixture = Fixture::new().await;
+    let rest = Manifest { without: vec!["then".to_owned()], ..Manifest::default() };
+    fixture.add_base_with(1, users(1, "a"), rest);
+    let mut later = state(&[(ORDERS, "orders"), (USERS, "users"), (9, "then")]);
+    later.logged[2].since = end(&fixture, 1);
+    fixture.add_delta(2, later, &[]).await;
+    assert_eq!(fixture.prepare("--all").await.unwrap().plan.left_out(), ["then"]);
 }
