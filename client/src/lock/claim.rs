@@ -97,6 +97,8 @@ impl Claim {
     }
 
     async fn run(self: Arc<Self>, answer: oneshot::Sender<Result<Option<Lock>, Error>>) {
+        // If the runtime shuts down, nothing else would tell those who await the loss.
+        let _end = self.ended.clone().drop_guard();
         let taken = self.take().await;
         let (is_taken, has_failed) = (matches!(taken, Ok(Some(_))), taken.is_err());
         let lock = taken.map(|token| token.map(|token| Lock { claim: self.clone(), token }));

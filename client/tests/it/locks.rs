@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_client::admin::NewKeyspace;
 use coracle_client::testing::{Act, FakeCluster};
 use coracle_client::{Client, ErrorKind, Lock, NamedLock, Outcome};
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{N1, start};
@@ -169,6 +169,17 @@ async fn an_acquisition_of_unknown_outcome_is_released() {
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
     sleep(SECOND * 2).await;
     assert_eq!(kv.get("job").await.unwrap(), None);
+}
+
+#[test]
+fn a_lock_is_lost_with_the_runtime_that_renews_it() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let lock = runtime.block_on(async {
+        let (_fake, _kv, named) = setup().await;
+        take(&named).await
+    });
+    drop(runtime);
+    assert!(lock.lost().now_or_never().is_some());
 }
 
 #[tokio::test(start_paused = true)]
