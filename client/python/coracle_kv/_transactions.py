@@ -35,15 +35,19 @@ class _Run:
     def read(self, keys: list[Data]) -> tuple[Call[list[Entry | None]], int]:
         """Prepares a read. Also returns the value of `delivered` after its answer."""
         self._check_running()
-        writes = self._writes[self.delivered :]
-        call = self._calls.read_in(self._number, self.delivered, writes, keys)
-        return call, len(self._writes)
+        skipped, writes = self._undelivered()
+        return self._calls.read_in(self._number, skipped, writes, keys), skipped + len(writes)
 
     def finish(self, *, has_failed: bool) -> Call[bool]:
         """Prepares the call that ends the run, and answers whether another follows."""
         self.has_ended = True
-        writes = self._writes[self.delivered :]
-        return self._calls.finish(self._number, self.delivered, writes, has_failed)
+        skipped, writes = self._undelivered()
+        return self._calls.finish(self._number, skipped, writes, has_failed)
+
+    def _undelivered(self) -> tuple[int, list[tuple[Any, ...]]]:
+        # Each attribute is read once, because the function's other threads may change both.
+        skipped = self.delivered
+        return skipped, self._writes[skipped:]
 
     def _check_running(self) -> None:
         if self.has_ended:
