@@ -110,6 +110,9 @@ impl Program {
         let is_from_terminal = signal == Signal::INT || signal == Signal::QUIT;
         if self.group.is_some() || !is_from_terminal {
             self.send(signal);
+            // A program that has stopped, as after a prompt from the background, would keep the
+            // signal pending and the lock held.
+            self.send(Signal::CONT);
         }
     }
 

@@ -1,8 +1,11 @@
 //! Tests `coracle lock` against a real cluster: the token, exit codes, signals and a lost lock.
+//! Also tests that its nodes serve a transaction's reads from one state.
 
+use std::cell::Cell;
 use std::process::Stdio;
 use std::time::Duration;
 
+use coracle_client::{Client, Operation};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -42,8 +45,8 @@ async fn expect_exit(child: Child, code: i32) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_runs_only_while_it_holds_the_lock() {
     let bench = Testbed::start(1).await;
-    let script =
-        "trap 'exit 42' TERM; echo $CORACLE_LOCK_TOKEN; for i in $(seq 60); do sleep 1; done";
+    // This script stops, as one that prompts from the background does.
+    let script = "trap 'exit 42' TERM; echo $CORACLE_LOCK_TOKEN; kill -STOP $$; sleep 1";
     let mut first = start(&bench, &[], script);
     let first_token = token_of(&mut first).await;
     let err = expect_exit(start(&bench, &["--wait", "0s"], "true"), 8).await;
@@ -63,5 +66,43 @@ async fn a_command_runs_only_while_it_holds_the_lock() {
 
     expect_exit(start(&bench, &["--wait", "0s"], "true"), 0).await;
     bench.expect(&["get", "job"], 3).await;
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_reads_one_state_through_expiry_and_a_split() {
+    let bench = Testbed::start(3).await;
+    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["keyspace", "create", "shop", "--entity", "delimiter:/"], 0).await;
+    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
+    let client = Client::builder().seeds(seeds).operation_timeout(LIMIT).connect_lazy().unwrap();
+    let (shop, is_split) = (client.keyspace("shop"), Cell::new(false));
+    let write = async {
+        for number in (0u64..).take_while(|_| !is_split.get()) {
+            let put = |key: &'static str| Operation::put(key, number.to_string());
+            // A node reads all keys again if one has expired.
+            let ttl = if number % 8 < 4 { Duration::from_millis(1) } else { LIMIT };
+            let batch = [put("7/a"), put("7/b"), put("7/c").ttl(ttl)];
+            assert!(shop.batch(batch).await.unwrap().applied.is_some());
+        }
+    };
+    let read = async {
+        while !is_split.get() {
+            let seen = shop.transact(|tx| async move { tx.multi_get(["7/a", "7/b", "7/c"]).await });
+            let seen = seen.await.unwrap();
+            let version = |at: usize| seen[at].as_ref().map(|entry| entry.version);
+            assert_eq!(version(0), version(1), "{seen:?}");
+            assert!(version(2).is_none() || version(2) == version(0), "{seen:?}");
+        }
+    };
+    let split = async {
+        let (found, _) = bench.expect(&["shard", "of", "7/a", "-k", "shop", "-o", "json"], 0).await;
+        let shard = serde_json::from_str::<serde_json::Value>(&found).unwrap()["shard"].to_string();
+        // The entity moves to the new shard.
+        let args = ["shard", "split", shard.as_str(), "--key", "7/a", "--keyspace", "shop"];
+        bench.expect(&[&args[..], &["--wait", "--timeout", "50s"][..]].concat(), 0).await;
+        is_split.set(true);
+    };
+    tokio::join!(write, read, split);
     bench.stop().await;
 }
