@@ -506,8 +506,8 @@ impl IntoFuture for Increment {
 }
 
 /// Builder of a multi-key read, batched by shard. Awaiting it yields `Vec<Option<Entry>>` in
-/// request order; one failed key fails the call. Shards are read at different moments: for a
-/// consistent view, scan or name a version.
+/// request order; one failed key fails the call. Keys may be read at different moments: for a
+/// consistent view, scan, name a version or use a [transaction](crate::Keyspace::transact).
 #[must_use = "a call does nothing unless awaited"]
 pub struct MultiGet {
     context: CallContext,

@@ -19,7 +19,8 @@ async fn add(tx: &Transaction, key: String, amount: i64) -> Result<bool, Error> 
 }
 
 /// Moves money between two accounts of one customer.
-async fn save(bank: &Keyspace, customer: &str, amount: i64) -> Result<bool, Error> {
+async fn save(bank: &Keyspace, customer: &str, amount: u32) -> Result<bool, Error> {
+    let amount = i64::from(amount);
     bank.transact(|tx| async move {
         if !add(&tx, format!("{customer}/checking"), -amount).await? {
             return Ok(false);
@@ -43,7 +44,8 @@ async fn deposit(bank: &Keyspace, customer: &str, id: &str, amount: i64) -> Resu
 }
 
 /// Takes money from one customer, and records that another is to get it.
-async fn send(bank: &Keyspace, from: &str, to: &str, id: &str, amount: i64) -> Result<bool, Error> {
+async fn send(bank: &Keyspace, from: &str, to: &str, id: &str, amount: u32) -> Result<bool, Error> {
+    let amount = i64::from(amount);
     bank.transact(|tx| async move {
         let is_covered = add(&tx, format!("{from}/checking"), -amount).await?;
         if is_covered {
