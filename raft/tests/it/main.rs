@@ -39,3 +39,4 @@ mod snapshots;
 mod split;
 mod merge;
 mod split_rocks;
+mod survivor;

@@ -108,6 +108,11 @@ impl Controller {
             (keyspace.readable_from, keyspace.retries_from_ms) =
                 floors(map, ids.next_keyspace, fixed, now_ms);
             keyspace.readable_from = fixed.unwrap_or(keyspace.readable_from);
+            // A shard may give writes lower versions than this clock, and no feed has those. Deltas
+            // take a later revision with `readable_from` for a gap, and start a base.
+            if fixed.is_none() && keyspace.readable_from != 0 && self.backup.writes_deltas() {
+                keyspace.revision += 1;
+            }
             ids.next_keyspace += 1;
             map.keyspaces.push(keyspace.clone());
             created = Some(keyspace);

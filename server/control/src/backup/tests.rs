@@ -257,6 +257,18 @@ async fn a_paused_restore_is_reported_and_keeps_its_base() {
 }
 
 #[tokio::test]
+async fn the_restore_of_a_moment_keeps_the_last_two_bases_before_it() {
+    let (controller, nodes) = start().await;
+    let used = [back_up_and_prune(&controller).await, back_up_and_prune(&controller).await];
+    record_restore(&controller, used[1] + 1, OperationState::Paused).await;
+    for _ in 0..3 {
+        back_up_and_prune(&controller).await;
+    }
+    let kept: Vec<u64> = bases(&nodes).await.iter().map(|it| it.manifest().version).collect();
+    assert!(kept.len() == 4 && kept.starts_with(&used), "{kept:?} for {used:?}");
+}
+
+#[tokio::test]
 async fn a_departing_node_is_needed_until_its_arcs_are_recorded() {
     let (controller, nodes) = start().await;
     let mut emptied = controller.records.load().await.unwrap().map;
