@@ -84,7 +84,7 @@ impl Survey {
 
     /// A node that gives no status is skipped, because the marks only guide the choice.
     async fn find_differing(&self, admin: &Admin, timeout: Duration) -> BTreeSet<u64> {
-        let mut calls = Vec::new();
+        let (admin, mut calls) = (admin.diagnosis(), Vec::new());
         for node in self.nodes.values() {
             calls.push(tokio::time::timeout(timeout, admin.wire_status(&node.address)));
         }
