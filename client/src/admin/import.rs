@@ -1,0 +1,74 @@
+//! Provides the call that fills a standby with the records of a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::v1;
+
+use super::{Admin, Effect};
+use crate::error::Error;
+use crate::pipeline::Pipeline;
+
+/// Bytes of records per call, so that a log entry is no larger than one of ordinary writes. A
+/// larger record is sent alone.
+const CALL_BYTES_MAX: usize = 1 << 20;
+/// Upper bound on a record's encoded size besides key and value. It also keeps the records of a
+/// call below the server's limit.
+const RECORD_OVERHEAD_BYTES: usize = 40;
+/// Timeout at one node, which waits for an election or a split by itself.
+const NODE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Minimum timeout of one call, which leaves time for other nodes.
+const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(45);
+
+impl Admin {
+    /// Writes any number of records of one keyspace, and of any shards, to a standby. They are sent
+    /// in calls of 1 MiB, one after another. It is not atomic, and is safe to repeat after any
+    /// error. Not a stable API.
+    #[doc(hidden)]
+    pub async fn import(&self, mut request: v1::ImportRequest) -> Result<(), Error> {
+        let timeout = self.timeout().max(CALL_TIMEOUT_MIN);
+        for records in divide(std::mem::take(&mut request.records)) {
+            let part = v1::ImportRequest { records, ..request };
+            let call = |node: Arc<Pipeline>| {
+                let part = part.clone();
+                async move { node.connection().import().import(part).await }
+            };
+            self.call_any_within(timeout, NODE_TIMEOUT, Effect::IdempotentChange, call).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Divides records into those of single calls. There is at least one call.
+fn divide(records: Vec<v1::ImportRecord>) -> Vec<Vec<v1::ImportRecord>> {
+    let (mut calls, mut call, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for record in records {
+        let size = record.key.len() + record.value.len() + RECORD_OVERHEAD_BYTES;
+        if bytes + size > CALL_BYTES_MAX && !call.is_empty() {
+            calls.push(std::mem::take(&mut call));
+            bytes = 0;
+        }
+        bytes += size;
+        call.push(record);
+    }
+    calls.push(call);
+    calls
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_are_bounded_and_an_empty_import_is_sent() {
+        let lens = |sizes: &[usize]| {
+            let record = |size: &usize| v1::ImportRecord {
+                value: vec![0; *size].into(),
+                ..Default::default()
+            };
+            divide(sizes.iter().map(record).collect()).iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        assert_eq!(lens(&[]), [0]);
+        assert_eq!(lens(&[CALL_BYTES_MAX, 400_000, 400_000, 400_000, 1]), [1, 2, 2]);
+    }
+}
