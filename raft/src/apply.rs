@@ -4,7 +4,8 @@
 //! configuration or randomness. All replicas therefore produce the same bytes and replies, also on
 //! replay after a crash and however entries are batched.
 //!
-//! Delete-ranges are evaluated in `delete_range`, splits in `reshape`, merges in `merge`.
+//! Delete-ranges are evaluated in `delete_range`, splits in `reshape`, merges in `merge`, and a
+//! standby's imports in `import`.
 //!
 //! # Applying a write
 //!
@@ -26,6 +27,7 @@
 //! live key, and gives its own TTL to any other.
 
 mod hold;
+mod import_state;
 pub mod history;
 pub mod dedup;
 mod change_log;
@@ -35,6 +37,7 @@ mod result;
 mod reply;
 mod group_state;
 mod delete_range;
+mod import;
 mod reshape;
 mod merge;
 
@@ -110,6 +113,9 @@ pub fn apply(
         Command::RaiseCeiling => {}
         Command::StartLog => state.start_change_log(),
         Command::Holds { read_at, holds } => state.history.set_holds(read_at, &holds),
+        Command::BeginImports => import::begin(state),
+        Command::Import(it) => replies.push(context.reply(import::apply(batch, state, it))),
+        Command::EndImports => state.history.end_imports(),
         Command::InitDescriptor(descriptor) => {
             state.descriptor.get_or_insert(descriptor);
         }
@@ -123,8 +129,7 @@ pub fn apply(
             replies.push(context.reply(Outcome::Pinned(pinned)));
         }
         Command::Split(plan) => {
-            let result = reshape::split(state, &context, &plan);
-            let result = result.map(|(reshaped, new_child)| {
+            let result = reshape::split(state, &context, &plan).map(|(reshaped, new_child)| {
                 // The child's keys are now out of range in this store.
                 batch.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
                 child = Some(Box::new(new_child));
@@ -187,6 +192,9 @@ fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Comm
         }
         // Except for a pin, these have no reply on success, so a reply signals refusal.
         Command::Pin(_) | Command::RaiseCeiling | Command::StartLog | Command::Holds { .. } => {
+            vec![context.reply(stale)]
+        }
+        Command::BeginImports | Command::Import(_) | Command::EndImports => {
             vec![context.reply(stale)]
         }
         Command::InitDescriptor(_) | Command::Settings(_) => Vec::new(),

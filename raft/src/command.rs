@@ -6,6 +6,7 @@ pub mod descriptor;
 pub mod entity_rules;
 mod retention;
 mod delete_range;
+mod import;
 mod reshape;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -16,6 +17,7 @@ use encoding::{put_bytes, put_len};
 
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
 pub use encoding::{DecodeError, FORMAT_VERSION};
+pub use import::{Import, ImportRecord};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Hold, Pin, Settings};
 
@@ -33,6 +35,9 @@ const KIND_END_MERGE: u8 = 11;
 const KIND_START_LOG: u8 = 13;
 const KIND_HOLDS: u8 = 14;
 const KIND_LOG_SETTINGS: u8 = 15;
+const KIND_BEGIN_IMPORTS: u8 = 16;
+const KIND_IMPORT: u8 = 17;
+const KIND_END_IMPORTS: u8 = 18;
 
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
@@ -174,6 +179,13 @@ pub enum Command {
         /// One per keyspace.
         holds: Vec<Hold>,
     },
+    /// Makes the empty group of a standby accept imports, and lowers its GC thresholds for them. Like
+    /// the next two, it must not be proposed below the active version `formats::FULLER_RECORDS`.
+    BeginImports,
+    /// Writes records with their own versions, and raises the group clock to the highest.
+    Import(Import),
+    /// Refuses all later imports, and releases the GC thresholds.
+    EndImports,
 }
 
 /// A command with its leader timestamp and version ceiling.
@@ -212,6 +224,9 @@ impl TimestampedCommand {
             Command::EndMerge(_) => KIND_END_MERGE,
             Command::StartLog => KIND_START_LOG,
             Command::Holds { .. } => KIND_HOLDS,
+            Command::BeginImports => KIND_BEGIN_IMPORTS,
+            Command::Import(_) => KIND_IMPORT,
+            Command::EndImports => KIND_END_IMPORTS,
         });
         out.put_u64(self.timestamp);
         out.put_u64(self.ceiling);
@@ -221,6 +236,8 @@ impl TimestampedCommand {
                 writes.iter().for_each(|write| put_write(&mut out, write));
             }
             Command::RaiseCeiling | Command::StartLog => {}
+            Command::BeginImports | Command::EndImports => {}
+            Command::Import(import) => import.put(&mut out),
             Command::InitDescriptor(descriptor) => descriptor.put(&mut out),
             Command::Settings(settings) => {
                 put_len(&mut out, settings.len());
@@ -279,6 +296,9 @@ impl TimestampedCommand {
             KIND_ABSORB => Command::Absorb(AbsorbShard::get(&mut reader)?),
             KIND_END_MERGE => Command::EndMerge(EndMerge::get(&mut reader)?),
             KIND_START_LOG => Command::StartLog,
+            KIND_BEGIN_IMPORTS => Command::BeginImports,
+            KIND_IMPORT => Command::Import(Import::get(&mut reader)?),
+            KIND_END_IMPORTS => Command::EndImports,
             KIND_HOLDS => {
                 let (read_at, count) = (reader.u64()?, reader.count(Hold::BYTES)?);
                 let holds = (0..count).map(|_| Hold::get(&mut reader));
@@ -296,7 +316,15 @@ impl TimestampedCommand {
 /// Returns whether the entry needs its own write batch: earlier entries are written first, and
 /// later ones see its result.
 pub(crate) fn needs_own_batch(entry: &[u8]) -> bool {
-    matches!(entry, [FORMAT_VERSION, KIND_SPLIT | KIND_FREEZE | KIND_ABSORB, ..])
+    matches!(
+        entry,
+        [FORMAT_VERSION, KIND_SPLIT | KIND_FREEZE | KIND_ABSORB | KIND_BEGIN_IMPORTS, ..]
+    )
+}
+
+/// Returns whether an encoded [`TimestampedCommand`] holds [`Command::BeginImports`].
+pub(crate) fn begins_imports(entry: &[u8]) -> bool {
+    entry.starts_with(&[FORMAT_VERSION, KIND_BEGIN_IMPORTS])
 }
 
 impl Command {
@@ -306,6 +334,8 @@ impl Command {
             + match self {
                 Command::Writes(writes) => writes.iter().map(Write::size).sum(),
                 Command::RaiseCeiling | Command::StartLog => 0,
+                Command::BeginImports | Command::EndImports => 0,
+                Command::Import(import) => import.size(),
                 Command::InitDescriptor(_) => 64,
                 Command::Settings(settings) => {
                     settings.len() * Settings::bytes(Settings::need_flag(settings))

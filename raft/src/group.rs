@@ -14,6 +14,7 @@ mod transfer;
 mod membership;
 mod history;
 mod change_log;
+mod import;
 mod mark;
 mod purge;
 mod split;

@@ -42,6 +42,11 @@ impl ChangeLog {
         }
     }
 
+    /// Starts the log of an empty group at version 0, since imports lie below the group clock.
+    pub(super) fn start_for_imports(&mut self) {
+        *self = ChangeLog { from: Some(0), changed: true };
+    }
+
     /// Keeps the later start. If either group has no log, the merged one has none.
     pub(super) fn merge(&mut self, other: &ChangeLog) {
         let from = self.from.zip(other.from).map(|(ours, theirs)| ours.max(theirs));
@@ -60,6 +65,12 @@ impl ChangeLog {
         EntryChanges(logged.map(|descriptor| {
             (ChangeWriter::new(descriptor.shard, writes), history.logged_keyspaces())
         }))
+    }
+
+    /// Begins the changes of an import with this number of records.
+    pub(super) fn begin_import(&self, history: &History, records: usize) -> EntryChanges {
+        let begin = |_| (ChangeWriter::for_import(records), history.logged_keyspaces());
+        EntryChanges(self.from.map(begin))
     }
 
     /// Marks the record as changed, if there is one, for writing it to another store.

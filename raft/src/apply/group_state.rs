@@ -11,6 +11,7 @@ use super::change_log::ChangeLog;
 use super::dedup::Dedup;
 use super::history::{History, Keyspaces, Pins};
 use super::hold::Holds;
+use super::import_state::ImportState;
 use super::lineage::{Lineage, LineageRecord};
 use super::merge_state::MergeState;
 use super::reply::ApplyError;
@@ -28,7 +29,8 @@ type MetaSource<'a> = dyn FnMut(MetaName) -> Result<Option<Bytes>, coracle_stora
 /// After an error it must be discarded with the batch.
 ///
 /// Invariants:
-/// - `clock`, `ceiling`, GC thresholds, eviction watermark and epoch never decrease
+/// - `clock`, `ceiling`, eviction watermark and epoch never decrease; GC thresholds only when an
+///   empty group begins imports
 /// - `clock ≤ ceiling`
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
@@ -88,7 +90,8 @@ impl GroupState {
         let pins = read_record(meta, MetaName::PINS, "pins", Pins::get)?;
         let (keyspaces, pins) = (keyspaces.unwrap_or_default(), pins.unwrap_or_default());
         let holds = read_record(meta, MetaName::HOLDS, "holds", Holds::get)?;
-        let history = History::load(clock, keyspaces, pins, holds);
+        let imports = read_record(meta, MetaName::IMPORTS, "imports", ImportState::get)?;
+        let history = History::load(clock, keyspaces, pins, holds).with_imports(imports);
         let change_log = read_record(meta, MetaName::CHANGE_LOG, "change log", ChangeLog::get)?;
         let descriptor = read_record(meta, MetaName::DESCRIPTOR, "descriptor", Descriptor::get)?;
         let dedup = read_record(meta, MetaName::EVICTION_WATERMARK, "floor", Dedup::get)?
@@ -130,6 +133,9 @@ impl GroupState {
         }
         if let Some(holds) = self.history.take_changed_holds() {
             batch.put_meta(MetaName::HOLDS, holds.freeze());
+        }
+        if let Some(imports) = self.history.take_changed_imports() {
+            batch.put_meta(MetaName::IMPORTS, imports.freeze());
         }
         self.change_log.store(batch);
         if let Some((lineage, rules)) = self.lineage.take_changed() {

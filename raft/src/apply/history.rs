@@ -14,6 +14,9 @@
 //! **A hold** keeps a keyspace's GC threshold at the cursors of its subscriptions and watches (see
 //! `hold`).
 //!
+//! **Imports** keep the GC thresholds of a standby at or below the follower's position. Their
+//! beginning, in an empty group, is the one time that a threshold falls (see `import`).
+//!
 //! **A keyspace's change log** can be off. Readers of the log treat the version of the last write
 //! that may be missing like a GC threshold (`History::unlogged_upto`).
 
@@ -23,6 +26,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 
 use super::hold::Holds;
+use super::import_state::{ImportState, Progress};
 use crate::command::{Hold, Pin, Settings};
 use crate::wire::{Malformed, Reader};
 
@@ -100,7 +104,7 @@ impl LoggedKeyspaces {
 /// A group's retention settings, pins and holds. Part of the replicated state.
 ///
 /// Invariants:
-/// - a keyspace's GC threshold never decreases
+/// - a keyspace's GC threshold never decreases, except when imports begin
 /// - every pin is at or above its keyspace's GC threshold, so only the lowest pin constrains it
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
@@ -115,11 +119,25 @@ pub struct History {
     holds: Option<Arc<Holds>>,
     /// Whether the stored holds are out of date.
     holds_changed: bool,
+    /// `None` unless imports have begun; the store has no record of them until then.
+    imports: Option<Arc<ImportState>>,
+    /// Whether the stored imports are out of date.
+    imports_changed: bool,
 }
 
 impl History {
     /// Returns a keyspace's GC threshold.
     pub fn threshold(&self, keyspace: u32) -> u64 {
+        let threshold = self.threshold_without_imports(keyspace);
+        match &self.imports {
+            Some(imports) if !imports.has_ended && self.revision(keyspace) != REVISION_DELETED => {
+                threshold.min(imports.of(keyspace).position)
+            }
+            _ => threshold,
+        }
+    }
+
+    fn threshold_without_imports(&self, keyspace: u32) -> u64 {
         let retention = self.keyspaces.get(&keyspace);
         let history_ms =
             retention.map_or(RETENTION_MS, |retention| retention.history_ms.max(RETENTION_MS_MIN));
@@ -135,10 +153,10 @@ impl History {
     }
 
     /// Returns the version up to which a keyspace's changes may be missing because its log was off:
-    /// the group clock while it is off, and 0 if it never was.
+    /// the group clock while it is off, and 0 if it never was. An imported base counts likewise.
     pub fn unlogged_upto(&self, keyspace: u32) -> u64 {
         let log = self.keyspaces.get(&keyspace).map(|retention| retention.log).unwrap_or_default();
-        if log.is_off { self.clock } else { log.from }
+        if log.is_off { self.clock } else { log.from.max(self.imported_base(keyspace)) }
     }
 
     /// Returns the keyspaces whose log is on.
@@ -171,16 +189,20 @@ impl History {
         self.keyspaces.get(&keyspace).map_or(0, |retention| retention.revision)
     }
 
-    /// Returns the GC thresholds of the keyspaces that have settings, pins or holds.
+    /// Returns the GC thresholds of the keyspaces that have settings, pins, holds or imports.
     pub(crate) fn thresholds(&self) -> BTreeMap<u32, u64> {
         let pinned = self.pins.keys().map(|(keyspace, _)| *keyspace);
         let held = self.holds().into_iter().map(|hold| hold.keyspace);
-        let keyspaces = self.keyspaces.keys().copied().chain(pinned).chain(held);
+        let imported = self.imports.iter().flat_map(|imports| imports.keyspaces.keys().copied());
+        let keyspaces = self.keyspaces.keys().copied().chain(pinned).chain(held).chain(imported);
         keyspaces.map(|keyspace| (keyspace, self.threshold(keyspace))).collect()
     }
 
-    /// Returns the GC threshold of a keyspace without settings, pins or holds.
+    /// Returns the GC threshold of a keyspace without settings, pins, holds or imports.
     pub(crate) fn default_threshold(&self) -> u64 {
+        if self.is_importing() {
+            return 0;
+        }
         physical_ms(self.clock).saturating_sub(RETENTION_MS) << COUNTER_BITS
     }
 
@@ -246,7 +268,7 @@ impl History {
         holds: Option<Holds>,
     ) -> History {
         let (keyspaces, holds) = (Arc::new(keyspaces.0), holds.map(Arc::new));
-        History { clock, keyspaces, pins: pins.0, changed: false, holds, holds_changed: false }
+        History { clock, keyspaces, pins: pins.0, holds, ..History::default() }
     }
 
     /// Merges another group's state. Each keyspace keeps the newer settings, the higher GC
@@ -286,12 +308,17 @@ impl History {
         (self.keyspaces, self.pins, self.changed) = (Arc::new(keyspaces), pins, true);
         self.holds_changed = holds.is_some();
         self.holds = holds;
+        if let Some(theirs) = &other.imports {
+            Arc::make_mut(self.imports.get_or_insert_default()).merge(theirs);
+            self.imports_changed = true;
+        }
     }
 
     /// Marks the records as changed, for writing them to another store.
     pub(crate) fn mark_changed(&mut self) {
         self.changed = true;
         self.holds_changed = self.holds.is_some();
+        self.imports_changed = self.imports.is_some();
     }
 
     /// Returns the encoded holds if they changed.
@@ -331,6 +358,73 @@ impl History {
             pins.put_u64(*until_ms);
         }
         Some((keyspaces, pins))
+    }
+}
+
+/// The imports of a standby.
+impl History {
+    /// Returns whether imports have begun, even if they have ended since.
+    pub(crate) fn has_begun_imports(&self) -> bool {
+        self.imports.is_some()
+    }
+
+    /// Returns whether the group accepts imports.
+    pub(crate) fn is_importing(&self) -> bool {
+        self.imports.as_ref().is_some_and(|imports| !imports.has_ended)
+    }
+
+    /// Returns the version of a keyspace's newest imported base; 0 if there is none.
+    pub(super) fn imported_base(&self, keyspace: u32) -> u64 {
+        self.imports.as_ref().map_or(0, |imports| imports.of(keyspace).base)
+    }
+
+    /// Begins imports and forgets the earlier GC thresholds, so that holds can keep what is imported
+    /// below them. Returns false, and changes nothing, if they have begun before.
+    pub(super) fn begin_imports(&mut self) -> bool {
+        if self.has_begun_imports() {
+            return false;
+        }
+        for retention in Arc::make_mut(&mut self.keyspaces).values_mut() {
+            retention.min_threshold = 0;
+        }
+        let lowered =
+            |holds: &Arc<Holds>| Arc::new(Holds::new(holds.read_at(), holds.iter(), |_| 0));
+        self.holds = self.holds.as_ref().map(lowered);
+        self.imports = Some(Arc::default());
+        self.mark_changed();
+        true
+    }
+
+    /// Records an applied import, and forgets those of deleted keyspaces.
+    pub(super) fn record_import(&mut self, keyspace: u32, position: u64, is_base: bool) {
+        let Some(imports) = self.imports.as_mut().map(Arc::make_mut) else { return };
+        let (before, base) = (imports.of(keyspace), if is_base { position } else { 0 });
+        imports.raise(keyspace, Progress { position, base });
+        self.imports_changed |= imports.of(keyspace) != before;
+        let (settings, count) = (&self.keyspaces, imports.keyspaces.len());
+        let is_deleted =
+            |id: &u32| settings.get(id).is_some_and(|it| it.revision == REVISION_DELETED);
+        imports.keyspaces.retain(|id, _| !is_deleted(id));
+        self.imports_changed |= imports.keyspaces.len() < count;
+    }
+
+    /// Ends imports, if they have begun.
+    pub(super) fn end_imports(&mut self) {
+        if let Some(imports) = &mut self.imports {
+            Arc::make_mut(imports).has_ended = true;
+            self.imports_changed = true;
+        }
+    }
+
+    /// Adds the stored imports to a loaded state.
+    pub(super) fn with_imports(self, imports: Option<ImportState>) -> History {
+        History { imports: imports.map(Arc::new), ..self }
+    }
+
+    /// Returns the encoded imports if they changed.
+    pub(super) fn take_changed_imports(&mut self) -> Option<BytesMut> {
+        let changed = std::mem::take(&mut self.imports_changed);
+        self.imports.as_ref().filter(|_| changed).map(|imports| imports.encode())
     }
 }
 

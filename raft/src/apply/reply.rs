@@ -81,6 +81,12 @@ pub enum Outcome {
         /// The violated rule.
         why: &'static str,
     },
+    /// The import's position is below the GC threshold or the newest base. Nothing changed. Never
+    /// returned for a write.
+    ImportTooOld {
+        /// The lowest position that the group accepts.
+        oldest: u64,
+    },
     /// The outcome of a pin command; never returned for a write.
     Pinned(PinOutcome),
     /// The outcome of a split or merge step; never returned for a write.

@@ -41,7 +41,7 @@ impl Group {
     }
 
     /// Proposes a command that has a reply only if a frozen group refuses it.
-    async fn propose_for_arc(&self, command: Command) -> Result<(), GroupError> {
+    pub(super) async fn propose_for_arc(&self, command: Command) -> Result<(), GroupError> {
         let has_arc = self.state.descriptor().is_some_and(|descriptor| descriptor.arc.is_some());
         // Callers retry often, and each refused entry would still cost a sync.
         if !has_arc || self.state.clock_and_ceiling().frozen {

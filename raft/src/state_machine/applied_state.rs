@@ -418,6 +418,9 @@ impl Draft {
                     let applied: Applied = applied.map_err(io::Error::other)?;
                     let child = applied.child.map(ExtraStep::Child);
                     extra_step = child.or(applied.needs_neighbour.map(ExtraStep::Neighbour));
+                    if command::begins_imports(&command.0) {
+                        extra_step = Some(ExtraStep::Flush);
+                    }
                     Replies(applied.replies)
                 }
                 EntryPayload::Membership(new) => {
@@ -532,7 +535,7 @@ pub(super) struct PreparedBatch {
 pub(super) enum ExtraStep {
     /// Create the split's child first.
     Child(Box<SplitChild>),
-    /// Flush afterwards; only then may the group be reported as frozen.
+    /// Flush afterwards; only then may the group be reported as frozen, or apply imports.
     Flush,
     /// Copy the neighbour's keys, then evaluate the entry again.
     Neighbour(Box<AbsorbShard>),

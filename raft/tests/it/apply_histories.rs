@@ -271,6 +271,7 @@ fn histories_cover_every_outcome() {
                     (Outcome::Pinned(PinOutcome::Gone { .. }), _) => "pinned too late",
                     (Outcome::Pinned(PinOutcome::OutOfRange), _) => "pinned out of range",
                     (Outcome::Pinned(PinOutcome::Full), _) => "pinned beyond the bound",
+                    (Outcome::ImportTooOld { .. }, _) => unreachable!("there are no imports"),
                     (Outcome::Reshaped(_), _) => unreachable!("the generator creates no splits"),
                 };
                 *met.entry(name).or_default() += 1;

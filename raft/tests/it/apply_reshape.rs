@@ -409,6 +409,15 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         Command::Absorb(plan_to_absorb(group)),
         Command::StartLog,
         Command::Holds { read_at: 1, holds: Vec::new() },
+        Command::BeginImports,
+        Command::Import(coracle_raft::command::Import {
+            keyspace: KEYSPACE,
+            arc: (AT, AT + 1),
+            position: now_ms << 16,
+            is_base: true,
+            records: Vec::new(),
+        }),
+        Command::EndImports,
     ];
     for merge in [7, 8] {
         all.extend([announce(merge, true), announce(merge, false), freeze(merge)]);
@@ -431,8 +440,11 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         Command::EndMerge(_) => 10,
         Command::StartLog => 11,
         Command::Holds { .. } => 12,
+        Command::BeginImports => 13,
+        Command::Import(_) => 14,
+        Command::EndImports => 15,
     };
-    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=12).collect());
+    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=15).collect());
     all
 }
 

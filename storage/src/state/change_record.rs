@@ -2,6 +2,7 @@
 //! the values are the data entries of those versions.
 
 use bytes::{Buf, BufMut, Bytes};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Error;
 use crate::state::engine::View;
@@ -23,7 +24,8 @@ const CHANGE_BYTES_EXPECTED: usize = 32;
 
 /// The change records of one Raft entry, under construction.
 pub struct ChangeWriter {
-    shard: u64,
+    /// `None` for an import.
+    shard: Option<u64>,
     /// Initial capacity of a record's value.
     capacity: usize,
     /// One per keyspace. Most entries write a single keyspace.
@@ -71,7 +73,13 @@ impl ChangeWriter {
     /// Creates a writer for an entry of `shard` with about `expected` changes.
     pub fn new(shard: u64, expected: usize) -> ChangeWriter {
         let capacity = (1 + expected * CHANGE_BYTES_EXPECTED).min(VALUE_BYTES_MAX);
-        ChangeWriter { shard, capacity, open: Vec::new() }
+        ChangeWriter { shard: Some(shard), capacity, open: Vec::new() }
+    }
+
+    /// Creates a writer for an import. Several imports of a shard may begin at one version, so a
+    /// record's key has a hash of its value in place of the shard: it replaces only its own copy.
+    pub fn for_import(expected: usize) -> ChangeWriter {
+        ChangeWriter { shard: None, ..ChangeWriter::new(0, expected) }
     }
 
     /// Lists a changed key, and moves a full record to `batch`. Versions must not fall.
@@ -112,7 +120,8 @@ impl OpenRecord {
         OpenRecord { keyspace, first, part, value }
     }
 
-    fn write(self, batch: &mut IndexedBatch, shard: u64) {
+    fn write(self, batch: &mut IndexedBatch, shard: Option<u64>) {
+        let shard = shard.unwrap_or_else(|| xxh3_64(&self.value) | (1 << 63));
         batch.put_raw(key::change(self.keyspace, self.first, shard, self.part), self.value);
     }
 }

@@ -74,6 +74,8 @@ impl MetaName {
     pub const CHANGE_LOG: MetaName = MetaName(0x10);
     /// History held for subscriptions.
     pub const HOLDS: MetaName = MetaName(0x11);
+    /// The progress of a standby's imports.
+    pub const IMPORTS: MetaName = MetaName(0x12);
 }
 
 /// A decoded physical key.
