@@ -1,0 +1,212 @@
+//! Divides a standby's import among the shards, and serves each part on its leader.
+//!
+//! A part names its arc instead of an epoch, so only a split makes it stale. The whole import is
+//! then divided and sent again, which is harmless.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{
+    Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardId, ShardMap, fenced_name,
+};
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::{formats, limits, v1};
+use coracle_raft::apply::Outcome;
+use coracle_raft::clock::HybridTime;
+use coracle_raft::command::{Import, ImportRecord};
+use coracle_raft::error::GroupError;
+use coracle_raft::group::Group;
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use prost::Message;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::context::{Origin, RequestContext};
+use super::error::ServeError;
+use super::fix_version::{FAN_OUT_MAX, retry_stale_routes};
+use super::router::Router;
+use super::shard_request::{ShardOp, ShardRequest, open_keyspace};
+
+/// Records per import, which bound the time to apply its entry. More are refused with `TOO_LARGE`.
+const RECORDS_MAX: usize = 65_536;
+/// The highest millisecond that a version can represent.
+const LAST_MS: u64 = u64::MAX >> 16;
+/// Timeout for ending a shard's imports. The next call tries again.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Writes an import's records to their shards. The caller must have checked for `ADMIN`.
+pub async fn import(
+    router: &Arc<Router>,
+    request: &v1::ImportRequest,
+    ctx: &RequestContext,
+) -> Result<(), Fault> {
+    let _permit = router.admission().admit(request.encoded_len() as u64)?;
+    check_records(router, request)?;
+    if find_keyspace(&*router.current_map()?, request).is_err() {
+        // The follower may have just created the keyspace, or replaced its fence.
+        router.refresh(ctx.deadline).await;
+    }
+    let ctx = RequestContext { origin: Origin::Node, keyspace_id: request.keyspace_id, ..*ctx };
+    retry_stale_routes(router, &ctx, || send_parts(router, request, &ctx)).await
+}
+
+async fn send_parts(
+    router: &Router,
+    request: &v1::ImportRequest,
+    ctx: &RequestContext,
+) -> Result<(), Fault> {
+    let parts = divide(&*router.current_map()?, request)?;
+    let mut sends = Vec::with_capacity(parts.len());
+    for part in parts {
+        sends.push(router.execute(Operation::ImportArc(part), ctx));
+    }
+    let _answers: Vec<_> = stream::iter(sends).buffer_unordered(FAN_OUT_MAX).try_collect().await?;
+    Ok(())
+}
+
+fn check_records(router: &Router, request: &v1::ImportRequest) -> Result<(), Fault> {
+    let bytes_max = limits::BATCH_BYTES_MAX;
+    if request.records.len() > RECORDS_MAX || request.encoded_len() > bytes_max {
+        let message = format!(
+            "an import has at most {RECORDS_MAX} records and {bytes_max} bytes: send it in parts"
+        );
+        return Err(Fault::new(Reason::TooLarge, message));
+    }
+    let mut at_version = request.position;
+    for record in &request.records {
+        limits::check_key(&record.key)?;
+        limits::check_value(&record.value)?;
+        at_version = at_version.max(record.version);
+    }
+    // A version from the future would move the shard's clock there for good.
+    let read = v1::ReadOptions { at_version, ..Default::default() };
+    router.check_read_version(&read).map_err(|fault| {
+        let message = format!("{}: compare the clocks of both clusters", fault.message);
+        Fault::invalid("records.version", message)
+    })
+}
+
+fn check_standby(map: &ShardMap) -> Result<(), Fault> {
+    if map.role() != v1::ClusterRole::Standby {
+        let message = "only a standby accepts imports: see `coracle standby status`";
+        return Err(Fault::new(Reason::NotAllowed, message));
+    }
+    formats::require(map.active_version(), formats::FULLER_RECORDS, "an import")
+}
+
+/// Returns the keyspace of an import that the map allows.
+fn find_keyspace<'a>(
+    map: &'a ShardMap,
+    request: &v1::ImportRequest,
+) -> Result<&'a Keyspace, Fault> {
+    check_standby(map)?;
+    let id = KeyspaceId(request.keyspace_id);
+    let found = map.keyspace_by_id(id).filter(|it| id != SYSTEM_KEYSPACE && !it.is_deleted());
+    let Some(keyspace) = found else {
+        let message = format!("the standby has no keyspace with the id {}", id.0);
+        return Err(Fault::new(Reason::UnknownKeyspace, message));
+    };
+    if request.fence == 0 {
+        return Err(Fault::invalid("fence", "an import needs the follower's fence"));
+    }
+    keyspace.check_fence(request.fence)?;
+    Ok(keyspace)
+}
+
+/// Returns one part for each shard with records. Every shard must learn of a base, since its change
+/// log lacks what came before. An import without records only moves the position of all.
+fn divide(map: &ShardMap, request: &v1::ImportRequest) -> Result<Vec<v1::ImportArcRequest>, Fault> {
+    let keyspace = find_keyspace(map, request)?;
+    let mut by_shard: BTreeMap<ShardId, Vec<v1::ImportRecord>> = BTreeMap::new();
+    for record in &request.records {
+        by_shard.entry(map.locate_key(keyspace, &record.key).id).or_default().push(record.clone());
+    }
+    let is_for_all = request.is_base || request.records.is_empty();
+    let mut parts = Vec::new();
+    for shard in map.shards() {
+        let records = by_shard.remove(&shard.id).unwrap_or_default();
+        let Some(arc) = shard.arc.filter(|_| is_for_all || !records.is_empty()) else { continue };
+        parts.push(v1::ImportArcRequest {
+            shard: shard.id.0,
+            start: arc.start().0,
+            end: arc.end(),
+            keyspace: fenced_name(&keyspace.name, request.fence),
+            position: request.position,
+            is_base: request.is_base,
+            records,
+        });
+    }
+    Ok(parts)
+}
+
+/// Validates a part under the map of the node that sends or serves it.
+pub(super) fn resolve(
+    map: &ShardMap,
+    part: &v1::ImportArcRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    if origin == Origin::Client {
+        let message = "only nodes import into single shards: call ImportService.Import";
+        return Err(Fault::new(Reason::NotAllowed, message));
+    }
+    check_standby(map)?;
+    let keyspace = open_keyspace(map, &part.keyspace, origin)?.id;
+    let convert = |record: &v1::ImportRecord| {
+        let expires_at = HybridTime::at_ms(record.expires_at_ms.min(LAST_MS)).0;
+        let put = (!record.deleted).then(|| (record.value.clone(), expires_at));
+        ImportRecord { key: record.key.clone(), version: record.version, put }
+    };
+    let op = ShardOp::Import(Import {
+        keyspace: keyspace.0,
+        arc: (part.start, part.end),
+        position: part.position,
+        is_base: part.is_base,
+        records: part.records.iter().map(convert).collect(),
+    });
+    Ok(ShardRequest {
+        shard: ShardId(part.shard),
+        epoch: 0,
+        position: Some(part.start),
+        keyspace,
+        op,
+    })
+}
+
+/// Proposes a part to the local replica, and waits until it is applied.
+pub(super) async fn serve(
+    group: &Group,
+    part: Import,
+    deadline: Instant,
+) -> Result<(), ServeError> {
+    let unknown = |_| GroupError::Unknown("the import was not applied in time".to_owned());
+    match timeout_at(deadline, group.import(part)).await.map_err(unknown)?? {
+        Outcome::Applied { .. } => Ok(()),
+        Outcome::StaleRoute { descriptor } => Err(ServeError::StaleRoute(descriptor)),
+        Outcome::ImportTooOld { oldest } => Err(ServeError::VersionGone { oldest }),
+        Outcome::Invalid { why } => Err(Fault::invalid("records", why).into()),
+        other => {
+            let message = format!("unexpected reply to an import: {other:?}");
+            Err(Fault::new(Reason::Internal, message).into())
+        }
+    }
+}
+
+impl Router {
+    /// Ends the imports of the shards that this node leads, once the standby is promoted. Until
+    /// then they keep all history.
+    pub(crate) async fn end_imports(&self) {
+        // No cluster becomes a standby after its start, so an old map only delays this.
+        if self.parts.map.current().is_none_or(|map| map.role() == v1::ClusterRole::Standby) {
+            return;
+        }
+        let (groups, mut ends) = (self.parts.host.groups(), Vec::new());
+        for group in &groups {
+            if group.leads() {
+                ends.push(timeout(END_TIMEOUT, group.end_imports()));
+            }
+        }
+        join_all(ends).await;
+    }
+}
