@@ -1,11 +1,32 @@
 //! Defines and checks the header that names a call's cluster. Without it, a node of another cluster
-//! that took over an address would serve or delete its own data.
+//! that took over an address would serve or delete its own data. Also refuses clients on a
+//! cluster that is no primary.
 
-use crate::reason::{Fault, Reason};
+use crate::reason::{Fault, Outcome, Reason};
+use crate::v1::ClusterRole;
 
 /// Header with the cluster id from the shard map. It covers a whole stream. Any cluster serves a
 /// call without it.
 pub const HEADER: &str = "coracle-cluster";
+
+/// Header with which a command asks for the shard map even if the cluster is no primary. A client
+/// that got such a map would stay with that cluster.
+pub const ANY_ROLE: &str = "coracle-any-role";
+
+/// Refuses a client unless `role` is the primary's. Clients of every release answer `NO_QUORUM` by
+/// trying other nodes and their seeds, and so find the primary.
+pub fn check_primary(role: ClusterRole, cluster_id: &str) -> Result<(), Fault> {
+    let role = match role {
+        ClusterRole::Primary => return Ok(()),
+        ClusterRole::Standby => "a standby",
+        ClusterRole::Retired => "retired",
+    };
+    let message = format!(
+        "cluster {cluster_id} is {role} and serves no clients: use the primary, or see `coracle \
+         standby status`"
+    );
+    Err(Fault::new(Reason::NoQuorum, message).with_outcome(Outcome::NotApplied))
+}
 
 /// Rejects a call addressed to a cluster other than `cluster_id`.
 pub fn check(header: Option<&[u8]>, cluster_id: &str) -> Result<(), Fault> {
@@ -25,7 +46,6 @@ pub fn check(header: Option<&[u8]>, cluster_id: &str) -> Result<(), Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reason::Outcome;
 
     #[test]
     fn only_another_cluster_is_refused() {

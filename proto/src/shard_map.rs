@@ -22,8 +22,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
+use crate::reason::Fault;
 use crate::ring::{self, Arc, Position};
-use crate::{formats, v1};
+use crate::{cluster, formats, v1};
 
 mod descriptor;
 
@@ -70,6 +71,10 @@ pub struct ShardMap {
     continues: String,
     /// As sent: 0 if the first release wrote the map.
     active_version: u32,
+    /// As sent, so that an unknown role is kept.
+    role: i32,
+    /// Empty unless the cluster is a standby.
+    standby_of: String,
 }
 
 impl ShardMap {
@@ -133,6 +138,8 @@ impl ShardMap {
             new_shards_from: map.new_shards_from,
             continues: map.continues.clone(),
             active_version: map.active_version,
+            role: map.role,
+            standby_of: map.standby_of.clone(),
         };
         Ok((checked, unsupported))
     }
@@ -152,6 +159,8 @@ impl ShardMap {
             new_shards_from: self.new_shards_from,
             continues: self.continues.clone(),
             active_version: self.active_version,
+            role: self.role,
+            standby_of: self.standby_of.clone(),
         }
     }
 
@@ -165,11 +174,23 @@ impl ShardMap {
         Some(self.continues.as_str()).filter(|id| !id.is_empty())
     }
 
+    /// Returns the cluster's role. An unknown one counts as retired, and so serves nothing.
+    pub fn role(&self) -> v1::ClusterRole {
+        v1::ClusterRole::try_from(self.role).unwrap_or(v1::ClusterRole::Retired)
+    }
+
+    /// Fails with `NO_QUORUM` unless the cluster is a primary.
+    pub fn check_primary(&self) -> Result<(), Fault> {
+        cluster::check_primary(self.role(), &self.cluster_id)
+    }
+
     /// Returns whether the cluster began closed, and has since been neither opened nor restored to.
     /// Its missing keyspaces then count as closed, and only a restore creates them.
     pub fn awaits_restore(&self) -> bool {
         let mut live = self.keyspaces().filter(|it| it.id != SYSTEM_KEYSPACE && !it.is_deleted());
-        live.next().is_some_and(|first| first.fence == FIRST_FENCE) && live.next().is_none()
+        self.role() == v1::ClusterRole::Primary
+            && live.next().is_some_and(|first| first.fence == FIRST_FENCE)
+            && live.next().is_none()
     }
 
     /// Returns the newest version of [`formats`] that nodes may write.

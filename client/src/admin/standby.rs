@@ -1,0 +1,76 @@
+//! Provides the calls of `coracle standby`. `standby.proto` gives their order.
+//!
+//! A client of a standby or a retired cluster needs [`Builder::any_role`](crate::Builder::any_role).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::limits;
+use coracle_proto::v1;
+use coracle_proto::v1::change_standby_request::Step;
+
+use super::{Admin, Effect, INIT_TIMEOUT, Init, Initialized};
+use crate::error::Error;
+use crate::pipeline::Pipeline;
+
+/// Minimum timeout of a step that waits for all nodes. A node answers within 8 s.
+const STEP_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
+impl Admin {
+    /// Like [`Admin::init`], for a standby of the cluster with this id and hash seed. Not a stable
+    /// API.
+    #[doc(hidden)]
+    pub async fn init_standby(
+        &self,
+        init: Init,
+        primary: &str,
+        hash_seed: u64,
+    ) -> Result<Initialized, Error> {
+        limits::check_shards(init.shards)?;
+        let Init { shards, replicas, nodes } = init;
+        let request = v1::InitRequest {
+            shards,
+            replicas,
+            nodes,
+            closed: true,
+            continues: String::new(),
+            standby_of: primary.to_owned(),
+            hash_seed,
+        };
+        let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().admin().init(request).await }
+        });
+        let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
+        Ok(Initialized { cluster_id, shards, replicas, warnings })
+    }
+
+    /// Returns the cluster's role and its record as a standby. Not a stable API.
+    #[doc(hidden)]
+    pub async fn standby(&self) -> Result<v1::StandbyState, Error> {
+        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+            node.connection().standby().get_standby(v1::GetStandbyRequest {}).await
+        });
+        Ok(response.await?.state.unwrap_or_default())
+    }
+
+    /// Performs a step under the follower's `fence`, and returns the state after it. Every step may
+    /// be repeated. Not a stable API.
+    #[doc(hidden)]
+    pub async fn change_standby(&self, fence: u64, step: Step) -> Result<v1::StandbyState, Error> {
+        let is_quick = matches!(step, Step::Progress(_));
+        let request = v1::ChangeStandbyRequest { fence, step: Some(step) };
+        let call = |node: Arc<Pipeline>| {
+            let request = request.clone();
+            async move { node.connection().standby().change_standby(request).await }
+        };
+        let response = if is_quick {
+            self.call_any_idempotent(call).await?
+        } else {
+            let (nodes, effect) = (self.responsive_first().await, Effect::IdempotentChange);
+            let timeout = self.timeout().max(STEP_TIMEOUT_MIN);
+            self.call_in_turn(&nodes, timeout, timeout, effect, call).await?
+        };
+        Ok(response.state.unwrap_or_default())
+    }
+}
