@@ -13,19 +13,24 @@ pub const HEADER: &str = "coracle-cluster";
 /// that got such a map would stay with that cluster.
 pub const ANY_ROLE: &str = "coracle-any-role";
 
+/// Key of the metadata that has the number of the role, in an error of [`check_primary`].
+pub const ROLE: &str = "cluster_role";
+
 /// Refuses a client unless `role` is the primary's. Clients of every release answer `NO_QUORUM` by
 /// trying other nodes and their seeds, and so find the primary.
 pub fn check_primary(role: ClusterRole, cluster_id: &str) -> Result<(), Fault> {
-    let role = match role {
+    let what = match role {
         ClusterRole::Primary => return Ok(()),
         ClusterRole::Standby => "a standby",
         ClusterRole::Retired => "retired",
     };
     let message = format!(
-        "cluster {cluster_id} is {role} and serves no clients: use the primary, or see `coracle \
+        "cluster {cluster_id} is {what} and serves no clients: use the primary, or see `coracle \
          standby status`"
     );
-    Err(Fault::new(Reason::NoQuorum, message).with_outcome(Outcome::NotApplied))
+    Err(Fault::new(Reason::NoQuorum, message)
+        .with_outcome(Outcome::NotApplied)
+        .with(ROLE, role as u64))
 }
 
 /// Rejects a call addressed to a cluster other than `cluster_id`.

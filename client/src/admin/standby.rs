@@ -1,6 +1,6 @@
 //! Provides the calls of `coracle standby`. `standby.proto` gives their order.
 //!
-//! A client of a standby or a retired cluster needs [`Builder::any_role`](crate::Builder::any_role).
+//! A client of a standby or a retired cluster needs `Builder::any_role`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +43,15 @@ impl Admin {
         });
         let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
         Ok(Initialized { cluster_id, shards, replicas, warnings })
+    }
+
+    /// Returns the cluster's role, from any node's map. Needs no quorum. Not a stable API.
+    #[doc(hidden)]
+    pub async fn role(&self) -> Result<v1::ClusterRole, Error> {
+        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+            node.connection().cluster().get_map(v1::GetMapRequest {}).await
+        });
+        Ok(response.await?.map.unwrap_or_default().role())
     }
 
     /// Returns the cluster's role and its record as a standby. Not a stable API.

@@ -1,0 +1,45 @@
+//! Adds standbys to `coracle init` and `coracle status`.
+
+use std::path::PathBuf;
+
+use coracle_client::Client;
+use coracle_proto::v1::ClusterRole;
+
+use super::cluster_state::STATUS_TIMEOUT;
+use crate::args::{LocationArgs, SourceArgs};
+use crate::backup::source;
+use crate::failure::Failure;
+use crate::output::Output;
+
+/// Returns the id and the hash seed of the cluster that wrote the newest base at `url`.
+pub(super) async fn read_primary(
+    url: String,
+    key_files: Vec<PathBuf>,
+    output: &Output,
+) -> Result<(String, u64), Failure> {
+    let location = LocationArgs { url, key_files, allow_unencrypted: false };
+    let source = source::open(&SourceArgs { location, ..Default::default() }, output).await?;
+    let manifest = source.base.manifest();
+    Ok((manifest.cluster_id.clone(), manifest.hash_seed))
+}
+
+/// Fails if the nodes ignored `--standby-of`, as those of a release without standbys do.
+pub(super) async fn check_standby(client: &Client) -> Result<(), Failure> {
+    // The cluster exists, so a failed read is no reason to fail the command.
+    match client.admin().role().await {
+        Ok(ClusterRole::Primary) => {
+            Err(Failure::failed("the cluster is initialized, but is no standby")
+                .next("upgrade and wipe the nodes, then run the command again"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the role of a cluster that is no primary, if a node names it in time.
+pub(super) async fn other_role(client: &Client) -> Option<&'static str> {
+    match tokio::time::timeout(STATUS_TIMEOUT, client.admin().role()).await.ok()?.ok()? {
+        ClusterRole::Primary => None,
+        ClusterRole::Standby => Some("standby"),
+        ClusterRole::Retired => Some("retired"),
+    }
+}

@@ -1,0 +1,21 @@
+//! Records how far a standby has come, promotes it, and retires a primary. The client reads the
+//! bucket and imports the data; `standby.proto` gives the order of its calls.
+//!
+//! `follow` and `roles` decide in pure functions, and `record` writes the map and the standby's
+//! record in one batch. `handlers` makes each change effective on the nodes, as restores do.
+//! `watch` reports a standby that is behind, and retires a primary that has a successor.
+//!
+//! Two clusters never both accept writes in a switchover: the standby opens only after a decision,
+//! which needs the primary's final version, and the primary reopens only for an attempt that the
+//! standby can no longer decide.
+
+mod record;
+mod follow;
+mod roles;
+mod handlers;
+mod watch;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use record::check_keyspaces_kept;
+pub(crate) use watch::StandbyWatch;

@@ -1,0 +1,166 @@
+//! Applies a follower's steps to the records: its fence, the primary's keyspaces and its position.
+//! After a refusal the caller discards the records.
+
+use coracle_proto::reason::Fault;
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, FIRST_FENCE};
+use coracle_proto::{limits, v1};
+use coracle_server_planner::record_set::RecordSet;
+use v1::{ClusterRole, StandbyRecord};
+
+use super::record::{conflict, is_live, spend};
+use crate::records::mark_deleted;
+
+/// Deleted keyspaces that are remembered. The primary leaves one out only for a while, so an older
+/// one does not return.
+const DELETED_MAX: usize = limits::KEYSPACES_MAX;
+
+/// Refuses a cluster that is no standby.
+pub(super) fn check_standby(map: &v1::ShardMap) -> Result<(), Fault> {
+    if map.role() == ClusterRole::Standby {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "cluster {} is no standby: see coracle standby status, or create one with coracle init \
+         --standby-of URL",
+        map.cluster_id
+    )))
+}
+
+/// Refuses all but the latest follower of a standby.
+pub(super) fn check_follower(
+    map: &v1::ShardMap,
+    record: &StandbyRecord,
+    fence: u64,
+) -> Result<(), Fault> {
+    check_standby(map)?;
+    if fence != 0 && fence == record.fence { Ok(()) } else { Err(taken_over()) }
+}
+
+fn taken_over() -> Fault {
+    conflict(
+        "another command has taken over the standby, or has aborted this one: see coracle standby \
+         status",
+    )
+}
+
+/// Makes `fence` the only one that may fill the standby.
+pub(super) fn follow(
+    map: &mut v1::ShardMap,
+    record: &mut StandbyRecord,
+    fence: u64,
+    step: &v1::FollowStep,
+) -> Result<(), Fault> {
+    check_standby(map)?;
+    if fence <= FIRST_FENCE {
+        return Err(Fault::invalid("fence", "the fence must be random and above 1"));
+    }
+    if step.cluster_id != map.standby_of || step.hash_seed != map.hash_seed {
+        return Err(conflict(format!(
+            "this standby follows cluster {}, and the backup is of another one: give that \
+             cluster's backup, or wipe the nodes and run coracle init --standby-of URL",
+            map.standby_of
+        )));
+    }
+    if record.spent.contains(&fence) || record.spent.contains(&step.attempt) {
+        return Err(taken_over());
+    }
+    if ![0, step.attempt].contains(&record.attempt) {
+        return Err(conflict(
+            "a promotion has begun: finish it with coracle standby promote, or: coracle standby \
+             abort",
+        ));
+    }
+    record.attempt = step.attempt;
+    record.url.clone_from(&step.url);
+    let previous = std::mem::replace(&mut record.fence, fence);
+    if previous != fence {
+        spend(record, previous);
+    }
+    for keyspace in map.keyspaces.iter_mut().filter(|it| is_live(it) && it.fence != fence) {
+        keyspace.fence = fence;
+        keyspace.revision += 1;
+    }
+    Ok(())
+}
+
+/// Gives the standby the primary's keyspaces, closed by the follower's fence.
+pub(super) fn mirror(
+    records: &mut RecordSet,
+    record: &mut StandbyRecord,
+    fence: u64,
+    step: &v1::MirrorStep,
+) -> Result<(), Fault> {
+    check_follower(&records.map, record, fence)?;
+    for keyspace in records.map.keyspaces.iter_mut().filter(|it| is_live(it)) {
+        let is_listed = step.keyspaces.iter().any(|it| it.id == keyspace.id);
+        let is_replaced = step.keyspaces.iter().any(|it| it.name == keyspace.name);
+        let may_return = step.without.contains(&keyspace.name) && !is_replaced;
+        if !is_listed && !may_return && keyspace.id != DEFAULT_KEYSPACE.0 {
+            record.deleted.push(keyspace.id);
+            mark_deleted(keyspace);
+        }
+    }
+    let excess = record.deleted.len().saturating_sub(DELETED_MAX);
+    record.deleted.drain(..excess);
+    for wanted in &step.keyspaces {
+        limits::check_keyspace_name(&wanted.name)?;
+        limits::check_history(wanted.history_ms)?;
+        if !is_live(wanted) || record.deleted.contains(&wanted.id) {
+            return Err(cannot_mirror(wanted));
+        }
+        adopt(&mut records.map, wanted, fence)?;
+        records.ids.next_keyspace = records.ids.next_keyspace.max(wanted.id.saturating_add(1));
+    }
+    record.closed = step.keyspaces.iter().filter(|it| it.fence != 0).map(|it| it.id).collect();
+    Ok(())
+}
+
+/// Creates a keyspace or updates its settings. Revisions are the standby's own.
+fn adopt(map: &mut v1::ShardMap, wanted: &v1::Keyspace, fence: u64) -> Result<(), Fault> {
+    let Some(existing) = map.keyspaces.iter_mut().find(|it| it.id == wanted.id) else {
+        map.keyspaces.push(v1::Keyspace { fence, revision: 1, ..wanted.clone() });
+        return Ok(());
+    };
+    if existing.name != wanted.name || existing.entity_rule != wanted.entity_rule {
+        return Err(cannot_mirror(wanted));
+    }
+    let updated = v1::Keyspace {
+        history_ms: wanted.history_ms,
+        change_log_off: wanted.change_log_off,
+        retries_from_ms: existing.retries_from_ms.max(wanted.retries_from_ms),
+        readable_from: existing.readable_from.max(wanted.readable_from),
+        ..existing.clone()
+    };
+    if updated != *existing {
+        *existing = v1::Keyspace { revision: updated.revision + 1, ..updated };
+    }
+    Ok(())
+}
+
+fn cannot_mirror(wanted: &v1::Keyspace) -> Fault {
+    conflict(format!(
+        "the standby has deleted keyspace {}, or has another one with its id {}: wipe the nodes \
+         and run coracle init --standby-of URL",
+        wanted.name, wanted.id
+    ))
+}
+
+/// Records a follower's report.
+pub(super) fn progress(
+    record: &mut StandbyRecord,
+    step: &v1::ProgressStep,
+    now_ms: u64,
+) -> Result<(), Fault> {
+    if step.position.len() > limits::RESTORE_POSITION_BYTES_MAX {
+        return Err(Fault::invalid("position", "the position can have at most 4 KiB"));
+    }
+    if !step.position.is_empty() {
+        record.position = step.position.clone();
+    }
+    record.applied = record.applied.max(step.applied);
+    record.base = record.base.max(step.base);
+    let end = step.message.floor_char_boundary(limits::RESTORE_MESSAGE_BYTES_MAX);
+    step.message[..end].clone_into(&mut record.message);
+    record.reported_ms = now_ms;
+    Ok(())
+}

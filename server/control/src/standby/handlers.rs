@@ -1,0 +1,228 @@
+//! Answers the requests of `coracle standby` on the controller: records each step, then makes it
+//! effective on the nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_backup::BucketUrl;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::change_standby_request::Step;
+use coracle_proto::{formats, limits, v1};
+use coracle_raft::clock::HybridTime;
+use v1::{ClusterRole, StandbyRecord};
+
+use super::follow::{self, check_follower};
+use super::record::{conflict, is_live};
+use super::roles;
+use crate::controller::Controller;
+use crate::restore::silent_members;
+
+/// Longest wait for the clock to pass the primary's writes: a second, and the difference of two
+/// clocks. Beyond it: `CONFLICT`.
+const CLOCK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The map and the record after a step.
+type Changed = (v1::ShardMap, StandbyRecord);
+
+impl Controller {
+    /// Returns the cluster's role and record.
+    pub(crate) async fn get_standby(&self) -> Result<v1::GetStandbyResponse, Fault> {
+        Ok(v1::GetStandbyResponse { state: Some(state_of(self.records.load_standby().await?)) })
+    }
+
+    /// Performs one step.
+    pub(crate) async fn change_standby(
+        &self,
+        request: v1::ChangeStandbyRequest,
+    ) -> Result<v1::ChangeStandbyResponse, Fault> {
+        let v1::ChangeStandbyRequest { fence, step } = request;
+        let unknown = || Fault::invalid("step", "the step is missing or unknown to this version");
+        let step = step.ok_or_else(unknown)?;
+        let before = self.records.load_standby().await?;
+        formats::require(before.0.active_version, formats::FULLER_RECORDS, "a standby")?;
+        let changed = match step {
+            Step::Follow(step) => self.begin_following(fence, step).await?,
+            Step::Mirror(step) => self.mirror_keyspaces(fence, &step).await?,
+            Step::Progress(step) => {
+                self.as_follower(fence, |it, now_ms| follow::progress(it, &step, now_ms)).await?
+            }
+            Step::Decide(step) => {
+                self.as_follower(fence, |it, now_ms| roles::decide(it, &step, now_ms)).await?
+            }
+            Step::Erasures(step) => {
+                check_follower(&before.0, &before.1, fence)?;
+                check_erasures(&step.erasures)?;
+                self.records.merge_erasures(step.erasures).await?;
+                before
+            }
+            Step::Open(step) => self.open_standby(fence, step, before).await?,
+            Step::Abort(attempt) => {
+                self.records.change_standby(|all, it| roles::abort(&all.map, it, attempt)).await?
+            }
+            Step::Retire(step) => self.retire_primary(&step, before).await?,
+            Step::Reopen(attempt) => {
+                let changing =
+                    self.records.change_standby(|all, it| roles::reopen(&mut all.map, it, attempt));
+                let changed = changing.await?;
+                self.publisher.publish(&changed.0).await;
+                changed
+            }
+        };
+        Ok(v1::ChangeStandbyResponse { state: Some(state_of(changed)) })
+    }
+
+    /// Edits the record for the latest follower. `edit` also gets the time.
+    async fn as_follower(
+        &self,
+        fence: u64,
+        edit: impl Fn(&mut StandbyRecord, u64) -> Result<(), Fault> + Send + Sync,
+    ) -> Result<Changed, Fault> {
+        let changing = self.records.change_standby(|all, record| {
+            check_follower(&all.map, record, fence)?;
+            edit(record, self.records.now_ms())
+        });
+        changing.await
+    }
+
+    async fn begin_following(&self, fence: u64, step: v1::FollowStep) -> Result<Changed, Fault> {
+        // An invalid URL may be long, or hold credentials.
+        let url = BucketUrl::parse(&step.url).map(|url| url.to_string()).unwrap_or_default();
+        let step = v1::FollowStep { url, ..step };
+        let responsive = self.restore.require_backup_support().await?;
+        let changing =
+            self.records.change_standby(|all, it| follow::follow(&mut all.map, it, fence, &step));
+        let changed = changing.await?;
+        self.confirm_map(&changed.0, &responsive).await?;
+        Ok(changed)
+    }
+
+    async fn mirror_keyspaces(&self, fence: u64, step: &v1::MirrorStep) -> Result<Changed, Fault> {
+        let responsive = self.restore.require_backup_support().await?;
+        let changing = self.records.change_standby(|all, it| follow::mirror(all, it, fence, step));
+        let changed = changing.await?;
+        self.confirm_map(&changed.0, &responsive).await?;
+        Ok(changed)
+    }
+
+    /// Returns once the `responsive` nodes have stored the map, and no write that they admitted
+    /// under an older one can be applied. The error is retryable.
+    async fn confirm_map(
+        &self,
+        map: &v1::ShardMap,
+        responsive: &BTreeSet<u64>,
+    ) -> Result<(), Fault> {
+        self.restore.drain_older_requests(map, responsive, 0).await.map_err(unconfirmed)
+    }
+
+    /// Fixes a version of at least `from` on all shards. The error is retryable.
+    async fn fix_on_all_shards(&self, from: u64) -> Result<u64, Fault> {
+        let data_plane = self.restore.started_data_plane().map_err(unconfirmed)?;
+        let fixed = data_plane.fix_version(Vec::new(), from).await;
+        Ok(fixed.map_err(|fault| unconfirmed(fault.message))?.version)
+    }
+
+    async fn open_standby(
+        &self,
+        fence: u64,
+        step: v1::OpenStep,
+        (map, record): Changed,
+    ) -> Result<Changed, Fault> {
+        if map.role() == ClusterRole::Primary && record.opened != 0 && record.fence == fence {
+            self.publisher.publish(&map).await;
+            return Ok((map, record));
+        }
+        let opening_ms = roles::opening_ms(&map, &record, fence)?;
+        let ahead = Duration::from_millis(opening_ms.saturating_sub(self.records.now_ms()));
+        if ahead > CLOCK_WAIT_MAX {
+            return Err(conflict(format!(
+                "the standby's clock is behind the primary's, so versions would go back: wait {} \
+                 s, then run coracle standby promote again",
+                ahead.as_secs()
+            )));
+        }
+        tokio::time::sleep(ahead).await;
+        // First, so that no node serves the keys under the standby's own policy.
+        if let Some(policy) = step.policy {
+            let ids = map.keyspaces.iter().filter(|it| is_live(it)).map(|it| it.id).collect();
+            self.access.adopt_policy(policy, ids).await?;
+        }
+        let version = self.fix_on_all_shards(HybridTime::at_ms(opening_ms).0).await?;
+        let changing = self.records.change_standby(|all, it| roles::open(all, it, fence, version));
+        let changed = changing.await?;
+        tracing::warn!(primary = changed.0.continues.as_str(), "the standby was promoted");
+        self.publisher.publish(&changed.0).await;
+        Ok(changed)
+    }
+
+    async fn retire_primary(
+        &self,
+        step: &v1::RetireStep,
+        (map, record): Changed,
+    ) -> Result<Changed, Fault> {
+        let responsive = self.restore.require_backup_support().await?;
+        let is_confirmed = record.retirement.is_some_and(|it| it.final_version != 0);
+        if !is_confirmed {
+            check_all_respond(&map, &responsive)?;
+        }
+        let changing = self.records.change_standby(|all, it| roles::retire(&mut all.map, it, step));
+        let changed = changing.await?;
+        if changed.1.retirement.as_ref().is_some_and(|it| it.final_version != 0) {
+            return Ok(changed);
+        }
+        check_all_respond(&changed.0, &responsive)?;
+        self.confirm_retirement(&changed.0, step.attempt, &responsive).await
+    }
+
+    /// Stops the writes of a retired cluster, and records a version above all of them.
+    pub(super) async fn confirm_retirement(
+        &self,
+        map: &v1::ShardMap,
+        attempt: u64,
+        responsive: &BTreeSet<u64>,
+    ) -> Result<Changed, Fault> {
+        self.confirm_map(map, responsive).await?;
+        let version = self.fix_on_all_shards(0).await?;
+        tracing::warn!(version, "the cluster is retired, and serves no clients");
+        self.records.change_standby(|_, it| roles::confirm(it, attempt, version)).await
+    }
+}
+
+fn unconfirmed(why: String) -> Fault {
+    let message = format!("not all nodes and shards have confirmed the step, so try again: {why}");
+    Fault::new(Reason::OutcomeUnknown, message)
+}
+
+/// Refuses a switchover while a member could return with a map in which it still serves.
+fn check_all_respond(map: &v1::ShardMap, responsive: &BTreeSet<u64>) -> Result<(), Fault> {
+    let Some(node) = silent_members(map, responsive).next() else { return Ok(()) };
+    Err(conflict(format!(
+        "n{node} of the primary does not respond, and could serve when it returns: start it, or if \
+         it is lost for good: coracle node gone n{node}"
+    )))
+}
+
+fn check_erasures(erasures: &[v1::Erasure]) -> Result<(), Fault> {
+    let is_valid = |it: &v1::Erasure| {
+        it.keyspace.is_some()
+            && it.prefix_hash.len() == 32
+            && (1..=limits::KEY_BYTES_MAX).contains(&(it.prefix_length as usize))
+    };
+    if erasures.len() <= limits::BATCH_OPERATIONS_MAX && erasures.iter().all(is_valid) {
+        return Ok(());
+    }
+    let message = "send at most 1,000 erasures, each with its keyspace, length and SHA-256";
+    Err(Fault::invalid("erasures", message))
+}
+
+fn state_of((map, record): Changed) -> v1::StandbyState {
+    v1::StandbyState {
+        cluster_id: map.cluster_id,
+        hash_seed: map.hash_seed,
+        epoch: map.epoch,
+        role: map.role,
+        standby_of: map.standby_of,
+        continues: map.continues,
+        record: Some(record),
+        keyspaces: map.keyspaces.into_iter().filter(is_live).collect(),
+    }
+}

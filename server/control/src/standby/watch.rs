@@ -1,0 +1,123 @@
+//! Runs on the controller: reports how far a standby has come, and retires a primary whose bucket
+//! names a successor.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::reason::Fault;
+use coracle_proto::v1::{self, ClusterRole, StandbyRecord};
+use coracle_raft::clock::HybridTime;
+use coracle_server_base::metrics::Metrics;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::roles;
+use crate::controller::Controller;
+
+/// Interval between rounds. It bounds how long a primary serves after a failover has begun.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Age of the applied version after which a standby is behind: three deltas of an idle primary.
+const BEHIND_AFTER_MS: u64 = 60_000;
+
+/// What the controller of a standby reports.
+pub(crate) struct StandbyWatch {
+    metrics: Arc<Metrics>,
+    warning: Mutex<Option<v1::NodeProblem>>,
+}
+
+impl StandbyWatch {
+    pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
+        StandbyWatch { metrics, warning: Mutex::default() }
+    }
+
+    /// Sets the gauge and the warning for the standby of a primary, or clears them.
+    fn report(&self, standby: Option<(&str, &StandbyRecord)>, now_ms: u64) {
+        let gauge = &self.metrics.standby_applied;
+        gauge.retain(|_| standby.is_some());
+        if let Some((primary, record)) = standby {
+            gauge.with([primary]).set((HybridTime(record.applied).ms() / 1_000) as i64);
+        }
+        *self.warning.lock() = standby.and_then(|(_, record)| behind(record, now_ms));
+    }
+}
+
+impl Controller {
+    /// Returns the warning about a standby that is behind, if this node is its controller.
+    pub fn standby_warning(&self) -> Option<v1::NodeProblem> {
+        self.standby.warning.lock().clone()
+    }
+
+    /// Runs the rounds until `stop`. They act only while this node is the controller.
+    pub(crate) async fn watch_role(&self, stop: &CancellationToken) {
+        let rounds = async {
+            let mut has_failed = false;
+            loop {
+                sleep(INTERVAL).await;
+                self.report_standby().await;
+                let result = self.look_for_successor().await;
+                if let (Err(fault), false) = (&result, has_failed) {
+                    tracing::warn!(%fault, "cannot check whether a standby has taken over");
+                }
+                has_failed = result.is_err();
+            }
+        };
+        stop.run_until_cancelled(Box::pin(rounds)).await;
+    }
+
+    fn cached_role(&self) -> Option<ClusterRole> {
+        self.map.current().map(|map| map.role())
+    }
+
+    async fn report_standby(&self) {
+        let is_standby = self.cached_role() == Some(ClusterRole::Standby);
+        let loaded = if is_standby { self.records.load_standby().await.ok() } else { None };
+        let loaded = loaded.filter(|(map, _)| map.role() == ClusterRole::Standby);
+        let standby = loaded.as_ref().map(|(map, record)| (map.standby_of.as_str(), record));
+        self.standby.report(standby, self.records.now_ms());
+    }
+
+    async fn look_for_successor(&self) -> Result<(), Fault> {
+        let Some(role) = self.cached_role().filter(|_| self.leads_meta()) else { return Ok(()) };
+        let recorded = match role {
+            ClusterRole::Standby => return Ok(()),
+            ClusterRole::Primary => None,
+            ClusterRole::Retired => self.records.load_standby().await?.1.retirement,
+        };
+        let successor = match recorded.filter(|it| it.superseded) {
+            Some(retirement) if retirement.final_version != 0 => return Ok(()),
+            Some(retirement) => Some(retirement.successor),
+            None => self.backup.find_successor().await?,
+        };
+        let Some(successor) = successor else { return Ok(()) };
+        let changing = self.records.change_standby(|all, record| {
+            roles::supersede(&mut all.map, record, &successor);
+            Ok(())
+        });
+        let (map, record) = changing.await?;
+        let Some(retirement) = record.retirement.filter(|it| it.final_version == 0) else {
+            return Ok(());
+        };
+        // The successor does not wait, so a silent node must not delay the last delta.
+        let responsive = self.restore.require_backup_support().await?;
+        self.confirm_retirement(&map, retirement.attempt, &responsive).await.map(drop)
+    }
+}
+
+/// Returns the warning about a standby that lacks more than the last minute.
+pub(super) fn behind(record: &StandbyRecord, now_ms: u64) -> Option<v1::NodeProblem> {
+    let age_ms = now_ms.saturating_sub(HybridTime(record.applied).ms());
+    let mut detail = match (record.applied, age_ms / 60_000) {
+        (0, _) => "the standby has no complete base yet".to_owned(),
+        _ if age_ms <= BEHIND_AFTER_MS => return None,
+        (_, 1) => "the standby lacks the last minute".to_owned(),
+        (_, minutes) => format!("the standby lacks the last {minutes} minutes"),
+    };
+    if now_ms.saturating_sub(record.reported_ms) > BEHIND_AFTER_MS {
+        detail.push_str(", and no follower reports");
+    } else if !record.message.is_empty() {
+        detail = format!("{detail}: {}", record.message);
+    }
+    let (name, next) = ("standby_behind".to_owned(), "coracle standby status".to_owned());
+    Some(v1::NodeProblem { name, detail, next, shards: Vec::new() })
+}
