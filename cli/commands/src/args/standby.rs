@@ -1,0 +1,89 @@
+//! Defines the arguments of `standby`.
+
+use clap::{Args, Subcommand};
+
+use super::source::LocationArgs;
+
+/// See [`super::Command::Standby`].
+#[derive(Debug, Subcommand)]
+pub enum Standby {
+    /// Keep a standby up to date from the primary's continuous backup
+    #[command(after_help = "Examples:\n  \
+        coracle standby follow s3://west/prod/main\n  \
+        coracle standby follow /mnt/backups/main --key-file backup.key --once\n\nRuns until the \
+        standby is promoted, so start it as a service. It waits out outages of the\nbucket and the \
+        cluster, and continues after a restart. See docs/standby.md")]
+    Follow(FollowArgs),
+    /// Show a cluster's role, and how far a standby is behind
+    #[command(after_help = "Example:\n  coracle standby status -o json")]
+    Status,
+    /// Make a standby the primary
+    #[command(after_help = "Examples:\n  \
+        coracle standby promote s3://west/prod/main --from prod --to s3://east/prod\n  \
+        coracle standby promote s3://west/prod/main --lost --to s3://east/prod --dry-run\n\nWith \
+        --from, the primary retires first, and no write is lost. With --lost, the writes that \
+        the\nbackup lacks are lost. If it stops, the same command continues. See docs/standby.md")]
+    Promote(PromoteArgs),
+    /// End an unfinished switchover, and let the primary serve again
+    #[command(after_help = "Examples:\n  \
+        coracle standby abort --from prod\n  \
+        coracle standby abort --from prod --force       if the standby is lost")]
+    Abort(AbortArgs),
+}
+
+/// See [`Standby::Follow`].
+#[derive(Debug, Args)]
+pub struct FollowArgs {
+    /// The primary's backup and its keys.
+    #[command(flatten)]
+    pub location: LocationArgs,
+    /// Exit once all that the backup holds is imported, or at the first error
+    #[arg(long)]
+    pub once: bool,
+    /// Show what would be imported next, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// See [`Standby::Promote`].
+#[derive(Debug, Args)]
+pub struct PromoteArgs {
+    /// The primary's backup and its keys.
+    #[command(flatten)]
+    pub location: LocationArgs,
+    /// Switch over from this running primary: a context, or host:port of its nodes
+    #[arg(long, value_name = "CONTEXT", required_unless_present = "lost")]
+    pub from: Option<String>,
+    /// Fail over, because the primary is lost
+    #[arg(long, conflicts_with = "from")]
+    pub lost: bool,
+    /// Bucket or folder for the new primary's continuous backup, without the backup's name
+    #[arg(long, value_name = "URL")]
+    pub to: String,
+    /// Accept that this keyspace loses its keys; can be repeated
+    #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
+    pub without: Vec<String>,
+    /// Show the plan, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Confirm with the standby's name instead of prompting
+    #[arg(long, value_name = "CLUSTER")]
+    pub yes_i_mean: Option<String>,
+}
+
+/// See [`Standby::Abort`].
+#[derive(Debug, Args)]
+pub struct AbortArgs {
+    /// The primary: a context, or host:port of its nodes
+    #[arg(long, value_name = "CONTEXT")]
+    pub from: String,
+    /// Do not ask the standby. If it was promoted, both clusters then accept writes
+    #[arg(long)]
+    pub force: bool,
+    /// Show the plan, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// With --force, confirm with the primary's name instead of prompting
+    #[arg(long, value_name = "CLUSTER")]
+    pub yes_i_mean: Option<String>,
+}
