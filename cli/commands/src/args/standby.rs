@@ -74,11 +74,11 @@ pub struct PromoteArgs {
 /// See [`Standby::Abort`].
 #[derive(Debug, Args)]
 pub struct AbortArgs {
-    /// The primary: a context, or host:port of its nodes
+    /// The primary to reopen: a context, or host:port of its nodes
     #[arg(long, value_name = "CONTEXT")]
-    pub from: String,
+    pub from: Option<String>,
     /// Do not ask the standby. If it was promoted, both clusters then accept writes
-    #[arg(long)]
+    #[arg(long, requires = "from")]
     pub force: bool,
     /// Show the plan, without changing anything
     #[arg(long)]

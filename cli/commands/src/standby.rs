@@ -1,0 +1,53 @@
+//! Implements `coracle standby`, a client that fills a standby from a bucket and changes the roles
+//! of clusters. `standby.proto` gives the order of its calls.
+//!
+//! A `follower` imports `base`s and `deltas`, and `sweep` deletes what a base lacks. `follow` runs
+//! one as a service, and `promote` runs the last one. `decide` has their decisions.
+//!
+//! - An import reads nothing, so repeating it is harmless.
+//! - The position names a delta or base before its first write, so a torn state never opens.
+//! - Keyspaces advance together: a gap in one stops all until the next base.
+
+mod stop;
+mod decide;
+mod follower;
+mod sweep;
+mod base;
+mod deltas;
+mod status;
+mod follow;
+mod plan;
+mod promote;
+mod abort;
+
+use coracle_client::Client;
+
+use crate::args::{Global, Standby};
+use crate::context::{EnvVars, Target, resolve};
+use crate::failure::Failure;
+use crate::output::Output;
+
+/// Runs a `standby` subcommand.
+pub async fn run(command: Standby, global: &Global, output: &Output) -> Result<(), Failure> {
+    // Boxed, because these futures are large and every command's stack would hold them.
+    match command {
+        Standby::Follow(args) => Box::pin(follow::run(&args, global, output)).await,
+        Standby::Status => status::run(global, output).await,
+        Standby::Promote(args) => Box::pin(promote::run(&args, global, output)).await,
+        Standby::Abort(args) => Box::pin(abort::run(&args, global, output)).await,
+    }
+}
+
+/// Connects to the cluster that `--from` names. Flags for credentials hold for both clusters.
+async fn connect_primary(from: &str, global: &Global) -> Result<(Target, Client), Failure> {
+    let global = match from.contains(':') {
+        true => Global { endpoints: vec![from.to_owned()], context: None, ..global.clone() },
+        false => Global { endpoints: Vec::new(), context: Some(from.to_owned()), ..global.clone() },
+    };
+    let target = resolve(&global, &EnvVars::read())?;
+    let client = target.client(&global).await?;
+    Ok((target, client))
+}
+
+#[cfg(test)]
+mod tests;

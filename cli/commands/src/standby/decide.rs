@@ -1,0 +1,216 @@
+//! Defines a follower's position, and makes the decisions of following and promoting without I/O.
+
+use std::collections::BTreeSet;
+
+use coracle_backup::catalog::BaseName;
+use coracle_backup::delta::{Logged, State};
+use coracle_backup::manifest::Manifest;
+use coracle_proto::v1::{self, ClusterRole};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::erasures::version_ms;
+use crate::failure::{Exit, Failure};
+use crate::output::timestamp;
+use crate::quote::printable;
+
+/// The beginning of a follower's message while damage or a gap stops it.
+pub(super) const STOPPED: &str = "stopped: ";
+
+/// Where a follower continues. The standby stores it as JSON.
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Position {
+    /// The series of `base`, and of the deltas after it.
+    pub(super) series: String,
+    /// The version of the latest base that was imported whole; 0 if there is none.
+    pub(super) base: u64,
+    /// When that base was complete. Its keyspaces may be newer than those of earlier deltas.
+    pub(super) base_completed_ms: u64,
+    /// The version up to which the standby has all changes.
+    pub(super) applied: u64,
+    /// The delta that ends at `applied`, as `from` and `to`; `None` if the base does.
+    pub(super) delta: Option<(u64, u64)>,
+    /// The highest version that may have been written.
+    pub(super) reach: u64,
+    /// The base whose import has begun.
+    pub(super) importing: Option<Importing>,
+}
+
+/// An unfinished import of a base.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Importing {
+    pub(super) version: u64,
+    /// The number of arcs that are done, in the manifest's order.
+    pub(super) arcs: usize,
+    /// Whether the standby had keys before, some of which the base may lack.
+    pub(super) sweeps: bool,
+}
+
+impl Position {
+    pub(super) fn of(record: &v1::StandbyRecord) -> Result<Position, Failure> {
+        if record.position.is_empty() {
+            return Ok(Position::default());
+        }
+        serde_json::from_slice(&record.position).map_err(|error| {
+            Failure::failed(format!("cannot read the standby's position: {error}"))
+                .next("use the release of coracle that has followed so far, or a newer one")
+        })
+    }
+
+    /// Returns whether the standby holds the state of exactly one version.
+    pub(super) fn is_whole(&self) -> bool {
+        self.base != 0 && self.importing.is_none() && self.reach <= self.applied
+    }
+
+    /// Selects the base to import from those of the primary, oldest first: an unfinished one unless
+    /// it `is_broken`, or else the newest. No import can take back a write, so it must cover all.
+    pub(super) fn next_base<'a>(
+        &self,
+        bases: &'a [BaseName],
+        is_broken: bool,
+    ) -> Option<&'a BaseName> {
+        let is_usable =
+            |it: &&BaseName| it.complete && it.version > self.applied && it.version >= self.reach;
+        let begun = self.importing.filter(|_| !is_broken).map(|it| it.version);
+        let mut usable = bases.iter().filter(is_usable);
+        usable.clone().find(|it| Some(it.version) == begun).or_else(|| usable.next_back())
+    }
+
+    /// Begins or continues the import of a base.
+    pub(super) fn begin_base(&mut self, version: u64) -> Importing {
+        let new = Importing { version, arcs: 0, sweeps: self.reach != 0 };
+        let importing = self.importing.filter(|it| it.version == version).unwrap_or(new);
+        (self.importing, self.reach) = (Some(importing), version);
+        importing
+    }
+}
+
+/// Formats the time of a version.
+pub(super) fn time_of(version: u64) -> String {
+    timestamp(version_ms(version))
+}
+
+/// Returns a copy of a cluster's record.
+pub(super) fn record_of(state: &v1::StandbyState) -> v1::StandbyRecord {
+    state.record.clone().unwrap_or_default()
+}
+
+/// Returns whether the cluster was a standby, and is now the primary.
+pub(super) fn is_promoted(state: &v1::StandbyState) -> bool {
+    state.role() == ClusterRole::Primary && record_of(state).opened != 0
+}
+
+/// Refuses a cluster that is no standby.
+pub(super) fn require_standby(state: &v1::StandbyState) -> Result<(), Failure> {
+    if state.role() == ClusterRole::Standby {
+        return Ok(());
+    }
+    let what = printable(&format!("cluster {} is not a standby", state.cluster_id));
+    Err(Failure::new(Exit::Precondition, what).next(
+        "select the standby with --context, or make one of empty nodes: coracle init --standby-of \
+         URL",
+    ))
+}
+
+/// Describes a base as a delta's state would.
+pub(super) fn state_of_base(manifest: &Manifest) -> State {
+    let logged = manifest.keyspaces.iter().filter(|it| !it.change_log_off);
+    State {
+        cluster_id: manifest.cluster_id.clone(),
+        hash_seed: manifest.hash_seed,
+        keyspaces: manifest.keyspaces.clone(),
+        logged: logged.map(|it| Logged { keyspace: it.id, since: 0 }).collect(),
+        without: manifest.without.clone(),
+        erasures: manifest.erasures.clone(),
+        policy: manifest.policy.clone(),
+    }
+}
+
+/// Returns the ids of the keyspaces to import.
+pub(super) fn imported(state: &State, deleted: &[u32]) -> BTreeSet<u32> {
+    let ids = state.keyspaces.iter().map(|it| it.id);
+    ids.filter(|id| state.since(*id).is_some() && !deleted.contains(id)).collect()
+}
+
+/// Returns the name of a keyspace whose changes after the base at this version are incomplete.
+pub(super) fn gap(state: &State, base: u64) -> Option<&str> {
+    let has_gap = |it: &&v1::Keyspace| state.since(it.id).is_some_and(|since| since > base);
+    state.keyspaces.iter().find(has_gap).map(|it| it.name.as_str())
+}
+
+/// Returns the step that gives the standby a state's keyspaces. If the state `may_be_older` than
+/// the standby's keyspaces, younger ones stay, since a deleted id could not return.
+pub(super) fn mirror_step(
+    state: &State,
+    standby: &v1::StandbyState,
+    may_be_older: bool,
+) -> v1::MirrorStep {
+    let deleted = record_of(standby).deleted;
+    let mut keyspaces = state.keyspaces.clone();
+    keyspaces.retain(|it| !deleted.contains(&it.id));
+    let newest = state.keyspaces.iter().map(|it| it.id).max().unwrap_or(0);
+    let mut without = state.without.clone();
+    for younger in standby.keyspaces.iter().filter(|it| may_be_older && it.id > newest) {
+        // It has replaced an older one of its name, or else the primary has never had that name.
+        keyspaces.retain(|it| it.name != younger.name);
+        without.push(younger.name.clone());
+    }
+    v1::MirrorStep { keyspaces, without }
+}
+
+/// Returns the names of the keyspaces whose keys a promotion loses.
+pub(super) fn lossy(state: &State) -> Vec<String> {
+    let unlogged = state.keyspaces.iter().filter(|it| state.since(it.id).is_none());
+    unlogged.map(|it| it.name.clone()).chain(state.without.iter().cloned()).collect()
+}
+
+/// Refuses to lose a keyspace that `--without` does not name.
+pub(super) fn check_without(lossy: &[String], without: &[String]) -> Result<(), Failure> {
+    let unnamed: Vec<&str> =
+        lossy.iter().filter(|name| !without.contains(name)).map(String::as_str).collect();
+    if unnamed.is_empty() {
+        return Ok(());
+    }
+    let what = format!(
+        "the standby lacks the keys of {}, because the backup's deltas do not hold them",
+        unnamed.join(", ")
+    );
+    let next = format!("to lose them, pass --without {}", lossy.join(","));
+    Err(Failure::new(Exit::Precondition, printable(&what)).next(printable(&next)))
+}
+
+/// Refuses a cluster that is not the standby's primary, or that has retired for another standby.
+pub(super) fn check_pair(
+    standby: &v1::StandbyState,
+    primary: &v1::StandbyState,
+) -> Result<(), Failure> {
+    let successor = record_of(primary).retirement.map(|it| it.successor);
+    let what = if primary.cluster_id != standby.standby_of {
+        format!(
+            "--from names cluster {}, but the standby follows {}",
+            primary.cluster_id, standby.standby_of
+        )
+    } else if let Some(other) = successor.filter(|it| *it != standby.cluster_id) {
+        format!("the primary has retired for another standby, cluster {other}")
+    } else {
+        return Ok(());
+    };
+    let failure = Failure::new(Exit::Precondition, printable(&what));
+    Err(failure.next("coracle standby status shows each cluster's id and role"))
+}
+
+/// Returns the attempts that an abort ends on both clusters.
+pub(super) fn attempts(
+    standby: Option<&v1::StandbyState>,
+    primary: Option<&v1::StandbyState>,
+) -> Result<BTreeSet<u64>, Failure> {
+    let record = standby.map(record_of).unwrap_or_default();
+    let retirement = primary.and_then(|it| record_of(it).retirement).unwrap_or_default();
+    if record.decided_ms != 0 || retirement.superseded {
+        let what = "the promotion is decided, so it cannot be aborted";
+        return Err(Failure::new(Exit::Precondition, what)
+            .next("if it is unfinished, run coracle standby promote again"));
+    }
+    Ok([record.attempt, retirement.attempt].into_iter().filter(|it| *it != 0).collect())
+}

@@ -1,0 +1,101 @@
+//! Imports the deltas after the standby's position, each as a whole.
+
+use std::collections::BTreeMap;
+
+use coracle_backup::Error;
+use coracle_backup::delta::{Change, Changes, DeltaName};
+use coracle_proto::v1;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use crate::backup::erasures::version_ms;
+use crate::quote::printable;
+
+use super::base::RECORD_BYTES;
+use super::decide::{self, Position, time_of};
+use super::follower::Follower;
+use super::stop::{Stop, fetch};
+
+/// Memory for the changes of one delta, several times what writers put into one. A delta is read
+/// before its first write, so damage leaves the standby whole. Beyond: it is imported in parts.
+const PENDING_BYTES_MAX: usize = 128 << 20;
+
+/// Records per import. Several such parts keep the shards busy.
+const PART_RECORDS: usize = 4_096;
+
+/// Imports in flight.
+const PARTS_AT_ONCE: usize = 8;
+
+/// Records that were read and not yet imported, by keyspace.
+type Pending = BTreeMap<u32, Vec<v1::ImportRecord>>;
+
+impl Follower<'_> {
+    /// Imports deltas up to the newest. Fails with [`Stop::Blocked`] if only a base leads further.
+    pub(super) async fn import_deltas(&mut self) -> Result<(), Stop> {
+        let series = self.origin.series(&self.position.series);
+        let applied = self.position.applied;
+        let chain = fetch(|| series.chain(applied, u64::MAX)).await?;
+        let mut changes = series.changes(&chain, None);
+        for name in &chain.links {
+            self.import_delta(*name, &mut changes).await?;
+        }
+        match chain.hole {
+            Some(Error::Invalid(why)) => Err(Stop::gap(printable(&why))),
+            Some(error) => Err(error.into()),
+            None if self.origin.newest_series().await? > self.position.series => {
+                Err(Stop::gap("the primary has begun its backup anew"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Imports the next delta of `changes`, which is `name`.
+    async fn import_delta(&mut self, name: DeltaName, changes: &mut Changes) -> Result<(), Stop> {
+        let (mut pending, mut size, mut keyspaces) = (Pending::new(), 0, None);
+        while let Some(batch) = changes.next().await? {
+            if keyspaces.is_none() {
+                if let Some(keyspace) = decide::gap(&batch.state, self.position.base) {
+                    let time = time_of(self.position.applied);
+                    let what = format!("the deltas of keyspace {keyspace} have a gap after {time}");
+                    return Err(Stop::gap(printable(&what)));
+                }
+                let deleted = decide::record_of(&self.standby).deleted;
+                keyspaces = Some(decide::imported(&batch.state, &deleted));
+            }
+            for Change { keyspace, key, value, version, expires_at_ms } in batch.changes {
+                if keyspaces.as_ref().is_some_and(|it| it.contains(&keyspace)) {
+                    let (deleted, value) = (value.is_none(), value.unwrap_or_default());
+                    size += key.len() + value.len() + RECORD_BYTES;
+                    let record = v1::ImportRecord { key, version, value, expires_at_ms, deleted };
+                    pending.entry(keyspace).or_default().push(record);
+                }
+            }
+            let is_complete = batch.complete_to >= name.to;
+            if is_complete || size >= PENDING_BYTES_MAX {
+                self.activity.set(&format!("following: at {}", time_of(name.to)));
+                let may_be_older = version_ms(name.to) <= self.position.base_completed_ms;
+                let step = decide::mirror_step(&batch.state, &self.standby, may_be_older);
+                if !pending.is_empty() && self.position.reach < name.to {
+                    self.record(Position { reach: name.to, ..self.position.clone() }).await?;
+                }
+                self.mirror(step).await?;
+                self.import_pending(std::mem::take(&mut pending)).await?;
+                size = 0;
+            }
+            if is_complete {
+                let (delta, reach) = (Some((name.from, name.to)), self.position.reach.max(name.to));
+                let position = Position { applied: name.to, delta, reach, ..self.position.clone() };
+                return self.record(position).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn import_pending(&self, pending: Pending) -> Result<(), Stop> {
+        let applied = self.position.applied;
+        let parts = pending.iter().flat_map(|(id, records)| {
+            records.chunks(PART_RECORDS).map(move |records| (*id, records.to_vec()))
+        });
+        let imports = stream::iter(parts).map(|(id, part)| self.import(id, applied, false, part));
+        imports.buffer_unordered(PARTS_AT_ONCE).try_collect::<()>().await
+    }
+}

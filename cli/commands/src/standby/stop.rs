@@ -1,0 +1,131 @@
+//! Sorts the errors of the bucket and the cluster by what a follower does next, and repeats calls.
+
+use std::time::Duration;
+
+use coracle_backup::Error as BucketError;
+use coracle_client::{Client, Error, ErrorKind, Outcome};
+use coracle_proto::v1;
+use coracle_proto::v1::change_standby_request::Step;
+use tokio::time::{Instant, sleep};
+
+use crate::backup::source;
+use crate::failure::{Exit, Failure};
+
+/// How long one call is repeated: an election or a node's restart. Beyond: `follow` reports the
+/// outage and continues from its position, and the other commands fail.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// Pause before a call is repeated. It is short, because writes may be waiting for a promotion.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Why a follower cannot go on.
+#[derive(Debug)]
+pub(super) enum Stop {
+    /// The bucket or the cluster is away.
+    Outage(Failure),
+    /// An object is missing or damaged, or the deltas have a gap. A newer base leads past it.
+    Blocked(Failure),
+    /// The step does not fit the record, normally because another run has taken over.
+    Conflict(Failure),
+    /// Waiting does not help.
+    Failed(Failure),
+}
+
+impl Stop {
+    /// Creates the stop at a gap.
+    pub(super) fn gap(what: impl Into<String>) -> Stop {
+        let next = "the standby continues from the next base; on the primary: coracle backup now \
+                    NAME";
+        Stop::Blocked(Failure::new(Exit::Unhealthy, what).next(next))
+    }
+
+    /// Sorts an error of the cluster. `what` completes "cannot …".
+    pub(super) fn call(what: &str, error: &Error) -> Stop {
+        let failure = Failure::change(what, error);
+        match error.kind() {
+            ErrorKind::Conflict => Stop::Conflict(failure),
+            ErrorKind::Unavailable
+            | ErrorKind::TimedOut
+            | ErrorKind::NotInitialized
+            | ErrorKind::Overloaded
+            | ErrorKind::RateLimited
+            | ErrorKind::DiskFull
+            // A node may not know a new keyspace or fence yet, and a scan may outlast its version.
+            | ErrorKind::KeyspaceClosed
+            | ErrorKind::NotFound
+            | ErrorKind::VersionGone => Stop::Outage(failure),
+            _ if error.outcome() == Outcome::Unknown => Stop::Outage(failure),
+            _ => Stop::Failed(failure),
+        }
+    }
+}
+
+impl From<BucketError> for Stop {
+    fn from(error: BucketError) -> Stop {
+        let failure = source::failure("read the backup", &error);
+        match error {
+            BucketError::Unavailable { .. } => Stop::Outage(failure),
+            BucketError::Missing { .. } | BucketError::Damaged { .. } => Stop::gap(failure.what),
+            _ => Stop::Failed(failure),
+        }
+    }
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(failure)
+    }
+}
+
+impl From<Stop> for Failure {
+    fn from(stop: Stop) -> Failure {
+        let (Stop::Outage(it) | Stop::Blocked(it) | Stop::Conflict(it) | Stop::Failed(it)) = stop;
+        it
+    }
+}
+
+/// Repeats a call to the bucket during a short outage.
+pub(super) async fn fetch<T, F>(attempt: impl Fn() -> F) -> Result<T, Stop>
+where
+    F: Future<Output = Result<T, BucketError>>,
+{
+    repeat(attempt, Stop::from).await
+}
+
+/// Repeats an idempotent call to a cluster during a short outage. `what` completes "cannot …".
+pub(super) async fn call<T, F>(what: &str, attempt: impl Fn() -> F) -> Result<T, Stop>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    repeat(attempt, |error: Error| Stop::call(what, &error)).await
+}
+
+/// Returns a cluster's role and record.
+pub(super) async fn state_of(client: &Client) -> Result<v1::StandbyState, Stop> {
+    let admin = client.admin();
+    call("read the cluster's role", || admin.standby()).await
+}
+
+/// Performs a step, and returns the state after it. `what` completes "cannot …".
+pub(super) async fn change(
+    client: &Client,
+    what: &str,
+    fence: u64,
+    step: Step,
+) -> Result<v1::StandbyState, Stop> {
+    let admin = client.admin();
+    call(what, || admin.change_standby(fence, step.clone())).await
+}
+
+async fn repeat<T, E, F>(attempt: impl Fn() -> F, sort: impl Fn(E) -> Stop) -> Result<T, Stop>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let deadline = Instant::now() + OUTAGE_MAX;
+    loop {
+        match attempt().await.map_err(&sort) {
+            Err(Stop::Outage(_)) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            result => return result,
+        }
+    }
+}
