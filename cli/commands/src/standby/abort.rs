@@ -53,11 +53,16 @@ pub(super) async fn run(args: &AbortArgs, global: &Global, output: &Output) -> R
         let confirmed = args.yes_i_mean.as_deref();
         prompt::confirm_cluster(target, &state.cluster_id, what, confirmed, output).await?;
     }
-    for attempt in attempts {
-        if let Some((_, client)) = &standby {
-            change(client, "end the promotion", 0, Step::Abort(attempt)).await?;
+    if let Some((_, client)) = &standby {
+        for attempt in &attempts {
+            change(client, "end the promotion", 0, Step::Abort(*attempt)).await?;
         }
-        if let Some((_, client, _)) = &primary {
+    }
+    if let Some((state, client, _)) = &primary {
+        // A retired primary refuses other attempts until its own has reopened it.
+        let own = record_of(state).retirement.map(|it| it.attempt);
+        let others = attempts.iter().copied().filter(|it| Some(*it) != own);
+        for attempt in own.into_iter().chain(others) {
             change(client, "reopen the primary", 0, Step::Reopen(attempt)).await?;
         }
     }

@@ -25,6 +25,10 @@ const PART_RECORDS: usize = 4_096;
 /// Imports in flight.
 const PARTS_AT_ONCE: usize = 8;
 
+/// Interval at which all shards learn the position. One without changes would otherwise keep its
+/// history for ever. It costs each shard a log entry per keyspace.
+const RELEASE_INTERVAL_MS: u64 = 300_000;
+
 /// Records that were read and not yet imported, by keyspace.
 type Pending = BTreeMap<u32, Vec<v1::ImportRecord>>;
 
@@ -82,6 +86,10 @@ impl Follower<'_> {
                 size = 0;
             }
             if is_complete {
+                let period = |version: u64| version_ms(version) / RELEASE_INTERVAL_MS;
+                if period(name.to) != period(self.position.applied) {
+                    self.release_history().await?;
+                }
                 let (delta, reach) = (Some((name.from, name.to)), self.position.reach.max(name.to));
                 let position = Position { applied: name.to, delta, reach, ..self.position.clone() };
                 return self.record(position).await;
@@ -90,7 +98,16 @@ impl Follower<'_> {
         Ok(())
     }
 
-    async fn import_pending(&self, pending: Pending) -> Result<(), Stop> {
+    async fn release_history(&self) -> Result<(), Stop> {
+        for keyspace in &self.standby.keyspaces {
+            self.import(keyspace.id, self.position.applied, false, Vec::new()).await?;
+        }
+        Ok(())
+    }
+
+    async fn import_pending(&self, mut pending: Pending) -> Result<(), Stop> {
+        // The base may have a newer keyspace in place of one that the delta still names.
+        pending.retain(|id, _| self.standby.keyspaces.iter().any(|it| it.id == *id));
         let applied = self.position.applied;
         let parts = pending.iter().flat_map(|(id, records)| {
             records.chunks(PART_RECORDS).map(move |records| (*id, records.to_vec()))

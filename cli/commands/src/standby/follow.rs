@@ -3,6 +3,7 @@
 //! It keeps no state of its own, so it may be killed at any time. A new process takes the fence at
 //! once. One that has lost the fence waits until its holder falls silent.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use coracle_client::Client;
@@ -136,7 +137,7 @@ impl Service<'_> {
         &self,
         standby: &v1::StandbyState,
         said: &mut String,
-    ) -> Result<std::convert::Infallible, Stop> {
+    ) -> Result<Infallible, Stop> {
         let origin = self.origin(standby).await?;
         let mut follower =
             Follower::begin(self.client, &origin, &self.activity, standby, 0).await?;

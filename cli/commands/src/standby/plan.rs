@@ -1,9 +1,10 @@
 //! Finds out what following or a promotion would import and lose, and formats that.
 
-use coracle_backup::delta::State;
+use coracle_backup::delta::{DeltaName, State};
 use coracle_proto::v1;
 use serde::Serialize;
 
+use crate::output::count_of;
 use crate::quote::printable;
 
 use super::decide::{self, Position, STOPPED, time_of};
@@ -63,7 +64,7 @@ impl Plan {
         obstacle = chain.hole.as_ref().map(ToString::to_string).or(obstacle);
         let series = base.map_or(&position.series, |it| &it.series);
         let known = position.delta.filter(|_| base.is_none());
-        let known = known.map(|(from, to)| coracle_backup::delta::DeltaName { from, to });
+        let known = known.map(|(from, to)| DeltaName { from, to });
         let state = match (chain.links.last().copied().or(known), base) {
             (Some(name), _) => origin.state(series, name).await,
             (None, Some(base)) => {
@@ -97,7 +98,7 @@ impl Plan {
     pub(super) fn text(&self) -> String {
         let Plan { action, cluster_id, standby_of, deltas, reaches_at, .. } = self;
         let base = self.base_at.as_ref().map(|at| format!("the base of {at} and "));
-        let deltas = crate::output::count_of(*deltas as u64, "delta");
+        let deltas = count_of(*deltas as u64, "delta");
         let mut lines = vec![
             format!("{action:11} from cluster {standby_of} to cluster {cluster_id}"),
             format!("imported    {}", self.applied_at.as_deref().unwrap_or("nothing yet")),

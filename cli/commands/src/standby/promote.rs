@@ -65,7 +65,8 @@ pub(super) async fn run(
     settings.every = Some(EVERY_DEFAULT);
     let (target, client) = admin::client(global).await?;
     let standby = state_of(&client).await?;
-    if decide::is_promoted(&standby) {
+    if decide::is_promoted(&standby) && record_of(&standby).url == url {
+        output.note("this cluster has been promoted already");
         if !args.dry_run {
             start_backup(&client, settings, &to, output).await?;
         }
@@ -164,10 +165,6 @@ impl Promotion<'_> {
         let (attempt, mut tries) = (self.attempt, 1);
         let retired = loop {
             let epoch = state_of(primary).await?.epoch;
-            // An abort ends the attempt here and then raises the primary's epoch. So with an epoch
-            // from before this check, an aborted attempt cannot retire the primary.
-            let report = Step::Progress(self.follower.activity.report());
-            change(self.follower.client, "go on promoting", self.follower.fence, report).await?;
             let successor = self.follower.standby.cluster_id.clone();
             let step = Step::Retire(v1::RetireStep { attempt, successor, epoch });
             match change(primary, "retire the primary", self.follower.fence, step).await {
@@ -222,7 +219,9 @@ impl Promotion<'_> {
         decide::check_without(&decide::lossy(&state), &self.args.without)?;
         let step = decide::mirror_step(&state, &self.follower.standby, false);
         self.follower.mirror(v1::MirrorStep { without: Vec::new(), ..step }).await?;
-        for keyspace in state.keyspaces.iter().filter(|it| state.since(it.id).is_none()) {
+        for keyspace in
+            self.follower.standby.keyspaces.iter().filter(|it| state.since(it.id).is_none())
+        {
             self.follower.empty(keyspace.id).await?;
         }
         for erasures in state.erasures.chunks(ERASURES_PER_STEP) {

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::output::{Output, duration};
 use crate::quote::printable;
 
-use super::decide::{record_of, time_of};
+use super::decide::{STOPPED, record_of, time_of};
 
 /// Silence after which a follower counts as stopped. A running one reports every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -63,9 +63,7 @@ impl StandbyView {
             ClusterRole::Standby if record.decided_ms != 0 => ("standby", "decided"),
             ClusterRole::Standby if record.attempt != 0 => ("standby", "promoting"),
             ClusterRole::Standby if silence > SILENCE_MAX => ("standby", "unattended"),
-            ClusterRole::Standby if record.message.starts_with(super::decide::STOPPED) => {
-                ("standby", "stopped")
-            }
+            ClusterRole::Standby if record.message.starts_with(STOPPED) => ("standby", "stopped"),
             ClusterRole::Standby => ("standby", "following"),
         };
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());

@@ -6,11 +6,10 @@ use std::io;
 use bytes::Bytes;
 use coracle_backup::base::Base;
 use coracle_proto::v1;
+use futures_util::TryStreamExt;
 
+use crate::backup::last_changes::{Collector, LastChanges};
 use crate::failure::{Exit, Failure};
-use crate::restore::key_index::{IndexWriter, KeyIndex};
-use crate::restore::sweep::KeyScan;
-use crate::restore::writer::Target;
 
 use super::follower::Follower;
 use super::stop::{Stop, fetch};
@@ -35,23 +34,24 @@ impl Follower<'_> {
     /// Deletes the keys that an imported base lacks, and checks that the others are the base's. They
     /// differ if the primary has lost writes that the standby has, as `coracle recover` may.
     pub(super) async fn sweep(&self, base: &Base, keyspaces: &BTreeSet<u32>) -> Result<(), Stop> {
-        let (mut index, mut expected) = (IndexWriter::new().map_err(no_room)?, Tally::default());
+        let mut index = Collector::new(base.key_id().is_some()).map_err(no_room)?;
+        let mut expected = Tally::default();
         for arc in &base.manifest().arcs {
             for file in fetch(|| base.files(arc)).await? {
                 for record in fetch(|| base.read(&file)).await? {
                     let record = record?;
                     if keyspaces.contains(&record.keyspace) {
-                        index.push(record.keyspace, &record.key).map_err(no_room)?;
+                        // As a deletion, so that no value is stored.
+                        index.push(&record, true).map_err(no_room)?;
                         expected.add(record.version, record.expires_at_ms != 0);
                     }
                 }
             }
         }
-        let (mut index, mut found) = (index.finish().map_err(no_room)?, Tally::default());
-        // The index needs ascending ids.
+        let (index, mut found) = (index.finish().map_err(no_room)?, Tally::default());
         for id in keyspaces {
             let version = base.manifest().version;
-            self.delete_others(*id, version, Some(&mut index), &mut found).await?;
+            self.delete_others(*id, version, Some(&index), &mut found).await?;
         }
         if found == expected {
             return Ok(());
@@ -71,20 +71,33 @@ impl Follower<'_> {
         &self,
         id: u32,
         version: u64,
-        mut index: Option<&mut KeyIndex>,
+        index: Option<&LastChanges>,
         kept: &mut Tally,
     ) -> Result<(), Stop> {
         let Some(keyspace) = self.standby.keyspaces.iter().find(|it| it.id == id) else {
             return Ok(());
         };
         let handle = self.client.keyspace(format!("{}@{}", keyspace.name, self.fence));
-        let (target, prefix) = (Target { handle, name: keyspace.name.clone() }, Bytes::new());
-        let mut scan = KeyScan::new(&target, &prefix);
-        while let Some(entries) = scan.next_page().await.map_err(Stop::Outage)? {
+        let scan_from = |key: Bytes| handle.scan(key..).keys_only().pages();
+        let (mut pages, mut last, mut has_advanced) =
+            (scan_from(Bytes::new()), Bytes::new(), false);
+        loop {
+            let mut entries = match pages.try_next().await {
+                Ok(Some(page)) => page.entries,
+                Ok(None) => return Ok(()),
+                // Only this follower writes, so a scan may go on at a newer version.
+                Err(_) if has_advanced => {
+                    (pages, has_advanced) = (scan_from(last.clone()), false);
+                    continue;
+                }
+                Err(error) => return Err(Stop::call("scan the standby", &error)),
+            };
+            entries.retain(|it| it.key > last);
             let mut deletions = Vec::new();
             for entry in entries {
-                let held = index.as_mut().map(|index| index.contains(id, &entry.key));
-                if held.transpose().map_err(no_room)? == Some(true) {
+                (last, has_advanced) = (entry.key.clone(), true);
+                let found = index.map(|index| index.find(id, &entry.key));
+                if found.transpose().map_err(no_room)?.flatten().is_some() {
                     kept.add(entry.version.0, entry.expires_at_ms.is_some());
                 } else {
                     let (key, deleted) = (entry.key, true);
@@ -100,7 +113,6 @@ impl Follower<'_> {
                 self.import(id, version, true, deletions).await?;
             }
         }
-        Ok(())
     }
 }
 
