@@ -35,7 +35,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Lists the bucket. It reads no changes, so damage within them shows only if a follower met it.
+    /// Lists the bucket. Damage within changes shows only if a follower has met it.
     pub(super) async fn read(
         action: &'static str,
         origin: &Origin,

@@ -114,7 +114,7 @@ pub(super) async fn run(
 }
 
 impl Promotion<'_> {
-    /// Takes the promotion to its end. `is_new` says that no earlier run can have retired a primary.
+    /// Takes the promotion to its end. If it `is_new`, no earlier run has retired the primary.
     async fn complete(
         mut self,
         primary: Option<&Client>,

@@ -31,7 +31,7 @@ impl Tally {
 }
 
 impl Follower<'_> {
-    /// Deletes the keys that an imported base lacks, and checks that the others are the base's. They
+    /// Deletes the keys that an imported base lacks, and compares the others' versions. They
     /// differ if the primary has lost writes that the standby has, as `coracle recover` may.
     pub(super) async fn sweep(&self, base: &Base, keyspaces: &BTreeSet<u32>) -> Result<(), Stop> {
         let mut index = Collector::new(base.key_id().is_some()).map_err(no_room)?;
