@@ -98,6 +98,18 @@ extraEnvFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# Runs `coracle standby follow` in a pod of its own, with the nodes' account, credentials and extras.
+standby:
+  # The primary's continuous backup, such as s3://bucket/prod/main. Clear it after a promotion.
+  follow: ""
+  # Further arguments, such as --key-file=/etc/coracle/backup/key.
+  flags: []
+  resources:
+    requests:
+      cpu: 250m
+    limits:
+      memory: 1Gi
+
 monitoring:
   # Adds a PodMonitor, a PrometheusRule and a dashboard. Needs the Prometheus Operator.
   enabled: false

@@ -51,6 +51,7 @@ PROCEDURES = {
 
 FILES = (
     COMPLETIONS["bash"],
+    "lib/systemd/system/coracle-standby.service",
     "share/man/man1/coracle-server.1.gz",
     "share/coracle/monitoring/alerts.yml",
     f"{DOCUMENTS}/runbooks.md",

@@ -14,7 +14,7 @@ COMPLETIONS = {
     "fish": "share/fish/vendor_completions.d/coracle.fish",
     "zsh": "share/zsh/site-functions/_coracle",
 }
-UNIT = "lib/systemd/system/coracle.service"
+UNITS = ("lib/systemd/system/coracle.service", "lib/systemd/system/coracle-standby.service")
 DOCUMENTS = "share/doc/coracle"
 NEEDRESTART = "etc/needrestart/conf.d/coracle.conf"
 
@@ -57,7 +57,10 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
     run("objcopy", "--strip-debug", *link, program, installed)
     installed.chmod(0o755)
 
-    write(prefix / UNIT, (tree / "deploy/coracle.service").read_text())
+    for unit in UNITS:
+        # The sources of an earlier release have fewer units.
+        for file in tree.glob(f"deploy/{Path(unit).name}"):
+            write(prefix / unit, file.read_text())
     write(prefix / "share/coracle/coracle.toml", (tree / "deploy/coracle.toml").read_text())
     for file in tree.glob("deploy/monitoring/*"):
         write(prefix / "share/coracle/monitoring" / file.name, file.read_text())

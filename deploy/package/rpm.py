@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 from host import install, run, write
-from payload import COMPLETIONS, DOCUMENTS, NEEDRESTART, UNIT, Payload, script, set_times
+from payload import COMPLETIONS, DOCUMENTS, NEEDRESTART, UNITS, Payload, script, set_times
 from release import DESCRIPTION, LICENSE, SUMMARY
 
 # A scriptlet's argument is the number of versions that remain installed.
@@ -37,7 +37,7 @@ set -e
 %defattr(-,root,root,-)
 /usr/bin/coracle
 /usr/share/coracle
-/usr/{unit}
+{units}
 {completions}
 %doc /usr/share/man/man1/*
 %docdir /usr/{documents}
@@ -72,7 +72,7 @@ def make(payload: Payload, scratch: Path, output: Path) -> None:
         after_install=script("after-install"),
         before_removal=script("before-removal"),
         after_removal=script("after-removal"),
-        unit=UNIT,
+        units="\n".join(f"/usr/{unit}" for unit in UNITS if (root / "usr" / unit).exists()),
         completions="\n".join(f"/usr/{path}" for path in COMPLETIONS.values()),
         documents=DOCUMENTS,
         needrestart=NEEDRESTART,

@@ -190,6 +190,24 @@ fn pods_match_the_image_and_stop_one_at_a_time() {
 }
 
 #[test]
+fn a_follower_reaches_the_nodes_without_counting_as_one() {
+    assert!(Rendered::new("production", "").0.iter().all(|it| it["kind"] != "Deployment"));
+    let rendered = Rendered::new("platform", "");
+    let pod = &rendered.find("Deployment", "-follower")["spec"]["template"];
+    let container = &pod["spec"]["containers"][0];
+    let args: Vec<String> = serde_json::from_value(container["args"].clone()).unwrap();
+    assert_eq!(args[..3], ["standby", "follow", "s3://bucket/west/main"]);
+    Cli::try_parse_from(["coracle".to_owned()].iter().chain(&args)).unwrap();
+    assert_eq!(container["env"][0]["value"], "orders.db.svc:7400");
+    assert_eq!(container["env"][1]["value"], rendered.env()["CORACLE_CREDENTIALS"]);
+    assert_eq!(container["image"], rendered.container()["image"]);
+    assert_eq!(pod["spec"]["volumes"], rendered.pod()["spec"]["volumes"]);
+    let name = "app.kubernetes.io/name";
+    let nodes = &rendered.find("Service", "orders")["spec"]["selector"];
+    assert_ne!(pod["metadata"]["labels"][name], nodes[name]);
+}
+
+#[test]
 fn openshift_assigns_the_ids() {
     let openshift = "--api-versions=security.openshift.io/v1";
     let args = ["template", openshift, &values("trial"), "coracle"];
@@ -237,6 +255,7 @@ fn bad_values_are_refused_with_a_remedy() {
         ("config.raft.heartbeat_interval=1m", "Write a duration from 10ms to 10s"),
         ("config.limits.connections=1", "Write a whole number from 16"),
         ("extraEnv[0].name=CORACLE__LISTEN__PEER", "which the chart sets"),
+        ("standby.follow=s3://bucket/west/main", "coracle init --standby-of"),
         ("replicaCount=5", "replicaCount"),
         ("replicas=three", "want integer"),
         ("antiAffinity=none", "'hard', 'soft'"),

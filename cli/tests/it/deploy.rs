@@ -32,9 +32,10 @@ pub(crate) fn tool(name: &str) -> PathBuf {
     text(&output.stdout).trim_end().into()
 }
 
-/// Parses the systemd unit's settings by section. Panics on duplicates.
-fn unit() -> BTreeMap<(String, String), String> {
-    let text = std::fs::read_to_string(deploy("coracle.service")).unwrap();
+/// Parses a systemd unit's settings by section, without its environment files. Panics on
+/// duplicates.
+fn unit(file: &str) -> BTreeMap<(String, String), String> {
+    let text = std::fs::read_to_string(deploy(file)).unwrap();
     let (mut section, mut settings) = (String::new(), BTreeMap::new());
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
@@ -42,6 +43,9 @@ fn unit() -> BTreeMap<(String, String), String> {
             continue;
         }
         let (name, value) = line.split_once('=').unwrap_or_else(|| panic!("{line}"));
+        if name == "EnvironmentFile" {
+            continue;
+        }
         let name = (section.clone(), name.to_owned());
         assert!(settings.insert(name, value.to_owned()).is_none(), "twice: {line}");
     }
@@ -50,7 +54,7 @@ fn unit() -> BTreeMap<(String, String), String> {
 
 #[test]
 fn the_unit_starts_a_server_that_drains_before_it_is_killed() {
-    let unit = unit();
+    let unit = unit("coracle.service");
     let get = |name: &str| {
         let value = unit.get(&("Service".to_owned(), name.to_owned()));
         value.unwrap_or_else(|| panic!("{name} is not set")).clone()
@@ -72,6 +76,22 @@ fn the_unit_starts_a_server_that_drains_before_it_is_killed() {
     let data = format!("data_dir = \"/var/lib/{}\"", get("StateDirectory"));
     assert!(text.contains(&data), "{text}");
     assert_eq!(unit[&("Install".to_owned(), "WantedBy".to_owned())], "multi-user.target");
+}
+
+#[test]
+fn the_follower_is_restarted_and_as_confined_as_a_node() {
+    let (node, follower) = (unit("coracle.service"), unit("coracle-standby.service"));
+    let get = |name: &str| &follower[&("Service".to_owned(), name.to_owned())];
+    let start = get("ExecStart").replace("${STANDBY_URL}", "s3://bucket/prod/main");
+    let start = start.replace("$STANDBY_FLAGS", "--key-file=/etc/coracle/backup.key");
+    Cli::try_parse_from(start.split_whitespace()).unwrap();
+    assert_eq!(get("Restart"), "on-failure");
+    for (key, value) in &node {
+        let confining = ["Protect", "Private", "Restrict", "SystemCall", "Capability", "User"];
+        if confining.iter().any(|prefix| key.1.starts_with(prefix)) {
+            assert_eq!(follower.get(key), Some(value), "{key:?}");
+        }
+    }
 }
 
 #[test]

@@ -19,11 +19,7 @@ spec:
   {{- include "coracle.scheduling" . | nindent 2 }}
   containers:
     - name: coracle
-      {{- if $image.digest }}
-      image: {{ print $image.repository "@" $image.digest | quote }}
-      {{- else }}
-      image: {{ print $image.repository ":" ($image.tag | default .Chart.AppVersion) | quote }}
-      {{- end }}
+      image: {{ include "coracle.image" . | quote }}
       imagePullPolicy: {{ $image.pullPolicy }}
       args: [server]
       envFrom:
@@ -65,6 +61,19 @@ spec:
     {{- if $values.credentials }}{{ include "coracle.credentials" . | nindent 4 }}{{ end }}
     {{- with $values.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
   {{- end }}
+{{- end -}}
+
+{{- define "coracle.image" -}}
+{{- $image := .Values.image -}}
+{{- if $image.digest -}}
+{{ print $image.repository "@" $image.digest }}
+{{- else -}}
+{{ print $image.repository ":" ($image.tag | default .Chart.AppVersion) }}
+{{- end -}}
+{{- end -}}
+
+{{- define "coracle.credentialsPath" -}}
+{{ print "/etc/coracle/credentials" (ternary "/node.pem" "" (eq .Values.credentialsFormat "pem")) }}
 {{- end -}}
 
 {{/* OpenShift assigns the ids itself, and refuses a pod that asks for those of the image. */}}
@@ -110,7 +119,7 @@ spec:
 - {name: CORACLE__LISTEN__ADVERTISE_CLIENT, value: "{{ $host }}:7400"}
 - {name: CORACLE__LISTEN__ADVERTISE_PEER, value: "{{ $host }}:7500"}
 - {name: CORACLE__LISTEN__INSECURE, value: "{{ $values.insecure }}"}
-{{- $path := print "/etc/coracle/credentials" (ternary "/node.pem" "" (eq $values.credentialsFormat "pem")) }}
+{{- $path := include "coracle.credentialsPath" . }}
 {{- if $values.credentials }}
 - {name: CORACLE__TLS__CREDENTIALS, value: {{ $path }}}
 {{- end }}

@@ -17,3 +17,4 @@ affinity:
     requiredDuringSchedulingIgnoredDuringExecution:
       nodeSelectorTerms: [{matchExpressions: [{key: ssd, operator: Exists}]}]
 monitoring: {enabled: true, rules: false, dashboard: false}
+standby: {follow: "s3://bucket/west/main", flags: [--key-file=/etc/coracle/backup/key]}
