@@ -13,7 +13,7 @@ use coracle_jepsen_check::replay;
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
-    recover, restart, saturation, scan, scan_reader, security, slow, steps, upgrade,
+    recover, restart, saturation, scan, scan_reader, security, slow, standby, steps, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -119,6 +119,8 @@ pub enum Command {
     Lost(lost::Options),
     /// Real processes: two nodes are lost under load; `recover` must keep what the survivors hold
     Recover(recover::Options),
+    /// Real processes: a switchover to a standby and a failover, under the load of one client
+    Standby(standby::Options),
     /// Real processes: rolling restarts at new addresses, behind a late load balancer
     Restart(restart::Options),
     /// Real processes: migration to TLS, rotation of credentials, rate limits and forgetting
@@ -216,6 +218,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Hot(cmd) => hot::run(&cmd),
         Command::Lost(cmd) => lost::run(&cmd),
         Command::Recover(cmd) => recover::run(&cmd),
+        Command::Standby(cmd) => standby::run(&cmd),
         Command::Restart(cmd) => restart::run(&cmd),
         Command::Security(cmd) => security::run(&cmd),
         Command::Restore(cmd) => backup::run_restore(cmd),

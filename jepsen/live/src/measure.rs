@@ -34,6 +34,7 @@ pub mod plan;
 pub mod hot;
 pub mod lost;
 pub mod recover;
+pub mod standby;
 pub mod restart;
 pub mod security;
 pub mod backup;

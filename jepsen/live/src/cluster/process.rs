@@ -68,6 +68,8 @@ pub struct Setup {
     pub envs: Vec<NodeEnv>,
     /// Whether the data directories already hold a cluster.
     pub exists: bool,
+    /// Whether to leave the nodes without a cluster, for the scenario's own `init`.
+    pub stays_empty: bool,
     /// Extra flags of each node, until [`Cluster::set_command`] replaces them.
     pub flags: Vec<Vec<String>>,
     /// Environment variables of the initial nodes.
@@ -156,7 +158,10 @@ impl Cluster {
                 cluster.nodes[at].args.push(advertise);
             }
         }
-        cluster.form((!setup.exists).then_some((shards, replicas))).await?;
+        cluster.start_all().await?;
+        if !setup.stays_empty {
+            cluster.form((!setup.exists).then_some((shards, replicas))).await?;
+        }
         Ok(cluster)
     }
 
@@ -229,8 +234,8 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Starts all nodes. If `new` is set, bootstraps a cluster with those shard and replica counts.
-    async fn form(&mut self, new: Option<(u32, u32)>) -> Result<(), String> {
+    /// Starts all nodes, and waits until they respond.
+    async fn start_all(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         for at in 0..self.nodes.len() {
             self.nodes[at].start()?;
@@ -238,6 +243,12 @@ impl Cluster {
         for at in 0..self.nodes.len() {
             self.wait_for(at, deadline, |_| true).await?;
         }
+        Ok(())
+    }
+
+    /// Waits for the cluster. If `new` is set, bootstraps it with those shard and replica counts.
+    async fn form(&mut self, new: Option<(u32, u32)>) -> Result<(), String> {
+        let deadline = Instant::now() + START_DEADLINE;
         if let Some((shards, replicas)) = new {
             let nodes = self.nodes.len() as u32;
             let replicas = if replicas == 0 { nodes.min(3) } else { replicas };

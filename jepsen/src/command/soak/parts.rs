@@ -58,6 +58,7 @@ pub(super) const PARTS: &[Part] = &[
     real("hot", "hot --quick"),
     real("lost", "lost --quick"),
     real("recover", "recover"),
+    real("standby", "standby"),
     real("restart", "restart --rounds 1"),
     real("security", "security --quick"),
     real("restore", "restore --quick --weed WEED"),
