@@ -28,6 +28,9 @@ use crate::session::Session;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// How long the client watches a node without a cluster before it asks the others.
+const EMPTY_NODE_WAIT: Duration = Duration::from_millis(250);
+
 /// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
 /// a node that is cut off from its peers keeps serving its old map.
 const KEYSPACE_SOURCES: usize = 2;
@@ -336,10 +339,18 @@ impl MapWatcher {
             Ok(Err(status)) => return status,
             Err(_) => return Status::deadline_exceeded("no answer"),
         };
+        let mut is_initialized = false;
         loop {
             let next = match *got_map {
                 // Changes are rare; keepalive pings detect a dead node.
-                true => maps.message().await,
+                true if is_initialized => maps.message().await,
+                true => tokio::select! {
+                    biased;
+                    next = maps.message() => next,
+                    () = self.fetch_elsewhere(pipeline.connection().address()) => {
+                        return Status::unavailable("the node belongs to no cluster");
+                    }
+                },
                 false => match timeout(self.attempt_timeout, maps.message()).await {
                     Ok(next) => next,
                     Err(_) => return Status::deadline_exceeded("no map"),
@@ -349,7 +360,7 @@ impl MapWatcher {
                 Ok(Some(response)) => {
                     let Some(map) = response.map else { continue };
                     pipeline.connection().record_response();
-                    let is_initialized = !map.cluster_id.is_empty();
+                    is_initialized = !map.cluster_id.is_empty();
                     if let Err(status) = self.install(map) {
                         return status;
                     }
@@ -361,6 +372,20 @@ impl MapWatcher {
                 }
                 Ok(None) => return Status::unavailable("the node ended the watch"),
                 Err(status) => return status,
+            }
+        }
+    }
+
+    /// Polls the other nodes until one supplies the map. The node at `empty` may stay without a
+    /// cluster for long, as after it was wiped to become a standby.
+    async fn fetch_elsewhere(&self, empty: &str) {
+        loop {
+            sleep(EMPTY_NODE_WAIT).await;
+            for address in self.candidates().iter().filter(|address| *address != empty) {
+                let map = self.foreign_map(address).await;
+                if map.is_some_and(|map| !map.cluster_id.is_empty() && self.install(map).is_ok()) {
+                    return;
+                }
             }
         }
     }
