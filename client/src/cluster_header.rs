@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_proto::cluster;
 use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::ShardMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::metadata::AsciiMetadataValue;
@@ -15,7 +16,18 @@ use tonic::{Request, Status};
 /// Number of times that a client has switched to a cluster that continues its own. Log positions,
 /// leaders and resume tokens are valid only in the era of the connection that delivered them.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Era(u64);
+pub(crate) struct Era {
+    switches: u64,
+    /// The switches to a cluster that may lack writes: all but switchovers.
+    losses: u64,
+}
+
+impl Era {
+    /// Returns whether the changes of one era continue those of the other, version by version.
+    pub(crate) fn shares_history(self, other: Era) -> bool {
+        self.losses == other.losses
+    }
+}
 
 /// The cluster id, shared by all connections of one era.
 #[derive(Clone, Default)]
@@ -40,11 +52,12 @@ impl ClusterHeader {
         }
     }
 
-    /// Returns the header of the next era.
-    pub(crate) fn successor(&self, cluster_id: &str) -> ClusterHeader {
-        let era = Era(self.0.era.0 + 1);
+    /// Returns the header of the next era, whose cluster has this map.
+    pub(crate) fn successor(&self, map: &ShardMap) -> ClusterHeader {
+        let Era { switches, losses } = self.0.era;
+        let era = Era { switches: switches + 1, losses: losses + u64::from(!is_switchover(map)) };
         let header = ClusterHeader(Arc::new(Shared { era, ..Shared::default() }));
-        header.set(cluster_id);
+        header.set(&map.cluster_id);
         header
     }
 
@@ -70,6 +83,11 @@ impl ClusterHeader {
             self.0.found_foreign.notified().await;
         }
     }
+}
+
+/// Returns whether a cluster has every write of the one that it continues, with the same version.
+pub(crate) fn is_switchover(map: &ShardMap) -> bool {
+    !map.continues.is_empty() && map.standby_of == map.continues
 }
 
 /// Request extension that suppresses the header.

@@ -3,13 +3,15 @@
 //!
 //! If an address belongs to a cluster that continues the client's, the watcher switches to that
 //! cluster. It does so even while nodes of the old one still respond: they may be all that is left.
+//! A standby or a retired cluster gives no map, so the watcher tries the seeds until one of them is
+//! a primary.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::v1::{GetMapRequest, ShardMap, WatchMapRequest};
+use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest};
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -17,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
-use crate::cluster_header::{Era, any_cluster};
+use crate::cluster_header::{Era, any_cluster, is_switchover};
 use crate::connection::{refusal_of, rejection_of};
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
@@ -240,7 +242,9 @@ impl MapWatcher {
                     Some(earlier) => Routes::successor_of(&earlier.id, &map),
                     None => self.routes.successor(&map),
                 };
-                if let Some(table) = table.filter(|_| !left.contains(&map.cluster_id)) {
+                let may_switch =
+                    map.role() == ClusterRole::Primary && !left.contains(&map.cluster_id);
+                if let Some(table) = table.filter(|_| may_switch) {
                     self.switch_to(table, &map);
                     left.push(map.continues);
                     return;
@@ -263,14 +267,19 @@ impl MapWatcher {
         // In this order, a call that gets a new connection sends nothing from the old session.
         self.session.switch_to(&map.cluster_id);
         self.session.observe_server_time(map.server_time_ms);
-        *era = self.pool.switch_to(&map.cluster_id);
+        *era = self.pool.switch_to(map);
         self.routes.switch_to(table);
         drop(era);
-        tracing::warn!(
-            old = map.continues.as_str(),
-            new = map.cluster_id.as_str(),
-            "switched to a cluster that continues the client's: writes after its backup are lost"
-        );
+        let (old, new) = (map.continues.as_str(), map.cluster_id.as_str());
+        if is_switchover(map) {
+            tracing::info!(old, new, "switched over to the new primary");
+        } else {
+            tracing::warn!(
+                old,
+                new,
+                "switched to a cluster that continues the client's: writes after its backup are lost"
+            );
+        }
     }
 
     /// Watches one node after another. Never returns.

@@ -19,7 +19,7 @@ use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
-use coracle_proto::v1::{PipelineRequest, PipelineRequests, PipelineResponse};
+use coracle_proto::v1::{PipelineRequest, PipelineRequests, PipelineResponse, ShardMap};
 use futures_util::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -157,10 +157,10 @@ impl Pool {
 
     /// Drops all pipelines, and addresses new ones to another cluster. Returns their era. Calls in
     /// flight still finish.
-    pub(crate) fn switch_to(&self, cluster_id: &str) -> Era {
+    pub(crate) fn switch_to(&self, map: &ShardMap) -> Era {
         let mut by_address = self.by_address.lock();
         by_address.clear();
-        self.dialer.switch_to(cluster_id)
+        self.dialer.switch_to(map)
     }
 
     /// Returns whether the node at `address` is believed to be reachable.

@@ -236,6 +236,12 @@ impl FakeCluster {
         });
     }
 
+    /// Says that the cluster took over by a switchover from the one that it
+    /// [continues](Shape::continues). The watches of that one's clients then go on.
+    pub fn mark_switchover(&self) {
+        self.change(|model| model.change_map(|map| map.standby_of.clone_from(&map.continues)));
+    }
+
     // --- time ---
 
     /// Returns the cluster's wall clock in milliseconds since 1970. It starts at a fixed date.

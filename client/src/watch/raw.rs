@@ -224,13 +224,14 @@ impl Follower {
         Ok(first)
     }
 
-    /// Fails if the cluster or the keyspace was replaced. A request names neither, and the changes
-    /// of the new one do not continue those of the old.
+    /// Fails if the keyspace was replaced, or the cluster other than by a switchover. A request
+    /// names neither, and the changes of the new one do not continue those of the old.
     fn check_origin(&mut self) -> Result<(), Fault> {
         let watcher = &self.nodes.watcher;
-        if self.era != Some(watcher.pool.dialer().cluster_header().era()) {
-            let message = "a restored cluster has replaced the one where this watch began: \
-                           start again from a snapshot";
+        let current = watcher.pool.dialer().cluster_header().era();
+        if !self.era.is_some_and(|era| era.shares_history(current)) {
+            let message = "a cluster that may lack writes has replaced the one where this watch \
+                           began: start again from a snapshot";
             return Err(Fault::new(Reason::VersionGone, message));
         }
         // A node ends its own stream when the keyspace is deleted.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_client::net::{Connecting, Net};
 use coracle_client::testing::{Act, FakeCluster, Refusal};
-use coracle_client::{Client, Consistency, ErrorKind, Outcome};
+use coracle_client::{Client, Consistency, ErrorKind, Event, Outcome};
 use futures_util::TryStreamExt;
 
 use crate::harness::{N1, N2, N3, shape, start, until};
@@ -197,6 +197,34 @@ async fn a_watch_does_not_resume_in_the_new_cluster() {
     clusters.replace(3);
     let error = events.try_next().await.expect_err("its version means nothing there");
     assert_eq!(error.kind(), ErrorKind::VersionGone);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_goes_on_after_a_switchover() {
+    let (clusters, kv) = Clusters::start().await;
+    clusters.new.mark_switchover();
+    let mut events = kv.watch(..).stream();
+    events.try_next().await.expect("the start");
+    clusters.replace(3);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let written = kv.put("f", "new").await.expect("a put");
+    assert_eq!(kv.known_cluster().expect("a map").id(), "new");
+    loop {
+        match events.try_next().await.expect("the watch goes on").expect("an event") {
+            Event::Change(change) => break assert_eq!(change.version, written.version),
+            Event::Resolved(version) => assert!(version < written.version, "it missed the put"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_seed_without_a_cluster_does_not_hold_a_client() {
+    let (old, new) = (shape(3, 1).start(), shape(3, 1).before_init().start());
+    let clusters = Arc::new(Clusters { old, new, replaced: AtomicU32::new(2) });
+    for seed in 0..8 {
+        let builder = clusters.old.client_builder().seed(seed).net(clusters.clone());
+        builder.connect().await.expect("the third seed has a map");
+    }
 }
 
 #[tokio::test(start_paused = true)]
