@@ -177,16 +177,24 @@ impl Follower {
     }
 
     async fn try_next(&mut self) -> Result<v1::WatchResponse, Error> {
-        let response = match self.read().await? {
-            Some(response) => response,
-            // Boxed, because idle watches are many and this future is large.
-            None => Box::pin(self.open()).await?,
-        };
-        self.check_origin().map_err(|fault| Error::from_fault(fault, 1, false))?;
-        if self.point.advance(&response) {
-            self.stalled = Duration::ZERO;
+        loop {
+            let response = match self.read().await? {
+                Some(response) => response,
+                // Boxed, because idle watches are many and this future is large.
+                None => Box::pin(self.open()).await?,
+            };
+            self.check_origin().map_err(|fault| Error::from_fault(fault, 1, false))?;
+            // A retired primary knows nothing of its successor's changes.
+            let current = self.nodes.watcher.pool.dialer().cluster_header().era();
+            if self.stream.take_if(|it| it.pipeline.connection().era() != current).is_some() {
+                self.has_reopened = true;
+                continue;
+            }
+            if self.point.advance(&response) {
+                self.stalled = Duration::ZERO;
+            }
+            return Ok(response);
         }
-        Ok(response)
     }
 
     /// Returns the open stream's next response, or `None` if a new stream is needed.
