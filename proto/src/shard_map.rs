@@ -73,7 +73,7 @@ pub struct ShardMap {
     active_version: u32,
     /// As sent, so that an unknown role is kept.
     role: i32,
-    /// Empty unless the cluster is a standby.
+    /// Empty unless the cluster is a standby, or has taken over by a switchover.
     standby_of: String,
 }
 

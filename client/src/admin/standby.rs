@@ -10,6 +10,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
 
 use super::{Admin, Effect, INIT_TIMEOUT, Init, Initialized};
+use crate::cluster_header::any_cluster;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 
@@ -52,6 +53,19 @@ impl Admin {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         Ok(response.await?.map.unwrap_or_default().role())
+    }
+
+    /// Returns the id and the role of one node's cluster, even if it is another one. Not a stable
+    /// API.
+    #[doc(hidden)]
+    pub async fn role_of(&self, address: &str) -> Result<(String, v1::ClusterRole), Error> {
+        let response =
+            self.call_node(address, self.timeout(), false, |node: Arc<Pipeline>| async move {
+                node.connection().cluster().get_map(any_cluster(v1::GetMapRequest {})).await
+            });
+        let map = response.await?.map.unwrap_or_default();
+        let role = map.role();
+        Ok((super::parse_map(Some(map))?.cluster_id, role))
     }
 
     /// Returns the cluster's role and its record as a standby. Not a stable API.

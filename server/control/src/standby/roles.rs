@@ -97,7 +97,11 @@ pub(super) fn open(
         keyspace.fence = if record.closed.contains(&keyspace.id) { record.attempt } else { 0 };
         keyspace.revision += 1;
     }
-    map.continues = std::mem::take(&mut map.standby_of);
+    map.continues.clone_from(&map.standby_of);
+    if record.lost {
+        // Otherwise clients would let their watches go on.
+        map.standby_of.clear();
+    }
     map.set_role(ClusterRole::Primary);
     // Cursors and erasures may name keyspaces of the primary that the standby never had.
     records.ids.next_keyspace = records.ids.next_keyspace.saturating_add(KEYSPACES_MAX as u32);

@@ -143,6 +143,7 @@ fn a_switchover_opens_only_after_the_last_write_and_keeps_cursors() {
     world.open(6_000).unwrap();
     let map = &world.all.map;
     assert_eq!((map.role(), map.continues.as_str()), (ClusterRole::Primary, "east"));
+    assert_eq!(map.standby_of, "east", "clients see that no write was lost");
     let shown = map.keyspaces.iter().map(|it| (it.fence, it.readable_from, it.retries_from_ms));
     assert_eq!(shown.collect::<Vec<_>>(), [(0, at(1_000), 5_501), (ATTEMPT, at(1_000), 5_501)]);
     assert_refused(world.follow(11, ATTEMPT), "is no standby");
@@ -155,6 +156,7 @@ fn a_failover_opens_above_its_decision_and_refuses_older_versions() {
     assert_refused(world.open(8_999), "has gone on");
     world.open(9_000).unwrap();
     assert_eq!(world.all.map.keyspaces[0].readable_from, at(9_000));
+    assert_eq!((world.all.map.continues.as_str(), world.all.map.standby_of.as_str()), ("east", ""));
 }
 
 #[test]
