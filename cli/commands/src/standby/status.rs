@@ -74,7 +74,7 @@ impl StandbyView {
             cluster_id: standby.cluster_id.clone(),
             role,
             state,
-            standby_of: text(&standby.standby_of),
+            standby_of: text(&standby.standby_of).filter(|_| is_standby),
             continues: text(&standby.continues),
             successor: record.retirement.as_ref().map(|it| it.successor.clone()),
             url: text(&record.url).filter(|_| is_standby),

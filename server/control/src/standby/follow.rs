@@ -154,7 +154,8 @@ pub(super) fn progress(
     if step.position.len() > limits::RESTORE_POSITION_BYTES_MAX {
         return Err(Fault::invalid("position", "the position can have at most 4 KiB"));
     }
-    if !step.position.is_empty() {
+    // A report that timed out may arrive after later ones.
+    if !step.position.is_empty() && step.applied >= record.applied {
         record.position = step.position.clone();
     }
     record.applied = record.applied.max(step.applied);

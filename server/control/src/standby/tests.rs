@@ -160,6 +160,17 @@ fn a_failover_opens_above_its_decision_and_refuses_older_versions() {
 }
 
 #[test]
+fn a_late_report_does_not_set_the_position_back() {
+    let mut record = World::promoting().record;
+    for (position, ms) in [("new", 7_000), ("late", 6_000)] {
+        let (position, applied) = (position.into(), at(ms));
+        let step = v1::ProgressStep { position, applied, ..Default::default() };
+        follow::progress(&mut record, &step, 8_000).unwrap();
+    }
+    assert_eq!(&record.position[..], b"new");
+}
+
+#[test]
 fn an_aborted_attempt_is_never_decided() {
     let mut world = World::promoting();
     roles::abort(&world.all.map, &mut world.record, ATTEMPT).unwrap();
