@@ -277,7 +277,8 @@ impl MapWatcher {
             tracing::warn!(
                 old,
                 new,
-                "switched to a cluster that continues the client's: writes after its backup are lost"
+                "switched to a cluster that continues the client's: writes after its backup are \
+                 lost"
             );
         }
     }
