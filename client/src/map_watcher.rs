@@ -3,13 +3,15 @@
 //!
 //! If an address belongs to a cluster that continues the client's, the watcher switches to that
 //! cluster. It does so even while nodes of the old one still respond: they may be all that is left.
+//! A standby or a retired cluster gives no map, so the watcher tries the seeds until one of them is
+//! a primary.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::v1::{GetMapRequest, ShardMap, WatchMapRequest};
+use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest};
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -17,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
-use crate::cluster_header::{Era, any_cluster};
+use crate::cluster_header::{Era, any_cluster, is_switchover};
 use crate::connection::{refusal_of, rejection_of};
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
@@ -27,6 +29,9 @@ use crate::session::Session;
 /// takes to notice that its cluster is up.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// How long the client watches a node without a cluster before it asks the others.
+const EMPTY_NODE_WAIT: Duration = Duration::from_millis(250);
 
 /// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
 /// a node that is cut off from its peers keeps serving its old map.
@@ -237,7 +242,9 @@ impl MapWatcher {
                     Some(earlier) => Routes::successor_of(&earlier.id, &map),
                     None => self.routes.successor(&map),
                 };
-                if let Some(table) = table.filter(|_| !left.contains(&map.cluster_id)) {
+                let may_switch =
+                    map.role() == ClusterRole::Primary && !left.contains(&map.cluster_id);
+                if let Some(table) = table.filter(|_| may_switch) {
                     self.switch_to(table, &map);
                     left.push(map.continues);
                     return;
@@ -260,14 +267,20 @@ impl MapWatcher {
         // In this order, a call that gets a new connection sends nothing from the old session.
         self.session.switch_to(&map.cluster_id);
         self.session.observe_server_time(map.server_time_ms);
-        *era = self.pool.switch_to(&map.cluster_id);
+        *era = self.pool.switch_to(map);
         self.routes.switch_to(table);
         drop(era);
-        tracing::warn!(
-            old = map.continues.as_str(),
-            new = map.cluster_id.as_str(),
-            "switched to a cluster that continues the client's: writes after its backup are lost"
-        );
+        let (old, new) = (map.continues.as_str(), map.cluster_id.as_str());
+        if is_switchover(map) {
+            tracing::info!(old, new, "switched over to the new primary");
+        } else {
+            tracing::warn!(
+                old,
+                new,
+                "switched to a cluster that continues the client's: writes after its backup are \
+                 lost"
+            );
+        }
     }
 
     /// Watches one node after another. Never returns.
@@ -336,10 +349,18 @@ impl MapWatcher {
             Ok(Err(status)) => return status,
             Err(_) => return Status::deadline_exceeded("no answer"),
         };
+        let mut is_initialized = false;
         loop {
             let next = match *got_map {
                 // Changes are rare; keepalive pings detect a dead node.
-                true => maps.message().await,
+                true if is_initialized => maps.message().await,
+                true => tokio::select! {
+                    biased;
+                    next = maps.message() => next,
+                    () = self.fetch_elsewhere(pipeline.connection().address()) => {
+                        return Status::unavailable("the node belongs to no cluster");
+                    }
+                },
                 false => match timeout(self.attempt_timeout, maps.message()).await {
                     Ok(next) => next,
                     Err(_) => return Status::deadline_exceeded("no map"),
@@ -349,7 +370,7 @@ impl MapWatcher {
                 Ok(Some(response)) => {
                     let Some(map) = response.map else { continue };
                     pipeline.connection().record_response();
-                    let is_initialized = !map.cluster_id.is_empty();
+                    is_initialized = !map.cluster_id.is_empty();
                     if let Err(status) = self.install(map) {
                         return status;
                     }
@@ -361,6 +382,20 @@ impl MapWatcher {
                 }
                 Ok(None) => return Status::unavailable("the node ended the watch"),
                 Err(status) => return status,
+            }
+        }
+    }
+
+    /// Polls the other nodes until one supplies the map. The node at `empty` may stay without a
+    /// cluster for long, as after it was wiped to become a standby.
+    async fn fetch_elsewhere(&self, empty: &str) {
+        loop {
+            sleep(EMPTY_NODE_WAIT).await;
+            for address in self.candidates().iter().filter(|address| *address != empty) {
+                let map = self.foreign_map(address).await;
+                if map.is_some_and(|map| !map.cluster_id.is_empty() && self.install(map).is_ok()) {
+                    return;
+                }
             }
         }
     }

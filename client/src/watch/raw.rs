@@ -177,16 +177,24 @@ impl Follower {
     }
 
     async fn try_next(&mut self) -> Result<v1::WatchResponse, Error> {
-        let response = match self.read().await? {
-            Some(response) => response,
-            // Boxed, because idle watches are many and this future is large.
-            None => Box::pin(self.open()).await?,
-        };
-        self.check_origin().map_err(|fault| Error::from_fault(fault, 1, false))?;
-        if self.point.advance(&response) {
-            self.stalled = Duration::ZERO;
+        loop {
+            let response = match self.read().await? {
+                Some(response) => response,
+                // Boxed, because idle watches are many and this future is large.
+                None => Box::pin(self.open()).await?,
+            };
+            self.check_origin().map_err(|fault| Error::from_fault(fault, 1, false))?;
+            // A retired primary knows nothing of its successor's changes.
+            let current = self.nodes.watcher.pool.dialer().cluster_header().era();
+            if self.stream.take_if(|it| it.pipeline.connection().era() != current).is_some() {
+                self.has_reopened = true;
+                continue;
+            }
+            if self.point.advance(&response) {
+                self.stalled = Duration::ZERO;
+            }
+            return Ok(response);
         }
-        Ok(response)
     }
 
     /// Returns the open stream's next response, or `None` if a new stream is needed.
@@ -224,13 +232,14 @@ impl Follower {
         Ok(first)
     }
 
-    /// Fails if the cluster or the keyspace was replaced. A request names neither, and the changes
-    /// of the new one do not continue those of the old.
+    /// Fails if the keyspace was replaced, or the cluster other than by a switchover. A request
+    /// names neither, and the changes of the new one do not continue those of the old.
     fn check_origin(&mut self) -> Result<(), Fault> {
         let watcher = &self.nodes.watcher;
-        if self.era != Some(watcher.pool.dialer().cluster_header().era()) {
-            let message = "a restored cluster has replaced the one where this watch began: \
-                           start again from a snapshot";
+        let current = watcher.pool.dialer().cluster_header().era();
+        if !self.era.is_some_and(|era| era.shares_history(current)) {
+            let message = "a cluster that may lack writes has replaced the one where this watch \
+                           began: start again from a snapshot";
             return Err(Fault::new(Reason::VersionGone, message));
         }
         // A node ends its own stream when the keyspace is deleted.
