@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::formats;
 use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::{self, NodeState};
 use coracle_raft::apply::history::REVISION_DELETED;
@@ -133,22 +134,39 @@ impl Plan {
         for node in map.nodes.iter_mut().filter(|node| self.proto.lost.contains(&node.id)) {
             node.set_state(NodeState::Gone);
         }
-        if self.groups.iter().any(|group| group.shard.id != META_SHARD.0) {
-            let readable_from = HybridTime::at_ms(self.lost_until_ms()).0;
-            let keyspaces = map.keyspaces.iter_mut();
-            for keyspace in
-                keyspaces.filter(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED)
-            {
-                // Watches and scans may have seen lost writes. The revision's entry moves the
-                // clocks of idle groups past that version.
-                keyspace.readable_from = keyspace.readable_from.max(readable_from);
-                keyspace.revision += 1;
-            }
-        }
+        self.record_losses(map);
         map.epoch = map.epoch.max(self.first_epoch());
         self.raise_ids(records);
         self.drop_stale_work(records);
         records.begin_epoch()
+    }
+
+    /// Names the lost nodes, and refuses the versions that may have shown lost writes.
+    fn record_losses(&self, map: &mut v1::ShardMap) {
+        let losses = map.losses.get_or_insert_default();
+        losses.nodes.extend(&self.proto.lost);
+        losses.nodes.sort_unstable();
+        losses.nodes.dedup();
+        if self.groups.iter().all(|group| group.shard.id == META_SHARD.0) {
+            return;
+        }
+        let lost_before = HybridTime::at_ms(self.lost_until_ms()).0;
+        // Older releases ignore `lost_before`. It describes one loss, so no reader passes an
+        // earlier one.
+        let readable_from = if formats::from_wire(map.active_version) >= formats::FULLER_RECORDS {
+            losses.kept_upto = self.proto.kept_upto;
+            std::mem::replace(&mut losses.lost_before, lost_before)
+        } else {
+            lost_before
+        };
+        let keyspaces = map.keyspaces.iter_mut();
+        for keyspace in
+            keyspaces.filter(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED)
+        {
+            keyspace.readable_from = keyspace.readable_from.max(readable_from);
+            // The revision's entry moves the clocks of idle groups past the loss.
+            keyspace.revision += 1;
+        }
     }
 
     fn raise_ids(&self, records: &mut RecordSet) {
@@ -260,6 +278,7 @@ mod tests {
             map: Some(map(9)),
             policy: None,
             time_ms: 5_000,
+            kept_upto: 40,
             survivors: shards.iter().map(survivor).collect(),
         })
     }
@@ -268,6 +287,25 @@ mod tests {
     fn group_without_majority_or_survivor_is_refused() {
         assert!(plan(&[1]).unwrap_err().contains("shard 0 has lost its majority"));
         assert!(plan(&[0, 1, 1]).unwrap_err().contains("shard 1 needs one survivor"));
+    }
+
+    #[test]
+    fn losses_hide_pending_changes_only_below_version_4_or_from_an_earlier_recovery() {
+        let lost_before = HybridTime::at_ms(6_000).0;
+        let record = |active_version, losses, shards: &[u64]| {
+            let keyspaces = vec![v1::Keyspace { id: 1, ..Default::default() }];
+            let mut map = v1::ShardMap { active_version, losses, keyspaces, ..map(9) };
+            let mut plan = plan(&[0, 1]).unwrap();
+            plan.groups.retain(|group| shards.contains(&group.survivor.shard));
+            plan.record_losses(&mut map);
+            let v1::Losses { nodes, lost_before, kept_upto } = map.losses.unwrap();
+            (nodes, kept_upto, lost_before, map.keyspaces[0].readable_from)
+        };
+        assert_eq!(record(4, None, &[0, 1]), (vec![2, 3], 40, lost_before, 0));
+        assert_eq!(record(3, None, &[0, 1]), (vec![2, 3], 0, 0, lost_before));
+        assert_eq!(record(4, None, &[0]), (vec![2, 3], 0, 0, 0));
+        let earlier = v1::Losses { nodes: vec![3, 7], lost_before: 20, kept_upto: 10 };
+        assert_eq!(record(4, Some(earlier), &[1]), (vec![2, 3, 7], 40, lost_before, 20));
     }
 
     #[test]

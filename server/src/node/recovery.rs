@@ -218,6 +218,7 @@ impl Recoverable for NodeRecovery {
         let member = self.ctx.member().ok_or_else(still_starting)?;
         let mut replicas = Vec::new();
         for group in intact_groups(&member) {
+            let clock = group.clock();
             let survey = member.host.survey(&group).await;
             let survey = survey.map_err(|error| unreadable(&member, &group, &error))?;
             let members = group.status().members.into_values();
@@ -227,7 +228,8 @@ impl Recoverable for NodeRecovery {
                 replica: group.replica().0,
                 last_term: survey.last.term,
                 last_index: survey.last.index,
-                clock_ms: HybridTime(group.clock()).ms(),
+                clock_ms: HybridTime(clock).ms(),
+                clock,
                 voter_nodes: voters.map(|voter| voter.node.0).collect(),
                 keeps_majority: group.has_majority_without(lost),
                 reshaping: survey.reshaping,

@@ -1,7 +1,8 @@
 //! Stores in `RECOVERY` what a recovery has decided, and enforces it at every start: the lost nodes
 //! stay out, and the replaced replicas stay stopped.
 //!
-//! The file holds a `coracle.v1.StoredRecovery`. It does not exist before the first recovery.
+//! The file holds a `coracle.v1.StoredRecovery`. It does not exist before the first recovery. Nodes
+//! that join later find the lost nodes in the shard map.
 
 use std::path::PathBuf;
 
@@ -36,6 +37,7 @@ impl NodeContext {
             let bytes = read_file(fs, &path).map_err(|error| failed(&error))?;
             self.adopt_recovery(StoredRecovery::decode(&*bytes).map_err(|error| failed(&error))?);
         }
+        self.forget_lost_nodes();
         Ok(())
     }
 
@@ -51,6 +53,26 @@ impl NodeContext {
         written.await.map_err(|_| "the node is stopping".to_owned())??;
         self.adopt_recovery(stored);
         Ok(())
+    }
+
+    /// Shuts out the lost nodes that the shard map names, until the node stops.
+    pub(super) async fn follow_lost_nodes(&self) {
+        let mut changes = self.map.watch();
+        loop {
+            self.forget_lost_nodes();
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return,
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    fn forget_lost_nodes(&self) {
+        let Some(map) = self.map.current() else { return };
+        for node in map.losses().into_iter().flat_map(|losses| &losses.nodes) {
+            self.transport.forget(NodeId(*node));
+        }
     }
 
     /// Returns the plan that this node has stored and not finished.

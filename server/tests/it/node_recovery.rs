@@ -206,6 +206,7 @@ fn plan(lost: &[u64], surveys: &[v1::SurveyNodeResponse]) -> v1::RecoveryPlan {
         policy: surveys[0].policy.clone(),
         time_ms: surveys.iter().map(|it| it.time_ms).max().unwrap(),
         survivors: survivors.collect(),
+        kept_upto: 0,
     }
 }
 
@@ -252,6 +253,9 @@ async fn last_of_three_nodes_recovers_across_restarts_and_gets_new_peers() {
     // A command that was interrupted in the last phase now also calls the new nodes.
     cluster.run(&plan, &PHASES).await;
     cluster.expect_keys("new").await;
+    let map = cluster.nodes[&4].map().unwrap();
+    let shut_out = &map.losses().unwrap().nodes;
+    assert!(lost.iter().all(|node| shut_out.contains(node)), "a new node knows {shut_out:?}");
     cluster.stop_all().await;
 }
 

@@ -23,13 +23,22 @@ pub(super) fn choose(
     }
     check_lost(survey, lost)?;
     let policies = reports().filter_map(|report| report.policy.as_ref());
+    let survivors = survivors(survey)?;
+    let clock_of = |survivor: &v1::Survivor| {
+        let mut replicas = reports().flat_map(|report| &report.replicas);
+        let found =
+            replicas.find(|it| (it.shard, it.replica) == (survivor.shard, survivor.replica));
+        found.map_or(0, |replica| replica.clock)
+    };
+    let kept_upto = survivors.iter().filter(|it| it.shard != 0).map(clock_of).min().unwrap_or(0);
     Ok(v1::RecoveryPlan {
         id,
         lost: lost.iter().copied().collect(),
         map: Some(survey.map.clone()),
         policy: policies.max_by_key(|policy| policy.revision).cloned(),
         time_ms: reports().map(|report| report.time_ms).max().unwrap_or(0),
-        survivors: survivors(survey)?,
+        survivors,
+        kept_upto,
     })
 }
 

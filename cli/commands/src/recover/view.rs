@@ -106,7 +106,7 @@ impl RecoveryView {
             lines.push(
                 "Each keeps what its survivor holds. Later writes are lost, and unacknowledged \
                  ones may appear.\nA lost write may have taken a lock. All watches end with \
-                 VERSION_GONE,\nand all subscriptions get a gap."
+                 VERSION_GONE,\nand subscriptions and continuous backups may get a gap."
                     .to_owned(),
             );
         }

@@ -22,8 +22,8 @@ use ledger::{Held, Load};
 const SHARDS: u32 = 6;
 /// Puts that each shard must acknowledge before the loss, and again after the recovery.
 const PUTS_MIN: usize = 10;
-/// Time for which a lost node tries to return. A node that is welcome needs under a second.
-const RETURN_TIME: Duration = Duration::from_secs(3);
+/// Time for a refused node to exit. It aborts after two seconds at the latest.
+const EXIT_TIME: Duration = Duration::from_secs(3);
 /// Deadline of each step; many elections on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -197,16 +197,16 @@ async fn check_watch(testbed: &mut Testbed, client: &Client, before: Version) {
     testbed.check("a watch from before the recovery gets VERSION_GONE", &problems);
 }
 
-/// Starts a lost node with its data. No remaining node may connect to it, and it may lead nothing.
+/// Starts a lost node with its data. No remaining node may connect to it, and it must stop.
 async fn shut_out(testbed: &mut Testbed, at: usize, node: NodeId) -> Result<(), String> {
     testbed.cluster.restart(at)?;
     let cluster = &testbed.cluster;
-    until("the lost node has opened its replicas", TIMEOUT, async || {
-        let has_none = cluster.status(at).await?.groups.is_empty();
-        if has_none { Err("it has none".to_owned()) } else { Ok(()) }
+    until("the lost node says why it exits", TIMEOUT, async || {
+        let log = std::fs::read_to_string(cluster.log(at)).map_err(|error| error.to_string())?;
+        if log.contains("has given it up as lost") { Ok(()) } else { Err("it runs".to_owned()) }
     })
     .await?;
-    sleep(RETURN_TIME).await;
+    sleep(EXIT_TIME).await;
     let mut problems = Vec::new();
     for other in testbed.others(at).into_iter().filter(|other| cluster.is_running(*other)) {
         let status = cluster.status(other).await?;
@@ -214,10 +214,10 @@ async fn shut_out(testbed: &mut Testbed, at: usize, node: NodeId) -> Result<(), 
             problems.push(format!("n{} is connected to it", status.node.id));
         }
     }
-    let groups = cluster.status(at).await?.groups;
-    let led = groups.iter().filter(|group| group.role == "leader");
-    problems.extend(led.map(|group| format!("it leads shard {}", group.shard)));
-    testbed.check("a lost node that returns is shut out", &problems);
+    if cluster.status(at).await.is_ok() {
+        problems.push("it still answers".to_owned());
+    }
+    testbed.check("a lost node that returns is shut out, and exits", &problems);
     testbed.cluster.kill(at)
 }
 
