@@ -50,6 +50,7 @@ pub enum Command {
     #[command(after_help = "Examples:\n  \
         coracle-jepsen sim --seeds 1000\n  \
         coracle-jepsen sim --slow --seeds 100\n  \
+        coracle-jepsen sim --disaster backup --seeds 100\n  \
         coracle-jepsen sim --seed 17 --trace")]
     Sim(Sim),
     /// Simulates with one deliberate bug at a time; each must be detected

@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod invariant;
 pub mod progress;
 pub mod nemesis;
+pub mod disaster;
 pub mod simulation;
 pub mod minimize;
 pub mod sweep;

@@ -11,6 +11,7 @@
 //! that reads at old versions meet the GC threshold.
 //!
 //! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
+//! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 
 mod params;
 mod draw;
@@ -34,6 +35,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::disaster::backup::ContinuousBackup;
+use crate::disaster::{Disaster, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
 pub use params::{FeedWorkload, Options, RunParams};
@@ -124,8 +127,20 @@ impl Run {
             Ok(Ok(())) => {
                 self.trace.event(format_args!("the cluster is bootstrapped"));
                 self.set_keyspaces().await;
-                self.run_with_faults().await;
+                let disaster = self.options.params.disaster;
+                if disaster == Some(Disaster::Backup) {
+                    let backed_up = self.run_with_backup().await;
+                    self.violations.extend(backed_up.err());
+                } else {
+                    self.run_with_faults().await;
+                }
                 final_checks::check(&mut self).await;
+                // Last, because the other checks allow no write to be lost.
+                if disaster == Some(Disaster::Majority) && self.violations.is_empty() {
+                    let recovered =
+                        majority::destroy_and_recover(&self.cluster, self.seed, &self.trace).await;
+                    self.violations.extend(recovered.err());
+                }
             }
             Ok(Err(why)) => self.violations.push(format!("bootstrap failed: {why}")),
             Err(_) => self.violations.push("bootstrap timed out".to_owned()),
@@ -179,6 +194,13 @@ impl Run {
             self.violations.extend(started.err());
         }
         workers
+    }
+
+    /// Runs the workloads and the faults beside a continuous backup, and checks the backup.
+    async fn run_with_backup(&mut self) -> Result<(), String> {
+        let backup = ContinuousBackup::start(&self.cluster, self.seed, &self.trace).await?;
+        self.run_with_faults().await;
+        backup.check(&self.cluster, &self.trace).await
     }
 
     /// Runs the workloads while injecting faults.

@@ -28,7 +28,8 @@
 //! second, the workload resolves a future version and then transfers a leadership.
 //!
 //! Mutants that take slow for dead need `sim --slow`, and those of the lease need
-//! `sim --mixed-timeouts`. `RunKind` gives each mutant the runs that it needs.
+//! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`. `RunKind` gives
+//! each mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -47,6 +48,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use coracle_storage_env::Mutant;
 
 use super::sim::cores;
+use crate::disaster::Disaster;
 use crate::nemesis::Slowness;
 use crate::simulation::{FeedWorkload, RunParams};
 use crate::sweep::{Summary, Sweep, reproduction};
@@ -91,6 +93,7 @@ struct Detection {
 struct RunKind {
     feed: Option<FeedWorkload>,
     slow: Option<Slowness>,
+    disaster: Option<Disaster>,
     mixed_timeouts: bool,
 }
 
@@ -106,6 +109,10 @@ impl RunKind {
             }
             Mutant::TimesOutByAge => RunKind { slow: Some(Slowness::ThinLinks), ..ordinary },
             Mutant::KeepsStalledLeader => RunKind { slow: Some(Slowness::HungStore), ..ordinary },
+            Mutant::RecordsCursorEarly | Mutant::DropsBackupHold => {
+                RunKind { disaster: Some(Disaster::Backup), ..ordinary }
+            }
+            Mutant::SkipsSurvivorTail => RunKind { disaster: Some(Disaster::Majority), ..ordinary },
             _ => ordinary,
         }
     }
@@ -180,8 +187,8 @@ fn sweep(
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
-    let params =
-        RunParams { mutant, feed, slow, mixed_timeouts, ..RunParams::seconds(cmd.seconds) };
+    let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
+    let params = RunParams { mutant, feed, slow, disaster, mixed_timeouts, ..ordinary };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })
 }
 

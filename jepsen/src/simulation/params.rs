@@ -7,6 +7,7 @@ use clap::ValueEnum;
 use coracle_jepsen_check::trace::Detail;
 use coracle_storage_env::Mutant;
 
+use crate::disaster::Disaster;
 use crate::nemesis::{Fault, Slowness};
 
 /// The parameters of a run, and the output that it produces.
@@ -48,6 +49,9 @@ pub struct RunParams {
     /// operation must succeed
     #[arg(long, value_name = "KIND")]
     pub slow: Option<Option<Slowness>>,
+    /// Add a disaster to the faults
+    #[arg(long, value_name = "KIND")]
+    pub disaster: Option<Disaster>,
     /// Give each start of a node its own Raft timeouts
     #[arg(long)]
     pub mixed_timeouts: bool,
@@ -87,7 +91,7 @@ impl RunParams {
     pub fn seconds(seconds: u64) -> RunParams {
         let (nodes, shards, clients, keys) = (None, None, None, None);
         let (without, feed, lying_disks, mutant) = (Vec::new(), None, false, None);
-        let (slow, mixed_timeouts) = (None, false);
+        let (slow, disaster, mixed_timeouts) = (None, None, false);
         RunParams {
             seconds,
             nodes,
@@ -97,6 +101,7 @@ impl RunParams {
             without,
             feed,
             slow,
+            disaster,
             mixed_timeouts,
             lying_disks,
             mutant,
@@ -116,6 +121,7 @@ impl RunParams {
         let without: Vec<String> = self.without.iter().map(|fault| fault.name()).collect();
         add("--without", (!without.is_empty()).then(|| without.join(",")));
         add("--feed", self.feed.map(FeedWorkload::name));
+        add("--disaster", self.disaster.map(Disaster::name));
         add("--mutant", self.mutant.map(|mutant| mutant.name().to_owned()));
         args.extend(self.slow.map(|kind| match kind {
             Some(kind) => format!("--slow={}", kind.name()),

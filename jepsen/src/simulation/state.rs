@@ -15,8 +15,9 @@ use super::draw;
 use super::params::Options;
 use super::side_workload::{self, SideWorkload};
 use crate::cluster::SimCluster;
+use crate::disaster::Disaster;
 use crate::invariant::Monitor;
-use crate::nemesis::{Mix, Slowness};
+use crate::nemesis::{Fault, Mix, Slowness};
 use crate::progress::{PATIENCE, Patient};
 
 /// Interval between samples of the nodes.
@@ -56,6 +57,10 @@ impl Run {
             (draw::load(seed, &options.params), draw::clients(seed, &options.params));
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
+        if options.params.disaster == Some(Disaster::Backup) {
+            // A node that is short of space gives up its holds, so a gap would be no violation.
+            mix.0.remove(&Fault::FullDisks);
+        }
         let retention_ms = draw::retention_ms(seed);
         let mut sides = side_workload::draw(seed, options.params.feed);
         let slowness = options.params.slow.map(|kind| kind.unwrap_or(Slowness::draw(seed)));

@@ -64,3 +64,45 @@ fn disks_that_lie_about_syncs_are_found() {
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("again: coracle-jepsen sim --seed"), "no replay command:\n{text}");
 }
+
+/// Runs one small seed with a disaster, and asserts its exit code and a part of its output.
+fn expect_of_disaster(disaster: &str, more: &[&str], code: i32, expected: &str) {
+    let small = ["--seed", "1", "--shards", "2", "--clients", "1", "--trace"];
+    let output = sim(&[&small[..], &["--disaster", disaster], more].concat());
+    let text = text(&output);
+    assert!(text.contains(expected), "{more:?} does not lead to {expected:?}:\n{text}");
+    assert_eq!(output.status.code(), Some(code), "{more:?}:\n{text}");
+}
+
+/// All faults that break something. Without them, any seed finds a disaster's mutants.
+const BREAKING: &str = "crashes,power-cuts,crash-points,points,partitions,flaky-links,clocks,\
+                        stalls,full-disks,crowds,sluggish,copies,scenes";
+
+#[test]
+fn continuous_backup_equals_the_ledger_despite_faults() {
+    expect_of_disaster("backup", &["--nodes", "3"], 0, "the backup equals the ledger of");
+}
+
+#[test]
+fn early_cursor_and_dropped_hold_leave_a_gap() {
+    for mutant in ["records-cursor-early", "drops-backup-hold"] {
+        let more = ["--nodes", "3", "--seconds", "14", "--without", BREAKING, "--mutant", mutant];
+        expect_of_disaster("backup", &more, 1, "the backup has no gap: ");
+    }
+}
+
+/// With three nodes every group loses its majority, the meta group too.
+#[test]
+fn recovery_keeps_every_write_in_a_survivors_log() {
+    for nodes in ["3", "5"] {
+        let more = ["--nodes", nodes, "--seconds", "3"];
+        expect_of_disaster("majority", &more, 0, "the recovery has kept");
+    }
+}
+
+#[test]
+fn recovery_that_skips_the_tail_of_a_log_is_found() {
+    let mutant = "skips-survivor-tail";
+    let more = ["--nodes", "3", "--seconds", "1", "--without", BREAKING, "--mutant", mutant];
+    expect_of_disaster("majority", &more, 1, "every write in a survivor's log remains: ");
+}

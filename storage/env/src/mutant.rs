@@ -163,6 +163,12 @@ mutants! {
     DropsChangesEarly = "drops-changes-early",
     /// A near cache keeps an answer although its key changed during the read.
     KeepsChanged = "keeps-changed",
+    /// A continuous backup records its cursor before it has put the delta.
+    RecordsCursorEarly = "records-cursor-early",
+    /// Shards do not hold the changes that a continuous backup still needs.
+    DropsBackupHold = "drops-backup-hold",
+    /// A recovery skips the uncommitted entries of a survivor's log.
+    SkipsSurvivorTail = "skips-survivor-tail",
 }
 
 impl Mutant {

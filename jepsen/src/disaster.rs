@@ -1,0 +1,53 @@
+//! Lists the disasters of `sim --disaster`, each with its own file, and defines what they share.
+//! A run without one draws nothing for them, so they change no other trace.
+
+mod ledger;
+pub(crate) mod backup;
+pub(crate) mod majority;
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use tokio::time::{Instant, sleep};
+
+/// Time for a cluster without faults to do one step. It includes the retry of a failed base.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Pause between two attempts.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a run must withstand besides its faults.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, ValueEnum)]
+pub enum Disaster {
+    /// A continuous backup to a faulty bucket must hold every moment
+    Backup,
+    /// After the faults, a group's majority is destroyed under load, and recovered
+    Majority,
+}
+
+impl Disaster {
+    /// Returns the name used on the command line.
+    pub fn name(self) -> String {
+        let value = self.to_possible_value().expect("no variant is hidden");
+        value.get_name().to_owned()
+    }
+}
+
+/// Repeats `attempt` until it succeeds. Otherwise returns `rule` with the last error.
+async fn eventually<T>(
+    rule: &str,
+    mut attempt: impl AsyncFnMut() -> Result<T, String>,
+) -> Result<T, String> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    loop {
+        match attempt().await {
+            Ok(value) => return Ok(value),
+            Err(why) if Instant::now() >= deadline => return Err(format!("{rule}: {why}")),
+            Err(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}

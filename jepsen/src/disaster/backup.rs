@@ -1,0 +1,219 @@
+//! Runs a continuous backup to a faulty bucket during a run's faults. Afterwards it must have no
+//! gap, and a base with its deltas must equal the ledger at random versions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_backup::base::Base;
+use coracle_backup::catalog::{self, BaseName};
+use coracle_backup::data::Records;
+use coracle_backup::delta::{Selection, Series};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Keys, MemoryBuckets};
+use coracle_client::Client;
+use coracle_client::admin::{Backup, BackupSettings};
+use coracle_jepsen_check::rng;
+use coracle_jepsen_check::trace::Trace;
+use coracle_storage_env::fs::faulty::SeededRng;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::ledger::{self, Contents, KEYSPACE, Load, Write, Writers};
+use super::{eventually, text};
+use crate::cluster::SimCluster;
+
+const NAME: &str = "main";
+
+/// The folder of the backup, in [`SimCluster::buckets`].
+const PARENT_URL: &str = "s3://simulated/backups";
+
+/// Interval between bases in half of the seeds. The others depend on their first base.
+const BASE_INTERVAL: Duration = Duration::from_secs(7);
+
+const LOAD: Load = Load { clients: 2, pause_ms_max: 100, keys: Some(24) };
+
+/// Number of random versions that are restored.
+const MOMENTS: usize = 20;
+
+/// A continuous backup, with the clients and the bucket's faults that run beside it.
+pub(crate) struct ContinuousBackup {
+    client: Client,
+    url: String,
+    writers: Writers,
+    faults: JoinSet<()>,
+    rng: SeededRng,
+}
+
+impl ContinuousBackup {
+    /// Creates the backup, awaits its first base, and starts the load and the bucket's faults.
+    pub(crate) async fn start(
+        cluster: &SimCluster,
+        seed: u64,
+        trace: &Trace,
+    ) -> Result<ContinuousBackup, String> {
+        let client = cluster.client("backups").connect_lazy().map_err(text)?;
+        ledger::set_up(&client).await?;
+        // They begin first, so that the base has keys.
+        let writers = Writers::start(cluster, seed, LOAD)?;
+        sleep(Duration::from_secs(1)).await;
+        let mut rng = rng::of(seed, "backup");
+        let mut settings = BackupSettings::new(NAME, PARENT_URL);
+        settings.continuous = true;
+        settings.every = rng.one_in(2).then_some(BASE_INTERVAL);
+        let backups = client.admin().backups();
+        let create = async || backups.create(&settings).await.map_err(text);
+        let url = eventually("a backup can be created", create).await?.url();
+        await_cursor(&client, 1).await?;
+        let mut faults = JoinSet::new();
+        faults.spawn(break_bucket(cluster.buckets.clone(), rng::of(seed, "bucket"), trace.clone()));
+        Ok(ContinuousBackup { client, url, writers, faults, rng })
+    }
+
+    /// Ends the load, the bucket's faults and the backup, and checks what the bucket holds.
+    pub(crate) async fn check(self, cluster: &SimCluster, trace: &Trace) -> Result<(), String> {
+        let ContinuousBackup { client, url, writers, mut faults, mut rng } = self;
+        faults.shutdown().await;
+        heal(&cluster.buckets);
+        let writes = writers.finish().await;
+        let end = writes.iter().filter_map(|write| write.version).max();
+        let end = end.ok_or("the ledger has writes: none was acknowledged")?;
+        await_cursor(&client, end).await?;
+        let backups = client.admin().backups();
+        eventually("a backup can be ended", async || backups.end(NAME).await.map_err(text)).await?;
+        client.close().await;
+        let url = BucketUrl::parse(&url).map_err(text)?;
+        let bucket = cluster.buckets.open(&url).map_err(text)?;
+        check_moments(&bucket, &writes, end, &mut rng).await?;
+        trace.event(format_args!("the backup equals the ledger of {} writes", writes.len()));
+        Ok(())
+    }
+}
+
+/// Waits until the backup has a base, and deltas up to `version`.
+async fn await_cursor(client: &Client, version: u64) -> Result<(), String> {
+    let has_reached = |backup: &Backup| {
+        let cursor = backup.deltas.as_ref().and_then(|deltas| deltas.cursor);
+        backup.complete.is_some() && cursor >= Some(version)
+    };
+    let backups = client.admin().backups();
+    eventually("the backup catches up", async || {
+        let all = backups.list().await.map_err(text)?;
+        if all.iter().any(has_reached) { Ok(()) } else { Err(format!("{version}, {all:?}")) }
+    })
+    .await
+}
+
+/// Injects one fault after another. The first refuses deltas for longer than the ledger's history.
+async fn break_bucket(buckets: Arc<MemoryBuckets>, mut rng: SeededRng, trace: Trace) {
+    let (mut kind, mut lasts_ms) = (0, 10_000 + rng.below(2_000));
+    loop {
+        sleep(Duration::from_millis(rng.below(2_000))).await;
+        let what = match kind {
+            0 => {
+                buckets.deny_writes(true);
+                "denies writes"
+            }
+            1 => {
+                buckets.set_unavailable_after(rng.below(3));
+                "is away"
+            }
+            2 => {
+                buckets.lose_put_answers(1 + rng.below(3));
+                "loses answers"
+            }
+            _ => {
+                buckets.set_delay(Duration::from_millis(100 + rng.below(2_000)));
+                "is slow"
+            }
+        };
+        trace.event(format_args!("the bucket {what} for {lasts_ms} ms"));
+        sleep(Duration::from_millis(lasts_ms)).await;
+        heal(&buckets);
+        (kind, lasts_ms) = (rng.below(4), 1_000 + rng.below(4_000));
+    }
+}
+
+fn heal(buckets: &MemoryBuckets) {
+    buckets.deny_writes(false);
+    buckets.set_unavailable(false);
+    buckets.lose_put_answers(0);
+    buckets.set_delay(Duration::ZERO);
+}
+
+/// Checks that no keyspace has a gap, and restores `end` and random versions before it.
+async fn check_moments(
+    bucket: &Arc<dyn Bucket>,
+    writes: &[Write],
+    end: u64,
+    rng: &mut SeededRng,
+) -> Result<(), String> {
+    let unreadable = |error: Error| format!("every moment can be restored: {error}");
+    let mut bases = catalog::list(&**bucket).await.map_err(unreadable)?;
+    bases.retain(|base| base.complete);
+    bases.sort_by_key(|base| base.version);
+    let first = bases.first().ok_or("every moment can be restored: there is no base")?;
+    let series = Series::new(bucket.clone(), &first.series, Keys::default());
+    let timeline = series.timeline(&bases).await.map_err(unreadable)?;
+    let is_whole = timeline.spans.iter().any(|span| span.from == first.version && span.to >= end);
+    if !is_whole || !timeline.gaps.is_empty() || timeline.unread.is_some() {
+        return Err(format!("the backup has no gap: {timeline:?}"));
+    }
+    let versions: Vec<u64> = writes.iter().filter_map(|write| write.version).collect();
+    // The whole chain, and then the moments of writes and those just before them.
+    let mut moments = vec![(first, end.max(first.version))];
+    for _ in 0..MOMENTS {
+        let version = versions[rng.below(versions.len() as u64) as usize];
+        let at = version.saturating_sub(rng.below(2)).max(first.version);
+        let usable = bases.partition_point(|base| base.version <= at);
+        moments.push((&bases[rng.below(usable as u64) as usize], at));
+    }
+    for (base, at) in moments {
+        let found = restore(bucket, &series, base, at).await.map_err(unreadable)?;
+        if let Some(why) = ledger::difference(writes, &found, at) {
+            return Err(format!("the backup equals the ledger: {why}, from {}", base.folder));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the ledger's keyspace at the version `at`, from a base and the deltas after it.
+async fn restore(
+    bucket: &Arc<dyn Bucket>,
+    series: &Series,
+    name: &BaseName,
+    at: u64,
+) -> Result<Contents, Error> {
+    let base = Base::open(bucket.clone(), &name.folder, Keys::default()).await?;
+    let keyspace = base.manifest().keyspaces.iter().find(|it| it.name == KEYSPACE);
+    let id = keyspace.ok_or_else(|| Error::Invalid("a base lacks the ledger".to_owned()))?.id;
+    let mut contents = Contents::new();
+    for arc in &base.manifest().arcs {
+        for file in base.files(arc).await? {
+            // `Base::read` may use another thread, which would make the run depend on the machine.
+            let stored = bucket.get(&file.object.name, file.object.size).await?;
+            for record in Records::open(stored, &file, &Keys::default())? {
+                let record = record?;
+                if record.keyspace == id {
+                    contents.insert(record.key, (record.version, record.value));
+                }
+            }
+        }
+    }
+    let chain = series.chain(name.version, at).await?;
+    if chain.end < at {
+        let ends = Error::Invalid(format!("the deltas end at {}, before {at}", chain.end));
+        return Err(chain.hole.unwrap_or(ends));
+    }
+    let selection = Selection { keyspaces: [id].into(), base: name.version };
+    let (mut batches, mut changes) = (series.changes(&chain, Some(selection)), Vec::new());
+    while let Some(batch) = batches.next().await? {
+        changes.extend(batch.changes);
+    }
+    changes.sort_by_key(|change| change.version);
+    for change in changes {
+        match change.value {
+            Some(value) => contents.insert(change.key, (change.version, value)),
+            None => contents.remove(&change.key),
+        };
+    }
+    Ok(contents)
+}
