@@ -108,8 +108,7 @@ async fn measure(
     let steps = (case.steps)(testbed).await;
     sleep(lasts).await;
     let is_named = |said: &Diagnoses| {
-        let is_first = |cause: &str| said.first.iter().any(|first| first == cause);
-        case.cause.is_none_or(|causes| causes.split(" or ").any(is_first))
+        case.cause.is_none_or(|cause| said.first.iter().any(|first| first == cause))
     };
     // The verdict follows below.
     let _ = timeout(DIAGNOSIS_TIMEOUT, async { diagnoses.wait_for(is_named).await.is_ok() }).await;

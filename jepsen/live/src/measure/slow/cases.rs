@@ -25,6 +25,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(25);
 /// A node's share of a core.
 const CPU_SHARE: f64 = 0.1;
+/// Writers that a round adds to starve the nodes, and its length. The load thus rises no further
+/// than this machine needs.
+const WRITERS_PER_ROUND: usize = 4;
+const ROUND: Duration = Duration::from_secs(5);
+/// Rounds after which the nodes must have starved. They measure that over 30 s.
+const ROUNDS_MAX: usize = 24;
 /// Large values that exceed a store's write buffers.
 const FILLING_VALUES: u64 = 24;
 /// Watches whose unsent responses would exceed a node's budget for requests.
@@ -36,7 +42,7 @@ pub(super) struct Case {
     pub(super) about: &'static str,
     /// Extra server settings, as `key=value`.
     pub(super) settings: &'static [&'static str],
-    /// The problem that `doctor` must list first at some time, if any. " or " separates alternatives.
+    /// The problem that `doctor` must list first at some time, if any.
     pub(super) cause: Option<&'static str>,
     /// The longest time without an acknowledged write.
     pub(super) gap_max: Duration,
@@ -110,10 +116,9 @@ pub(super) const CASES: &[Case] = &[
     Case {
         name: "starved",
         about: "every node has a tenth of a core",
-        // On a fast machine, the load stays just below the limit.
-        cause: Some("cpu_starved or capacity_low"),
+        cause: Some("cpu_starved"),
         gap_max: Duration::from_secs(30),
-        steps: |testbed| Box::pin(async move { testbed.limit_cpu(&ALL, CPU_SHARE) }),
+        steps: |testbed| Box::pin(starved(testbed)),
         ..SYNCS_OF_ONE
     },
     Case {
@@ -223,6 +228,24 @@ async fn snapshot(testbed: &mut Testbed) -> Result<(), String> {
 async fn stuttering(testbed: &mut Testbed) -> Result<(), String> {
     testbed.stutter(0, Duration::from_millis(100), Duration::from_millis(400))?;
     testbed.require_first_is_replaced().await
+}
+
+/// On a fast machine, the checked load alone stays below the limit.
+async fn starved(testbed: &mut Testbed) -> Result<(), String> {
+    // With a client of their own, the writers leave the checked load's concurrency limit alone.
+    let builder = Client::builder().seeds(ALL.map(|at| testbed.cluster.address(at).to_owned()));
+    let client = builder.operation_timeout(STEP_TIMEOUT).connect_lazy();
+    let client = client.map_err(|error| error.to_string())?;
+    testbed.limit_cpu(&ALL, CPU_SHARE)?;
+    for _ in 0..ROUNDS_MAX {
+        testbed.add_writers(&client, WRITERS_PER_ROUND);
+        sleep(ROUND).await;
+        let doctor = testbed.operator.attempt("doctor --output json").await;
+        if doctor.is_ok_and(|finished| finished.stdout.contains("\"cpu_starved\"")) {
+            return Ok(());
+        }
+    }
+    Err(format!("no node starves under {} more writers", ROUNDS_MAX * WRITERS_PER_ROUND))
 }
 
 async fn pause(testbed: &mut Testbed) -> Result<(), String> {

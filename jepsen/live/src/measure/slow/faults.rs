@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
+use coracle_client::Client;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
 use coracle_proto::v1::{WatchRequest, WatchResponse};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
@@ -30,6 +31,8 @@ const REPLACED_TIMEOUT: Duration = Duration::from_secs(30);
 const GROUPS: usize = 2;
 /// Bytes that a node can send to a watch that is not read.
 const WATCH_WINDOW_BYTES: u32 = 64 << 10;
+/// Pause of an added writer after a failed put.
+const WRITER_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(super) type Testbed = testbed::Testbed<Faults>;
 
@@ -37,7 +40,8 @@ pub(super) type Testbed = testbed::Testbed<Faults>;
 pub(super) struct Faults {
     syncs: SlowSyncs,
     quota: Option<Quota>,
-    stutter: JoinSet<()>,
+    /// The tasks that make a node stutter, or add load.
+    tasks: JoinSet<()>,
     /// The pipe of a node's log. Closing it would end the node's wait with an error.
     pipe: Option<File>,
     watches: Vec<Streaming<WatchResponse>>,
@@ -58,15 +62,15 @@ impl Testbed {
             variables: syncs.variables(),
             ..Setup::default()
         };
-        let (stutter, watches) = (JoinSet::new(), Vec::new());
+        let (tasks, watches) = (JoinSet::new(), Vec::new());
         let faults =
-            Faults { syncs, quota: None, stutter, pipe: None, watches, replaced_after: None };
+            Faults { syncs, quota: None, tasks, pipe: None, watches, replaced_after: None };
         Testbed::start(operator, setup, faults).await
     }
 
     /// Ends every slowness, except that of a log's reader.
     pub(super) async fn heal(&mut self) -> Result<(), String> {
-        self.extras.stutter.shutdown().await;
+        self.extras.tasks.shutdown().await;
         self.extras.quota = None;
         self.extras.watches.clear();
         self.cluster.limit_links(Duration::ZERO, None);
@@ -93,6 +97,21 @@ impl Testbed {
         Ok(())
     }
 
+    /// Adds writers that each put a key again and again, as fast as the cluster answers.
+    pub(super) fn add_writers(&mut self, client: &Client, count: usize) {
+        for _ in 0..count {
+            let (client, key) = (client.clone(), format!("busy-{}", self.extras.tasks.len()));
+            self.extras.tasks.spawn(async move {
+                loop {
+                    // Only the checked load's requests are judged.
+                    if client.put(key.clone(), "busy").await.is_err() {
+                        sleep(WRITER_BACKOFF).await;
+                    }
+                }
+            });
+        }
+    }
+
     /// Stops a node for `waits` and runs it for `runs`, in turns.
     pub(super) fn stutter(
         &mut self,
@@ -102,7 +121,7 @@ impl Testbed {
     ) -> Result<(), String> {
         let pid = self.cluster.pid(at).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         let pid = pid.ok_or("the node is not running")?;
-        self.extras.stutter.spawn(async move {
+        self.extras.tasks.spawn(async move {
             while kill_process(pid, Signal::STOP).is_ok() {
                 sleep(waits).await;
                 // If the node has exited, so does the loop.
