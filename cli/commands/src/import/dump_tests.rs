@@ -6,6 +6,7 @@ use futures_util::TryStreamExt;
 use super::*;
 use crate::args::{Column, Table};
 use crate::encoding::escape;
+use crate::failure::Exit;
 
 const ETCD: &str = concat!(
     r#"{"header":{"cluster_id":17237436991929493444,"member_id":9372538179322589801,"revision":9,"#,
