@@ -38,7 +38,7 @@ pub use data::{
     parse_increment,
 };
 pub use doctor::DoctorArgs;
-pub use feed::{CreateSubscription, Feed, Queue, Subscription, Watch};
+pub use feed::{CreateSubscription, Feed, ListTasks, Queue, Subscription, Watch};
 pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;

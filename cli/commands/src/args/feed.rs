@@ -198,6 +198,19 @@ impl SubscriptionSettings {
     }
 }
 
+/// See [`Queue::Peek`] and [`Queue::Dead`].
+#[derive(Debug, Args)]
+pub struct ListTasks {
+    /// Queue name
+    pub name: String,
+    /// Maximum number of tasks
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
+    pub limit: u16,
+    /// Encoding of the tasks' bodies
+    #[arg(long, value_name = "HOW")]
+    pub encoding: Option<Encoding>,
+}
+
 /// See [`Feed::Queue`].
 #[derive(Debug, Subcommand)]
 pub enum Queue {
@@ -226,27 +239,9 @@ pub enum Queue {
         encoding: Option<Encoding>,
     },
     /// List a queue's tasks by due time, without taking them
-    Peek {
-        /// Queue name
-        name: String,
-        /// Maximum number of tasks
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
-        limit: u16,
-        /// Encoding of the tasks' bodies
-        #[arg(long, value_name = "HOW")]
-        encoding: Option<Encoding>,
-    },
+    Peek(ListTasks),
     /// List a queue's tasks that have used up their attempts
-    Dead {
-        /// Queue name
-        name: String,
-        /// Maximum number of tasks
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
-        limit: u16,
-        /// Encoding of the tasks' bodies
-        #[arg(long, value_name = "HOW")]
-        encoding: Option<Encoding>,
-    },
+    Dead(ListTasks),
     /// Hand dead tasks out again
     #[command(after_help = "Examples:\n  \
         coracle queue retry thumbnails ID\n  \

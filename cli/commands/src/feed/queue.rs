@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::failures;
 use crate::admin::client;
-use crate::args::{Encoding, Global, Queue};
+use crate::args::{Encoding, Global, ListTasks, Queue};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Column, Output, count, count_of, timestamp};
@@ -98,7 +98,7 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
             let view = PushView { queue: &name, id: id.to_string() };
             output.item("QueuePush", &view, || id.to_string())
         }
-        Queue::Peek { name, limit, encoding } => {
+        Queue::Peek(ListTasks { name, limit, encoding }) => {
             let tasks = client.queue(name.as_str()).peek(usize::from(limit)).await;
             let what = format!("list the tasks of {name:?}");
             let tasks = tasks.map_err(|error| failures::call(what, &error))?;
@@ -106,7 +106,7 @@ pub(super) async fn run(command: Queue, global: &Global, output: &Output) -> Res
                 tasks.iter().map(|task| TaskView::of_waiting(task, encoding)).collect();
             output.list("TaskList", WAITING_COLUMNS, &views)
         }
-        Queue::Dead { name, limit, encoding } => {
+        Queue::Dead(ListTasks { name, limit, encoding }) => {
             point_to_letters(&name, "dead", output);
             let tasks = dead(&client.queue(name.as_str()), &name, usize::from(limit)).await?;
             let views: Vec<TaskView> =
