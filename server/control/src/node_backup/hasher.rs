@@ -3,26 +3,23 @@
 //!
 //! The checkpoint lies among those of uploads. It has no record, so the next start removes it.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::entity::EntityRule;
-use coracle_proto::{peer, ring, v1};
+use coracle_proto::{peer, ring};
 use coracle_raft::arc_reader::{ArcAtVersion, ArcReader, ResumeKey};
-use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::types::ShardId;
 use coracle_storage::state::LiveKey;
 use coracle_storage_env::fs::create_dir_durable;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 
 use super::env::Env;
 use super::pacer::Pacer;
 use super::retention;
+use super::upload::entity_rules;
 
 /// Slices into which the keys are divided. How many differ shows the extent of a difference.
 const SLICES: usize = 256;
@@ -165,19 +162,11 @@ async fn remove(env: &Env, dir: PathBuf) -> Result<(), String> {
 }
 
 fn wanted(request: &peer::HashReplica) -> Result<ArcAtVersion, String> {
-    let mut keyspaces = BTreeMap::new();
-    for encoded in &request.keyspaces {
-        let keyspace = v1::Keyspace::decode(&encoded[..]);
-        let keyspace = keyspace.map_err(|error| format!("a keyspace is malformed: {error}"))?;
-        let rule = EntityRule::from_request(keyspace.entity_rule.as_ref());
-        let rule = rule.map_err(|error| format!("keyspace {}: {error}", keyspace.name))?;
-        keyspaces.insert(keyspace.id, rule);
-    }
     Ok(ArcAtVersion {
         arc: (request.start, request.end),
         version: request.version,
         index: request.index,
-        rules: EntityRules { hash_seed: request.hash_seed, keyspaces },
+        rules: entity_rules(request.hash_seed, &request.keyspaces)?,
     })
 }
 

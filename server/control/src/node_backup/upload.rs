@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_proto::peer::{self, UploadState, UploadStatus};
 use coracle_proto::v1;
@@ -111,18 +112,23 @@ pub(super) fn status_of(request: &peer::Upload, state: UploadState) -> UploadSta
 }
 
 fn wanted(request: &peer::Upload) -> Result<ArcAtVersion, String> {
+    Ok(ArcAtVersion {
+        arc: (request.start, request.end),
+        version: request.version,
+        index: request.index,
+        rules: entity_rules(request.hash_seed, &request.keyspaces)?,
+    })
+}
+
+/// Reads the rules from the encoded keyspaces of a controller's request.
+pub(super) fn entity_rules(hash_seed: u64, listed: &[Bytes]) -> Result<EntityRules, String> {
     let mut keyspaces = BTreeMap::new();
-    for encoded in &request.keyspaces {
+    for encoded in listed {
         let keyspace = v1::Keyspace::decode(&encoded[..]);
         let keyspace = keyspace.map_err(|error| format!("a keyspace is malformed: {error}"))?;
         let rule = EntityRule::from_request(keyspace.entity_rule.as_ref());
         let rule = rule.map_err(|error| format!("keyspace {}: {error}", keyspace.name))?;
         keyspaces.insert(keyspace.id, rule);
     }
-    Ok(ArcAtVersion {
-        arc: (request.start, request.end),
-        version: request.version,
-        index: request.index,
-        rules: EntityRules { hash_seed: request.hash_seed, keyspaces },
-    })
+    Ok(EntityRules { hash_seed, keyspaces })
 }
