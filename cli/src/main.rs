@@ -12,7 +12,7 @@ use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::{
     access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, lock,
-    recover, restore, slips, top, watch,
+    recover, restore, slips, standby, top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -126,6 +126,7 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Upgrade(args) => interruptible(admin::upgrade::run(args, &global, output)).await,
         Command::Recover(args) => interruptible(recover::run(args, &global, output)).await,
         Command::Backup(command) => interruptible(backup::run(command, &global, output)).await,
+        Command::Standby(command) => interruptible(standby::run(command, &global, output)).await,
         Command::Cert(Cert::Local(command)) => cert::run(command, output),
         Command::Cert(Cert::Revoke { file, key }) => {
             interruptible(access::revoke::run(file.as_deref(), key, &global, output)).await

@@ -13,10 +13,12 @@ mod replicas;
 mod compare;
 pub mod access;
 mod backup;
+mod import;
 mod diagnosis;
 mod activity;
 mod recovery;
 mod upgrade;
+mod standby;
 mod change_log;
 
 use std::sync::Arc;
@@ -203,7 +205,8 @@ impl Admin {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
         let (closed, continues) = (options.closed, options.continues.unwrap_or_default());
-        let request = v1::InitRequest { shards, replicas, nodes, closed, continues };
+        let request =
+            v1::InitRequest { shards, replicas, nodes, closed, continues, ..Default::default() };
         let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().init(request).await }

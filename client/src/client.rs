@@ -83,6 +83,7 @@ pub struct Builder {
     address_map: Option<Arc<dyn AddressMap>>,
     seed: Option<u64>,
     earlier: Option<KnownCluster>,
+    any_role: bool,
 }
 
 impl Client {
@@ -115,6 +116,7 @@ impl Client {
             address_map: None,
             seed: None,
             earlier: None,
+            any_role: false,
         }
     }
 
@@ -334,8 +336,8 @@ impl Builder {
     /// A seed may begin with `coracle://`, `grpc://` or `http://`.
     ///
     /// A seed may be a tunnel or a load balancer. Calls go through it while the addresses that the
-    /// nodes advertise are unreachable. All seeds must lead to one cluster: the client uses the
-    /// cluster that answers first.
+    /// nodes advertise are unreachable. All seeds must lead to one cluster, or to a primary and its
+    /// standby: the client uses the primary that answers first, and follows a promotion.
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         self.seeds = seeds.into_iter().map(|seed| without_scheme(seed.into())).collect();
         self
@@ -345,6 +347,13 @@ impl Builder {
     /// the nodes that it knew if no seed answers.
     pub fn rejoin(mut self, cluster: KnownCluster) -> Builder {
         self.earlier = Some(cluster);
+        self
+    }
+
+    /// Undoes `any_role`. Not a stable API.
+    #[doc(hidden)]
+    pub fn primary_only(mut self) -> Builder {
+        self.any_role = false;
         self
     }
 
@@ -461,6 +470,14 @@ impl Builder {
         self
     }
 
+    /// Lets a command connect to a standby or a retired cluster. Such a client stays with the first
+    /// cluster that answers, so its seeds must be of one cluster. Not a stable API.
+    #[doc(hidden)]
+    pub fn any_role(mut self) -> Builder {
+        self.any_role = true;
+        self
+    }
+
     /// Seeds all random choices, for simulations. These include the client id, so two clients of
     /// one cluster must never share a seed: the cluster would treat one's writes as retries of the
     /// other's. The near cache and the locks of a seeded client ignore the wall clock.
@@ -490,7 +507,8 @@ impl Builder {
             Some(map) => Arc::new(MappedNet { net: self.net, map }),
             None => self.net,
         };
-        let dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
+        let mut dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
+        dialer.any_role = self.any_role;
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
         let mut watcher =

@@ -16,8 +16,10 @@ use coracle_proto::v1::backup_service_client::BackupServiceClient;
 use coracle_proto::v1::cluster_service_client::ClusterServiceClient;
 use coracle_proto::v1::diagnosis_service_client::DiagnosisServiceClient;
 use coracle_proto::v1::feed_service_client::FeedServiceClient;
+use coracle_proto::v1::import_service_client::ImportServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
+use coracle_proto::v1::standby_service_client::StandbyServiceClient;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -85,6 +87,8 @@ pub(crate) struct CallHeaders {
     authorization: Option<AsciiMetadataValue>,
     /// See [`ID_SECRET`]. Set only if the connection uses TLS.
     id_secret: Option<AsciiMetadataValue>,
+    /// See [`Dialer::any_role`].
+    any_role: bool,
 }
 
 /// Opens connections.
@@ -98,6 +102,8 @@ pub(crate) struct Dialer {
     id_secret: Option<AsciiMetadataValue>,
     /// The header of new connections.
     cluster_header: Mutex<ClusterHeader>,
+    /// Whether calls accept the map of a cluster that is no primary.
+    pub(crate) any_role: bool,
 }
 
 /// The channels to one node. Each connects on first use and reconnects after a break.
@@ -152,6 +158,7 @@ impl Dialer {
             id_secret: renewal.is_some().then(|| sensitive_header(id_secret)),
             renewal,
             cluster_header: Mutex::default(),
+            any_role: false,
         }
     }
 
@@ -161,9 +168,9 @@ impl Dialer {
     }
 
     /// Addresses new connections to another cluster, and returns their era.
-    pub(crate) fn switch_to(&self, cluster_id: &str) -> Era {
+    pub(crate) fn switch_to(&self, map: &coracle_proto::v1::ShardMap) -> Era {
         let mut header = self.cluster_header.lock();
-        *header = header.successor(cluster_id);
+        *header = header.successor(map);
         header.era()
     }
 
@@ -219,8 +226,8 @@ impl Dialer {
             .keep_alive_while_idle(true);
         let (net, cluster) = (self.net.clone(), self.cluster_header());
         let mut connector = Connector { net, address: address.to_owned(), encryption: None };
-        let mut headers =
-            CallHeaders { cluster, authorization: None, id_secret: self.id_secret.clone() };
+        let (id_secret, any_role) = (self.id_secret.clone(), self.any_role);
+        let mut headers = CallHeaders { cluster, authorization: None, id_secret, any_role };
         let (endpoint, generation) = match self.renewal.clone() {
             Some(renewal) => {
                 let (secrets, timeout) = (renewal.secrets(), self.connect_timeout);
@@ -276,6 +283,10 @@ impl Interceptor for CallHeaders {
         }
         if let Some(secret) = &self.id_secret {
             request.metadata_mut().insert(ID_SECRET, secret.clone());
+        }
+        if self.any_role {
+            let value = AsciiMetadataValue::from_static("1");
+            request.metadata_mut().insert(coracle_proto::cluster::ANY_ROLE, value);
         }
         self.cluster.call(request)
     }
@@ -338,6 +349,10 @@ impl Connection {
         AdminServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    pub(crate) fn standby(&self) -> StandbyServiceClient<ClusterChannel> {
+        StandbyServiceClient::new(self.channel.clone())
+    }
+
     pub(crate) fn access(&self) -> AccessServiceClient<ClusterChannel> {
         AccessServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -349,6 +364,10 @@ impl Connection {
     pub(crate) fn diagnosis(&self) -> DiagnosisServiceClient<ClusterChannel> {
         DiagnosisServiceClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn import(&self) -> ImportServiceClient<ClusterChannel> {
+        ImportServiceClient::new(self.channel.clone())
     }
 
     pub(crate) fn recovery(&self) -> RecoveryServiceClient<ClusterChannel> {

@@ -450,6 +450,7 @@ impl<'a> RetryLoop<'a> {
                 get.read = get.read.take().or_else(|| self.read_options(None));
             }
             Operation::Scan(_) | Operation::FixVersion(_) | Operation::PinVersion(_) => {}
+            Operation::ImportArc(_) => {}
             Operation::Put(put) => (put.route, put.request_id) = (wire_route, id),
             Operation::Delete(delete) => (delete.route, delete.request_id) = (wire_route, id),
             Operation::Write(write) => (write.route, write.request_id) = (wire_route, id),

@@ -64,6 +64,7 @@ pub struct ShardMap {
     names: BTreeMap<String, KeyspaceId>,
     /// Names of keyspaces that need a newer version. Only a client's map has any.
     unsupported: BTreeSet<String>,
+    losses: Option<v1::Losses>,
     read_replicas: Vec<ReadReplicas>,
     replicas: u32,
     new_shards_from: u64,
@@ -117,7 +118,13 @@ impl ShardMap {
             return Err(ShardMapError::Cluster { wanted, got });
         }
         let (meta, shards) = checked_shards(&map.shards, shard)?;
-        let KeyspaceTable { keyspaces, names, unsupported } = checked_keyspaces(&map.keyspaces)?;
+        let KeyspaceTable { mut keyspaces, names, unsupported } =
+            checked_keyspaces(&map.keyspaces)?;
+        if let Some(losses) = &map.losses {
+            for keyspace in keyspaces.values_mut().filter(|it| it.id != SYSTEM_KEYSPACE) {
+                (keyspace.kept_upto, keyspace.lost_before) = (losses.kept_upto, losses.lost_before);
+            }
+        }
         let starts = shards.iter().filter_map(|shard| shard.arc).map(Arc::start).collect();
         let indexes = shards.iter().enumerate().map(|(at, shard)| (shard.id, at)).collect();
         let checked = ShardMap {
@@ -133,6 +140,7 @@ impl ShardMap {
             keyspaces,
             names,
             unsupported: BTreeSet::new(),
+            losses: map.losses.clone(),
             read_replicas: map.read_replicas.iter().map(rule_from_proto).collect(),
             replicas: map.replicas,
             new_shards_from: map.new_shards_from,
@@ -153,6 +161,7 @@ impl ShardMap {
             shards: self.all_shards().map(Shard::to_proto).collect(),
             nodes: self.nodes.values().map(Node::to_proto).collect(),
             keyspaces: self.keyspaces.values().map(Keyspace::to_proto).collect(),
+            losses: self.losses.clone(),
             server_time_ms: self.server_time_ms,
             read_replicas: self.read_replicas.iter().map(rule_to_proto).collect(),
             replicas: self.replicas,
@@ -196,6 +205,11 @@ impl ShardMap {
     /// Returns the newest version of [`formats`] that nodes may write.
     pub fn active_version(&self) -> u32 {
         formats::from_wire(self.active_version)
+    }
+
+    /// Returns what recoveries have given up; `None` before the first.
+    pub fn losses(&self) -> Option<&v1::Losses> {
+        self.losses.as_ref()
     }
 
     /// Returns the seed of the position hash, fixed at init.

@@ -57,8 +57,10 @@ use coracle_proto::v1::backup_service_server::BackupServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::diagnosis_service_server::DiagnosisServiceServer;
 use coracle_proto::v1::feed_service_server::FeedServiceServer;
+use coracle_proto::v1::import_service_server::ImportServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use coracle_proto::v1::recovery_service_server::RecoveryServiceServer;
+use coracle_proto::v1::standby_service_server::StandbyServiceServer;
 use coracle_raft::host::Host;
 use coracle_server_base::config::AuditTarget;
 use coracle_server_base::identity;
@@ -80,9 +82,11 @@ use crate::rpc::diagnosis::DiagnosisApi;
 use crate::rpc::feed::Feed;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
+use crate::rpc::import::ImportApi;
 use crate::rpc::kv::Kv;
 use crate::rpc::listener::{self, ClientListener, ConnectionLimiter};
 use crate::rpc::recovery::RecoveryApi;
+use crate::rpc::standby::StandbyApi;
 use crate::rpc::{cluster_check, response_bytes};
 use adapters::ControllerKeyspaces;
 use context::NodeContext;
@@ -328,6 +332,8 @@ impl NodeContext {
         self.metrics.identify(&member.identity.node.to_string(), &self.parts.config.node.zone);
         let ctx = self.clone();
         self.parts.exec.spawn("persist map", Box::pin(async move { ctx.persist_maps().await }));
+        let ctx = self.clone();
+        self.parts.exec.spawn("lost nodes", Box::pin(async move { ctx.follow_lost_nodes().await }));
         tokio::join!(self.clone().persist_peer_starts(), self.disconnect_older_peers());
     }
 
@@ -339,9 +345,12 @@ impl NodeContext {
         let access = AccessApi { access: self.access.clone(), router, controller };
         let (router, controller) = (member.router.clone(), member.controller.clone());
         let backups = BackupApi { router, controller };
+        let (router, controller) = (member.router.clone(), member.controller.clone());
+        let standby = StandbyApi(BackupApi { router, controller });
         self.access.set_node(member.identity.node.0);
         let watch_load = self.access.limits().clone().watch_load(self.stop.clone());
         self.parts.exec.spawn("watch load", Box::pin(watch_load));
+        let imports = ImportServiceServer::new(ImportApi(member.router.clone()));
         let feed =
             Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
         let recovery = RecoveryApi(NodeRecovery::new(self.clone()));
@@ -361,9 +370,11 @@ impl NodeContext {
                 ClusterServiceServer::new(ClusterApi::new(member.router.clone(), keyspaces))
                     .max_encoding_message_size(limit),
             )
+            .add_service(imports.max_decoding_message_size(limit))
             .add_service(AdminServiceServer::new(Admin(self.clone())))
             .add_service(RecoveryServiceServer::new(recovery).max_decoding_message_size(limit))
             .add_service(AccessServiceServer::new(access).max_encoding_message_size(limit))
+            .add_service(StandbyServiceServer::new(standby).max_decoding_message_size(limit))
             .add_service(BackupServiceServer::new(backups).max_encoding_message_size(limit));
         // The cluster id is checked first: another cluster's client must move on, not fail.
         let routes = self.guarded(routes);

@@ -22,6 +22,7 @@ mod node_lifecycle;
 pub mod node;
 mod warnings;
 pub mod upgrade;
+mod role;
 pub mod cluster;
 pub mod keyspace;
 pub mod config;

@@ -19,6 +19,7 @@ mod time;
 mod source;
 mod backup;
 mod restore;
+mod standby;
 mod doctor;
 mod recover;
 mod upgrade;
@@ -44,6 +45,7 @@ pub use lock::LockArgs;
 pub use recover::RecoverArgs;
 pub use restore::RestoreArgs;
 pub use source::{BackupChanges, LocationArgs, SourceArgs};
+pub use standby::{AbortArgs, FollowArgs, PromoteArgs, Standby};
 pub use time::At;
 pub use top::{NodeLog, Top, TopView};
 pub use upgrade::Upgrade;
@@ -236,6 +238,9 @@ pub enum Command {
     Backup(Backup),
     /// Restore keyspaces from a backup
     Restore(RestoreArgs),
+    /// Follow a primary with a second cluster, and promote that
+    #[command(subcommand)]
+    Standby(Standby),
     /// Create, rotate and revoke certificates
     #[command(subcommand)]
     Cert(Cert),
@@ -368,6 +373,12 @@ pub struct Init {
     /// Let running clients of this lost cluster switch to the new one; see coracle backup show
     #[arg(long, value_name = "ID", requires = "closed")]
     pub continues: Option<String>,
+    /// Create a standby of the cluster that writes this continuous backup; see docs/standby.md
+    #[arg(long, value_name = "URL", conflicts_with_all = ["closed", "continues"])]
+    pub standby_of: Option<String>,
+    /// File with a key that decrypts that backup; can be repeated [env: CORACLE_BACKUP_KEYS]
+    #[arg(long = "key-file", value_name = "FILE", requires = "standby_of")]
+    pub key_files: Vec<std::path::PathBuf>,
 }
 
 /// See [`Command::Keyspace`].
@@ -585,7 +596,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "recover",
         ],
     ),
-    ("Backup", &["backup", "restore"]),
+    ("Backup", &["backup", "restore", "standby"]),
     ("Security", &["cert", "access", "limit", "usage", "erase"]),
     ("Utility", &["config", "context", "support", "version", "completion", "man", "help"]),
 ];

@@ -2,6 +2,7 @@
 //! it. The `coracle context` command is in `admin::context`.
 
 mod credentials;
+mod roles;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
-use crate::quote::printable;
 
 pub use credentials::{Auth, Secret, read_bundle, read_file};
 
@@ -338,6 +338,7 @@ impl Target {
     fn builder(&self) -> Result<Builder, Failure> {
         let builder = Client::builder()
             .seeds(self.endpoints.iter().cloned())
+            .any_role()
             .name(concat!("coracle-cli/", env!("CARGO_PKG_VERSION")));
         self.auth.apply(builder)
     }
@@ -355,7 +356,7 @@ impl Target {
     }
 
     /// Connects to a bootstrapped cluster. Fails quickly if no node responds, or if the endpoints
-    /// belong to several clusters.
+    /// belong to several primaries.
     pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let probe = Probe { builder: self.builder()?, timeout };
@@ -363,42 +364,12 @@ impl Target {
         // client.
         let client = self.client_lazy(global)?;
         let Err(error) = probe.connect().await else {
-            self.check_one_cluster(&client).await?;
-            return Ok(client);
+            return self.choose_cluster(client, global).await;
         };
         Err(match self.uninitialized_endpoint(&client).await {
             Some(node) => no_cluster(&node),
             None => self.unreachable(&error),
         })
-    }
-
-    /// Fails if two responding endpoints belong to different clusters. Each command would use
-    /// whichever answers first.
-    pub async fn check_one_cluster(&self, client: &Client) -> Result<(), Failure> {
-        if self.endpoints.len() < 2 {
-            return Ok(());
-        }
-        let probes = self.endpoints.iter().map(|endpoint| {
-            let admin = client.admin();
-            async move {
-                let map = tokio::time::timeout(PROBE_TIMEOUT, admin.map_of(endpoint)).await;
-                Some((endpoint, map.ok()?.ok()?.cluster_id))
-            }
-        });
-        let responses: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
-        let Some((first, cluster)) = responses.first() else { return Ok(()) };
-        let Some((second, other)) = responses.iter().find(|(_, other)| other != cluster) else {
-            return Ok(());
-        };
-        let what = format!(
-            "the endpoints {} belong to different clusters: {first} to {cluster}, {second} to \
-             {other}",
-            self.describe()
-        );
-        Err(Failure::usage(printable(&what)).next(
-            "pass the nodes of one cluster in --endpoints; to form one cluster, start empty nodes \
-             with --join and run coracle init once",
-        ))
     }
 
     /// Returns a running endpoint if none of the responding endpoints belongs to a cluster.
@@ -511,6 +482,7 @@ mod tests {
         net.0.stop(coracle_client::NodeId(1));
         assert_eq!(target("n1:7400,n2:7400").check_one_cluster(&client).await, Ok(()));
         let all = target("n1:7400,n2:7400,n3:7400");
+        assert!(all.choose_cluster(client.clone(), &Global::default()).await.is_err());
         let failure = all.check_one_cluster(&client).await.unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
         assert!(failure.what.ends_with("n2:7400 to one, n3:7400 to two"), "{failure:?}");

@@ -81,9 +81,8 @@ pub async fn run(
         output.item("MachineChecks", &view, || checks_text(&view.checks))?;
         return silent_verdict(view.healthy);
     }
-    let target = resolve(global, &EnvVars::read())?;
+    let target = resolve(global, &EnvVars::read())?.narrow_to_primary(global).await?;
     let client = target.client_lazy(global)?;
-    target.check_one_cluster(&client).await?;
     let Round { survey, diagnosis } = match args.wait {
         Some(limit) => wait(limit, &client, &target, global, output).await?,
         None => current(&client, &target, global).await?,

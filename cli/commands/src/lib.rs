@@ -27,4 +27,5 @@ pub mod recover;
 pub mod access;
 pub mod backup;
 pub mod restore;
+pub mod standby;
 pub mod demo;

@@ -24,7 +24,7 @@ const OFFLINE: &[&str] = &["server", "config", "demo", "version", "completion", 
 
 /// Commands that destroy data in bulk in whichever cluster they reach.
 const DESTROY: &[&str] =
-    &["delete-range", "erase", "keyspace delete", "subscription rm", "recover"];
+    &["delete-range", "erase", "keyspace delete", "subscription rm", "recover", "standby promote"];
 
 /// Further commands that change data or end its protection. They refuse an empty name.
 const CHANGE: &[&str] = &[

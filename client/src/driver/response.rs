@@ -32,6 +32,7 @@ impl RetryLoop<'_> {
                 }
                 (response.items.first().and_then(|item| item.served.as_ref()), 0)
             }
+            Answer::ImportArc(_) => return,
             Answer::Scan(_) | Answer::FixVersion(_) | Answer::PinVersion(_) | Answer::Error(_) => {
                 return;
             }

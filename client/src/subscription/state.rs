@@ -199,6 +199,7 @@ impl State {
             keyspace: self.settings.keyspace.clone(),
             prefix: self.settings.prefix.clone(),
             with_before: self.settings.with_before,
+            passes_loss: true,
             after_version: arcs.iter().map(|arc| arc.version).min()?,
             arcs,
             ..Default::default()

@@ -620,11 +620,14 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         shards: arcs.map(|(id, arc)| shard(id as u64, arc)).collect(),
         nodes: (1..=u64::from(shape.nodes)).map(node).collect(),
         keyspaces: vec![keyspace(DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME)],
+        losses: None,
         server_time_ms: 0,
         read_replicas: Vec::new(),
         replicas: voters,
         new_shards_from: 0,
         continues: shape.continues.clone(),
         active_version: coracle_proto::formats::NEWEST,
+        role: 0,
+        standby_of: String::new(),
     }
 }

@@ -144,6 +144,10 @@ pub struct Keyspace {
     /// The version at which a restore opened the keyspace, or at which it was created under what
     /// may be a deleted one's name; otherwise 0.
     pub readable_from: u64,
+    /// The map's [`v1::Losses::kept_upto`].
+    pub kept_upto: u64,
+    /// The map's [`v1::Losses::lost_before`].
+    pub lost_before: u64,
     /// Whether shards keep no change log for the keyspace.
     pub change_log_off: bool,
 }
@@ -420,12 +424,38 @@ impl Keyspace {
 
     /// Checks the version of a read or a resume token, which is 0 while a leader may choose it. One
     /// from before the end of a restore would miss restored keys, and one from before the creation
-    /// may be a deleted keyspace's.
+    /// may be a deleted keyspace's. A reader from before a recovery may have seen lost writes.
     pub fn check_version(&self, version: u64) -> Result<(), Fault> {
+        self.check_loss(version, 0)?;
+        self.check_readable_from(version)
+    }
+
+    /// Checks the version of a reader that has seen nothing above it, and so may pass a recovery.
+    pub fn check_cursor(&self, version: u64) -> Result<(), Fault> {
+        self.check_loss(version, self.kept_upto)?;
+        self.check_readable_from(version)
+    }
+
+    fn check_loss(&self, version: u64, kept_upto: u64) -> Result<(), Fault> {
+        if version <= kept_upto || version >= self.lost_before {
+            return Ok(());
+        }
+        let oldest = self.lost_before.max(self.readable_from);
+        let message = format!(
+            "the cluster has lost writes that this version may have shown, and the oldest is \
+             {oldest}: start again without the version or the resume token"
+        );
+        Err(Fault::new(Reason::VersionGone, message)
+            .with(metadata::KEYSPACE, &self.name)
+            .with(metadata::OLDEST_VERSION, oldest))
+    }
+
+    /// Checks a version like [`Keyspace::check_version`], but ignores lost writes.
+    pub fn check_readable_from(&self, version: u64) -> Result<(), Fault> {
         if version == 0 || version >= self.readable_from {
             return Ok(());
         }
-        let (name, oldest) = (&self.name, self.readable_from);
+        let (name, oldest) = (&self.name, self.readable_from.max(self.lost_before));
         let message = format!(
             "keyspace {name} was created or restored after this version, and the oldest is \
              {oldest}: start again without the version or the resume token"
@@ -461,6 +491,8 @@ impl Keyspace {
             fence: keyspace.fence,
             retries_from_ms: keyspace.retries_from_ms,
             readable_from: keyspace.readable_from,
+            kept_upto: 0,
+            lost_before: 0,
             change_log_off: keyspace.change_log_off,
         })
     }

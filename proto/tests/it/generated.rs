@@ -11,12 +11,14 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
 /// The gRPC services, which reflection exposes.
-const PUBLIC: [&str; 7] = [
+const PUBLIC: [&str; 9] = [
     "coracle/v1/kv.proto",
     "coracle/v1/cluster.proto",
+    "coracle/v1/import.proto",
     "coracle/v1/admin.proto",
     "coracle/v1/access.proto",
     "coracle/v1/backup.proto",
+    "coracle/v1/standby.proto",
     "coracle/v1/diagnosis.proto",
     "coracle/v1/recovery.proto",
 ];

@@ -335,12 +335,15 @@ fn the_largest_map_fits_into_a_message() {
         shards: vec![shard; SHARDS_MAX + 1],
         nodes: vec![node; NODES_MAX],
         keyspaces: vec![keyspace; KEYSPACES_MAX + 2],
+        losses: Some(v1::Losses { nodes: vec![MOST; 8], lost_before: MOST, kept_upto: MOST }),
         server_time_ms: MOST,
         read_replicas: vec![rule; LEARNERS_MAX as usize],
         replicas: u32::MAX,
         new_shards_from: MOST,
         continues: "c".repeat(64),
         active_version: u32::MAX,
+        role: 2,
+        standby_of: "c".repeat(64),
     };
     assert_fits("map", &v1::WatchMapResponse { map: Some(map) });
 }

@@ -61,12 +61,15 @@ fn map(shards: u32) -> v1::ShardMap {
             keyspace(1, "default", EntityRule::Whole),
             keyspace(2, "users", EntityRule::Delimiter(b'/')),
         ],
+        losses: None,
         server_time_ms: 99,
         read_replicas: vec![v1::ReadReplicas { zone: "a".into(), learners: 2 }],
         replicas: 5,
         new_shards_from: 9,
         continues: "c0".into(),
         active_version: 7,
+        role: 0,
+        standby_of: String::new(),
     }
 }
 

@@ -12,6 +12,7 @@ use bytes::BytesMut;
 use coracle_storage::log::{Log, LogEntry};
 use coracle_storage::state::{Engines, OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Error, ReplicaId};
+use coracle_storage_env::Mutant;
 use tokio::sync::oneshot;
 
 use super::replica_dir::copy_store;
@@ -20,7 +21,7 @@ use super::{Host, LockKey, log_callback, log_result};
 use crate::apply::CHILD_START;
 use crate::command::descriptor::Descriptor;
 use crate::command::needs_own_batch;
-use crate::entry::{decode_payload, put_vote};
+use crate::entry::{decode_payload, get_log_id, put_vote};
 use crate::group::Group;
 use crate::log_store::READ_BYTES_MAX;
 use crate::state_machine::{AppliedState, store_dir};
@@ -28,6 +29,7 @@ use crate::types::{
     Entry, MemberNode, Membership, NodeId, Position, ShardId, StoredMembership, Vote, id_bytes,
     id_from_bytes, log_id, position,
 };
+use crate::wire::Reader;
 
 /// Lead of a rebuilt group's first term over the survivor's last. The meta group keeps its shard
 /// id, and of two leader hints the higher term wins.
@@ -59,6 +61,12 @@ pub struct Rebuild {
 }
 
 impl Host {
+    /// Returns the log of all replicas, from which the fault harness learns what a survivor holds.
+    #[doc(hidden)]
+    pub fn log(&self) -> &Log {
+        &self.context.log
+    }
+
     /// Describes a running replica for the choice of a survivor.
     pub async fn survey(&self, group: &Group) -> Result<LogSurvey, Error> {
         let (log, replica) = (self.context.log.clone(), group.replica());
@@ -135,7 +143,12 @@ fn build_store(
         copy_store(engines, &survivor, &dir)?
     };
     let state = AppliedState::open(copy).map_err(failed)?;
-    read_to_end(log, plan.survivor, state.next_index(), |entries| {
+    read_to_end(log, plan.survivor, state.next_index(), |mut entries| {
+        if Mutant::SkipsSurvivorTail.enabled() {
+            let hint = log.state(plan.survivor)?.committed;
+            let committed = hint.and_then(|hint| get_log_id(&mut Reader::new(hint)).ok()?);
+            entries.retain(|entry| committed.as_ref().is_some_and(|id| entry.index <= id.index()));
+        }
         let decode = |entry: LogEntry| decode_payload(id_from_bytes(&entry.id), entry.payload);
         let entries: Result<Vec<Entry>, _> = entries.into_iter().map(decode).collect();
         let entries = entries.map_err(|error| Error::invalid(error.to_string()))?;

@@ -23,6 +23,7 @@ mod forgetting;
 mod full_disks;
 mod full_reshape;
 mod holds;
+mod import;
 mod lost_replicas;
 mod learners;
 mod openraft_bugs;

@@ -295,6 +295,9 @@ metrics! {
         backup_restorable: Family<Gauge, 1>, "coracle_backup_restorable_timestamp_seconds",
             ["backup"],
             "Newest time that a continuous backup can restore, or 0; only on the controller";
+        standby_applied: Family<Gauge, 1>, "coracle_standby_applied_timestamp_seconds",
+            ["primary"],
+            "Time up to which a standby has all writes, or 0; only on its controller";
         backup_verified: Family<Gauge, 1>, "coracle_backup_verified_timestamp_seconds", ["backup"],
             "When `coracle backup verify` last passed, or 0; only on the controller";
         backup_created: Family<Gauge, 1>, "coracle_backup_created_timestamp_seconds", ["backup"],

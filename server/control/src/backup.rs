@@ -33,6 +33,7 @@ mod holds;
 mod begin;
 mod finish;
 mod deltas;
+mod successor;
 mod tasks;
 mod run;
 #[cfg(test)]

@@ -50,6 +50,8 @@ pub struct InitOptions {
     pub closed: bool,
     /// The lost cluster whose clients may switch to the new one.
     pub continues: Option<ClusterId>,
+    /// For a standby: its primary, and the hash seed of that cluster.
+    pub standby_of: Option<(ClusterId, u64)>,
 }
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
@@ -97,6 +99,10 @@ pub async fn plan_and_adopt(
                     first_map(nodes, options, random)
                 }
             };
+            if options.standby_of.is_some() && plan.active_version < formats::FULLER_RECORDS {
+                let why = "a node runs a release without standbys: upgrade every node first";
+                return Err(InitError::Failed(why.to_owned()));
+            }
             check_and_store(store, &plan)?;
             plan
         }
@@ -448,13 +454,20 @@ fn first_map(
         leader_term: 0,
         forming: true,
     });
+    let (role, standby_of, hash_seed) = match &options.standby_of {
+        Some((primary, seed)) => (v1::ClusterRole::Standby, primary.to_string(), *seed),
+        None => (v1::ClusterRole::Primary, String::new(), hash_seed),
+    };
     v1::ShardMap {
         cluster_id,
         hash_seed,
+        role: role.into(),
+        standby_of,
         epoch: 1,
         shards: shards.collect(),
         nodes,
-        keyspaces: vec![default_keyspace(options.closed)],
+        keyspaces: vec![default_keyspace(options.closed || options.standby_of.is_some())],
+        losses: None,
         server_time_ms: 0,
         read_replicas: Vec::new(),
         replicas,
@@ -541,6 +554,16 @@ mod tests {
             let map = first_map(nodes, &InitOptions::default(), ("c".to_owned(), 7));
             assert_eq!(map.active_version, expected, "{known:?}");
         }
+    }
+
+    #[test]
+    fn a_standby_takes_the_hash_seed_of_its_primary() {
+        let standby_of = ClusterId::parse(LOST).map(|primary| (primary, 42));
+        let map = plan(&InitOptions { standby_of, ..InitOptions::default() });
+        let map = ShardMap::from_proto(&map).unwrap();
+        assert_eq!((map.role(), map.hash_seed()), (v1::ClusterRole::Standby, 42));
+        assert_eq!((map.to_proto().standby_of.as_str(), map.continues()), (LOST, None));
+        assert!(map.check_primary().is_err() && !map.awaits_restore());
     }
 
     #[test]

@@ -50,6 +50,7 @@ use super::records::Records;
 use super::reply::{records_failure, refused, refused_for};
 use super::reporter::Reporter;
 use super::restore::RestoreControl;
+use super::standby::StandbyWatch;
 
 /// Timeout of a cluster command. Creating a replica syncs a few files.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,6 +84,7 @@ pub struct Controller {
     /// Scheduling and progress of backups.
     pub backup: BackupControl,
     pub(super) restore: RestoreControl,
+    pub(super) standby: StandbyWatch,
     pub(super) publisher: Arc<Publisher>,
     pub(super) comparisons: Comparisons,
     pub(super) reporter: Arc<Reporter>,
@@ -109,6 +111,7 @@ impl Controller {
             access: AccessControl::new(&parts),
             backup: BackupControl::new(&parts, reporter.clone()),
             restore: RestoreControl::new(&parts, publisher.clone(), observed.clone()),
+            standby: StandbyWatch::new(parts.metrics.clone()),
             failpoints: Failpoints::new(parts.hold_steps, parts.exec.clone()),
             rounds: parts.metrics.rounds.clone(),
             comparisons: Comparisons::new(parts.uploader.hasher()),

@@ -13,6 +13,7 @@
 //! struct of its own, which the controller owns and calls, and which never calls back.
 //!
 //! `compare` checks that the replicas of each shard hold the same keys.
+//! `standby` changes the cluster's role.
 //!
 //! Each step is recorded first or idempotent, so the next controller can resume the work.
 
@@ -33,6 +34,7 @@ mod restore;
 mod backup;
 mod controller;
 mod compare;
+mod standby;
 mod bootstrap;
 mod commands;
 mod api;

@@ -148,9 +148,15 @@ impl Records {
         for _ in 0..CONFLICTS_MAX {
             let mut records = self.load().await?;
             let condition = Condition::IfVersion(records.version);
+            let is_primary = records.map.role() == v1::ClusterRole::Primary;
+            let kept = (!is_primary).then(|| records.map.keyspaces.clone());
             let changed = change(&mut records);
             if !changed.map_err(RecordsError::Refused)? {
                 return Ok(records);
+            }
+            if let Some(kept) = kept {
+                let checked = crate::standby::check_keyspaces_kept(&kept, &records.map);
+                checked.map_err(|fault| RecordsError::Unavailable(fault.message))?;
             }
             records.begin_epoch()?;
             if self.commit(puts(&records, condition)).await? {

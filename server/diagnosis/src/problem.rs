@@ -134,6 +134,8 @@ problems! {
         "The deltas of a continuous backup lack more than the last minute."
     BackupGap "backup_gap" Warning 5
         "A continuous backup lacks changes of a keyspace until its next base is complete."
+    StandbyBehind "standby_behind" Warning 1
+        "A standby lacks more than the last minute of its primary's writes."
     RestorePaused "restore_paused" Warning 10
         "A restore is unfinished, and no client runs it."
     SubscriptionLate "subscription_late" Warning 5

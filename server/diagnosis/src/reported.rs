@@ -33,6 +33,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     | Problem::BackupPartial
                     | Problem::BackupBehind
                     | Problem::BackupGap
+                    | Problem::StandbyBehind
                     | Problem::RestorePaused
                     | Problem::SubscriptionLate
                     | Problem::SubscriptionGap
@@ -87,6 +88,10 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         Problem::BackupGap => {
             draft.advice("wait for the next base, whose progress coracle backup status shows")
         }
+        Problem::StandbyBehind => draft.advice(
+            "keep coracle standby follow running, and check the primary's backup; see coracle \
+             standby status",
+        ),
         // Only the operator knows whether the restore is still wanted.
         Problem::RestorePaused => {
             draft.advice(format!("run the same coracle restore again, or give it up: {next}"))

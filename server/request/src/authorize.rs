@@ -69,7 +69,8 @@ impl Router {
         operation: &Operation,
         ctx: &RequestContext,
     ) -> Result<Option<u32>, Fault> {
-        if matches!(operation, Operation::FixVersion(_) | Operation::PinVersion(_)) {
+        use Operation::{FixVersion, ImportArc, PinVersion};
+        if matches!(operation, FixVersion(_) | PinVersion(_) | ImportArc(_)) {
             // Nodes send these to each other, and they affect all keyspaces of a shard.
             rights.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
         }
@@ -191,6 +192,7 @@ fn for_each_need<E>(
         Operation::Scan(scan) => (Role::Scan, [&scan.start, &scan.end, &scan.prefix]),
         Operation::DeleteRange(range) => (Role::Write, [&range.start, &range.end, &range.prefix]),
         Operation::FixVersion(_) | Operation::PinVersion(_) => return Ok(()),
+        Operation::ImportArc(_) => return Ok(()),
     };
     match entity::bounds(start, end, prefix) {
         Some((start, end)) => check(role, Keys::Range(&start, end.as_deref())),
@@ -250,7 +252,7 @@ pub fn audit(rights: &Rights, operation: &Operation, result: &DataResult) {
         Operation::Scan(scan) => of_scan(scan).to_vec(),
         Operation::FixVersion(fix) => fix.page.as_deref().into_iter().flat_map(of_scan).collect(),
         Operation::DeleteRange(it) => [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec(),
-        Operation::PinVersion(_) => Vec::new(),
+        Operation::PinVersion(_) | Operation::ImportArc(_) => Vec::new(),
     };
     rights.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, result);
 }

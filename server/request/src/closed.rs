@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
-use coracle_proto::shard_map::split_fence;
+use coracle_proto::shard_map::{Keyspace, SYSTEM_KEYSPACE, ShardMap, split_fence};
+use coracle_proto::v1::ClusterRole;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::error::GroupError;
@@ -22,7 +23,7 @@ use coracle_raft::group::Group;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::context::RequestContext;
+use super::context::{Origin, RequestContext};
 use super::router::Router;
 use super::shard_request::{self, open_keyspace};
 use super::trace::RequestTrace;
@@ -102,6 +103,23 @@ impl Router {
         }
         let _issued = self.assign_id(operation);
         self.execute_with_retries(operation, ctx, true, None, trace).await
+    }
+}
+
+/// Refuses a request to a cluster that is no primary, unless it comes from a standby's follower or
+/// concerns the cluster's own keys. The node's background work sees a closed keyspace.
+pub(super) fn check_role(
+    map: &ShardMap,
+    keyspace: &Keyspace,
+    fence: u64,
+    origin: Origin,
+) -> Result<(), Fault> {
+    let Err(fault) = map.check_primary() else { return Ok(()) };
+    let is_follower = fence != 0 && map.role() == ClusterRole::Standby;
+    match origin {
+        _ if is_follower || keyspace.id == SYSTEM_KEYSPACE || keyspace.is_deleted() => Ok(()),
+        Origin::Node => Err(Fault::new(Reason::KeyspaceClosed, fault.message)),
+        Origin::Client | Origin::Peer => Err(fault),
     }
 }
 

@@ -13,7 +13,7 @@
 //!
 //! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
 //! `put_batch` instead.
-//! [`scan`] and [`delete_range`] span shards, and send each page or step through the router.
+//! [`scan`], [`delete_range`] and [`import`] span shards, and send each part through the router.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
 
 pub mod context;
@@ -43,4 +43,5 @@ pub mod put_batch;
 pub mod fix_version;
 pub mod scan;
 pub mod delete_range;
+pub mod import;
 pub mod feed;

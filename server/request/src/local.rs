@@ -26,7 +26,7 @@ use super::scan_page::{self, PageSpec};
 use super::shard_request::{ShardOp, ShardRequest};
 use super::target::leader_in;
 use super::trace::{RequestTrace, TraceStep};
-use super::{delete_step, read, response};
+use super::{delete_step, import, read, response};
 
 /// Retry delay when a group is at its pin limit; pins expire continually.
 const PIN_LIMIT_RETRY: Duration = Duration::from_secs(1);
@@ -85,6 +85,11 @@ impl Router {
                 let reply = reply.await.map_err(to_fault)?;
                 let served = self.served(group, Position::default(), true);
                 response::write_response(reply, kind, served, map)
+            }
+            ShardOp::Import(part) => {
+                self.check_writable(map, group, request.keyspace, false)?;
+                Box::pin(import::serve(group, part, deadline)).await.map_err(to_fault)?;
+                Ok(Answer::ImportArc(v1::ImportArcResponse {}))
             }
             _ => Box::pin(self.serve_uncommon(map, group, request, ctx, trace)).await,
         }
@@ -200,7 +205,7 @@ impl Router {
         };
         check_keyspace()?;
         match request.op {
-            ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } => {
+            ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } | ShardOp::Import(_) => {
                 unreachable!("handled by the caller")
             }
             ShardOp::DeleteRange(spec) => {

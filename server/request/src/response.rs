@@ -157,7 +157,9 @@ fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fau
         apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => {
             unreachable!("handled by the caller")
         }
-        apply::Outcome::Pinned(_) | apply::Outcome::Reshaped(_) => {
+        apply::Outcome::Pinned(_)
+        | apply::Outcome::Reshaped(_)
+        | apply::Outcome::ImportTooOld { .. } => {
             unreachable!("only internal commands have this outcome")
         }
     }
@@ -243,7 +245,7 @@ pub fn payload_bytes(response: &Answer) -> u64 {
         Answer::Scan(page) => page_bytes(page),
         Answer::FixVersion(response) => response.page.as_deref().map_or(0, page_bytes),
         Answer::DeleteRange(response) => response.resume_token.len(),
-        Answer::PinVersion(_) | Answer::Error(_) => 0,
+        Answer::PinVersion(_) | Answer::ImportArc(_) | Answer::Error(_) => 0,
     };
     bytes as u64
 }

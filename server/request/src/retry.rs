@@ -87,6 +87,8 @@ impl RetryState {
     fn is_retryable(&self, fault: &Fault) -> bool {
         match fault.reason {
             Reason::StaleRoute => !self.caller_routed,
+            // The caller must look for the primary.
+            Reason::NoQuorum if fault.number(coracle_proto::cluster::ROLE).is_some() => false,
             // Let the caller back off, which relieves the leader.
             Reason::Overloaded | Reason::WriteStalled | Reason::ClockOutOfBound => false,
             _ => matches!(

@@ -45,6 +45,8 @@ pub(crate) enum ShardOp {
     Fix(FixSpec),
     /// A version to keep readable.
     Pin { version: u64, until_ms: u64 },
+    /// A standby's records.
+    Import(command::Import),
 }
 
 /// A shard that owns a key according to its replica's descriptor.
@@ -58,7 +60,8 @@ impl ShardRequest {
     /// Returns whether any replica may serve this. A follower gets a read index or fixed version
     /// from the leader when needed.
     pub(crate) fn allows_follower(&self) -> bool {
-        !matches!(self.op, ShardOp::Write { .. } | ShardOp::DeleteRange(_) | ShardOp::Pin { .. })
+        use ShardOp::{DeleteRange, Import, Pin, Write};
+        !matches!(self.op, Write { .. } | DeleteRange(_) | Pin { .. } | Import(_))
     }
 
     /// Returns whether a follower could only relay this to the leader.
@@ -193,6 +196,7 @@ pub(crate) fn resolve(
         Operation::FixVersion(request) => fix_version(map, request, origin),
         Operation::DeleteRange(request) => delete_range(map, request, origin),
         Operation::PinVersion(request) => pin_version(map, request, origin),
+        Operation::ImportArc(request) => super::import::resolve(map, request, origin),
     }
 }
 
@@ -204,6 +208,7 @@ pub(crate) fn open_keyspace<'a>(
     origin: Origin,
 ) -> Result<&'a Keyspace, Fault> {
     let (keyspace, fence) = find_keyspace(map, name, origin)?;
+    crate::closed::check_role(map, keyspace, fence, origin)?;
     match keyspace.check_fence(fence) {
         // Only the cleanup can address a deleted keyspace.
         Err(fault) if !keyspace.is_deleted() => Err(fault.with(metadata::MAP_EPOCH, map.epoch())),
@@ -221,6 +226,10 @@ pub(crate) fn find_keyspace<'a>(
     let is_hidden = |keyspace: &Keyspace| keyspace.is_deleted() && origin == Origin::Client;
     let found = map.requested_keyspace(name).filter(|(keyspace, _)| !is_hidden(keyspace));
     let Some((keyspace, fence)) = found else {
+        // The primary may have the keyspace.
+        if origin == Origin::Client {
+            map.check_primary()?;
+        }
         let fault = Fault::new(Reason::UnknownKeyspace, "there is no keyspace of this name");
         let (name, _) = split_fence(name);
         let truncated: String = name.chars().take(limits::KEYSPACE_NAME_MAX).collect();
@@ -307,8 +316,8 @@ pub(crate) fn with_route(operation: &Operation, resolved: &ShardRequest) -> Oper
         Operation::PinVersion(request) => request.route = route,
         Operation::DeleteRange(request) => request.only_shard = route,
         // A batch has no route. Its keys belong to one shard here, and the receiver serves only
-        // keys that it owns.
-        Operation::BatchGet(_) => {}
+        // keys that it owns. An import names its shard.
+        Operation::BatchGet(_) | Operation::ImportArc(_) => {}
     }
     operation
 }
@@ -325,7 +334,7 @@ pub(crate) fn has_route(operation: &Operation) -> bool {
         Operation::FixVersion(request) => &request.route,
         Operation::DeleteRange(request) => &request.only_shard,
         Operation::PinVersion(request) => &request.route,
-        Operation::BatchGet(_) => return true,
+        Operation::BatchGet(_) | Operation::ImportArc(_) => return true,
     };
     route.is_some_and(|route| route.shard != 0)
 }
@@ -336,6 +345,7 @@ pub fn is_write(operation: &Operation) -> bool {
         Operation::Put(_)
         | Operation::Delete(_)
         | Operation::Write(_)
+        | Operation::ImportArc(_)
         | Operation::DeleteRange(_) => true,
         Operation::Get(_)
         | Operation::BatchGet(_)
@@ -358,6 +368,7 @@ pub(crate) fn name_of(operation: &Operation) -> &'static str {
         Operation::FixVersion(_) => "fix_version",
         Operation::DeleteRange(_) => "delete_range",
         Operation::PinVersion(_) => "pin_version",
+        Operation::ImportArc(_) => "import",
     }
 }
 
@@ -386,7 +397,9 @@ pub(crate) fn first_key(operation: &Operation) -> Option<(&str, &Bytes)> {
         Operation::DeleteRange(request) => {
             (&request.keyspace, longer(&request.start, &request.prefix))
         }
-        Operation::FixVersion(_) | Operation::PinVersion(_) => return None,
+        Operation::FixVersion(_) | Operation::PinVersion(_) | Operation::ImportArc(_) => {
+            return None;
+        }
     })
 }
 
@@ -401,6 +414,7 @@ pub(crate) fn requested_keyspace(operation: &Operation) -> Option<&str> {
         Operation::Scan(request) => &request.keyspace,
         Operation::DeleteRange(request) => &request.keyspace,
         Operation::FixVersion(request) => &request.page.as_ref()?.keyspace,
+        Operation::ImportArc(request) => &request.keyspace,
         Operation::PinVersion(_) => return None,
     };
     Some(name)

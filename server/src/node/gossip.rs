@@ -72,11 +72,12 @@ pub(crate) struct Gossip {
     peer_disk_full: Mutex<BTreeMap<NodeId, bool>>,
     stalled: Mutex<StalledShards>,
     rollback: Arc<RollbackDetector>,
+    on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     started: Instant,
 }
 
 impl Gossip {
-    /// Creates the state. `on_superseded` stops the node if another process has its identity.
+    /// Creates the state. `on_superseded` stops the node if its identity is taken or lost.
     pub(crate) fn new(
         (fs, exec): (Arc<dyn Fs>, Arc<dyn Exec>),
         reserve_bytes: u64,
@@ -86,6 +87,7 @@ impl Gossip {
         on_superseded: Arc<dyn Fn(String) + Send + Sync>,
     ) -> Arc<Self> {
         let dir = data_dir.dir().to_owned();
+        let on_fatal = on_superseded.clone();
         let rollback =
             RollbackDetector::new(data_dir.clone(), exec.clone(), map.clone(), on_superseded);
         Arc::new(Self {
@@ -103,6 +105,7 @@ impl Gossip {
             peer_disk_full: Mutex::default(),
             stalled: Mutex::default(),
             rollback,
+            on_fatal,
             started: Instant::now(),
         })
     }
@@ -288,6 +291,19 @@ impl PeerEvents for Gossip {
 
     fn is_copy(&self) -> bool {
         self.data_dir.is_unverified()
+    }
+
+    fn is_lost(&self, node: NodeId) -> bool {
+        let map = self.map.current();
+        map.is_some_and(|map| map.losses().is_some_and(|losses| losses.nodes.contains(&node.0)))
+    }
+
+    fn on_shut_out(&self, by: NodeId) {
+        (self.on_fatal)(format!(
+            "n{by} refuses this node, because `coracle recover` has given it up as lost: move {} \
+             away, and start with an empty data directory to join as a new node",
+            self.dir.display()
+        ));
     }
 
     fn on_start_history(&self, by: NodeId, memory: &Memory) {

@@ -183,6 +183,16 @@ impl Probe for NodeHealth {
         Check { name: "strict", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
     }
 
+    fn primary(&self) -> Check {
+        let map = self.0.member().and_then(|member| member.router.map().current());
+        let obstacle = match map {
+            Some(map) => map.check_primary().err().map(|fault| fault.message),
+            None => Some("the node has no shard map yet".to_owned()),
+        };
+        let ok = obstacle.is_none();
+        Check { name: "primary", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
+    }
+
     fn metrics(&self) -> String {
         let NodeParts { fs, engines, .. } = &self.0.parts;
         gauges::collect_process(&self.0.metrics, &**fs, &self.0.parts.config.node);

@@ -139,6 +139,7 @@ impl Operator for NodeContext {
                 let own = own.chain(self.distance_warning());
                 let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
                 let own = own.chain(differences);
+                let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },

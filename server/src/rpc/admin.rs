@@ -247,7 +247,10 @@ impl Admin {
     async fn run_init(&self, args: &v1::InitRequest) -> Result<v1::InitResponse, Fault> {
         let v1::InitRequest { shards, replicas, nodes, closed, .. } = *args;
         let continues = parse_continues(&args.continues)?;
-        let options = InitOptions { shards, replicas, nodes, closed, continues };
+        let unknown = |_| Fault::invalid("standby_of", "the primary must be a lower-case UUID");
+        let standby_of = parse_continues(&args.standby_of).map_err(unknown)?;
+        let standby_of = standby_of.map(|primary| (primary, args.hash_seed));
+        let options = InitOptions { shards, replicas, nodes, closed, continues, standby_of };
         coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
         let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
         let (map, warnings) = result.map_err(init_fault)?;

@@ -160,7 +160,7 @@ impl BackupApi {
         Ok(call)
     }
 
-    async fn call<A: Message + Default>(
+    pub(super) async fn call<A: Message + Default>(
         &self,
         kind: fn(Bytes) -> Kind,
         request: &impl Message,

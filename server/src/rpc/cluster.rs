@@ -11,7 +11,7 @@ use coracle_proto::shard_map::{
 };
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
-use coracle_proto::{limits, v1};
+use coracle_proto::{cluster, limits, v1};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::feed::subscriptions::check_settings;
 use coracle_server_request::router::Router;
@@ -83,8 +83,10 @@ impl ClusterApi {
         Ok(Need { role: Role::Admin, keyspace, keyspace_name: name, keys: Keys::Prefix(b"") })
     }
 
-    fn map(&self) -> Result<v1::ShardMap, Fault> {
-        Ok(with_server_time(&self.router, &*self.router.current_map()?))
+    /// Fails if the cached map says that the cluster is no primary, unless `is_any_role`.
+    fn check_role(&self, is_any_role: bool) -> Result<(), Fault> {
+        let map = self.router.map().current().filter(|_| !is_any_role);
+        map.map_or(Ok(()), |map| map.check_primary())
     }
 }
 
@@ -98,6 +100,8 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<Self::WatchMapStream>, Status> {
         let closing = CloseSignal::of(&request, self.router.admission().shutdown());
         let caller = Caller::of(&request)?.clone();
+        let is_any_role = request.metadata().contains_key(cluster::ANY_ROLE);
+        self.check_role(is_any_role)?;
         let (router, from_epoch) = (self.router.clone(), request.into_inner().from_epoch);
         let watcher = MapWatcher { changes: router.map().watch(), router, from_epoch, sent: None };
         let maps = stream::unfold(watcher, |mut watcher| async move {
@@ -105,8 +109,11 @@ impl ClusterService for ClusterApi {
             Some((v1::WatchMapResponse { map: Some(map) }, watcher))
         });
         // The credential may have been revoked since the previous map. An error ends the stream.
-        let maps = maps.map(move |map| {
+        let maps = maps.map(move |map: v1::WatchMapResponse| {
             caller.rights()?.check_known(caller.action())?;
+            if let Some(map) = map.map.as_ref().filter(|_| !is_any_role) {
+                cluster::check_primary(map.role(), &map.cluster_id)?;
+            }
             Ok(map)
         });
         Ok(Response::new(maps.take_until(closing.cancelled_owned()).boxed()))
@@ -114,15 +121,20 @@ impl ClusterService for ClusterApi {
 
     async fn get_map(
         &self,
-        _: Request<v1::GetMapRequest>,
+        request: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapResponse>, Status> {
-        Ok(Response::new(v1::GetMapResponse { map: Some(self.map()?) }))
+        let map = self.router.current_map()?;
+        if !request.metadata().contains_key(cluster::ANY_ROLE) {
+            map.check_primary()?;
+        }
+        Ok(Response::new(v1::GetMapResponse { map: Some(with_server_time(&self.router, &map)) }))
     }
 
     async fn list_keyspaces(
         &self,
-        _: Request<v1::ListKeyspacesRequest>,
+        request: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
+        self.check_role(request.metadata().contains_key(cluster::ANY_ROLE))?;
         let map = self.router.current_map()?;
         let live = map.keyspaces().filter(|live| !live.is_deleted());
         let mut keyspaces: Vec<v1::Keyspace> = live.map(Keyspace::to_proto).collect();
@@ -140,6 +152,7 @@ impl ClusterService for ClusterApi {
         let role = if request.validate_only { Role::Monitor } else { Role::Operate };
         let act = async {
             check_create(&request)?;
+            self.check_role(false)?;
             let active_version = self.router.current_map()?.active_version();
             if request.change_log_off {
                 check_log_off(&request.name, active_version)?;
@@ -161,6 +174,7 @@ impl ClusterService for ClusterApi {
         let need = self.need_for(&caller, (&request.name, 0), request.validate_only, &ctx).await?;
         let act = async {
             check_update(&request)?;
+            self.check_role(false)?;
             let active_version = self.router.current_map()?.active_version();
             if request.change_log_off == Some(true) {
                 check_log_off(&request.name, active_version)?;
@@ -184,6 +198,7 @@ impl ClusterService for ClusterApi {
         let need = self.need_for(&caller, keyspace, request.validate_only, &ctx).await?;
         let act = async {
             check_delete(&request)?;
+            self.check_role(false)?;
             self.router.current_map()?;
             let _permit = self.router.admission().admit(0)?;
             // Delete only the keyspace that the grant is on.

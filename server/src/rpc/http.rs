@@ -3,7 +3,8 @@
 //! `/livez` fails if a restart would help. It covers the node's own threads and disk; quorum loss
 //! must not restart nodes. `/readyz` reports whether to send requests to this node.
 //! `/readyz?strict` also waits until the node has caught up, however long that takes, so that a
-//! rolling restart may stop the next node.
+//! rolling restart may stop the next node. `/readyz?primary` also fails on a standby and on a
+//! retired cluster, for a load balancer in front of both.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -52,6 +53,9 @@ pub trait Probe: Send + Sync + 'static {
 
     /// Runs the further check of `/readyz?strict`.
     fn strict(&self) -> Check;
+
+    /// Runs the further check of `/readyz?primary`.
+    fn primary(&self) -> Check;
 
     /// Renders all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
@@ -174,6 +178,9 @@ async fn readyz(State(probe): State<Arc<dyn Probe>>, RawQuery(query): RawQuery) 
     let mut checks = probe.ready();
     if has("strict") {
         checks.push(probe.strict());
+    }
+    if has("primary") {
+        checks.push(probe.primary());
     }
     let ready = checks.iter().all(|check| check.ok);
     plain(

@@ -40,7 +40,7 @@ impl KvMetrics {
             Operation::BatchGet(_) => &self.batch_get,
             Operation::Put(_) => &self.put,
             Operation::Delete(_) => &self.delete,
-            Operation::Write(_) => &self.write,
+            Operation::Write(_) | Operation::ImportArc(_) => &self.write,
             Operation::DeleteRange(_) => &self.delete_range,
             Operation::Scan(_) | Operation::FixVersion(_) | Operation::PinVersion(_) => &self.scan,
         };

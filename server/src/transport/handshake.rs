@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::peer::{Hello, KnownNode};
+use coracle_raft::types::NodeId;
 use coracle_server_base::net::Stream;
 use coracle_server_security::tls::PeerSession;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -100,6 +101,10 @@ pub(crate) async fn greet(
         hub.complete_hello(&mut hello, to_node);
         writer.send(&hello, &activity).await?;
         let reply: Hello = reader.next(&activity).await.map_err(socket::explain)?;
+        if reply.shut_out && reply.cluster_id == hello.cluster_id && hub.started() {
+            let by = reply.from.as_ref().map_or(0, |from| from.node);
+            hub.handlers().events.on_shut_out(NodeId(by));
+        }
         let access = hub.admit(&reply, to_node)?;
         if let Access::Member(node) = access {
             hub.leases.record(node, &reply);
@@ -194,6 +199,8 @@ async fn refuse(
         hub.directory(|directory| directory.hello(0, hello.lane, Instant::now(), reason));
     if reply.cluster_id == hello.cluster_id {
         hub.complete_hello(&mut reply, hello.from.as_ref().map_or(0, |from| from.node));
+        let from = hello.from.as_ref().map_or(0, |from| from.node);
+        reply.shut_out = hub.started() && hub.handlers().events.is_lost(NodeId(from));
     } else if !hello.inquiry {
         reply.known.clear();
     }

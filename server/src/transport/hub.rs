@@ -91,6 +91,14 @@ pub trait PeerEvents: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a recovery has given a node up as lost.
+    fn is_lost(&self, _node: NodeId) -> bool {
+        false
+    }
+
+    /// Reports that a node of this cluster refuses this one, which a recovery has given up.
+    fn on_shut_out(&self, _by: NodeId) {}
+
     /// Handles a peer's record of this node's starts.
     fn on_start_history(&self, _by: NodeId, _history: &Memory) {}
 

@@ -41,6 +41,10 @@ impl Probe for Node {
         Check { name: "strict", ok: false, detail: "2 replicas are behind".to_owned() }
     }
 
+    fn primary(&self) -> Check {
+        Check { name: "primary", ok: false, detail: "a standby".to_owned() }
+    }
+
     fn metrics(&self) -> String {
         "# EOF\n".to_owned()
     }
@@ -108,6 +112,11 @@ async fn health_and_metrics_are_answered() {
             "/readyz?strict",
             "HTTP/1.1 503 Service Unavailable",
             "[-] strict: 2 replicas are behind\nnot ready\n",
+        ),
+        (
+            "/readyz?primary",
+            "HTTP/1.1 503 Service Unavailable",
+            "[-] primary: a standby\nnot ready\n",
         ),
         ("/", "HTTP/1.1 404 Not Found", "available paths: /metrics, /livez and /readyz?verbose\n"),
     ] {

@@ -18,6 +18,7 @@ pub mod base;
 pub mod catalog;
 pub mod verify;
 pub mod delta;
+pub mod successor;
 pub mod prune;
 
 pub use bucket::{Bucket, Buckets, Listing};

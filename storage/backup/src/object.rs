@@ -50,13 +50,14 @@ pub(crate) enum Kind {
     Delta = 4,
     Changes = 5,
     State = 6,
+    Successor = 7,
 }
 
 impl Kind {
     fn format_version(self) -> u16 {
         match self {
             Kind::Data | Kind::FileList | Kind::Manifest => FORMAT_VERSION,
-            Kind::Delta | Kind::Changes | Kind::State => DELTA_FORMAT_VERSION,
+            Kind::Delta | Kind::Changes | Kind::State | Kind::Successor => DELTA_FORMAT_VERSION,
         }
     }
 }

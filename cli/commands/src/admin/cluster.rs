@@ -13,6 +13,7 @@ use super::health::Health;
 use super::job;
 use super::operation::{OperationView, job_view, view as operation_view};
 use super::progress::{now_ms, progress};
+use super::role;
 use super::warnings::{self, Warning};
 use crate::args::{self, Global};
 use crate::context::{EnvVars, TIMEOUT_DEFAULT, Target, resolve};
@@ -30,13 +31,20 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
-    let args::Init { nodes, shards, replicas, closed, continues } = init;
+    let args::Init { nodes, shards, replicas, closed, continues, standby_of, key_files } = init;
+    let primary = match standby_of {
+        Some(url) => Some(role::read_primary(url, key_files, output).await?),
+        None => None,
+    };
     let (init, options) = (Init { shards, replicas, nodes }, ForRestore { closed, continues });
     let started = Instant::now();
     let deadline = started + global.timeout.unwrap_or(TIMEOUT_DEFAULT);
     let attempt = async {
         loop {
-            let result = client.admin().init_for_restore(init, options.clone()).await;
+            let result = match &primary {
+                Some((id, hash_seed)) => client.admin().init_standby(init, id, *hash_seed).await,
+                None => client.admin().init_for_restore(init, options.clone()).await,
+            };
             match &result {
                 Err(error) if is_starting(error) && Instant::now() < deadline => {
                     tokio::time::sleep(CONNECT_BACKOFF).await;
@@ -76,7 +84,10 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         }
         Err(error) => return Err(Failure::change("initialize the cluster", &error)),
     };
-    print_initialized(result, closed, output)?;
+    if primary.is_some() {
+        role::check_standby(&client).await?;
+    }
+    print_initialized(result, (closed, primary.is_some()), output)?;
     if closed { check_closed(&client).await } else { Ok(()) }
 }
 
@@ -91,7 +102,11 @@ async fn check_closed(client: &Client) -> Result<(), Failure> {
     }
 }
 
-fn print_initialized(result: Initialized, closed: bool, output: &Output) -> Result<(), Failure> {
+fn print_initialized(
+    result: Initialized,
+    (closed, is_standby): (bool, bool),
+    output: &Output,
+) -> Result<(), Failure> {
     for warning in &result.warnings {
         output.note(&format!("warning: {}", printable(warning)));
     }
@@ -100,6 +115,7 @@ fn print_initialized(result: Initialized, closed: bool, output: &Output) -> Resu
         let shards = count_of(u64::from(*shards), "shard");
         let replicas = count_of(u64::from(*replicas), "replica");
         let next = match closed {
+            _ if is_standby => ", a standby. Next: coracle standby follow URL",
             true => ", closed. Next: coracle restore URL --all",
             false => ". Next: coracle status",
         };
@@ -226,6 +242,9 @@ struct StatusView {
     read_replicas: usize,
     keyspaces: usize,
     closed_keyspaces: Vec<String>,
+    /// Absent for a primary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    role: Option<&'static str>,
     /// Whether `coracle upgrade finalize` is due.
     can_finalize: bool,
     state_bytes: u64,
@@ -258,8 +277,9 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     // This fails without the meta group. The rest of the status is still worth printing.
     let admin = client.admin();
     let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_and_jobs());
-    let (list, closed_keyspaces, can_finalize) =
-        tokio::join!(list, closed_keyspaces(&client), can_finalize(&client));
+    let role = role::other_role(&client);
+    let (list, closed_keyspaces, can_finalize, role) =
+        tokio::join!(list, closed_keyspaces(&client), can_finalize(&client), role);
     let (list, jobs) = list.ok().and_then(Result::ok).unzip();
     let jobs: Vec<Job> = jobs.into_iter().flatten().filter(|job| !job.has_ended()).collect();
     let balancing = list.as_ref().map(|list| list.balancing.clone());
@@ -291,6 +311,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         moving: active.iter().flatten().map(|active| operation_line(active, now)).collect(),
         copying: jobs.iter().map(|job| job_line(job, now)).collect(),
         closed_keyspaces,
+        role,
         can_finalize,
         operations: active.map(|active| {
             let operations = active.iter().map(|active| operation_view(active, now));
@@ -383,7 +404,9 @@ fn status_text(view: &StatusView) -> String {
     }
     lines.extend(view.moving.iter().map(|text| format!("moving     {text}")));
     lines.extend(view.copying.iter().map(|text| format!("copying    {text}")));
-    if !view.closed_keyspaces.is_empty() {
+    if let Some(role) = view.role {
+        lines.push(format!("role       {role}: serves no clients; see coracle standby status"));
+    } else if !view.closed_keyspaces.is_empty() {
         let closed = view.closed_keyspaces.join(", ");
         lines.push(format!("closed     {closed}: until a restore ends, or coracle keyspace open"));
     }
@@ -465,6 +488,7 @@ mod tests {
             read_replicas: 0,
             keyspaces: 1,
             closed_keyspaces: Vec::new(),
+            role: None,
             copying: Vec::new(),
             state_bytes: 0,
             log_bytes: 0,

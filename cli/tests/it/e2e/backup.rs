@@ -7,4 +7,5 @@ mod buckets;
 mod moments;
 mod recovery;
 mod restores;
+mod standby;
 mod uploads;

@@ -23,6 +23,7 @@ const CHECKED_DOCS: &[&str] = &[
     "docs/kubernetes.md",
     "docs/operating.md",
     "docs/runbooks.md",
+    "docs/standby.md",
     "docs/transactions.md",
     "docs/troubleshooting.md",
     "jepsen/README.md",

@@ -73,6 +73,8 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim", "sim --seeds 20 --from 51"),
     simulated("sim-slow", "sim --slow --seeds 14"),
     simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
+    simulated("sim-backup", "sim --disaster backup --seeds 6"),
+    simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
     simulated("mutants", "mutants --quick"),
 ];
 

@@ -49,6 +49,7 @@ fn touch(metrics: &Metrics) {
         &metrics.queue_dead_tasks,
         &metrics.backup_base,
         &metrics.backup_restorable,
+        &metrics.standby_applied,
         &metrics.backup_verified,
         &metrics.backup_created,
         &metrics.backup_interval,

@@ -76,6 +76,28 @@ impl AccessControl {
         }
     }
 
+    /// Replaces the policy with that of a standby's primary, and sends it to the nodes. Keys that
+    /// are revoked here stay so. `keyspaces` has the ids that exist.
+    pub(crate) async fn adopt_policy(
+        &self,
+        mut adopted: v1::Policy,
+        keyspaces: BTreeSet<u32>,
+    ) -> Result<(), Fault> {
+        change::drop_deleted(&mut adopted, &|id| keyspaces.contains(&id));
+        let replace = |policy: &mut v1::Policy| {
+            let own = std::mem::replace(policy, adopted.clone());
+            policy.revision = own.revision;
+            let is_new = |key: &v1::RevokedKey| {
+                adopted.revoked.iter().all(|other| other.key_hash != key.key_hash)
+            };
+            policy.revoked.extend(own.revoked.into_iter().filter(is_new));
+            Ok(())
+        };
+        let result = self.records.change_policy(replace).await??;
+        self.usage_of_nodes(&result.policy).await;
+        Ok(())
+    }
+
     async fn usage_of_nodes(&self, policy: &v1::Policy) -> Vec<v1::NodeUsage> {
         let nodes = self.access_round(policy, &Ask::Callers).await;
         nodes.into_iter().map(|node| node.usage).collect()

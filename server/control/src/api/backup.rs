@@ -82,6 +82,10 @@ impl Controller {
             Call::UpdateRestore(body) => {
                 self.restore.update_restore(decode(body)?, &call).await?.encode_to_vec()
             }
+            Call::GetStandby(_) => self.get_standby().await?.encode_to_vec(),
+            Call::ChangeStandby(body) => {
+                Box::pin(self.change_standby(decode(body)?)).await?.encode_to_vec()
+            }
             Call::SetClosed(body) => {
                 self.restore.set_keyspace_closed(decode(body)?, &call).await?.encode_to_vec()
             }

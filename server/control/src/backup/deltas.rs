@@ -19,6 +19,7 @@ use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::record_set::RecordsError;
 use coracle_server_security::access::change::drop_deleted;
+use coracle_storage_env::Mutant;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -118,13 +119,14 @@ impl BackupControl {
         let Some(entry) = entry.filter(|it| it.chain.began == started.chain.began) else {
             return Ok(Round::Skipped);
         };
-        if may_skip && self.is_unchanged(entry, to).await? {
+        if may_skip && !self.owes_last_delta(entry).await? && self.is_unchanged(entry, to).await? {
             return Ok(Round::Skipped);
         }
         self.check_destination(entry, to).await?;
         let (from, feed) = (entry.chain.cursor, self.started_feed()?);
         let fixed = self.started_data_plane()?.fix_version(Vec::new(), from + 1).await?.version;
         let (mut next, selection, all) = self.follow_keyspaces(entry, fixed).await?;
+        self.follow_losses(entry, to, &mut next, fixed).await?;
         let after = chain::read_after(&next);
         let arcs = feed.changed(after.keys().copied().collect(), from).await?;
         // The end is random, so that a repeated round rarely writes a name a second time.
@@ -143,6 +145,14 @@ impl BackupControl {
         let state = self.delta_state(&next, selection, &all, name.to).await?;
         let delta = NewDelta { name, begins: from == next.began, state, ..NewDelta::default() };
         let (delta, files) = self.encode_delta(delta, piece, &to.series).await?;
+        if Mutant::RecordsCursorEarly.enabled() {
+            let record = |backups: &mut Backups| {
+                if let Some(entry) = same_backup(backups, entry) {
+                    chain::advance(&mut entry.chain, &next, name.to, 0);
+                }
+            };
+            self.change_backups(record).await?;
+        }
         let stored_bytes = self.put_delta(entry, to, &delta, files).await?;
         to.state = Some(delta.state);
         let record = |backups: &mut Backups| {
@@ -176,6 +186,32 @@ impl BackupControl {
         let versions = (fixed, entry.base_version());
         let next = chain::follow(&entry.chain, &selection.keyspaces, &all, versions);
         Ok((next, selection, all))
+    }
+
+    /// Accounts for a recovery that the chain does not know. The map has it once `fixed` is fixed.
+    async fn follow_losses(
+        &self,
+        entry: &Entry,
+        to: &Destination,
+        next: &mut DeltaChain,
+        fixed: u64,
+    ) -> Result<(), Fault> {
+        let losses = self.map.current().and_then(|map| map.losses().cloned());
+        let Some(losses) = losses.filter(|it| it.lost_before > next.lost_before) else {
+            return Ok(());
+        };
+        // The records may be stale, or the controller may have failed to record its last put.
+        let unusable = |error: Error| {
+            let why = format!("the controller cannot list the backup: {error}");
+            Fault::new(Reason::BucketUnusable, why)
+        };
+        let series = Series::new(to.bucket.clone(), &to.series, self.uploader.keys());
+        let delta = series.newest().await.map_err(unusable)?.map_or(0, |name| name.to);
+        let bases = coracle_backup::catalog::list(&*to.bucket).await.map_err(unusable)?;
+        let written = bases.iter().map(|it| it.version).fold(delta, u64::max);
+        let written = written.max(entry.last_version);
+        chain::pass_loss(next, &losses, written, (fixed, entry.base_version()));
+        Ok(())
     }
 
     /// Refuses what would succeed and yet do harm: to write in plain text, or to this node's disk.

@@ -45,8 +45,7 @@ impl BackupControl {
             return self.fail_attempt(id, &Failure::new(why)).await;
         }
         let now_ms = self.records.now_ms();
-        self.change_backups(|backups| jobs::complete(backups, id, &plan, now_ms))
-            .await
+        self.change_backups(|backups| jobs::complete(backups, id, &plan, now_ms)).await
     }
 
     async fn build_manifest(
@@ -66,9 +65,7 @@ impl BackupControl {
         omitted.retain(|it| plan.without.contains(&it.name) && requested.contains(&it.name));
         // The record may still have entries of a deleted keyspace, under its successor's name.
         let keyspaces = planned_keyspaces(&plan)?;
-        drop_deleted(&mut policy, &|id| {
-            keyspaces.iter().chain(&omitted).any(|it| it.id == id)
-        });
+        drop_deleted(&mut policy, &|id| keyspaces.iter().chain(&omitted).any(|it| it.id == id));
         Ok(Manifest {
             cluster_id: map.cluster_id().to_owned(),
             continues: map.continues().unwrap_or_default().to_owned(),
@@ -124,20 +121,13 @@ impl BackupControl {
         let folder = base_folder(entry, &manifest.cluster_id);
         let (sender, receiver) = oneshot::channel();
         let sealed_in = folder.clone();
-        let lists: Vec<String> = manifest
-            .arcs
-            .iter()
-            .map(|arc| arc.list.name.clone())
-            .collect();
+        let lists: Vec<String> = manifest.arcs.iter().map(|arc| arc.list.name.clone()).collect();
         // With thousands of arcs, this would delay the other control loops.
         self.exec.blocking(Box::new(move || {
             let seal = |()| manifest.seal(&layout::manifest(&sealed_in), &keys, salt);
             let _ = sender.send(manifest.check(&sealed_in).map(seal));
         }));
-        match receiver
-            .await
-            .map_err(|_| Fault::new(Reason::Draining, "the node stops"))?
-        {
+        match receiver.await.map_err(|_| Fault::new(Reason::Draining, "the node stops"))? {
             Ok(sealed) => Ok(self.put_manifest(entry, &folder, &lists, sealed).await),
             Err(why) => Ok(Err(format!("the manifest would be invalid: {why}"))),
         }
@@ -168,17 +158,10 @@ impl BackupControl {
             let Err(error) = put else { return Ok(()) };
             let message = format!("the controller cannot write the manifest: {error}");
             let as_of = (entry.job.attempts, entry.job.parts_done);
-            let progress = Progress {
-                as_of,
-                message: message.clone(),
-                ..Progress::default()
-            };
+            let progress = Progress { as_of, message: message.clone(), ..Progress::default() };
             self.progress.lock().insert(entry.job.id, progress);
             // The answer may be lost, or the bucket may refuse to replace an earlier manifest.
-            if Base::open(bucket.clone(), folder, self.uploader.keys())
-                .await
-                .is_ok()
-            {
+            if Base::open(bucket.clone(), folder, self.uploader.keys()).await.is_ok() {
                 return Ok(());
             }
             if began.elapsed() >= BLOCKED_MAX {
@@ -220,25 +203,11 @@ impl BackupControl {
             removed.map_err(|error| error.to_string())?;
         }
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
-        let retention = Retention {
-            keep_ms,
-            keep_monthly,
-        };
+        let retention = Retention { keep_ms, keep_monthly };
         let since_ms = entry.complete.as_ref().map_or(0, |job| job.began_ms);
-        let used = RecordedRestores {
-            records: self.records.clone(),
-            bucket: bucket.clone(),
-            since_ms,
-        };
-        let pruning = prune(
-            bucket,
-            &keys,
-            retention,
-            Some(cluster_id),
-            Some(&used),
-            now_ms,
-            false,
-        );
+        let used =
+            RecordedRestores { records: self.records.clone(), bucket: bucket.clone(), since_ms };
+        let pruning = prune(bucket, &keys, retention, Some(cluster_id), Some(&used), now_ms, false);
         let count = pruning.await.map_err(|error| error.to_string())?.len();
         if count > 0 {
             tracing::info!(backup = entry.settings.name, count, "pruned bases");
@@ -274,9 +243,7 @@ impl BackupControl {
         cluster_id: &str,
     ) -> Result<Option<u64>, String> {
         let bucket = self.open_bucket(entry)?;
-        catalog::verified_ms(&*bucket, cluster_id)
-            .await
-            .map_err(|error| error.to_string())
+        catalog::verified_ms(&*bucket, cluster_id).await.map_err(|error| error.to_string())
     }
 
     pub(super) fn open_bucket(&self, entry: &Entry) -> Result<Arc<dyn Bucket>, String> {
@@ -306,11 +273,7 @@ impl Restores for RecordedRestores {
             // The restore of a moment rests on one of the last two bases before it: the later one
             // may have been running when the restore began.
             let bases = catalog::list(&*self.bucket).await?;
-            let later = || {
-                bases
-                    .iter()
-                    .filter(|it| it.complete && it.version > version)
-            };
+            let later = || bases.iter().filter(|it| it.complete && it.version > version);
             Ok(used.iter().any(|moment| {
                 *moment > version
                     && later().all(|it| it.version != *moment)
@@ -328,9 +291,7 @@ async fn check_shared(bucket: &dyn Bucket, lists: &[String]) -> Result<(), Error
     }
     for list in lists {
         if bucket.size(list).await?.is_none() {
-            return Err(Error::Missing {
-                object: bucket.url().object(list),
-            });
+            return Err(Error::Missing { object: bucket.url().object(list) });
         }
     }
     Ok(())

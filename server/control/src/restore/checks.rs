@@ -73,7 +73,7 @@ impl Context<'_> {
 }
 
 /// Lists the nodes that have not left the cluster and are not among `responsive`.
-pub(super) fn silent_members<'a>(
+pub(crate) fn silent_members<'a>(
     map: &'a v1::ShardMap,
     responsive: &'a BTreeSet<u64>,
 ) -> impl Iterator<Item = u64> + 'a {

@@ -34,7 +34,7 @@ const AWAIT_TIMEOUT: Duration = Duration::from_secs(3);
 impl RestoreControl {
     /// Refuses while a reachable node predates backups: it would upload nothing, and serve closed
     /// keyspaces. Returns the nodes that responded. Runs on the controller.
-    pub(super) async fn require_backup_support(&self) -> Result<BTreeSet<u64>, Fault> {
+    pub(crate) async fn require_backup_support(&self) -> Result<BTreeSet<u64>, Fault> {
         let map = self.records.load().await?.map;
         let is_reachable = |node: &u64| self.commands.has_contact_with(NodeId(*node));
         let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).filter(is_reachable).collect();
@@ -84,7 +84,8 @@ impl RestoreControl {
         confirmed.await.map(drop)
     }
 
-    async fn drain_older_requests(
+    /// Performs steps 1 and 2.
+    pub(crate) async fn drain_older_requests(
         &self,
         map: &v1::ShardMap,
         responsive: &BTreeSet<u64>,

@@ -256,6 +256,7 @@ impl Records {
             let (mut records, mut restores) = (before.clone(), stored.clone());
             restores.settle(&records.map, self.now_ms());
             let output = edit(&mut records, &mut restores)?;
+            crate::standby::check_keyspaces_kept(&before.map.keyspaces, &records.map)?;
             restores.settle(&records.map, self.now_ms());
             let has_new_map = records.map != before.map;
             if has_new_map {

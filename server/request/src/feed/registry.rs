@@ -363,7 +363,7 @@ impl Registry {
             {
                 // Likewise: its skipped polls would make the watches of other keyspaces read pages.
                 ended.push((*id, fault));
-            } else if watched.is_changed {
+            } else if watched.is_changed || map.role() == v1::ClusterRole::Retired {
                 outlet.signal.wake.notify_one();
             }
             if let Err(fault) = outlet.tick(lowest, watched.interval(), &self.rounds, now) {

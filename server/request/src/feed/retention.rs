@@ -199,7 +199,10 @@ impl Retention {
 
     /// Reads the cursors, and updates the holds of the shards that this node leads.
     pub async fn round(&self) -> Result<(), Fault> {
-        self.run_round(false).await
+        let result = self.run_round(false).await;
+        // Only now, so that a promoted standby holds what its subscriptions need.
+        self.peers.router().end_imports().await;
+        result
     }
 
     /// Runs a round because a continuous backup begins. The node must have the controller's map.
@@ -284,6 +287,8 @@ impl Retention {
             _ => subscriptions::read(self.peers.router()).await?,
         };
         let is_empty = found.all.is_empty() && found.oversized.is_empty();
+        // A standby's imports arrive below the version of the scan.
+        let is_empty = is_empty && self.peers.router().current_map()?.check_primary().is_ok();
         *self.empty_at.lock() = is_empty.then_some((records, found.version));
         Ok(found)
     }

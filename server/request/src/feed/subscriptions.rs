@@ -17,7 +17,7 @@ use coracle_proto::feed_keys::{
 };
 use coracle_proto::limits::KEYSPACE_NAME_MAX;
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardMap, fenced_name};
 use coracle_proto::v1;
 
 use super::walk::{self, NAME_MAX, RULE};
@@ -133,6 +133,13 @@ pub(super) fn held_id(map: &ShardMap, settings: &v1::SubscriptionRecord) -> Opti
     keyspace_of(map, settings).map(|keyspace| keyspace.id).or(may_be_new.then_some(id))
 }
 
+/// Returns the name under which the subscriptions are read. A standby keeps the changes above their
+/// cursors too, although its keyspaces are closed.
+fn name_to_scan(map: &ShardMap) -> String {
+    let closed = map.keyspace(SUBSCRIPTIONS).filter(|_| map.role() == v1::ClusterRole::Standby);
+    fenced_name(SUBSCRIPTIONS, closed.map_or(0, |keyspace| keyspace.fence))
+}
+
 impl Reading {
     /// Adds the keys of a range. Returns false if it stopped at a limit.
     async fn scan(
@@ -143,7 +150,7 @@ impl Reading {
     ) -> Result<bool, Fault> {
         let at_version = self.found.version;
         let request = v1::ScanRequest {
-            keyspace: SUBSCRIPTIONS.to_owned(),
+            keyspace: name_to_scan(&*router.current_map()?),
             start: start.into(),
             end: end.into(),
             read: (at_version > 0).then(|| v1::ReadOptions { at_version, ..Default::default() }),

@@ -80,7 +80,11 @@ impl Watches {
                 }
             });
         }
-        keyspace.check_version(lowest(&start))?;
+        if request.passes_loss {
+            start.iter().try_for_each(|(_, version)| keyspace.check_cursor(*version))?;
+        } else {
+            keyspace.check_version(lowest(&start))?;
+        }
         let selection = selection_of(&request, keyspace.id)?;
         let (id, signal, first) = self.registry.lock().add(selection, &start, Instant::now())?;
         self.wake_notifier.notify_one();
@@ -91,6 +95,7 @@ impl Watches {
             keyspace_name: request.keyspace,
             keyspace: keyspace.id,
             origin: ctx.origin,
+            passed_loss: request.passes_loss.then_some(keyspace.lost_before),
             resolved: first.resolved_version,
             first: Some(first),
         };
@@ -156,6 +161,8 @@ pub struct Watch {
     keyspace_name: String,
     keyspace: KeyspaceId,
     origin: Origin,
+    /// With `passes_loss`: the `lost_before` against which its start was checked.
+    passed_loss: Option<u64>,
     /// The resolved version of the last response.
     resolved: u64,
     /// The first response, until it is taken.
@@ -215,7 +222,16 @@ impl Watch {
             return Err(fault.with(metadata::KEYSPACE, &keyspace.name));
         }
         keyspace.check_change_log()?;
-        keyspace.check_version(self.resolved)
+        match self.passed_loss {
+            None => keyspace.check_version(self.resolved),
+            Some(passed) if passed == keyspace.lost_before => {
+                keyspace.check_readable_from(self.resolved)
+            }
+            // Only the reader knows how far it has come on each arc.
+            Some(_) => {
+                Err(Fault::new(Reason::NoQuorum, "the cluster was recovered: resume the watch"))
+            }
+        }
     }
 }
 

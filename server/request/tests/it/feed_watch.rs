@@ -359,6 +359,30 @@ async fn a_node_that_reaches_no_leader_ends_its_watches_and_refuses_new_ones() {
     nodes.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_cursor_that_cannot_have_seen_lost_writes_passes_a_recovery() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let passing = |version| v1::WatchRequest { passes_loss: true, ..after(version) };
+    let mut plain = Reader::open(&nodes.two, after(0)).await;
+    let kept_upto = plain.resolved;
+    let mut running = Reader::open(&nodes.two, passing(kept_upto)).await;
+    let written = [write(&nodes.one, &key, "a").await, write(&nodes.one, &key, "b").await];
+    let (doubtful, lost_before) = (written[0].1, written[1].1);
+    let losses = Some(v1::Losses { nodes: Vec::new(), lost_before, kept_upto });
+    let map = v1::ShardMap { losses, ..shard_map(2) };
+    for node in [&nodes.one, &nodes.two] {
+        node.map.update_from_proto(&map).expect("a valid map");
+    }
+    assert_eq!(plain.fault().await.reason, Reason::VersionGone);
+    assert_eq!(running.fault().await.reason, Reason::NoQuorum);
+    for request in [after(kept_upto), passing(doubtful)] {
+        let refused = open(&nodes.two, request).await.err().expect("it may have seen lost writes");
+        assert_eq!(refused.reason, Reason::VersionGone, "{refused}");
+    }
+    Reader::open(&nodes.two, passing(kept_upto)).await.expect(&written).await;
+    nodes.stop().await;
+}
+
 /// Sets the change log of the keyspace `default` in the nodes' maps and on shard 1.
 async fn switch_log(nodes: &Nodes, revision: u64, off_in_map: bool, change_log_off: bool) {
     let mut map = shard_map(1 + revision);

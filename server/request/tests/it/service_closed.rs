@@ -110,6 +110,30 @@ async fn only_the_current_fence_is_served() {
 }
 
 #[tokio::test]
+async fn a_cluster_that_is_no_primary_sends_its_clients_on() {
+    let nodes = Nodes::start().await;
+    let assert_sent_on = |fault: Fault| {
+        assert_eq!((fault.reason, fault.outcome), (Reason::NoQuorum, Outcome::NotApplied));
+        assert!(fault.message.contains("serves no clients"), "{fault}");
+    };
+    install(&nodes, &v1::ShardMap { role: v1::ClusterRole::Standby.into(), ..fenced(2, 7) });
+    for name in ["", "missing"] {
+        for operation in operations(name, &key_on(1)) {
+            assert_sent_on(nodes.one.execute(operation).await.unwrap_err());
+        }
+    }
+    nodes.one.put(put_in("default@7", &key_on(3))).await.unwrap();
+
+    install(&nodes, &v1::ShardMap { role: v1::ClusterRole::Retired.into(), ..fenced(3, 0) });
+    for operation in operations("", &key_on(3)) {
+        assert_sent_on(nodes.one.execute(operation).await.unwrap_err());
+    }
+    install(&nodes, &fenced(4, 0));
+    nodes.one.put(put("reopened", "v")).await.unwrap();
+    nodes.stop().await;
+}
+
+#[tokio::test]
 async fn the_serving_node_checks_a_forwarded_request() {
     let nodes = Nodes::start().await;
     nodes.two.map.update_from_proto(&fenced(2, 7)).unwrap();

@@ -327,12 +327,15 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         shards,
         nodes: vec![node(1), node(2)],
         keyspaces: keyspaces.map(keyspace).to_vec(),
+        losses: None,
         server_time_ms: 0,
         read_replicas: Vec::new(),
         replicas: 0,
         new_shards_from: 5,
         continues: String::new(),
         active_version: NEWEST,
+        role: 0,
+        standby_of: String::new(),
     }
 }
 

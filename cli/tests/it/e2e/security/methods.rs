@@ -111,8 +111,10 @@ async fn every_method_needs_its_role() {
     node.put("order/1", "open").await.unwrap();
     let mut cases = data_cases();
     cases.extend(admin_cases(cluster.ports[0].peer.to_string()));
+    cases.push(case("ImportService/Import", &(), ADMIN));
     cases.extend(diagnosis_cases());
     cases.extend(recovery_cases());
+    cases.extend(standby_cases());
     cases.extend(access_cases());
     cases.extend(backup_cases(begin_restore(&node).await));
     cases.extend(keyspace_cases());
@@ -216,6 +218,7 @@ fn data_cases() -> Vec<Case> {
         Operation::FixVersion(Default::default()),
         Operation::FixVersion(with_page),
         Operation::PinVersion(Default::default()),
+        Operation::ImportArc(Default::default()),
     ] {
         // A new operation makes this match incomplete.
         let allowed = match operation {
@@ -224,6 +227,7 @@ fn data_cases() -> Vec<Case> {
             Operation::Put(_) | Operation::Delete(_) => WRITE,
             Operation::Write(_) | Operation::DeleteRange(_) => WRITE,
             Operation::FixVersion(_) | Operation::PinVersion(_) => ADMIN,
+            Operation::ImportArc(_) => ADMIN,
         };
         cases.push(case(PIPELINE, &wire::pipelined(&[operation]), allowed));
     }
@@ -287,6 +291,12 @@ fn diagnosis_cases() -> Vec<Case> {
 fn recovery_cases() -> Vec<Case> {
     let cases = vec![case("SurveyNode", &(), ADMIN), case("AdvanceRecovery", &(), ADMIN)];
     in_service("RecoveryService", cases)
+}
+
+/// There is no step, so that an allowed request changes nothing.
+fn standby_cases() -> Vec<Case> {
+    let cases = vec![case("GetStandby", &(), MONITOR), case("ChangeStandby", &(), ADMIN)];
+    in_service("StandbyService", cases)
 }
 
 fn access_cases() -> Vec<Case> {

@@ -27,6 +27,7 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::NodeUnused, "its only remedy is to stop the node"),
     (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
     (Problem::SettingsDiffer, "./x jepsen slow provokes it, in the case mixed-timeouts"),
+    (Problem::StandbyBehind, "the testbed has one cluster"),
     (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
     (Problem::BackupGap, "the base that it starts ends it within seconds"),
 ];

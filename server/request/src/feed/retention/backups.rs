@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
 use coracle_raft::command::Hold;
+use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
 
 /// Time for which shards keep changes that no delta has. Beyond it, the backup has a gap.
@@ -31,6 +32,7 @@ impl Need {
     pub(super) fn add_to(&self, subscribed: Vec<Hold>, held: &[Hold]) -> Vec<Hold> {
         let needed: Vec<Hold> = match self {
             Need::Nothing => return subscribed,
+            _ if Mutant::DropsBackupHold.enabled() => return subscribed,
             Need::Changes { keyspaces, cursor } => {
                 let hold = |id: &u32| Hold { keyspace: *id, version: *cursor, keep_ms: KEEP_MS };
                 keyspaces.iter().map(hold).collect()
