@@ -100,6 +100,9 @@ pub struct Hello {
     /// Time after acknowledging a leader in which the sender grants no vote. 0 stands for the default.
     #[prost(uint64, tag = "23")]
     pub lease_ms: u64,
+    /// With `refused`: a recovery has given the receiver up as lost, so it must exit.
+    #[prost(bool, tag = "24")]
+    pub shut_out: bool,
 }
 /// A Raft request or response of one group, in the raft crate's encoding.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -352,7 +355,7 @@ pub struct BackupCall {
     /// When the sender received the request, in milliseconds since 1970; 0 if its clock is wrong.
     #[prost(uint64, tag = "9")]
     pub received_ms: u64,
-    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6, 10, 11")]
+    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6, 10, 11, 12, 13")]
     pub kind: ::core::option::Option<backup_call::Kind>,
 }
 /// Nested message and enum types in `BackupCall`.
@@ -384,6 +387,12 @@ pub mod backup_call {
         /// leads.
         #[prost(bytes, tag = "11")]
         RenewHolds(::prost::bytes::Bytes),
+        /// coracle.v1.GetStandbyRequest.
+        #[prost(bytes, tag = "12")]
+        GetStandby(::prost::bytes::Bytes),
+        /// coracle.v1.ChangeStandbyRequest.
+        #[prost(bytes, tag = "13")]
+        ChangeStandby(::prost::bytes::Bytes),
     }
 }
 /// Succeeds once the receiver has stored this map or a newer one, and every write that it
@@ -570,6 +579,9 @@ pub struct DeltaChain {
     /// Size of the deltas since a base was last completed.
     #[prost(uint64, tag = "6")]
     pub bytes: u64,
+    /// The coracle.v1.Losses.lost_before that the gaps account for.
+    #[prost(uint64, tag = "7")]
+    pub lost_before: u64,
 }
 /// A keyspace in a DeltaChain.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -541,7 +541,10 @@ pub struct PipelineRequest {
     /// a client's request.
     #[prost(uint32, tag = "13")]
     pub keyspace_id: u32,
-    #[prost(oneof = "pipeline_request::Operation", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "pipeline_request::Operation",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 14"
+    )]
     pub operation: ::core::option::Option<pipeline_request::Operation>,
 }
 /// Nested message and enum types in `PipelineRequest`.
@@ -577,6 +580,9 @@ pub mod pipeline_request {
         /// See PinVersionRequest.
         #[prost(message, tag = "11")]
         PinVersion(super::PinVersionRequest),
+        /// See ImportArcRequest.
+        #[prost(message, tag = "14")]
+        ImportArc(super::ImportArcRequest),
     }
 }
 /// Fixes a version on one shard, so that all later writes get higher versions. A multi-shard scan
@@ -649,6 +655,54 @@ pub struct PinVersionResponse {
     #[prost(message, optional, tag = "2")]
     pub served: ::core::option::Option<Served>,
 }
+/// The part of an import that lies in one arc; see ImportService.Import. For nodes only; clients get
+/// NOT_ALLOWED.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportArcRequest {
+    /// The shard, which must hold the whole arc.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The arc's first position.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// The arc's exclusive end; 0 means the end of the ring.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+    /// The keyspace's name with its fence.
+    #[prost(string, tag = "4")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// As in ImportRequest.
+    #[prost(uint64, tag = "5")]
+    pub position: u64,
+    /// As in ImportRequest.
+    #[prost(bool, tag = "6")]
+    pub is_base: bool,
+    /// As in ImportRequest.
+    #[prost(message, repeated, tag = "7")]
+    pub records: ::prost::alloc::vec::Vec<ImportRecord>,
+}
+/// See ImportArcRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportArcResponse {}
+/// A put or a deletion that another cluster has applied.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportRecord {
+    /// 1 byte to 4 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version of the write; not 0.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// The value; ignored in a deletion.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// Expiry in milliseconds since 1970, as in Entry; 0 means never. Ignored in a deletion.
+    #[prost(uint64, tag = "4")]
+    pub expires_at_ms: u64,
+    /// Whether the write deleted the key.
+    #[prost(bool, tag = "5")]
+    pub deleted: bool,
+}
 /// One response on a pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineResponse {
@@ -657,7 +711,7 @@ pub struct PipelineResponse {
     pub id: u64,
     #[prost(
         oneof = "pipeline_response::Result",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub result: ::core::option::Option<pipeline_response::Result>,
 }
@@ -695,6 +749,9 @@ pub mod pipeline_response {
         /// See PinVersionRequest.
         #[prost(message, tag = "11")]
         PinVersion(super::PinVersionResponse),
+        /// See ImportArcRequest.
+        #[prost(message, tag = "12")]
+        ImportArc(super::ImportArcResponse),
     }
 }
 /// Error of a pipelined operation, equivalent to a gRPC status with ErrorInfo.
@@ -773,6 +830,10 @@ pub struct WatchRequest {
     /// If not 0, asks for a response with this number in checked. Numbers must rise within a stream.
     #[prost(uint64, tag = "9")]
     pub check: u64,
+    /// Go on after a recovery, if no version of this request can have shown a lost write: each is at
+    /// most Losses.kept_upto, or at least Losses.lost_before. Subscriptions set it.
+    #[prost(bool, tag = "10")]
+    pub passes_loss: bool,
 }
 /// A put or a deletion. Expiry is no change: the put carries expires_at_ms.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1089,7 +1150,7 @@ pub mod kv_service_client {
         }
         /// Reads many keys of one keyspace and returns them in request order. The response holds up to 4
         /// MiB of values, which exceeds the default gRPC limit: raise your receive limit to 5 MiB or
-        /// request fewer keys.
+        /// request fewer keys. A linearizable request reads the keys of one entity from one state.
         pub async fn batch_get(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchGetRequest>,
@@ -1282,7 +1343,7 @@ pub mod kv_service_server {
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
         /// Reads many keys of one keyspace and returns them in request order. The response holds up to 4
         /// MiB of values, which exceeds the default gRPC limit: raise your receive limit to 5 MiB or
-        /// request fewer keys.
+        /// request fewer keys. A linearizable request reads the keys of one entity from one state.
         async fn batch_get(
             &self,
             request: tonic::Request<super::BatchGetRequest>,
@@ -2259,6 +2320,20 @@ pub mod entity_rule {
 /// See EntityRule.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WholeKey {}
+/// What recoveries have given up.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Losses {
+    /// The lost nodes of all recoveries, ascending. Every node refuses them, and they then exit.
+    #[prost(uint64, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<u64>,
+    /// A version above all lost writes; 0 for none. Reads, watches and resume tokens with a lower
+    /// version get VERSION_GONE, but see WatchRequest.passes_loss. Needs active version 4.
+    #[prost(uint64, tag = "2")]
+    pub lost_before: u64,
+    /// The version up to which the latest loss has changed nothing.
+    #[prost(uint64, tag = "3")]
+    pub kept_upto: u64,
+}
 /// A keyspace and its settings.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Keyspace {
@@ -2400,6 +2475,9 @@ pub struct ShardMap {
     /// All keyspaces.
     #[prost(message, repeated, tag = "6")]
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// Absent until the first recovery.
+    #[prost(message, optional, tag = "15")]
+    pub losses: ::core::option::Option<Losses>,
     /// Cluster time in milliseconds on the responding server. Use it for the first RequestId.birth.
     #[prost(uint64, tag = "7")]
     pub server_time_ms: u64,
@@ -2420,6 +2498,13 @@ pub struct ShardMap {
     /// AdminService.FinalizeUpgrade.
     #[prost(uint32, tag = "12")]
     pub active_version: u32,
+    /// Only a primary sends its map to a call without the header `coracle-any-role`.
+    #[prost(enumeration = "ClusterRole", tag = "13")]
+    pub role: i32,
+    /// Id of the cluster that this standby follows. It stays after a switchover, and so equals
+    /// `continues` if the cluster has every write of that one, with its version: watches may go on.
+    #[prost(string, tag = "14")]
+    pub standby_of: ::prost::alloc::string::String,
 }
 /// Desired number of read replicas per data shard in one zone.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2624,6 +2709,39 @@ impl NodeState {
             "NODE_STATE_DOWN" => Some(Self::Down),
             "NODE_STATE_GONE" => Some(Self::Gone),
             "NODE_STATE_DECOMMISSIONING" => Some(Self::Decommissioning),
+            _ => None,
+        }
+    }
+}
+/// Whether a cluster serves clients. The others answer NO_QUORUM. See StandbyService.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClusterRole {
+    /// It serves.
+    Primary = 0,
+    /// It is filled from a primary's backup, and can be promoted.
+    Standby = 1,
+    /// It was a primary, and a standby takes over.
+    Retired = 2,
+}
+impl ClusterRole {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Primary => "CLUSTER_ROLE_PRIMARY",
+            Self::Standby => "CLUSTER_ROLE_STANDBY",
+            Self::Retired => "CLUSTER_ROLE_RETIRED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CLUSTER_ROLE_PRIMARY" => Some(Self::Primary),
+            "CLUSTER_ROLE_STANDBY" => Some(Self::Standby),
+            "CLUSTER_ROLE_RETIRED" => Some(Self::Retired),
             _ => None,
         }
     }
@@ -3324,6 +3442,340 @@ pub mod cluster_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// See ImportService.Import.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportRequest {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace_id: u32,
+    /// The follower's fence, which closes the keyspace.
+    #[prost(uint64, tag = "2")]
+    pub fence: u64,
+    /// For a base, its version: no record is newer. For changes, a version below all of them, from
+    /// which the follower would start again after a crash. A shard keeps the keyspace's history from
+    /// the highest position that it has seen, and may refuse lower ones.
+    #[prost(uint64, tag = "3")]
+    pub position: u64,
+    /// Whether the records are part of a base. They then stay out of the change log, whose readers
+    /// get VERSION_GONE below `position`. Send at least one request for each keyspace of a base, even
+    /// without records. A key that the base lacks is deleted by a record at `position`.
+    #[prost(bool, tag = "4")]
+    pub is_base: bool,
+    /// At most 65,536, in a request of at most 4 MiB. A key may appear with several versions. A
+    /// request without records gives all shards the position, so that quiet ones discard history too.
+    #[prost(message, repeated, tag = "5")]
+    pub records: ::prost::alloc::vec::Vec<ImportRecord>,
+}
+/// See ImportService.Import.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportResponse {}
+/// Generated client implementations.
+pub mod import_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Writes the records of a backup to a standby, with their own versions and expiry times. It needs
+    /// ADMIN and active version 4.
+    #[derive(Debug, Clone)]
+    pub struct ImportServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ImportServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ImportServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ImportServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ImportServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Writes records of one keyspace, in any order and of any shards. It is not atomic, and has no
+        /// request id: repeating it is harmless, so repeat it after any error that may pass.
+        ///
+        /// It fails with NOT_ALLOWED unless the cluster is a standby, with KEYSPACE_CLOSED if the fence is
+        /// not the current one, and with VERSION_GONE if a shard has discarded history above `position`.
+        pub async fn import(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportRequest>,
+        ) -> std::result::Result<tonic::Response<super::ImportResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.ImportService/Import",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.ImportService", "Import"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod import_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ImportServiceServer.
+    #[async_trait]
+    pub trait ImportService: std::marker::Send + std::marker::Sync + 'static {
+        /// Writes records of one keyspace, in any order and of any shards. It is not atomic, and has no
+        /// request id: repeating it is harmless, so repeat it after any error that may pass.
+        ///
+        /// It fails with NOT_ALLOWED unless the cluster is a standby, with KEYSPACE_CLOSED if the fence is
+        /// not the current one, and with VERSION_GONE if a shard has discarded history above `position`.
+        async fn import(
+            &self,
+            request: tonic::Request<super::ImportRequest>,
+        ) -> std::result::Result<tonic::Response<super::ImportResponse>, tonic::Status>;
+    }
+    /// Writes the records of a backup to a standby, with their own versions and expiry times. It needs
+    /// ADMIN and active version 4.
+    #[derive(Debug)]
+    pub struct ImportServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ImportServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ImportServiceServer<T>
+    where
+        T: ImportService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.ImportService/Import" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportSvc<T: ImportService>(pub Arc<T>);
+                    impl<
+                        T: ImportService,
+                    > tonic::server::UnaryService<super::ImportRequest>
+                    for ImportSvc<T> {
+                        type Response = super::ImportResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ImportService>::import(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ImportServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.ImportService";
+    impl<T> tonic::server::NamedService for ImportServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InitRequest {
@@ -3342,6 +3794,12 @@ pub struct InitRequest {
     /// See ShardMap.continues.
     #[prost(string, tag = "5")]
     pub continues: ::prost::alloc::string::String,
+    /// Id of a primary, to create its standby. Every node must know active version 4.
+    #[prost(string, tag = "6")]
+    pub standby_of: ::prost::alloc::string::String,
+    /// With standby_of, the primary's ShardMap.hash_seed.
+    #[prost(uint64, tag = "7")]
+    pub hash_seed: u64,
 }
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8923,6 +9381,680 @@ pub mod backup_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// What a cluster records about following, being promoted and retiring.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbyRecord {
+    /// The URL of the backup that it follows, for display.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The fence of the latest follower; 0 if there is none.
+    #[prost(uint64, tag = "2")]
+    pub fence: u64,
+    /// Where a follower continues, in its own encoding.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub position: ::prost::bytes::Bytes,
+    /// The version up to which the standby has all changes; 0 until its first base is complete.
+    #[prost(uint64, tag = "4")]
+    pub applied: u64,
+    /// The version of the latest base that was imported. Older cursors get VERSION_GONE.
+    #[prost(uint64, tag = "5")]
+    pub base: u64,
+    /// Time of the follower's latest report, in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub reported_ms: u64,
+    /// What the follower last reported that it does or waits for.
+    #[prost(string, tag = "7")]
+    pub message: ::prost::alloc::string::String,
+    /// The promotion that has begun on this standby; 0 if none has.
+    #[prost(uint64, tag = "8")]
+    pub attempt: u64,
+    /// When that promotion was decided, in milliseconds since 1970; 0 while it can be aborted.
+    #[prost(uint64, tag = "9")]
+    pub decided_ms: u64,
+    /// Whether it was decided as a failover.
+    #[prost(bool, tag = "10")]
+    pub lost: bool,
+    /// The version above which the promoted standby writes; 0 until it is open.
+    #[prost(uint64, tag = "11")]
+    pub opened: u64,
+    /// Recent fences and attempts that have ended, oldest first.
+    #[prost(uint64, repeated, tag = "12")]
+    pub spent: ::prost::alloc::vec::Vec<u64>,
+    /// Ids of the keyspaces that are closed on the primary, and stay closed after a promotion.
+    #[prost(uint32, repeated, tag = "13")]
+    pub closed: ::prost::alloc::vec::Vec<u32>,
+    /// Ids of the keyspaces that the standby has recently deleted, oldest first.
+    #[prost(uint32, repeated, tag = "14")]
+    pub deleted: ::prost::alloc::vec::Vec<u32>,
+    /// Absent unless the cluster is retired.
+    #[prost(message, optional, tag = "15")]
+    pub retirement: ::core::option::Option<Retirement>,
+}
+/// Why a primary has stopped serving.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Retirement {
+    /// Id of the standby that takes over.
+    #[prost(string, tag = "1")]
+    pub successor: ::prost::alloc::string::String,
+    /// The attempt of the switchover; 0 after a failover.
+    #[prost(uint64, tag = "2")]
+    pub attempt: u64,
+    /// A version above all its writes, which its deltas will reach; 0 until the nodes have confirmed.
+    #[prost(uint64, tag = "3")]
+    pub final_version: u64,
+    /// Whether the controller has seen successor.crb. The cluster then never reopens.
+    #[prost(bool, tag = "4")]
+    pub superseded: bool,
+}
+/// The role of a cluster, and its record.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StandbyState {
+    /// The cluster's id.
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// See ShardMap.hash_seed.
+    #[prost(uint64, tag = "2")]
+    pub hash_seed: u64,
+    /// See ShardMap.epoch.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// Its role.
+    #[prost(enumeration = "ClusterRole", tag = "4")]
+    pub role: i32,
+    /// See ShardMap.standby_of.
+    #[prost(string, tag = "5")]
+    pub standby_of: ::prost::alloc::string::String,
+    /// See ShardMap.continues.
+    #[prost(string, tag = "6")]
+    pub continues: ::prost::alloc::string::String,
+    /// The record. It is always present, and empty in a cluster that was only ever a primary.
+    #[prost(message, optional, tag = "7")]
+    pub record: ::core::option::Option<StandbyRecord>,
+    /// The keyspaces that are not deleted.
+    #[prost(message, repeated, tag = "8")]
+    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+}
+/// See StandbyService.GetStandby.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetStandbyRequest {}
+/// See StandbyService.GetStandby.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetStandbyResponse {
+    /// The current state.
+    #[prost(message, optional, tag = "1")]
+    pub state: ::core::option::Option<StandbyState>,
+}
+/// See StandbyService.ChangeStandby.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeStandbyRequest {
+    /// The follower's fence: random, above 1, and the same on every retry. `abort`, `retire` and
+    /// `reopen` ignore it.
+    #[prost(uint64, tag = "1")]
+    pub fence: u64,
+    #[prost(oneof = "change_standby_request::Step", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    pub step: ::core::option::Option<change_standby_request::Step>,
+}
+/// Nested message and enum types in `ChangeStandbyRequest`.
+pub mod change_standby_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        /// On a standby.
+        #[prost(message, tag = "2")]
+        Follow(super::FollowStep),
+        /// On a standby.
+        #[prost(message, tag = "3")]
+        Mirror(super::MirrorStep),
+        /// On a standby.
+        #[prost(message, tag = "4")]
+        Progress(super::ProgressStep),
+        /// On a standby.
+        #[prost(message, tag = "5")]
+        Decide(super::DecideStep),
+        /// On a standby.
+        #[prost(message, tag = "6")]
+        Erasures(super::ErasuresStep),
+        /// On a standby.
+        #[prost(message, tag = "7")]
+        Open(super::OpenStep),
+        /// On a standby: ends this attempt for good, and shuts out its fence. Fails once a promotion is
+        /// decided.
+        #[prost(uint64, tag = "8")]
+        Abort(u64),
+        /// On a primary.
+        #[prost(message, tag = "9")]
+        Retire(super::RetireStep),
+        /// On a primary: serves again if this attempt retired it. A `retire` that is still under way
+        /// then fails.
+        #[prost(uint64, tag = "10")]
+        Reopen(u64),
+    }
+}
+/// See StandbyService.ChangeStandby.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeStandbyResponse {
+    /// The state after the step.
+    #[prost(message, optional, tag = "1")]
+    pub state: ::core::option::Option<StandbyState>,
+}
+/// Gives all keyspaces the fence. Returns once no earlier follower can write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowStep {
+    /// The backup's URL, for display.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// Id of the cluster that wrote the backup. It must be the standby's primary.
+    #[prost(string, tag = "2")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// That cluster's hash seed.
+    #[prost(uint64, tag = "3")]
+    pub hash_seed: u64,
+    /// 0 to follow. A random number begins a promotion. Until that ends, only the same number passes.
+    #[prost(uint64, tag = "4")]
+    pub attempt: u64,
+}
+/// Creates, changes and deletes keyspaces to match the primary's. Returns once the nodes know them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MirrorStep {
+    /// All keyspaces of the backup, with the primary's ids and settings.
+    #[prost(message, repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// Names of keyspaces that the backup leaves out for now. They stay, whereas other missing ones
+    /// are deleted, and their ids cannot return. Leave it empty before `open`.
+    #[prost(string, repeated, tag = "2")]
+    pub without: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Records the follower's position.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProgressStep {
+    /// See StandbyRecord.position. At most 4 KiB; empty keeps the recorded one.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub position: ::prost::bytes::Bytes,
+    /// See StandbyRecord.applied. A lower one than recorded changes nothing.
+    #[prost(uint64, tag = "2")]
+    pub applied: u64,
+    /// See StandbyRecord.base. A lower one than recorded changes nothing.
+    #[prost(uint64, tag = "3")]
+    pub base: u64,
+    /// See StandbyRecord.message. At most 1 KiB.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+}
+/// Makes the attempt final. The first decision stays.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DecideStep {
+    /// The primary's Retirement.final_version, which `applied` must have reached. Unused with `lost`.
+    #[prost(uint64, tag = "1")]
+    pub final_version: u64,
+    /// Whether the primary is lost, so that watches must start again.
+    #[prost(bool, tag = "2")]
+    pub lost: bool,
+}
+/// Records the primary's erasures.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ErasuresStep {
+    /// At most 1,000, with the primary's keyspace ids.
+    #[prost(message, repeated, tag = "1")]
+    pub erasures: ::prost::alloc::vec::Vec<Erasure>,
+}
+/// Makes a decided standby the primary, with the state at `applied`. Every shard needs a quorum.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenStep {
+    /// The primary's access policy, which replaces the standby's. If absent, the standby's stays.
+    #[prost(message, optional, tag = "1")]
+    pub policy: ::core::option::Option<Policy>,
+}
+/// Stops serving. Every node must respond. Returns once Retirement.final_version is recorded.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetireStep {
+    /// The attempt that the standby has recorded.
+    #[prost(uint64, tag = "1")]
+    pub attempt: u64,
+    /// The standby's cluster id.
+    #[prost(string, tag = "2")]
+    pub successor: ::prost::alloc::string::String,
+    /// The primary's epoch. With another one the step fails, unless this attempt has retired it.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+/// Generated client implementations.
+pub mod standby_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Records how far a standby has come, and changes the roles of clusters. The caller reads the
+    /// bucket and imports the data. Any node answers, whatever its cluster's role. Every step may be
+    /// repeated, and fails with CONFLICT if it does not fit the record.
+    ///
+    /// To follow, on a cluster that AdminService.Init has made a standby:
+    ///
+    /// 1. `follow` with a new fence. Continue from the record's position.
+    /// 1. `mirror` before the first import, and whenever the backup's keyspaces differ.
+    /// 1. Import into NAME@FENCE, and report `progress`. Repeat from 2.
+    ///
+    /// To switch over:
+    ///
+    /// 1. Standby: `follow` with a new fence and an attempt: the record's, or else a new one. Catch up.
+    /// 1. Primary: GetStandby, then `retire` with its epoch. Its record's final_version is F.
+    /// 1. Standby: import until `applied` is at least F, then `decide` with F.
+    /// 1. Put successor.crb into the series.
+    /// 1. Standby: `erasures`, then `open`.
+    ///
+    /// To fail over:
+    ///
+    /// 1. Refuse if successor.crb names another standby.
+    /// 1. Standby: `follow` with a new fence and an attempt, then `decide` with `lost`.
+    /// 1. Put successor.crb. A primary that still runs sees it within 2 s, and puts a last delta.
+    /// 1. Standby: after 10 s, import all deltas. Then `erasures` and `open`.
+    ///
+    /// To abort:
+    ///
+    /// 1. Primary: GetStandby. If it is retired, its successor must be this standby.
+    /// 1. Standby: `abort` with its own attempt, and with the retired primary's if that differs.
+    /// 1. Primary: `reopen` with the same attempts. Skip 2 only if the standby is lost.
+    #[derive(Debug, Clone)]
+    pub struct StandbyServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl StandbyServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> StandbyServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StandbyServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StandbyServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the cluster's role and record. Needs MONITOR.
+        pub async fn get_standby(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStandbyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.StandbyService/GetStandby",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.StandbyService", "GetStandby"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Performs one step. Needs ADMIN and active version 4.
+        pub async fn change_standby(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeStandbyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.StandbyService/ChangeStandby",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.StandbyService", "ChangeStandby"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod standby_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StandbyServiceServer.
+    #[async_trait]
+    pub trait StandbyService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the cluster's role and record. Needs MONITOR.
+        async fn get_standby(
+            &self,
+            request: tonic::Request<super::GetStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStandbyResponse>,
+            tonic::Status,
+        >;
+        /// Performs one step. Needs ADMIN and active version 4.
+        async fn change_standby(
+            &self,
+            request: tonic::Request<super::ChangeStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeStandbyResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Records how far a standby has come, and changes the roles of clusters. The caller reads the
+    /// bucket and imports the data. Any node answers, whatever its cluster's role. Every step may be
+    /// repeated, and fails with CONFLICT if it does not fit the record.
+    ///
+    /// To follow, on a cluster that AdminService.Init has made a standby:
+    ///
+    /// 1. `follow` with a new fence. Continue from the record's position.
+    /// 1. `mirror` before the first import, and whenever the backup's keyspaces differ.
+    /// 1. Import into NAME@FENCE, and report `progress`. Repeat from 2.
+    ///
+    /// To switch over:
+    ///
+    /// 1. Standby: `follow` with a new fence and an attempt: the record's, or else a new one. Catch up.
+    /// 1. Primary: GetStandby, then `retire` with its epoch. Its record's final_version is F.
+    /// 1. Standby: import until `applied` is at least F, then `decide` with F.
+    /// 1. Put successor.crb into the series.
+    /// 1. Standby: `erasures`, then `open`.
+    ///
+    /// To fail over:
+    ///
+    /// 1. Refuse if successor.crb names another standby.
+    /// 1. Standby: `follow` with a new fence and an attempt, then `decide` with `lost`.
+    /// 1. Put successor.crb. A primary that still runs sees it within 2 s, and puts a last delta.
+    /// 1. Standby: after 10 s, import all deltas. Then `erasures` and `open`.
+    ///
+    /// To abort:
+    ///
+    /// 1. Primary: GetStandby. If it is retired, its successor must be this standby.
+    /// 1. Standby: `abort` with its own attempt, and with the retired primary's if that differs.
+    /// 1. Primary: `reopen` with the same attempts. Skip 2 only if the standby is lost.
+    #[derive(Debug)]
+    pub struct StandbyServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StandbyServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StandbyServiceServer<T>
+    where
+        T: StandbyService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.StandbyService/GetStandby" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetStandbySvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::GetStandbyRequest>
+                    for GetStandbySvc<T> {
+                        type Response = super::GetStandbyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetStandbyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::get_standby(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetStandbySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.StandbyService/ChangeStandby" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeStandbySvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::ChangeStandbyRequest>
+                    for ChangeStandbySvc<T> {
+                        type Response = super::ChangeStandbyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeStandbyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::change_standby(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeStandbySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for StandbyServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.StandbyService";
+    impl<T> tonic::server::NamedService for StandbyServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// One problem of one node or of the cluster.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Finding {
@@ -9778,6 +10910,9 @@ pub struct SurveyedReplica {
     /// Whether it takes part in an unfinished split or merge. RECOVERY_PHASE_CHECK then refuses.
     #[prost(bool, tag = "8")]
     pub reshaping: bool,
+    /// Its group clock. It has applied every committed write up to this version.
+    #[prost(uint64, tag = "9")]
+    pub clock: u64,
 }
 /// What a recovery does. The nodes derive the new shard and replica ids from it, so all of them must
 /// get the same plan.
@@ -9802,6 +10937,9 @@ pub struct RecoveryPlan {
     /// One for each shard of the map that has no majority, the meta group included.
     #[prost(message, repeated, tag = "6")]
     pub survivors: ::prost::alloc::vec::Vec<Survivor>,
+    /// The lowest surveyed clock of the data shards' survivors. See Losses.kept_upto.
+    #[prost(uint64, tag = "7")]
+    pub kept_upto: u64,
 }
 /// The replica from which a group is rebuilt: that with the highest last_term, then last_index. A
 /// data shard gets a new id; the meta group keeps 0.
