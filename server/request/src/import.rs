@@ -194,19 +194,23 @@ pub(super) async fn serve(
 }
 
 impl Router {
-    /// Ends the imports of the shards that this node leads, once the standby is promoted. Until
-    /// then they keep all history.
-    pub(crate) async fn end_imports(&self) {
-        // No cluster becomes a standby after its start, so an old map only delays this.
+    /// Returns the shards that this node leads, unless the cluster is a standby.
+    pub(crate) fn groups_past_imports(&self) -> Vec<Arc<Group>> {
+        // No cluster becomes a standby after its start, so an old map only delays the end.
         if self.parts.map.current().is_none_or(|map| map.role() == v1::ClusterRole::Standby) {
-            return;
+            return Vec::new();
         }
-        let (groups, mut ends) = (self.parts.host.groups(), Vec::new());
-        for group in &groups {
-            if group.leads() {
-                ends.push(timeout(END_TIMEOUT, group.end_imports()));
-            }
-        }
-        join_all(ends).await;
+        let mut groups = self.parts.host.groups();
+        groups.retain(|group| group.leads());
+        groups
     }
+}
+
+/// Ends the imports of a promoted standby's shards. Until then they keep all history.
+pub(crate) async fn end_imports(groups: &[Arc<Group>]) {
+    let mut ends = Vec::new();
+    for group in groups {
+        ends.push(timeout(END_TIMEOUT, group.end_imports()));
+    }
+    join_all(ends).await;
 }
