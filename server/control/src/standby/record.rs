@@ -55,6 +55,20 @@ impl Records {
         Ok((records.map, record))
     }
 
+    /// Refuses a retired cluster. Otherwise returns an operation that keeps a write from landing
+    /// after a retirement, where it could miss the last delta.
+    pub(crate) async fn unless_retired(&self) -> Result<Operation, RecordsError> {
+        let records = self.load().await?;
+        if records.map.role() == v1::ClusterRole::Retired {
+            return Err(RecordsError::Refused(format!(
+                "cluster {} is retired, so its successor would miss this change: make it on the \
+                 primary, or see coracle standby status",
+                records.map.cluster_id
+            )));
+        }
+        Ok(map_is_at(records.version))
+    }
+
     /// Edits the records and the standby record, and writes what differs. `edit` runs again after a
     /// conflict. Returns the resulting map and record.
     pub(super) async fn change_standby(
@@ -65,13 +79,11 @@ impl Records {
             let (before, stored, condition) = self.read_as_leader(read_with_standby).await?;
             let (mut records, mut record) = (before.clone(), stored.clone());
             edit(&mut records, &mut record)?;
-            let is_current = Condition::IfVersion(before.version);
             let mut writes = if records.map != before.map {
                 records.begin_epoch()?;
-                puts(&records, is_current)
+                puts(&records, Condition::IfVersion(before.version))
             } else if record != stored {
-                let key = Bytes::from_static(MAP);
-                vec![Operation { key, condition: Some(is_current), change: Change::Check }]
+                vec![map_is_at(before.version)]
             } else {
                 return Ok((records.map, record));
             };
@@ -83,6 +95,11 @@ impl Records {
         let why = "too many concurrent updates of the standby".to_owned();
         Err(RecordsError::Unavailable(why).into())
     }
+}
+
+fn map_is_at(version: u64) -> Operation {
+    let condition = Some(Condition::IfVersion(version));
+    Operation { key: Bytes::from_static(MAP), condition, change: Change::Check }
 }
 
 /// Reads the records, the standby record, and the condition that this is still the latest.
