@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use coracle_client::net::{Connecting, Net};
+use coracle_client::subscription::{Message, NewSubscription};
 use coracle_client::testing::{Act, FakeCluster, Refusal};
 use coracle_client::{Client, Consistency, ErrorKind, Event, Outcome};
 use futures_util::TryStreamExt;
@@ -214,6 +215,28 @@ async fn a_watch_goes_on_after_a_switchover() {
             Event::Change(change) => break assert_eq!(change.version, written.version),
             Event::Resolved(version) => assert!(version < written.version, "it missed the put"),
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_goes_on_from_the_stored_cursors_after_a_failover() {
+    let (clusters, kv) = Clusters::start().await;
+    let other = clusters.new.client().await;
+    let mailer = kv.subscribe("mailer");
+    for subscription in [&mailer, &other.subscribe("mailer")] {
+        subscription.create(NewSubscription::new("default")).await.expect("a subscription");
+    }
+    let second = Duration::from_secs(1);
+    tokio::time::sleep(second).await;
+    let written = other.put("f", "new").await.expect("a put");
+    let mut member = mailer.stream();
+    // The member passes that version in the old cluster.
+    assert!(tokio::time::timeout(15 * second, member.try_next()).await.is_err(), "no change");
+    clusters.replace(3);
+    let next = tokio::time::timeout(60 * second, member.try_next()).await.expect("a message");
+    match next.expect("the member goes on").expect("no end") {
+        Message::Change(delivery) => assert_eq!(delivery.change().version, written.version),
+        gap => panic!("{gap:?}"),
     }
 }
 

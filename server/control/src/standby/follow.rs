@@ -26,13 +26,26 @@ pub(super) fn check_standby(map: &v1::ShardMap) -> Result<(), Fault> {
     )))
 }
 
+/// Also refuses a standby whose shards were recovered. Its position would claim the imports that
+/// they have lost, so a switchover would lose acknowledged writes.
+fn check_intact_standby(map: &v1::ShardMap) -> Result<(), Fault> {
+    check_standby(map)?;
+    if map.losses.as_ref().is_none_or(|it| it.lost_before == 0) {
+        return Ok(());
+    }
+    Err(conflict(
+        "the standby may have lost imported writes in a recovery: wipe its nodes and run coracle \
+         init --standby-of URL, or if the primary is lost, restore the backup",
+    ))
+}
+
 /// Refuses all but the latest follower of a standby.
 pub(super) fn check_follower(
     map: &v1::ShardMap,
     record: &StandbyRecord,
     fence: u64,
 ) -> Result<(), Fault> {
-    check_standby(map)?;
+    check_intact_standby(map)?;
     if fence != 0 && fence == record.fence { Ok(()) } else { Err(taken_over()) }
 }
 
@@ -50,7 +63,7 @@ pub(super) fn follow(
     fence: u64,
     step: &v1::FollowStep,
 ) -> Result<(), Fault> {
-    check_standby(map)?;
+    check_intact_standby(map)?;
     if fence <= FIRST_FENCE {
         return Err(Fault::invalid("fence", "the fence must be random and above 1"));
     }
@@ -154,8 +167,10 @@ pub(super) fn progress(
     if step.position.len() > limits::RESTORE_POSITION_BYTES_MAX {
         return Err(Fault::invalid("position", "the position can have at most 4 KiB"));
     }
-    // A report that timed out may arrive after later ones.
-    if !step.position.is_empty() && step.applied >= record.applied {
+    // A report that timed out may arrive after later ones. Followers begin each position with a
+    // rising serial number, so a later one has greater bytes.
+    let is_latest = (step.applied, &step.position) >= (record.applied, &record.position);
+    if !step.position.is_empty() && is_latest {
         record.position = step.position.clone();
     }
     record.applied = record.applied.max(step.applied);

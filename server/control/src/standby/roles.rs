@@ -90,8 +90,7 @@ pub(super) fn open(
     // bound ahead of its write's version.
     let retries_from_ms = HybridTime(record.applied).ms() + CLOCK_BOUND_MS + 1;
     for keyspace in map.keyspaces.iter_mut().filter(|it| is_live(it)) {
-        let may_lack_writes = record.lost || keyspace.change_log_off;
-        let readable_from = if may_lack_writes { version } else { record.base };
+        let readable_from = if keyspace.change_log_off { version } else { record.base };
         keyspace.readable_from = keyspace.readable_from.max(readable_from);
         keyspace.retries_from_ms = keyspace.retries_from_ms.max(retries_from_ms);
         keyspace.fence = if record.closed.contains(&keyspace.id) { record.attempt } else { 0 };
@@ -101,6 +100,9 @@ pub(super) fn open(
     if record.lost {
         // Otherwise clients would let their watches go on.
         map.standby_of.clear();
+        // Subscriptions go on, because their stored cursors are at most `applied`.
+        let losses = map.losses.get_or_insert_default();
+        (losses.kept_upto, losses.lost_before) = (record.applied, version);
     }
     map.set_role(ClusterRole::Primary);
     // Cursors and erasures may name keyspaces of the primary that the standby never had.

@@ -144,30 +144,44 @@ fn a_switchover_opens_only_after_the_last_write_and_keeps_cursors() {
     let map = &world.all.map;
     assert_eq!((map.role(), map.continues.as_str()), (ClusterRole::Primary, "east"));
     assert_eq!(map.standby_of, "east", "clients see that no write was lost");
+    assert_eq!(map.losses, None);
     let shown = map.keyspaces.iter().map(|it| (it.fence, it.readable_from, it.retries_from_ms));
     assert_eq!(shown.collect::<Vec<_>>(), [(0, at(1_000), 5_501), (ATTEMPT, at(1_000), 5_501)]);
     assert_refused(world.follow(11, ATTEMPT), "is no standby");
 }
 
 #[test]
-fn a_failover_opens_above_its_decision_and_refuses_older_versions() {
+fn a_failover_opens_above_its_decision_and_lets_only_cursors_pass() {
     let mut world = World::promoting();
     world.decide(0, true).unwrap();
     assert_refused(world.open(8_999), "has gone on");
     world.open(9_000).unwrap();
-    assert_eq!(world.all.map.keyspaces[0].readable_from, at(9_000));
+    assert_eq!(world.all.map.keyspaces[0].readable_from, at(1_000));
+    let losses = v1::Losses { nodes: Vec::new(), kept_upto: at(5_000), lost_before: at(9_000) };
+    assert_eq!(world.all.map.losses, Some(losses));
     assert_eq!((world.all.map.continues.as_str(), world.all.map.standby_of.as_str()), ("east", ""));
 }
 
 #[test]
 fn a_late_report_does_not_set_the_position_back() {
     let mut record = World::promoting().record;
-    for (position, ms) in [("new", 7_000), ("late", 6_000)] {
+    for (position, ms) in [("2", 7_000), ("3", 7_000), ("2", 7_000), ("1", 6_000)] {
         let (position, applied) = (position.into(), at(ms));
         let step = v1::ProgressStep { position, applied, ..Default::default() };
         follow::progress(&mut record, &step, 8_000).unwrap();
     }
-    assert_eq!(&record.position[..], b"new");
+    assert_eq!(&record.position[..], b"3");
+}
+
+#[test]
+fn a_recovered_standby_only_aborts() {
+    let mut world = World::promoting();
+    world.all.map.losses = Some(v1::Losses { nodes: vec![2], ..Default::default() });
+    world.follow(FENCE, ATTEMPT).expect("no shard has lost writes");
+    world.all.map.losses = Some(v1::Losses { lost_before: at(6_000), ..Default::default() });
+    assert_refused(world.follow(11, ATTEMPT), "in a recovery");
+    assert_refused(world.open(9_000), "in a recovery");
+    roles::abort(&world.all.map, &mut world.record, ATTEMPT).unwrap();
 }
 
 #[test]

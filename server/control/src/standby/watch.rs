@@ -56,6 +56,7 @@ impl Controller {
                 sleep(INTERVAL).await;
                 self.report_standby().await;
                 let result = self.look_for_successor().await;
+                self.rounds.record("check whether a standby has taken over", &result);
                 if let (Err(fault), false) = (&result, has_failed) {
                     tracing::warn!(%fault, "cannot check whether a standby has taken over");
                 }
