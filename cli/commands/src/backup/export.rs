@@ -73,6 +73,7 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let moment = Moment::of(&backup, &name, base).select(&args.source).await;
     let moment = moment.map_err(|error| failure("read the deltas", &error))?;
     moment.check(&args.source, output)?;
+    moment.warn_if_superseded(&backup, output).await;
     moment.check_not_deleted(&args.keyspace).await?;
     let keyspace = find_keyspace(moment.manifest(), &args.keyspace)?;
     let erasures = moment.erasures(&backup).await;

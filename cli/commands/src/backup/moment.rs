@@ -6,6 +6,7 @@ use coracle_backup::base::Base;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Chain, DeltaName, Series, State};
 use coracle_backup::manifest::Manifest;
+use coracle_backup::successor::Successor;
 use coracle_proto::utc::rfc3339;
 use coracle_proto::v1;
 use prost::Message;
@@ -183,6 +184,20 @@ impl Moment {
                 };
                 Err(Failure::new(Exit::Precondition, what).next(next))
             }
+        }
+    }
+
+    /// Warns if a standby has taken over from the moment's cluster. The marker does not say at which
+    /// version, and one that cannot be read must not prevent a restore.
+    pub(crate) async fn warn_if_superseded(&self, backup: &Location, output: &Output) {
+        let marker = Successor::read(&*backup.bucket, self.series.folder(), &backup.keys).await;
+        if let Ok(Some(Successor { cluster_id })) = marker {
+            output.note(&printable(&format!(
+                "warning: cluster {cluster_id} has taken over from the cluster that wrote this \
+                 moment, and its own backup has the later writes. After a failover, this backup \
+                 may end with writes that were lost; to leave them out, pass --at with the version \
+                 that coracle standby status shows there"
+            )));
         }
     }
 

@@ -253,6 +253,7 @@ async fn choose(backup: &Location, options: &Options, output: &Output) -> Result
     let moment = fetch(|| base.select(&options.source)).await;
     let moment = moment.map_err(|error| source::failure("read the deltas", &error))?;
     moment.check(&options.source, output)?;
+    moment.warn_if_superseded(backup, output).await;
     if moment.is_base() {
         check_has_records(&moment, options, &backup.bases)?;
     } else if let Some(name) = &options.keyspace {

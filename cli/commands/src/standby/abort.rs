@@ -45,6 +45,9 @@ pub(super) async fn run(args: &AbortArgs, global: &Global, output: &Output) -> R
         ends_promotion: states.0.is_some_and(|it| record_of(it).attempt != 0),
         reopens_primary: states.1.is_some_and(|it| it.role() == ClusterRole::Retired),
     };
+    if primary.is_none() {
+        output.note("if the primary has retired, reopen it: coracle standby abort --from PRIMARY");
+    }
     if args.dry_run || attempts.is_empty() {
         return output.item("StandbyAbort", &view, || view.text());
     }
@@ -65,9 +68,6 @@ pub(super) async fn run(args: &AbortArgs, global: &Global, output: &Output) -> R
         for attempt in own.into_iter().chain(others) {
             change(client, "reopen the primary", 0, Step::Reopen(attempt)).await?;
         }
-    }
-    if primary.is_none() {
-        output.note("if the primary has retired, reopen it: coracle standby abort --from PRIMARY");
     }
     view.state = "aborted";
     output.item("StandbyAbort", &view, || view.text())

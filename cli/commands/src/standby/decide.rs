@@ -16,6 +16,10 @@ use crate::quote::printable;
 /// The beginning of a follower's message while damage or a gap stops it.
 pub(super) const STOPPED: &str = "stopped: ";
 
+/// How far a base may be beyond the last delta before it is imported. A base that is only a little
+/// ahead is not worth that, because the deltas soon pass it.
+pub(super) const LEAD_MAX_MS: u64 = 300_000;
+
 /// Where a follower continues. The standby stores it as JSON.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -84,6 +88,12 @@ impl Position {
         (self.importing, self.reach) = (Some(importing), version);
         importing
     }
+}
+
+/// Returns whether a base is far beyond the deltas, which `end` at this version. They have then
+/// stalled, or the backup is not continuous.
+pub(super) fn is_outrun(end: u64, bases: &[BaseName]) -> bool {
+    bases.iter().any(|it| it.complete && version_ms(it.version) > version_ms(end) + LEAD_MAX_MS)
 }
 
 /// Formats the time of a version.

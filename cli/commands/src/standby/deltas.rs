@@ -7,6 +7,7 @@ use coracle_backup::delta::{Change, Changes, DeltaName};
 use coracle_proto::v1;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use crate::admin::progress::now_ms;
 use crate::backup::erasures::version_ms;
 use crate::quote::printable;
 
@@ -48,8 +49,23 @@ impl Follower<'_> {
             None if self.origin.newest_series().await? > self.position.series => {
                 Err(Stop::gap("the primary has begun its backup anew"))
             }
-            None => Ok(()),
+            None => self.check_not_outrun().await,
         }
+    }
+
+    /// Fails if the deltas have ended long before a base. It reads nothing while they are recent.
+    async fn check_not_outrun(&self) -> Result<(), Stop> {
+        let applied = self.position.applied;
+        if now_ms() <= version_ms(applied) + decide::LEAD_MAX_MS {
+            return Ok(());
+        }
+        // More deltas may have come during a long import.
+        let series = self.origin.series(&self.position.series);
+        let has_more = fetch(|| series.newest()).await?.is_some_and(|it| it.to > applied);
+        if has_more || !decide::is_outrun(applied, &self.origin.bases().await?) {
+            return Ok(());
+        }
+        Err(Stop::gap(format!("the backup has no deltas after {}", time_of(applied))))
     }
 
     /// Imports the next delta of `changes`, which is `name`.

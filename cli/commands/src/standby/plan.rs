@@ -50,11 +50,15 @@ impl Plan {
             let series = origin.series(&position.series);
             chain = Some(fetch(|| series.chain(position.applied, u64::MAX)).await?);
         }
-        let is_enough = chain.as_ref().is_some_and(|it| it.hole.is_none())
+        let is_enough = chain
+            .as_ref()
+            .is_some_and(|it| it.hole.is_none() && !decide::is_outrun(it.end, &bases))
             && obstacle.is_none()
             && newest_series == position.series;
         let base = position.next_base(&bases, false).filter(|_| !is_enough);
         if let Some(base) = base {
+            // A new base leads past it. If the plan named it, a failover would accept any other.
+            obstacle = obstacle.filter(|_| position.importing.is_some());
             let series = origin.series(&base.series);
             chain = Some(fetch(|| series.chain(base.version, u64::MAX)).await?);
         }

@@ -240,6 +240,7 @@ impl Promotion<'_> {
         match self.follower.catch_up(self.output).await {
             Err(Stop::Blocked(failure)) if may_stop && self.follower.position.is_whole() => {
                 self.note(&format!("warning: later writes are lost: {}", failure.what));
+                self.note("warning: so are later erasures and revocations; repeat them");
             }
             Err(Stop::Blocked(failure)) if self.args.lost && self.follower.position.is_whole() => {
                 let next = "repair the bucket; or run this command again, to lose all later writes";

@@ -59,6 +59,14 @@ fn the_next_base_covers_every_write_and_an_unfinished_one_goes_on() {
 }
 
 #[test]
+fn only_a_complete_base_far_beyond_the_deltas_replaces_them() {
+    let minute = |n: u64| (n * 60_000) << 16;
+    let bases = [base(minute(1), true), base(minute(20), true), base(minute(40), false)];
+    assert!(decide::is_outrun(minute(1), &bases));
+    assert!(!decide::is_outrun(minute(19), &bases));
+}
+
+#[test]
 fn a_recorded_position_stays_readable() {
     let json = r#"{"series":"s","base":1,"applied":3,"delta":[2,3],"reach":3,"later":0}"#;
     let record = v1::StandbyRecord { position: json.into(), ..Default::default() };

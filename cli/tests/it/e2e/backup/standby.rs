@@ -1,14 +1,20 @@
-//! Fills a standby from a folder, and switches over to it while a client stays connected.
+//! Fills a standby from a folder, and switches over to it while a client stays connected. On the
+//! way, a switchover is aborted and a delta is damaged.
 
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Output;
 use std::time::Duration;
 
 use coracle_cli_commands::demo::cluster::LocalCluster;
 use coracle_client::{Client, Entry, Event};
+use coracle_proto::v1::RetireStep;
+use coracle_proto::v1::change_standby_request::Step;
 use futures_util::StreamExt;
 use serde_json::Value;
 
 use super::records::Records;
-use super::site::{Encryption, Site, TIMEOUT};
+use super::site::{self, Encryption, Site, TIMEOUT};
 use crate::e2e::tools::succeeded;
 use crate::e2e::{plan, run};
 
@@ -23,10 +29,7 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     standby.process(0).start().unwrap();
     let (east, west) = (site.bench.endpoints(), standby.nodes()[0].address());
     let (url, both) = (&site.url, format!("{west},{east}"));
-    let on = async |endpoints: &str, command: &str| {
-        let line = format!("{command} --endpoints {endpoints}");
-        run(site.dir.path(), &line.split(' ').collect::<Vec<_>>(), b"").await
-    };
+    let on = async |endpoints: &str, command: &str| run_on(&site, endpoints, command).await;
 
     let builder = Client::builder().seeds([west.clone(), east.clone()]);
     let client = builder.operation_timeout(TIMEOUT).connect().await.unwrap();
@@ -39,6 +42,11 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     succeeded("follow", on(&west, &format!("standby follow {url} --once")).await);
     assert!(!on(&west, "put early 1 --timeout 1s").await.status.success());
 
+    let id = made["clusterId"].as_str().unwrap();
+    abort_a_switchover(&site, &west, id).await;
+    stop_at_a_damaged_delta(&site, &west, client.put("damaged", "1").await.unwrap().version.0)
+        .await;
+
     succeeded("put through both clusters", on(&both, "put listed 1").await);
     client.put("in a delta", "2").ttl(HOUR).await.unwrap();
     client.delete("deleted").await.unwrap();
@@ -47,7 +55,7 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     watch.next().await.unwrap().unwrap();
     let (before, users) = (entries(&client).await, site.live("users").await);
 
-    let (id, to) = (made["clusterId"].as_str().unwrap(), format!("{}/west", site.bucket));
+    let to = format!("{}/west", site.bucket);
     let promote = format!("standby promote {url} --from {east} --to {to} --yes-i-mean {id}");
     succeeded("promote", on(&west, &promote).await);
     assert_eq!(entries(&client).await, before);
@@ -55,6 +63,8 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     let exported = succeeded("export", on(&both, "export -k users").await);
     Records::parse(&exported).assert_equals(&users);
     assert!(!on(&east, "put late 1 --timeout 1s").await.status.success());
+    let (_, warned) = site.expect(&format!("backup export {url} -k users"), 0).await;
+    assert!(warned.contains(&format!("cluster {id} has taken over")), "{warned}");
 
     let written = client.put("after", "3").await.unwrap();
     assert!(written.version > lock.token());
@@ -72,9 +82,75 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     site.bench.stop().await;
 }
 
+async fn run_on(site: &Site, endpoints: &str, command: &str) -> Output {
+    let line = format!("{command} --endpoints {endpoints}");
+    run(site.dir.path(), &line.split(' ').collect::<Vec<_>>(), b"").await
+}
+
+/// Retires the primary as a `promote` that then died would, and reopens it.
+async fn abort_a_switchover(site: &Site, west: &str, successor: &str) {
+    let east = site.bench.endpoints();
+    let builder = Client::builder().seeds([east.clone()]).any_role();
+    let client = builder.operation_timeout(TIMEOUT).connect().await.unwrap();
+    let admin = client.admin();
+    let epoch = admin.standby().await.unwrap().epoch;
+    let retire = RetireStep { attempt: 7, successor: successor.to_owned(), epoch };
+    admin.change_standby(0, Step::Retire(retire)).await.unwrap();
+    for (flag, state, role) in [
+        (" --dry-run", "planned", "retired"),
+        ("", "aborted", "primary"),
+        ("", "notNeeded", "primary"),
+    ] {
+        let abort = format!("standby abort --from {east} -o json{flag}");
+        let out = succeeded("abort", run_on(site, west, &abort).await);
+        assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["state"], state, "{out}");
+        assert_eq!(site.json("standby status").await["role"], role, "{state}");
+    }
+    client.close().await;
+}
+
+/// Damages the delta that reaches `version`, and repairs it once the follower has stopped there.
+async fn stop_at_a_damaged_delta(site: &Site, west: &str, version: u64) {
+    let appearing = async {
+        loop {
+            let found = deltas(Path::new(&site.url)).into_iter().filter(|it| it.0 >= version).min();
+            if let Some(delta) = found {
+                return delta;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let (end, path) = tokio::time::timeout(TIMEOUT, appearing).await.expect("a delta");
+    let intact = fs::read(&path).unwrap();
+    fs::write(&path, &intact[..intact.len() - 1]).unwrap();
+    let followed = run_on(site, west, &format!("standby follow {} --once", site.url)).await;
+    assert_eq!(followed.status.code(), Some(4), "{followed:?}");
+    let out = succeeded("status", run_on(site, west, "standby status -o json").await);
+    let status: Value = serde_json::from_str(&out).unwrap();
+    assert!(status["message"].as_str().unwrap().starts_with("stopped: "), "{out}");
+    assert!(status["applied"].as_str().unwrap().parse::<u64>().unwrap() < end, "{out}");
+    fs::write(&path, intact).unwrap();
+}
+
+/// Lists the deltas below a folder, each with its last version.
+fn deltas(folder: &Path) -> Vec<(u64, PathBuf)> {
+    let end = |path: &Path| -> Option<u64> {
+        let (to, from) = path.file_name()?.to_str()?.strip_suffix(".crb")?.split_once('-')?;
+        from.parse::<u64>().and(to.parse::<u64>()).ok()
+    };
+    let mut found = Vec::new();
+    for path in site::entries(folder) {
+        match end(&path) {
+            Some(to) => found.push((to, path)),
+            None => found.extend(deltas(&path)),
+        }
+    }
+    found
+}
+
 async fn entries(client: &Client) -> Vec<Option<Entry>> {
     let mut entries = Vec::new();
-    for key in ["in the base", "in a delta", "deleted", "listed", "early", "lock"] {
+    for key in ["in the base", "in a delta", "deleted", "listed", "early", "lock", "damaged"] {
         entries.push(client.get(key).await.unwrap());
     }
     entries
