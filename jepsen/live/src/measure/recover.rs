@@ -1,6 +1,7 @@
 //! Loses two nodes under load, of three and of five, and checks what `coracle recover` keeps.
 
 mod ledger;
+mod readers;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use super::testbed::{Testbed, in_directory, until};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::Setup;
 use ledger::{Held, Load};
+use readers::Readers;
 
 /// Enough shards that, of five nodes, two hold the majority of some but not of all.
 const SHARDS: u32 = 6;
@@ -70,6 +72,7 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
     let client = testbed.new_client()?;
     moves::disable_balancer(&client).await?;
     let loss = Loss::choose(testbed, moves::settle(&client).await?).await?;
+    let readers = Readers::start(testbed, &client).await?;
     let before = client.snapshot().await.map_err(|error| format!("snapshot: {error}"))?.version();
     let load = Load::start(&client);
     wait_for_puts(&client, &load).await?;
@@ -91,7 +94,7 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
     testbed.say(&format!("{} keys; {} acknowledged puts lost", found.len(), ledger.lost(&found)));
     let claim = "every write that a survivor held remains, and none was applied twice";
     testbed.check(claim, &ledger.judge(&held, &found));
-    Ok(())
+    readers.check(testbed, &client).await
 }
 
 impl Loss {
