@@ -24,6 +24,13 @@ pub(super) fn choose(
     check_lost(survey, lost)?;
     let policies = reports().filter_map(|report| report.policy.as_ref());
     let survivors = survivors(survey)?;
+    // Its recorded position would still claim the lost imports, and a promotion would trust that.
+    if !survivors.is_empty() && survey.map.role() == v1::ClusterRole::Standby {
+        return Err(refusal("this cluster is a standby, which could lack keys unnoticed").next(
+            "wipe it and set it up again: see docs/standby.md; if the primary is lost too, restore \
+             the backup into a new cluster: see docs/disaster.md",
+        ));
+    }
     let clock_of = |survivor: &v1::Survivor| {
         let mut replicas = reports().flat_map(|report| &report.replicas);
         let found =

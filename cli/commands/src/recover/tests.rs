@@ -80,6 +80,15 @@ fn the_highest_term_wins_and_then_the_highest_index() {
 }
 
 #[test]
+fn a_standby_is_not_recovered() {
+    let mut reports = reports();
+    for report in &mut reports {
+        report.map = Some(v1::ShardMap { role: v1::ClusterRole::Standby.into(), ..map() });
+    }
+    assert_refused(reports, "this cluster is a standby");
+}
+
+#[test]
 fn only_the_newest_replica_knows_whether_a_majority_remains() {
     let reports = vec![
         report(1, &[(0, 1, 9, true), (1, 1, 8, false), (2, 1, 8, true)]),
