@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::entity::successor;
 use coracle_proto::feed_keys::QUEUES;
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Epoch, KeyspaceId, Shard, ShardId};
 use coracle_proto::v1;
 use coracle_storage_env::exec::Exec;
@@ -137,7 +137,10 @@ impl Queues {
             let mut shards = self.shards.lock();
             let mut queues = counter.queues;
             if let Err(fault) = &counted {
-                result = Err(format!("shard {id}: {}", fault.reason.as_str()));
+                // A standby or a restore keeps the keyspace closed for long, and nothing is wrong.
+                if fault.reason != Reason::KeyspaceClosed {
+                    result = Err(format!("shard {id}: {}", fault.reason.as_str()));
+                }
                 if let Some(last) = shards.remove(&id).filter(|last| last.of == of) {
                     keep_unread(&mut queues, last.queues);
                 }
