@@ -16,6 +16,7 @@ use super::shares::{Roster, Stored, encode_partition, orphan_error};
 use super::state::{State, as_written};
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
+use crate::cluster_header::Era;
 use crate::driver::closed_error;
 use crate::error::{Error, ErrorKind};
 use crate::queue::store;
@@ -68,6 +69,8 @@ pub(super) struct Runner {
     name: String,
     id: String,
     shared: Arc<Shared>,
+    /// The era whose history the partitions follow.
+    era: Mutex<Era>,
 }
 
 /// When the writing half acts next.
@@ -93,7 +96,21 @@ impl Shared {
 impl Runner {
     pub(super) fn new(client: Client, name: String, shared: Arc<Shared>) -> Runner {
         let id = shared.state.lock().id.clone();
-        Runner { keyspace: store::open(&client, SUBSCRIPTIONS), client, name, id, shared }
+        let era = Mutex::new(era_of(&client));
+        Runner { keyspace: store::open(&client, SUBSCRIPTIONS), client, name, id, shared, era }
+    }
+
+    /// Forgets the partitions after a switch to a cluster that may lack writes, because they may
+    /// have passed these. The next renewal takes them at their stored cursors. Returns the era.
+    fn follow_era(&self) -> Era {
+        let current = era_of(&self.client);
+        let before = std::mem::replace(&mut *self.era.lock(), current);
+        if !before.shares_history(current) {
+            let mut state = self.shared.state.lock();
+            state.partitions.clear();
+            state.generation += 1;
+        }
+        current
     }
 
     /// Runs until the member has left, or an error needs the attention of a person.
@@ -151,6 +168,7 @@ impl Runner {
 
     /// Does the writes that are due. Returns false if another writer has changed a partition.
     async fn write_due(&self, schedule: &mut Schedule) -> Result<bool, Error> {
+        self.follow_era();
         let now = Instant::now();
         let is_stalled = {
             let mut state = self.shared.state.lock();
@@ -327,6 +345,7 @@ impl Runner {
     async fn read(&self) -> Error {
         let mut last_gap = None;
         loop {
+            let era = self.follow_era();
             let (generation, scan, watch) = {
                 let state = self.shared.state.lock();
                 (state.generation, state.scan_request(), state.watch_request())
@@ -340,6 +359,9 @@ impl Runner {
                 }
             };
             let Err(error) = result else { continue };
+            if !era.shares_history(era_of(&self.client)) {
+                continue;
+            }
             if let Some(oldest) = error.oldest_version() {
                 self.skip_gap(oldest, &mut last_gap);
             } else if let Err(error) = self.tolerate(error) {
@@ -427,6 +449,10 @@ impl Drop for Runner {
         self.shared.state.lock().end.get_or_insert_with(|| Err(closed_error()));
         self.shared.wake_consumer();
     }
+}
+
+fn era_of(client: &Client) -> Era {
+    client.call_context(SUBSCRIPTIONS).driver.watcher.pool.dialer().cluster_header().era()
 }
 
 pub(super) fn explain(error: Error) -> Error {

@@ -129,8 +129,14 @@ async fn plan(
     replicas.sort_by_key(|(_, replica)| (replica.last_term, replica.last_index));
     let newest: BTreeMap<u64, _> = replicas.into_iter().map(|it| (it.1.shard, it)).collect();
     let survivors = newest.into_values().filter(|(_, replica)| !replica.keeps_majority);
-    let survivors =
-        survivors.map(|(node, it)| v1::Survivor { shard: it.shard, node, replica: it.replica });
+    let survivors: Vec<_> = survivors.collect();
+    let clocks = survivors.iter().filter(|(_, it)| it.shard != 0).map(|(_, it)| it.clock);
+    let kept_upto = clocks.min().unwrap_or(0);
+    let survivors = survivors.into_iter().map(|(node, it)| v1::Survivor {
+        shard: it.shard,
+        node,
+        replica: it.replica,
+    });
     Ok(v1::RecoveryPlan {
         id: 1,
         lost: lost.to_vec(),
@@ -138,6 +144,7 @@ async fn plan(
         policy: surveys.iter().filter_map(|it| it.policy.clone()).max_by_key(|it| it.revision),
         time_ms: surveys.iter().map(|it| it.time_ms).max().unwrap_or(0),
         survivors: survivors.collect(),
+        kept_upto,
     })
 }
 

@@ -55,9 +55,26 @@ impl Records {
     /// a conflict; its refusal is the inner error.
     pub(super) async fn change_policy<T>(
         &self,
+        edit: impl FnMut(&mut v1::Policy) -> Result<T, Fault> + Send,
+    ) -> Result<Result<PolicyChange<T>, Fault>, RecordsError> {
+        self.edit_policy(false, edit).await
+    }
+
+    /// Like [`Records::change_policy`], for an operator's change, which a standby must get too.
+    pub(super) async fn change_policy_unless_retired<T>(
+        &self,
+        edit: impl FnMut(&mut v1::Policy) -> Result<T, Fault> + Send,
+    ) -> Result<Result<PolicyChange<T>, Fault>, RecordsError> {
+        self.edit_policy(true, edit).await
+    }
+
+    async fn edit_policy<T>(
+        &self,
+        checks_role: bool,
         mut edit: impl FnMut(&mut v1::Policy) -> Result<T, Fault> + Send,
     ) -> Result<Result<PolicyChange<T>, Fault>, RecordsError> {
         for _ in 0..CONFLICTS_MAX {
+            let guard = if checks_role { Some(self.unless_retired().await?) } else { None };
             let (before, condition) = self.load_policy().await?;
             let mut policy = before.clone();
             let output = match edit(&mut policy) {
@@ -67,16 +84,22 @@ impl Records {
             let changed = policy != before;
             policy.revision += u64::from(changed);
             let write = || put(Bytes::from_static(ACCESS), &policy, Some(condition));
-            if !changed || self.commit(vec![write()]).await? {
+            if !changed || self.commit(guard.into_iter().chain([write()]).collect()).await? {
                 return Ok(Ok(PolicyChange { policy, changed, output }));
             }
         }
         Err(RecordsError::Unavailable("too many concurrent changes of the policy".to_owned()))
     }
 
-    /// Records an erasure, replacing an earlier one of the same prefix.
+    /// Records an erasure, replacing an earlier one of the same prefix. A retired cluster refuses.
     pub(super) async fn put_erasure(&self, erasure: &v1::Erasure) -> Result<(), RecordsError> {
-        self.commit(vec![put(erasure_key(erasure), erasure, None)]).await.map(drop)
+        for _ in 0..CONFLICTS_MAX {
+            let guard = self.unless_retired().await?;
+            if self.commit(vec![guard, put(erasure_key(erasure), erasure, None)]).await? {
+                return Ok(());
+            }
+        }
+        Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
     }
 
     /// Records the erasures of a backup, except where a later one of the same prefix is recorded.

@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use crate::failure::Failure;
 use crate::output::bytes;
 
-use super::decide::{self, Importing, Position};
+use super::decide::{self, Importing, Kept, Position};
 use super::follower::Follower;
 use super::stop::{Stop, fetch};
 
@@ -69,6 +69,7 @@ impl Follower<'_> {
             delta: None,
             reach: version,
             importing: None,
+            kept: Kept::of_base(version),
         })
         .await
     }

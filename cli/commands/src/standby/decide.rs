@@ -38,6 +38,38 @@ pub(super) struct Position {
     pub(super) reach: u64,
     /// The base whose import has begun.
     pub(super) importing: Option<Importing>,
+    /// The history that the shards must keep. It changes only together with `applied`.
+    pub(super) kept: Kept,
+}
+
+/// Time that the nodes get to find an imported subscription and hold its changes: three of their
+/// rounds. A follower that catches up could otherwise pass its cursor first.
+const HOLD_DELAY_MS: u64 = 30_000;
+
+/// The position of imports, which trails the applied version by at least [`HOLD_DELAY_MS`].
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Kept {
+    /// The version from which the shards keep history.
+    pub(super) from: u64,
+    /// The next value of `from`, and when the standby had all changes up to it.
+    next: u64,
+    next_ms: u64,
+}
+
+impl Kept {
+    /// Keeps the history from a base's version.
+    pub(super) fn of_base(version: u64) -> Kept {
+        Kept { from: version, next: version, next_ms: 0 }
+    }
+
+    /// Notes that the standby has all changes up to `applied` at its own time `now_ms`.
+    pub(super) fn advanced(self, applied: u64, now_ms: u64) -> Kept {
+        if now_ms < self.next_ms.saturating_add(HOLD_DELAY_MS) {
+            return self;
+        }
+        Kept { from: self.next, next: applied, next_ms: now_ms }
+    }
 }
 
 /// An unfinished import of a base.
@@ -51,7 +83,25 @@ pub(super) struct Importing {
     pub(super) sweeps: bool,
 }
 
+/// A position as it is stored. The standby compares the bytes of two, to ignore a late report.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Numbered {
+    /// A rising number with leading zeros. It must be the first field.
+    serial: String,
+    #[serde(flatten)]
+    position: Position,
+}
+
 impl Position {
+    /// Encodes the position as the successor of the one in `record`.
+    pub(super) fn encode_after(&self, record: &v1::StandbyRecord) -> Vec<u8> {
+        let before: Numbered = serde_json::from_slice(&record.position).unwrap_or_default();
+        let serial = format!("{:020}", before.serial.parse::<u64>().unwrap_or(0) + 1);
+        let numbered = Numbered { serial, position: self.clone() };
+        serde_json::to_vec(&numbered).expect("a position has a JSON form")
+    }
+
     pub(super) fn of(record: &v1::StandbyRecord) -> Result<Position, Failure> {
         if record.position.is_empty() {
             return Ok(Position::default());

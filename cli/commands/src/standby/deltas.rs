@@ -107,7 +107,10 @@ impl Follower<'_> {
                     self.release_history().await?;
                 }
                 let (delta, reach) = (Some((name.from, name.to)), self.position.reach.max(name.to));
-                let position = Position { applied: name.to, delta, reach, ..self.position.clone() };
+                let now_ms = decide::record_of(&self.standby).reported_ms;
+                let kept = self.position.kept.advanced(self.position.applied, now_ms);
+                let position =
+                    Position { applied: name.to, delta, reach, kept, ..self.position.clone() };
                 return self.record(position).await;
             }
         }
@@ -116,7 +119,7 @@ impl Follower<'_> {
 
     async fn release_history(&self) -> Result<(), Stop> {
         for keyspace in &self.standby.keyspaces {
-            self.import(keyspace.id, self.position.applied, false, Vec::new()).await?;
+            self.import(keyspace.id, self.position.kept.from, false, Vec::new()).await?;
         }
         Ok(())
     }
@@ -124,11 +127,11 @@ impl Follower<'_> {
     async fn import_pending(&self, mut pending: Pending) -> Result<(), Stop> {
         // The base may have a newer keyspace in place of one that the delta still names.
         pending.retain(|id, _| self.standby.keyspaces.iter().any(|it| it.id == *id));
-        let applied = self.position.applied;
+        let kept = self.position.kept.from;
         let parts = pending.iter().flat_map(|(id, records)| {
             records.chunks(PART_RECORDS).map(move |records| (*id, records.to_vec()))
         });
-        let imports = stream::iter(parts).map(|(id, part)| self.import(id, applied, false, part));
+        let imports = stream::iter(parts).map(|(id, part)| self.import(id, kept, false, part));
         imports.buffer_unordered(PARTS_AT_ONCE).try_collect::<()>().await
     }
 }

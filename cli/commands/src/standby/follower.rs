@@ -190,7 +190,7 @@ impl<'a> Follower<'a> {
 
     /// Records a position. After an error the recorded one is unknown, so begin a new follower.
     pub(super) async fn record(&mut self, position: Position) -> Result<(), Stop> {
-        let encoded = serde_json::to_vec(&position).expect("a position has a JSON form");
+        let encoded = position.encode_after(&decide::record_of(&self.standby));
         let step = v1::ProgressStep {
             position: encoded.into(),
             applied: position.applied,

@@ -6,7 +6,7 @@ use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Logged, State};
 use coracle_proto::v1::{self, ClusterRole};
 
-use super::decide::{self, Position};
+use super::decide::{self, Kept, Position};
 use super::status::StandbyView;
 
 fn base(version: u64, complete: bool) -> BaseName {
@@ -41,6 +41,17 @@ fn retired(successor: &str, attempt: u64, superseded: bool) -> v1::StandbyState 
 }
 
 #[test]
+fn history_stays_until_the_nodes_have_had_time_to_hold_it() {
+    let mut kept = Kept::of_base(10);
+    for (applied, now_s, from) in
+        [(10, 100, 10), (50, 129, 10), (60, 130, 10), (90, 159, 10), (95, 160, 60), (99, 900, 95)]
+    {
+        kept = kept.advanced(applied, now_s * 1_000);
+        assert_eq!(kept.from, from, "at {now_s} s");
+    }
+}
+
+#[test]
 fn the_next_base_covers_every_write_and_an_unfinished_one_goes_on() {
     let bases = [base(10, true), base(20, true), base(30, true), base(40, false)];
     let next = |it: &Position, is_broken| it.next_base(&bases, is_broken).map(|it| it.version);
@@ -64,6 +75,18 @@ fn only_a_complete_base_far_beyond_the_deltas_replaces_them() {
     let bases = [base(minute(1), true), base(minute(20), true), base(minute(40), false)];
     assert!(decide::is_outrun(minute(1), &bases));
     assert!(!decide::is_outrun(minute(19), &bases));
+}
+
+#[test]
+fn later_positions_have_greater_bytes() {
+    let mut record = v1::StandbyRecord::default();
+    for reach in 1..=12 {
+        let position = Position { reach, delta: Some((0, u64::MAX)), ..Position::default() };
+        let encoded = position.encode_after(&record);
+        assert!(encoded[..] > record.position[..], "report {reach}");
+        record.position = encoded.into();
+        assert_eq!(Position::of(&record).unwrap(), position);
+    }
 }
 
 #[test]

@@ -120,7 +120,8 @@ impl AccessControl {
             let warnings = change::apply(policy, &change, &circumstances);
             warnings.map(|warnings| (change::settings(&old, &change), warnings))
         };
-        let result = self.records.change_policy(apply).await.map_err(failed)?.map_err(refusal)?;
+        let changing = self.records.change_policy_unless_retired(apply);
+        let result = changing.await.map_err(failed)?.map_err(refusal)?;
         let (old_settings, advice) = result.output;
         warnings.extend(advice);
         let revision = result.policy.revision;
@@ -190,7 +191,10 @@ impl AccessControl {
     }
 
     fn failure(&self, error: &RecordsError) -> peer::CommandDone {
-        records_failure(error, meta_leader(&self.host, &self.map))
+        match error {
+            RecordsError::Refused(why) => refused_for(Reason::Conflict, why),
+            _ => records_failure(error, meta_leader(&self.host, &self.map)),
+        }
     }
 }
 

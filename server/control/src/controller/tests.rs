@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
 
 mod restores;
+mod retirement;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

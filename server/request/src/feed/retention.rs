@@ -199,9 +199,14 @@ impl Retention {
 
     /// Reads the cursors, and updates the holds of the shards that this node leads.
     pub async fn round(&self) -> Result<(), Fault> {
+        // Before the cursors are read, so that the round sees every imported subscription.
+        let past_imports = self.peers.router().groups_past_imports();
         let result = self.run_round(false).await;
-        // Only now, so that a promoted standby holds what its subscriptions need.
-        self.peers.router().end_imports().await;
+        // Imports keep the history until holds do: those of the cursors, or of all keyspaces.
+        let failed_rounds = self.report.lock().failed_rounds;
+        if failed_rounds == 0 || failed_rounds >= FAILED_ROUNDS_MIN {
+            crate::import::end_imports(&past_imports).await;
+        }
         result
     }
 

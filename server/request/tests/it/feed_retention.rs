@@ -13,17 +13,18 @@ use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_raft::command::Settings;
-use coracle_server_request::context::Origin;
+use coracle_server_request::context::{Origin, RequestContext};
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::subscriptions::check_settings;
+use coracle_server_request::import::import;
 use futures_util::FutureExt;
 use futures_util::future::ready;
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::feed_changes::{read, request, versions, write};
-use crate::service_harness::{Node, Nodes, shard_map};
+use crate::service_harness::{Node, Nodes, fenced, key_on, shard_map};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const KEEP: Duration = Duration::from_secs(3_600);
@@ -307,6 +308,38 @@ async fn failing_rounds_are_reported_and_keep_the_changes_of_an_unseen_subscript
     retention.round().await.unwrap();
     let holds = nodes.one.host.group(ShardId(1)).unwrap().holds();
     assert!(retention.unheld().is_empty() && holds.len() == 1, "{holds:?}");
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn imported_changes_stay_until_a_promoted_standby_has_read_its_cursors() {
+    let nodes = Nodes::start().await;
+    let now = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
+    let (base, change) = (now - (600_000 << 16), now - (500_000 << 16));
+    let send = async |fence: u64, is_base: bool, version: u64| {
+        let record =
+            |shard| v1::ImportRecord { key: key_on(shard).into(), version, ..Default::default() };
+        let records = vec![record(1), record(3)];
+        let request = v1::ImportRequest { keyspace_id: 1, fence, position: base, is_base, records };
+        import(&nodes.one.router, &request, &RequestContext::internal(MINUTE / 6)).await
+    };
+    let standby = v1::ShardMap { role: v1::ClusterRole::Standby.into(), ..fenced(2, 7) };
+    install(&nodes, "rows", standby);
+    send(7, true, base).await.unwrap();
+    send(7, false, change).await.unwrap();
+    assert_eq!(send(8, false, change).await.unwrap_err().reason, Reason::KeyspaceClosed);
+    install(&nodes, "rows", shard_map(3));
+    assert_eq!(send(7, false, change).await.unwrap_err().reason, Reason::NotAllowed);
+    assert_eq!(versions(&read(&nodes.one, request(3, base)).await.unwrap()), [change]);
+
+    let written = write(&nodes.one, 1, "a").await;
+    let (retention, admission) = (retention(&nodes.one, false), nodes.one.router.admission());
+    let slots: Vec<_> = std::iter::from_fn(|| admission.open_scan(Origin::Node).ok()).collect();
+    retention.round().await.unwrap_err();
+    assert_eq!(versions(&read(&nodes.one, request(1, base)).await.unwrap()), [change, written]);
+    drop(slots);
+    retention.round().await.unwrap();
+    assert_eq!(read(&nodes.one, request(1, base)).await.unwrap_err().reason, Reason::VersionGone);
     nodes.stop().await;
 }
 
