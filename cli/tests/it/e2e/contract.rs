@@ -26,7 +26,7 @@ async fn real_cluster_passes_the_conformance_suite() {
     let other = Client::connect(&bench.endpoints()).await.expect("a healthy cluster");
     let kv = bench.cluster.client();
     counter::run(kv).await.expect("the example runs");
-    lock::run(kv, async |pause| tokio::time::sleep(pause).await).await.expect("the example runs");
+    lock::run(kv).await.expect("the example runs");
     session::run(kv, &other).await.expect("the example runs");
     paging::run(kv, &other).await.expect("the example runs");
     bench.stop().await;
