@@ -57,7 +57,8 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         println!("2 of {nodes} nodes are lost");
         let scenario = async |mut operator: Operator| {
             operator.timeout = Some(TIMEOUT);
-            let setup = Setup { nodes, shards: SHARDS, ..Setup::default() };
+            let settings = vec![format!("backup.allow={}", operator.file("bucket").display())];
+            let setup = Setup { nodes, shards: SHARDS, settings, ..Setup::default() };
             let mut testbed = Testbed::start(operator, setup, ()).await?;
             let steps = all_steps(&mut testbed).await;
             Ok(testbed.finish(steps))
