@@ -185,6 +185,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has replicas with damaged files."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replica_damaged"
+      - alert: CoracleReplicasDiffer
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="replicas_differ"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: critical
+          problem: replicas_differ
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node has replicas whose keys differ from those of the shard's other replicas."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#replicas_differ"
       - alert: CoracleDiskFull
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="disk_full"}[2m])) > 0
         for: 1m
@@ -410,6 +419,33 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The latest base of a scheduled backup lacks a keyspace whose restore was unfinished."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_partial"
+      - alert: CoracleBackupBehind
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="backup_behind"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+          problem: backup_behind
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The deltas of a continuous backup lack more than the last minute."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_behind"
+      - alert: CoracleBackupGap
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="backup_gap"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: backup_gap
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A continuous backup lacks changes of a keyspace until its next base is complete."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#backup_gap"
+      - alert: CoracleStandbyBehind
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="standby_behind"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+          problem: standby_behind
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A standby lacks more than the last minute of its primary's writes."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#standby_behind"
       - alert: CoracleRestorePaused
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="restore_paused"}[2m])) > 0
         for: 10m
