@@ -469,6 +469,7 @@ fn config(at: usize, nodes: usize, raft_ms: [u64; 3]) -> Config {
         ("storage.log_bytes_target", "4MiB".to_owned()),
         ("storage.disk_reserve_bytes", "64MiB".to_owned()),
         ("limits.connections", CONNECTIONS_MAX.to_string()),
+        ("backup.allow", "s3://simulated".to_owned()),
     ];
     let set = set.map(|(key, value)| (key.to_owned(), value)).to_vec();
     let loaded = Config::load(&Sources { set, ..Sources::default() });
