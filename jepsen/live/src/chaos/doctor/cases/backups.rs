@@ -49,7 +49,10 @@ pub(super) const CASES: &[Case] = &[
         name: "backup-behind",
         about: "the folder of a continuous backup becomes unusable, and five minutes pass",
         layout: LAYOUT,
-        expected: Expected { related: &["backup_gap"], ..Expected::of(Problem::BackupBehind, "") },
+        expected: Expected {
+            related: &["backup_gap", "standby_behind"],
+            ..Expected::of(Problem::BackupBehind, "")
+        },
         needs: Needs::Nothing,
         steps: |drill| Box::pin(behind(drill)),
     },
