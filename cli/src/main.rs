@@ -116,12 +116,8 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Node(node) => interruptible(admin::node::run(node, &global, output)).await,
         Command::Shard(shard) => interruptible(admin::shard::run(shard, &global, output)).await,
         Command::Replica(args) => interruptible(admin::replica::run(args, &global, output)).await,
-        Command::Rebalance(rebalance) => {
-            interruptible(admin::rebalance::run(rebalance, &global, output)).await
-        }
-        Command::Operation(operation) => {
-            interruptible(admin::operation::run(operation, &global, output)).await
-        }
+        Command::Rebalance(it) => interruptible(admin::rebalance::run(it, &global, output)).await,
+        Command::Operation(it) => interruptible(admin::operation::run(it, &global, output)).await,
         Command::Keyspace(args) => interruptible(admin::keyspace::run(args, &global, output)).await,
         Command::Upgrade(args) => interruptible(admin::upgrade::run(args, &global, output)).await,
         Command::Recover(args) => interruptible(recover::run(args, &global, output)).await,

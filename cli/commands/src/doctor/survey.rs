@@ -85,7 +85,7 @@ enum Question {
 }
 
 enum Answer {
-    Map(Option<v1::ShardMap>),
+    Map(Option<Box<v1::ShardMap>>),
     Report(String, Box<Result<Report, Miss>>),
 }
 
@@ -106,7 +106,7 @@ impl Survey {
                 None => return survey,
                 Some(Answer::Map(None)) => {}
                 Some(Answer::Map(Some(map))) => {
-                    survey.learn(map);
+                    survey.learn(*map);
                     found.extend(survey.members().map(|node| node.address.clone()));
                 }
                 Some(Answer::Report(address, report)) => match *report {
@@ -217,7 +217,7 @@ async fn ask(admin: &DiagnosisAdmin, question: Question, timeout: Option<Duratio
     let (short, long) = (timeout.unwrap_or(STATUS_TIMEOUT), timeout.unwrap_or(DIAGNOSE_TIMEOUT));
     match question {
         Question::Map(address) => {
-            Answer::Map(within(short, admin.wire_map(&address)).await.ok().flatten())
+            Answer::Map(within(short, admin.wire_map(&address)).await.ok().flatten().map(Box::new))
         }
         Question::Report(address) => {
             let report = match within(short, admin.wire_status(&address)).await {
