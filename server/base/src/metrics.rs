@@ -361,6 +361,7 @@ const LABELS: &[(&str, &str)] = &[
          `log_queue`, `requests`",
     ),
     ("peer", "another node: `n2`"),
+    ("primary", "the id of the cluster that a standby follows"),
     ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
     ("queue", "name of a queue"),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
