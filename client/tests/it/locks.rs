@@ -26,11 +26,11 @@ async fn setup() -> (FakeCluster, Client, NamedLock) {
 }
 
 async fn take(named: &NamedLock) -> Lock {
-    named.try_acquire().await.unwrap().expect("the lock is free")
+    named.try_acquire().await.expect("a healthy cluster").expect("the lock is free")
 }
 
 async fn passes_guard(kv: &Client, lock: &Lock) -> bool {
-    kv.batch([lock.guard()]).await.unwrap().applied.is_some()
+    kv.batch([lock.guard()]).await.expect("a healthy cluster").applied.is_some()
 }
 
 /// Releases a lock between two polls of a waiter, and returns how long the waiter took to get it.
@@ -38,11 +38,14 @@ async fn hand_over(named: &NamedLock) -> Duration {
     let first = take(named).await;
     let release = async {
         sleep(Duration::from_millis(1_100)).await;
-        assert!(first.release().await.unwrap());
+        assert!(first.release().await.expect("a healthy cluster"));
         Instant::now()
     };
     let (second, released) = tokio::join!(named.acquire_within(TTL), release);
-    assert!(second.unwrap().expect("the waiter gets the lock").token() > first.token());
+    assert!(
+        second.expect("a healthy cluster").expect("the waiter gets the lock").token()
+            > first.token()
+    );
     released.elapsed()
 }
 

@@ -96,13 +96,13 @@ async fn setup() -> (FakeCluster, Keyspace) {
     let fake = start(3, 4);
     fake.create_keyspace("bank", EntityRule::Delimiter(b'/'));
     let bank = fake.client().await.keyspace("bank");
-    bank.put("ada/checking", "100").await.unwrap();
+    bank.put("ada/checking", "100").await.expect("a healthy cluster");
     fake.delay(Duration::from_millis(1));
     (fake, bank)
 }
 
 async fn balance(bank: &Keyspace, key: &'static str) -> i64 {
-    bank.get(key).await.unwrap().map_or(0, |entry| number(&entry.value))
+    bank.get(key).await.expect("a healthy cluster").map_or(0, |entry| number(&entry.value))
 }
 
 #[test]

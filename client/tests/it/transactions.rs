@@ -26,7 +26,9 @@ async fn count_up(tx: Transaction) -> Result<i64, Error> {
 }
 
 async fn stored_count(shop: &Keyspace) -> i64 {
-    number(&shop.get("7/count").await.unwrap().expect("the counter exists").value)
+    number(
+        &shop.get("7/count").await.expect("a healthy cluster").expect("the counter exists").value,
+    )
 }
 
 #[tokio::test(start_paused = true)]
