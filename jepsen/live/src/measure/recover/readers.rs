@@ -85,7 +85,7 @@ impl Readers {
             if is_done { Ok(()) } else { Err(format!("{deltas:?}")) }
         })
         .await?;
-        let restore = format!("restore {} -k {KEYSPACE} --as restored", self.bucket);
+        let restore = format!("restore {}/main -k {KEYSPACE} --as restored", self.bucket);
         testbed.operator.run(&restore).await?;
         let restored = until("the copy opens", TIMEOUT, async || scan(client, "restored").await);
         let (restored, kept) = (contents(&restored.await?), contents(kept));
