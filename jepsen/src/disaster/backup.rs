@@ -31,6 +31,10 @@ const BASE_INTERVAL: Duration = Duration::from_secs(7);
 
 const LOAD: Load = Load { clients: 2, pause_ms_max: 100, keys: Some(24) };
 
+/// The bucket's last outage. It outlasts the minute for which a base pins its version, and the holds
+/// that the deltas' polls leave, so that only the backup's own hold keeps the changes.
+const LONG_OUTAGE: Duration = Duration::from_secs(80);
+
 /// Number of random versions that are restored.
 const MOMENTS: usize = 20;
 
@@ -68,10 +72,13 @@ impl ContinuousBackup {
         Ok(ContinuousBackup { client, url, writers, faults, rng })
     }
 
-    /// Ends the load, the bucket's faults and the backup, and checks what the bucket holds.
+    /// Adds a long outage, ends the load and the backup, and checks what the bucket holds.
     pub(crate) async fn check(self, cluster: &SimCluster, trace: &Trace) -> Result<(), String> {
         let ContinuousBackup { client, url, writers, mut faults, mut rng } = self;
         faults.shutdown().await;
+        cluster.buckets.deny_writes(true);
+        trace.event(format_args!("the bucket denies writes for {LONG_OUTAGE:?}"));
+        sleep(LONG_OUTAGE).await;
         heal(&cluster.buckets);
         let writes = writers.finish().await;
         let end = writes.iter().filter_map(|write| write.version).max();
@@ -102,9 +109,9 @@ async fn await_cursor(client: &Client, version: u64) -> Result<(), String> {
     .await
 }
 
-/// Injects one fault after another. The first refuses deltas for longer than the ledger's history.
+/// Injects one fault after another.
 async fn break_bucket(buckets: Arc<MemoryBuckets>, mut rng: SeededRng, trace: Trace) {
-    let (mut kind, mut lasts_ms) = (0, 10_000 + rng.below(2_000));
+    let (mut kind, mut lasts_ms) = (0, 1_000 + rng.below(4_000));
     loop {
         sleep(Duration::from_millis(rng.below(2_000))).await;
         let what = match kind {

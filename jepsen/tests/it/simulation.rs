@@ -86,7 +86,7 @@ fn continuous_backup_equals_the_ledger_despite_faults() {
 #[test]
 fn early_cursor_and_dropped_hold_leave_a_gap() {
     for mutant in ["records-cursor-early", "drops-backup-hold"] {
-        let more = ["--nodes", "3", "--seconds", "14", "--without", BREAKING, "--mutant", mutant];
+        let more = ["--nodes", "3", "--seconds", "8", "--without", BREAKING, "--mutant", mutant];
         expect_of_disaster("backup", &more, 1, "the backup has no gap: ");
     }
 }
