@@ -85,7 +85,7 @@ fn check_unfinished(
     check_silent(survey, &further)
 }
 
-/// Fails if a lost node is heard.
+/// Fails if a remaining node still gets messages from a node that is named as lost.
 fn check_silent(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     for (id, node) in &survey.nodes {
         if let Some(heard) = node.report.hears.iter().find(|heard| lost.contains(*heard)) {
@@ -98,7 +98,8 @@ fn check_silent(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if a lost node is heard, or if the list lacks a gone node that still counts as a voter.
+/// Fails if a node that is named as lost still sends messages, or if the list lacks a gone node that
+/// still counts as a voter.
 fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     check_silent(survey, lost)?;
     let replicas = survey.map.shards.iter().flat_map(|shard| &shard.replicas);
