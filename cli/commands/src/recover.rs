@@ -37,6 +37,9 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     if view.state == State::NotNeeded {
         return output.item("Recovery", &view, || view.outcome());
     }
+    if !args.empty && view.state == State::Planned {
+        choose::check_none_empty(&shown)?;
+    }
     phases::complete(&admin, &survey, &shown, RecoveryPhase::Check, output).await?;
     if args.dry_run {
         return output.item("Recovery", &view, || format!("{}\n{}", view.plan(), view.outcome()));
@@ -56,16 +59,6 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     for phase in phases::ALL {
         output.note(phases::describe(phase));
         phases::complete(&admin, &survey, &plan, phase, output).await?;
-    }
-    let further = choose::lost_since(&plan, &lost);
-    if !further.is_empty() {
-        let what = format!(
-            "the recovery from the loss of {} is finished, but it did not cover {}",
-            names(&plan.lost),
-            names(&further)
-        );
-        let next = format!("coracle recover --lost {} --dry-run", names(&lost));
-        return Err(Failure::new(Exit::Precondition, what).next(next));
     }
     let view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
     output.item("Recovery", &view, || view.outcome())

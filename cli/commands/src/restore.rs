@@ -90,6 +90,7 @@ fn options(args: &RestoreArgs) -> Result<Options, Failure> {
         keyspace: args.keyspace.clone(),
         new_name: args.new_name.clone(),
         prefix,
+        arcs: args.arcs.clone(),
         mode: match (args.in_place, args.exact) {
             (false, _) => Mode::Closed,
             (true, false) => Mode::InPlace,

@@ -12,6 +12,7 @@ mod stop;
 mod decide;
 mod follower;
 mod sweep;
+mod erase;
 mod base;
 mod deltas;
 mod status;

@@ -3,6 +3,9 @@
 //! The survivor's whole log is applied to a copy of its store, since even the last entries may have
 //! been acknowledged. The copy then becomes a group with one voter, by the steps of a split child
 //! (`split_child`). The survivor itself does not change, so after a crash the work begins again.
+//!
+//! The new group may take only a part of the survivor's arc. Like a split child it then hides the
+//! other keys, so both halves of an unfinished split or merge can come from one survivor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,12 +18,13 @@ use coracle_storage::{Error, ReplicaId};
 use coracle_storage_env::Mutant;
 use tokio::sync::oneshot;
 
-use super::replica_dir::copy_store;
+use super::replica_dir::{clear_dir, copy_store};
 use super::split_child::{campaign_until_elected, write_records};
 use super::{Host, LockKey, log_callback, log_result};
 use crate::apply::CHILD_START;
 use crate::command::descriptor::Descriptor;
-use crate::command::needs_own_batch;
+use crate::command::entity_rules::EntityRules;
+use crate::command::{Command, TimestampedCommand, needs_own_batch};
 use crate::entry::{decode_payload, get_log_id, put_vote};
 use crate::group::Group;
 use crate::log_store::READ_BYTES_MAX;
@@ -32,29 +36,34 @@ use crate::types::{
 use crate::wire::Reader;
 
 /// Lead of a rebuilt group's first term over the survivor's last. The meta group keeps its shard
-/// id, and of two leader hints the higher term wins.
+/// id, and of two leader hints the higher term wins. The new epoch is added, since it rises from
+/// one attempt at a recovery to the next.
 const TERM_LEAD: u64 = 1_000_000;
 
 /// What a replica's log and state mean for a recovery.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSurvey {
     /// The last entry in the log.
     pub last: Position,
     /// Whether a split or merge has begun in the log or the state, and has not ended.
     pub reshaping: bool,
+    /// The positions of the splits that it has not applied.
+    pub splits_at: Vec<u64>,
 }
 
 /// A group to build from a survivor.
 #[derive(Debug, Clone)]
 pub struct Rebuild {
-    /// The surviving replica, which must be quarantined.
-    pub survivor: ReplicaId,
+    /// The surviving replica, which must be quarantined. Without one, the group begins empty.
+    pub survivor: Option<ReplicaId>,
     /// The new group's only voter.
     pub replica: ReplicaId,
     /// This node.
     pub node: NodeId,
-    /// The new group's descriptor, with the survivor's arc.
+    /// The new group's descriptor, whose arc lies within the survivor's.
     pub descriptor: Descriptor,
+    /// The rules of all keyspaces, which find the keys outside that arc.
+    pub rules: EntityRules,
     /// A time after all that the lost replicas did. New versions are later, and request ids up to
     /// it are refused unless their result is stored.
     pub lost_until_ms: u64,
@@ -77,11 +86,19 @@ impl Host {
             || merge.frozen.is_some()
             || merge.absorbed.is_some_and(|absorbed| !absorbed.flushed);
         self.run_blocking(move || {
+            let mut splits_at = Vec::new();
             read_to_end(&log, replica, applied.index + 1, |entries| {
-                reshaping |= entries.iter().any(|entry| needs_own_batch(&entry.payload));
-                Ok(())
+                for entry in entries.iter().filter(|entry| needs_own_batch(&entry.payload)) {
+                    reshaping = true;
+                    let command = TimestampedCommand::decode(&entry.payload).map(|it| it.command);
+                    if let Ok(Command::Split(split)) = command {
+                        splits_at.push(split.at);
+                    }
+                }
+                Ok(true)
             })?;
-            Ok(LogSurvey { last: last_position(&log, replica)?.unwrap_or(applied), reshaping })
+            let last = last_position(&log, replica)?.unwrap_or(applied);
+            Ok(LogSurvey { last, reshaping, splits_at })
         })
         .await
     }
@@ -91,7 +108,10 @@ impl Host {
     pub async fn rebuild(&self, plan: Rebuild) -> Result<(), Error> {
         let (shard, replica) = (ShardId(plan.descriptor.shard), plan.replica);
         let _shard = self.locks.lock(LockKey::Shard(shard)).await;
-        let _survivor = self.locks.lock(LockKey::Replica(plan.survivor)).await;
+        let _survivor = match plan.survivor {
+            Some(survivor) => Some(self.locks.lock(LockKey::Replica(survivor)).await),
+            None => None,
+        };
         let _replica = self.locks.lock(LockKey::Replica(replica)).await;
         if self.group(shard).is_some_and(|group| group.replica() == replica) {
             return Ok(());
@@ -100,11 +120,13 @@ impl Host {
             let why = format!("the new replica {} exists but is not running", replica.0);
             return Err(Error::invalid(why));
         }
-        if !self.has_failed(plan.survivor) {
-            return Err(Error::invalid(format!("replica {} is not stopped", plan.survivor.0)));
+        let (log, mut term) = (&self.context.log, TERM_LEAD + plan.descriptor.epoch);
+        if let Some(survivor) = plan.survivor {
+            if !self.has_failed(survivor) {
+                return Err(Error::invalid(format!("replica {} is not stopped", survivor.0)));
+            }
+            term += last_position(log, survivor)?.map_or(0, |last| last.term);
         }
-        let log = &self.context.log;
-        let term = last_position(log, plan.survivor)?.map_or(0, |last| last.term) + TERM_LEAD;
         let (engines, shards) = (self.context.engines.clone(), self.shards_dir.clone());
         let (entries, descriptor) = (log.clone(), plan.descriptor.clone());
         let build = move || build_store(&*engines, &entries, &shards, &plan);
@@ -137,26 +159,35 @@ fn build_store(
 ) -> Result<AppliedState, Error> {
     let dir = store_dir(shards, plan.replica.0);
     let failed = |error: io::Error| Error::io(&dir, error);
-    let copy = {
-        let survivor_dir = store_dir(shards, plan.survivor.0);
-        let survivor = ReplicaState::open(engines, &survivor_dir, OpenState { create: false })?;
-        copy_store(engines, &survivor, &dir)?
-    };
-    let state = AppliedState::open(copy).map_err(failed)?;
-    read_to_end(log, plan.survivor, state.next_index(), |mut entries| {
-        if Mutant::SkipsSurvivorTail.enabled() {
-            let hint = log.state(plan.survivor)?.committed;
-            let committed = hint.and_then(|hint| get_log_id(&mut Reader::new(hint)).ok()?);
-            entries.retain(|entry| committed.as_ref().is_some_and(|id| entry.index <= id.index()));
+    let state = match plan.survivor {
+        Some(survivor) => {
+            let (from, open) = (store_dir(shards, survivor.0), OpenState { create: false });
+            let copy = copy_store(engines, &ReplicaState::open(engines, &from, open)?, &dir)?;
+            let state = AppliedState::open(copy).map_err(failed)?;
+            let kept = plan.descriptor.arc.map_or(0, |(start, _)| start);
+            replay_log(&state, log, survivor, kept, &dir)?;
+            state
         }
-        let decode = |entry: LogEntry| decode_payload(id_from_bytes(&entry.id), entry.payload);
-        let entries: Result<Vec<Entry>, _> = entries.into_iter().map(decode).collect();
-        let entries = entries.map_err(|error| Error::invalid(error.to_string()))?;
-        state.replay(&entries).map_err(failed)
-    })?;
+        None => {
+            clear_dir(engines, &dir)?;
+            checkpoint::mark_incomplete(&*engines.fs(), &dir)?;
+            let empty = ReplicaState::open(engines, &dir, OpenState { create: true })?;
+            AppliedState::open(empty).map_err(failed)?
+        }
+    };
     let (store, mut group) = state.into_parts().map_err(failed)?;
-    if group.descriptor.as_ref().map(|descriptor| descriptor.arc) != Some(plan.descriptor.arc) {
-        return Err(Error::invalid("its log ends with another arc than the shard map names"));
+    let held = group.descriptor.as_ref().map(|descriptor| descriptor.arc);
+    if plan.survivor.is_some() && held != Some(plan.descriptor.arc) {
+        let arcs = held.flatten().zip(plan.descriptor.arc);
+        let covers = |(held, new): ((u64, u64), (u64, u64))| {
+            held.0 <= new.0 && new.1.wrapping_sub(1) <= held.1.wrapping_sub(1)
+        };
+        if !arcs.is_some_and(covers) {
+            return Err(Error::invalid(
+                "its log ends with an arc that lacks a part of the new one",
+            ));
+        }
+        group.lineage.add_rules(&plan.rules);
     }
     group.rebuild(plan.descriptor.clone(), CHILD_START, plan.lost_until_ms);
     let nodes = BTreeMap::from([(plan.replica.0, MemberNode { node: plan.node })]);
@@ -170,16 +201,37 @@ fn build_store(
     Ok(state)
 }
 
+/// Applies the survivor's log to its copy in `dir`, as far as that concerns the position `kept`.
+fn replay_log(
+    state: &AppliedState,
+    log: &Log,
+    survivor: ReplicaId,
+    kept: u64,
+    dir: &Path,
+) -> Result<(), Error> {
+    read_to_end(log, survivor, state.next_index(), |mut entries| {
+        if Mutant::SkipsSurvivorTail.enabled() {
+            let hint = log.state(survivor)?.committed;
+            let committed = hint.and_then(|hint| get_log_id(&mut Reader::new(hint)).ok()?);
+            entries.retain(|entry| committed.as_ref().is_some_and(|id| entry.index <= id.index()));
+        }
+        let decode = |entry: LogEntry| decode_payload(id_from_bytes(&entry.id), entry.payload);
+        let entries: Result<Vec<Entry>, _> = entries.into_iter().map(decode).collect();
+        let entries = entries.map_err(|error| Error::invalid(error.to_string()))?;
+        state.replay(&entries, kept).map_err(|error| Error::io(dir, error))
+    })
+}
+
 fn last_position(log: &Log, replica: ReplicaId) -> Result<Option<Position>, Error> {
     Ok(log.state(replica)?.last.map(|(_, id)| position(&id_from_bytes(&id))))
 }
 
-/// Passes the entries from index `next` on to `visit`, in pieces. Blocks.
+/// Passes the entries from index `next` on to `visit`, in pieces, while it returns true. Blocks.
 fn read_to_end(
     log: &Log,
     replica: ReplicaId,
     mut next: u64,
-    mut visit: impl FnMut(Vec<LogEntry>) -> Result<(), Error>,
+    mut visit: impl FnMut(Vec<LogEntry>) -> Result<bool, Error>,
 ) -> Result<(), Error> {
     let end = log.state(replica)?.last.map_or(0, |(index, _)| index + 1);
     while next < end {
@@ -189,7 +241,9 @@ fn read_to_end(
             return Err(Error::invalid(why));
         }
         next += entries.len() as u64;
-        visit(entries)?;
+        if !visit(entries)? {
+            break;
+        }
     }
     Ok(())
 }

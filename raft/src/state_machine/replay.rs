@@ -3,9 +3,11 @@
 use std::io;
 
 use coracle_storage::state::ReplicaState;
+use openraft::EntryPayload;
 
 use super::applied_state::{AppliedState, ExtraStep};
 use crate::apply::GroupState;
+use crate::command::{Command, TimestampedCommand};
 use crate::types::Entry;
 
 impl AppliedState {
@@ -14,19 +16,25 @@ impl AppliedState {
         self.0.current.read().last_applied.map_or(0, |id| id.index() + 1)
     }
 
-    /// Applies entries as if they were committed. A split creates no child, so the caller must know
-    /// that the child exists. Blocks.
-    pub(crate) fn replay(&self, mut entries: &[Entry]) -> io::Result<()> {
+    /// Applies entries as if they were committed. A split creates no child, and a merge is
+    /// cancelled. Returns false at a split that would give the position `kept` away, before it.
+    /// Blocks.
+    pub(crate) fn replay(&self, mut entries: &[Entry], kept: u64) -> io::Result<bool> {
         while !entries.is_empty() {
             let (replies, unwritten) = self.apply_batch(entries)?;
             entries = &entries[replies.len()..];
             let Some(mut prepared) = unwritten else { continue };
-            if matches!(prepared.extra_step.take(), Some(ExtraStep::Neighbour(_))) {
-                return Err(io::Error::other("its log holds a merge whose keys it has not stored"));
+            match prepared.extra_step.take() {
+                Some(ExtraStep::Neighbour(_)) => {
+                    let blank = Entry { log_id: entries[0].log_id, payload: EntryPayload::Blank };
+                    prepared = self.prepare(&[blank], None)?;
+                }
+                Some(ExtraStep::Child(_)) if splits_off(&entries[0], kept) => return Ok(false),
+                _ => {}
             }
             entries = &entries[self.write_and_publish(prepared)?.len()..];
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the store and the replicated metadata as of the last batch.
@@ -34,4 +42,10 @@ impl AppliedState {
         let group = self.0.current.read().group.clone();
         Ok((self.store()?, group))
     }
+}
+
+fn splits_off(entry: &Entry, position: u64) -> bool {
+    let EntryPayload::Normal(command) = &entry.payload else { return false };
+    let command = TimestampedCommand::decode(&command.0).map(|it| it.command);
+    matches!(command, Ok(Command::Split(split)) if split.at <= position)
 }

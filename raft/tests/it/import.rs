@@ -19,6 +19,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::apply_harness::{KEYSPACE, START_MS, TestGroup};
+use crate::commit_notices::Harness;
+use crate::learners::soon;
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 /// The standby's time, a day after the primary's history.
@@ -273,6 +275,20 @@ fn refused_import_writes_nothing() {
     let covered = outcome(&mut group, part(5, false, 7));
     assert!(matches!(covered, Outcome::Applied { .. }), "{covered:?}");
     assert_eq!(group.store.count(Kind::Data), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_reads_an_old_version_only_with_the_imports_below_its_clock() {
+    let harness = Harness::start().await;
+    let old = |version| ImportRecord { version, ..record("a", 0) };
+    for version in [9, 5] {
+        let part = Import { position: 1, ..import(0, false, vec![old(version)]) };
+        let outcome = harness.leader.import(part).await;
+        assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");
+    }
+    let imported = harness.leader.read_local(0, soon(), |view| view.position.index).await;
+    let fixed = harness.follower.fix_version(Some(5)).await.expect("a healthy group");
+    assert!(fixed.index >= imported.expect("the leader runs"), "{fixed:?}");
 }
 
 #[test]

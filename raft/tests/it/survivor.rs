@@ -13,6 +13,7 @@ use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::Write;
 use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, Rebuild};
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
@@ -50,7 +51,8 @@ async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
 fn rebuild_of(survivor: ReplicaId, node: NodeId) -> Rebuild {
     let descriptor = Descriptor { shard: REBUILT.0, arc: Some((0, 0)), epoch: 1_000 };
     let lost_until_ms = WallClock.now_ms();
-    Rebuild { survivor, replica: ReplicaId(2_000), node, descriptor, lost_until_ms }
+    let (survivor, rules) = (Some(survivor), EntityRules::default());
+    Rebuild { survivor, replica: ReplicaId(2_000), node, descriptor, rules, lost_until_ms }
 }
 
 /// Returns the version of a write, unless it is refused.

@@ -3,18 +3,17 @@
 //! Ids and epochs follow from the plan alone, so the nodes agree on them without a quorum. They lie
 //! far above all that the lost nodes can have assigned.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::formats;
 use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::v1::{self, NodeState};
+use coracle_proto::{formats, peer};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Condition;
 use coracle_raft::state_machine::ReadView;
-use coracle_server_planner::operations_record::is_active;
+use coracle_server_planner::operations_record::{Operations, is_active};
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use prost::Message;
 use tokio::time::Instant;
@@ -24,10 +23,12 @@ use super::records::{self, ACCESS, Records, put, puts, unavailable, unreadable};
 /// Time after the survey up to which versions and request ids may belong to lost writes: twice the
 /// bound on clock skew.
 pub const LOST_MARGIN: Duration = Duration::from_secs(1);
-/// Lead of new ids and epochs over those in the plan's map.
+/// Lead of new ids and epochs over those in the plan's map, for each generation of the plan.
 const ID_LEAD: u64 = 1_000_000;
 /// The same for the ids of nodes and operations, which operators type, and which rise slowly.
 const SHORT_ID_LEAD: u64 = 100;
+/// The highest generation of a plan. Each takes another lost node.
+const GENERATION_MAX: u32 = 100;
 /// Timeout of reading the records. The caller repeats the attempt.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -61,46 +62,48 @@ impl Plan {
         if proto.id == 0 || proto.lost.is_empty() || proto.time_ms == 0 {
             return Err("the plan needs an id, a time and a lost node".to_owned());
         }
+        if proto.generation > GENERATION_MAX {
+            return Err(format!("the plan's generation is above {GENERATION_MAX}"));
+        }
         let is_known = |id: u64| map.nodes.iter().any(|node| node.id == id);
         if let Some(node) = proto.lost.iter().find(|node| !is_known(**node)) {
             return Err(format!("the cluster has no node n{node}"));
         }
         let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-        let first_replica = replicas.map(|replica| replica.id).max().unwrap_or(0) + ID_LEAD;
-        let first_shard = map.shards.iter().map(|shard| shard.id).max().unwrap_or(0) + ID_LEAD;
-        let (mut groups, mut planned) = (Vec::new(), BTreeSet::new());
+        let first_replica = replicas.map(|replica| replica.id).max().unwrap_or(0) + lead(&proto);
+        let first_shard = map.shards.iter().map(|shard| shard.id).max().unwrap_or(0) + lead(&proto);
+        let mut groups = Vec::new();
         for (offset, survivor) in (0_u64..).zip(&proto.survivors) {
             let (id, node) = (survivor.shard, survivor.node);
             let old = map.shards.iter().find(|shard| shard.id == id);
             let old = old.ok_or_else(|| format!("the shard map has no shard {id}"))?;
-            if !planned.insert(id) || proto.lost.contains(&node) || !is_known(node) {
+            if proto.lost.contains(&node) || !is_known(node) {
                 return Err(format!("shard {id} needs one survivor on a remaining node"));
             }
             let (replica, role) = (first_replica + offset, v1::ReplicaRole::Voter.into());
+            let (start, end) = match (survivor.start, survivor.end) {
+                (0, 0) => (old.start, old.end),
+                arc => arc,
+            };
             let shard = v1::Shard {
                 id: if id == META_SHARD.0 { id } else { first_shard + offset },
-                start: old.start,
-                end: old.end,
-                epoch: old.epoch + ID_LEAD,
+                start,
+                end,
+                epoch: old.epoch + lead(&proto),
                 replicas: vec![v1::Replica { id: replica, node, role, ..Default::default() }],
                 ..Default::default()
             };
             groups.push(NewGroup { survivor: *survivor, shard, replica });
         }
-        let mut others = map.shards.iter().filter(|shard| !planned.contains(&shard.id));
-        if let Some(shard) = others.find(|shard| !may_have_majority(shard, &proto.lost)) {
-            return Err(format!(
-                "shard {} has lost its majority, and no remaining node has an intact replica of \
-                 it: bring one of its nodes back, or restore a backup into a new cluster",
-                shard.id
-            ));
+        for shard in &map.shards {
+            check_parts(shard, &groups, &proto.lost)?;
         }
         Ok(Plan { proto, map, groups })
     }
 
     /// Returns the lowest epoch of a map that records this recovery.
     pub fn first_epoch(&self) -> u64 {
-        self.map.epoch + ID_LEAD
+        self.map.epoch + lead(&self.proto)
     }
 
     /// Returns a time after all that the lost nodes did.
@@ -108,14 +111,19 @@ impl Plan {
         self.proto.time_ms + LOST_MARGIN.as_secs() * 1_000
     }
 
-    /// Returns the group that replaces a shard of the plan's map.
-    pub fn replacement(&self, shard: u64) -> Option<&NewGroup> {
-        self.groups.iter().find(|group| group.survivor.shard == shard)
-    }
-
     /// Returns whether a shard of the plan's map is rebuilt.
     pub fn replaces(&self, shard: u64) -> bool {
-        self.replacement(shard).is_some()
+        self.groups.iter().any(|group| group.survivor.shard == shard)
+    }
+
+    /// Returns whether a new group takes the place of this shard, which the plan's map may lack: a
+    /// split's child, a merge's right half, or a group of an earlier generation.
+    pub fn displaces(&self, shard: u64, start: u64) -> bool {
+        if shard == META_SHARD.0 || self.map.shards.iter().any(|it| it.id == shard) {
+            return self.replaces(shard);
+        }
+        let mut new = self.groups.iter().map(|group| &group.shard);
+        new.any(|it| it.id != META_SHARD.0 && (it.start..=it.end.wrapping_sub(1)).contains(&start))
     }
 
     /// Puts the new groups into the records, and marks the lost nodes as gone.
@@ -124,13 +132,10 @@ impl Plan {
             records.map = self.map.clone();
         }
         let map = &mut records.map;
-        for group in &self.groups {
-            let old = map.shards.iter_mut().find(|shard| shard.id == group.survivor.shard);
-            // Validating the map also finds an arc that has changed.
-            *old.ok_or_else(|| {
-                RecordsError::Refused(format!("shard {} has left the map", group.survivor.shard))
-            })? = group.shard.clone();
-        }
+        // Validating the map finds an arc that has changed otherwise.
+        map.shards.retain(|shard| !self.displaces(shard.id, shard.start));
+        map.shards.extend(self.groups.iter().map(|group| group.shard.clone()));
+        map.shards.sort_by_key(|shard| (shard.id != META_SHARD.0, shard.start));
         for node in map.nodes.iter_mut().filter(|node| self.proto.lost.contains(&node.id)) {
             node.set_state(NodeState::Gone);
         }
@@ -205,6 +210,33 @@ impl Plan {
     }
 }
 
+fn lead(plan: &v1::RecoveryPlan) -> u64 {
+    ID_LEAD * (u64::from(plan.generation) + 1)
+}
+
+/// Checks that a shard keeps its majority, or that the arcs of its new groups make up its own.
+fn check_parts(shard: &v1::Shard, groups: &[NewGroup], lost: &[u64]) -> Result<(), String> {
+    let parts = groups.iter().filter(|it| it.survivor.shard == shard.id).map(|it| &it.shard);
+    let (starts, ends): (Vec<u64>, Vec<u64>) = parts.map(|it| (it.start, it.end)).unzip();
+    let id = shard.id;
+    match ends.split_last() {
+        None if may_have_majority(shard, lost) => Ok(()),
+        None => Err(format!(
+            "shard {id} has lost its majority, and the plan does not rebuild it: repeat `coracle \
+             recover`"
+        )),
+        Some((end, cuts))
+            if (starts[0], *end) == (shard.start, shard.end)
+                && *cuts == starts[1..]
+                && starts.is_sorted_by(|left, right| left < right)
+                && cuts.iter().all(|cut| id != META_SHARD.0 && *cut <= end.wrapping_sub(1)) =>
+        {
+            Ok(())
+        }
+        Some(_) => Err(format!("shard {id} needs one survivor for each part of its arc")),
+    }
+}
+
 /// Returns whether a shard can have a majority without the `lost` nodes. The map learns late of a
 /// promotion, so a replica that is about to vote counts.
 fn may_have_majority(shard: &v1::Shard, lost: &[u64]) -> bool {
@@ -222,12 +254,20 @@ impl Records {
             return Err(RecordsError::NotLeader);
         }
         let read = group.read(Instant::now() + READ_TIMEOUT, read_with_policy_revision).await;
-        let (mut records, revision) = read.map_err(unavailable)??;
+        let (mut records, revision, condition) = match read.map_err(unavailable)? {
+            Err(RecordsError::NoMap) if plan.replaces(META_SHARD.0) => {
+                (first_records(plan), 0, Condition::IfAbsent)
+            }
+            read => read.map(|(records, revision)| {
+                let condition = Condition::IfVersion(records.version);
+                (records, revision, condition)
+            })?,
+        };
         if records.map.epoch >= plan.first_epoch() {
             return Ok(records.map);
         }
         plan.edit(&mut records)?;
-        let mut writes = puts(&records, Condition::IfVersion(records.version));
+        let mut writes = puts(&records, condition);
         // A stale policy would bring back revoked grants.
         let policy = plan.proto.policy.as_ref().filter(|policy| policy.revision > revision);
         let policy = policy.filter(|_| plan.replaces(META_SHARD.0));
@@ -237,6 +277,12 @@ impl Records {
             false => Err(RecordsError::Unavailable("the records changed meanwhile".to_owned())),
         }
     }
+}
+
+/// Returns the records of a meta group that began empty.
+fn first_records(plan: &Plan) -> RecordSet {
+    let (ids, operations) = (peer::IdCounters::default(), Operations::default());
+    RecordSet { map: plan.map.clone(), ids, leaving: Vec::new(), operations, version: 0 }
 }
 
 fn read_with_policy_revision(state: &ReadView) -> Result<(RecordSet, u64), RecordsError> {
@@ -249,9 +295,6 @@ fn read_with_policy_revision(state: &ReadView) -> Result<(RecordSet, u64), Recor
 
 #[cfg(test)]
 mod tests {
-    use coracle_proto::peer;
-    use coracle_server_planner::operations_record::Operations;
-
     use super::*;
 
     /// The meta group and shard 1 are on nodes 1 to 3, and shard 2 is on nodes 1, 4 and 5.
@@ -270,8 +313,13 @@ mod tests {
     }
 
     fn plan(shards: &[u64]) -> Result<Plan, String> {
-        let survivor =
-            |shard: &u64| v1::Survivor { shard: *shard, node: 1, replica: shard * 10 + 1 };
+        let survivor = |shard: &u64| v1::Survivor {
+            shard: *shard,
+            node: 1,
+            replica: shard * 10 + 1,
+            start: 0,
+            end: 0,
+        };
         Plan::new(v1::RecoveryPlan {
             id: 7,
             lost: vec![2, 3],
@@ -279,6 +327,7 @@ mod tests {
             policy: None,
             time_ms: 5_000,
             kept_upto: 40,
+            generation: 0,
             survivors: shards.iter().map(survivor).collect(),
         })
     }
@@ -287,6 +336,24 @@ mod tests {
     fn group_without_majority_or_survivor_is_refused() {
         assert!(plan(&[1]).unwrap_err().contains("shard 0 has lost its majority"));
         assert!(plan(&[0, 1, 1]).unwrap_err().contains("shard 1 needs one survivor"));
+    }
+
+    #[test]
+    fn a_later_generation_replaces_the_recorded_groups_of_an_earlier_one_with_parts() {
+        let first = plan(&[0, 1]).unwrap();
+        let mut records = first_records(&first);
+        first.edit(&mut records).unwrap();
+        let part = |start, end| v1::Survivor { start, end, ..first.proto.survivors[1] };
+        let second = |parts: [v1::Survivor; 2]| {
+            let survivors = [&first.proto.survivors[..1], &parts[..]].concat();
+            Plan::new(v1::RecoveryPlan { generation: 1, survivors, ..first.proto.clone() })
+        };
+        assert!(second([part(0, 4), part(5, 9)]).is_err(), "a position has no owner");
+        let second = second([part(0, 4), part(4, 9)]).unwrap();
+        assert!(records.map.epoch < second.first_epoch());
+        second.edit(&mut records).unwrap();
+        let shards: Vec<_> = records.map.shards.iter().map(|it| (it.id, it.start)).collect();
+        assert_eq!(shards, [(0, 0), (2 * ID_LEAD + 3, 0), (2 * ID_LEAD + 4, 4), (2, 9)]);
     }
 
     #[test]

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{META_SHARD, ShardId};
+use coracle_proto::shard_map::{META_SHARD, ShardId, ShardMap};
 use coracle_proto::v1::{self, RecoveryPhase};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::Group;
 use coracle_raft::host::Rebuild;
 use coracle_raft::types::{NodeId, Role};
@@ -98,7 +99,9 @@ impl NodeRecovery {
         if plan.map.cluster_id != member.identity.cluster_id {
             return refuse("belongs to another cluster".to_owned());
         }
-        if self.ctx.unfinished_recovery().is_some() || self.ctx.map.epoch() >= plan.first_epoch() {
+        let unfinished = self.ctx.unfinished_recovery();
+        let is_outdated = unfinished.is_some_and(|it| it.generation >= plan.proto.generation);
+        if is_outdated || self.ctx.map.epoch() >= plan.first_epoch() {
             return refuse("knows of another recovery: repeat `coracle recover`".to_owned());
         }
         if let Some(node) = plan.proto.lost.iter().find(|it| **it == local || self.hears(**it)) {
@@ -107,33 +110,56 @@ impl NodeRecovery {
         // Other shards may have split since another node stored the plan, which cannot change.
         let newer = self.ctx.map.current().map(|map| map.to_proto());
         let newer = newer.filter(|map| map.epoch > plan.map.epoch);
-        let groups = intact_groups(member);
-        for group in &groups {
-            let is_kept = !plan.replaces(META_SHARD.0) && !plan.replaces(group.shard().0);
-            let map = newer.as_ref().filter(|_| is_kept).unwrap_or(&plan.map);
-            let survey = member.host.survey(group).await;
-            let survey = survey.map_err(|error| unreadable(member, group, &error))?;
-            if survey.reshaping || is_ahead_of_map(group, map) {
+        for group in intact_groups(member) {
+            let shard = group.shard();
+            if is_displaced(&group, plan) {
+                // Until then, its stopped store would lack the absorbed keys.
+                if group.merge_status().absorbed.is_some_and(|absorbed| !absorbed.flushed) {
+                    return refuse(format!("is storing the merged shard {shard}: try again soon"));
+                }
+                continue;
+            }
+            let map = newer.as_ref().filter(|_| !plan.replaces(META_SHARD.0)).unwrap_or(&plan.map);
+            let survey = member.host.survey(&group).await;
+            let survey = survey.map_err(|error| unreadable(member, &group, &error))?;
+            if survey.reshaping || is_ahead_of_map(&group, map) {
                 return refuse(format!(
-                    "has a replica of shard {} in an unfinished split or merge, which a recovery \
-                     cannot complete: wait if the shard has a majority; otherwise bring a lost \
-                     node back, or restore a backup into a new cluster",
-                    group.shard()
+                    "has a replica of shard {shard}, which keeps its majority, in an unfinished \
+                     split or merge: wait for that to end. If the meta group has no majority, \
+                     stop a node of that shard and add it to --lost"
                 ));
             }
         }
+        let replicas = self.replicas(member, &plan.proto.lost).await?;
         for new in plan.groups.iter().filter(|new| new.survivor.node == local) {
             let v1::Survivor { shard, replica, .. } = new.survivor;
-            let group = groups.iter().find(|it| (it.shard().0, it.replica().0) == (shard, replica));
-            let arc = group.and_then(|group| group.descriptor()).map(|it| it.arc);
-            if arc != Some(descriptor_of(&new.shard).arc) {
+            let holds_arc = |it: &v1::SurveyedReplica| {
+                (it.shard == META_SHARD.0) == (shard == META_SHARD.0)
+                    && it.start <= new.shard.start
+                    && new.shard.end.wrapping_sub(1) <= it.end.wrapping_sub(1)
+            };
+            if replica != 0 && !replicas.iter().any(|it| it.replica == replica && holds_arc(it)) {
                 return refuse(format!(
-                    "has no intact replica {replica} with the arc of shard {shard}: bring a lost \
-                     node back, or restore a backup into a new cluster"
+                    "has no intact replica {replica} with the arc of shard {shard}: repeat \
+                     `coracle recover`"
                 ));
             }
         }
         Ok(())
+    }
+
+    /// Describes the intact replicas: those that run, and those that a plan has stopped.
+    async fn replicas(
+        &self,
+        member: &Member,
+        lost: &[u64],
+    ) -> Result<Vec<v1::SurveyedReplica>, Fault> {
+        let stopped = self.ctx.recovery.lock().stopped.clone();
+        let mut replicas: Vec<_> = stopped.into_iter().filter_map(|it| it.surveyed).collect();
+        for group in intact_groups(member) {
+            replicas.push(describe(member, &group, lost).await?);
+        }
+        Ok(replicas)
     }
 
     /// Stores the plan, and stops the replicas of the shards that it replaces.
@@ -143,15 +169,27 @@ impl NodeRecovery {
         plan: &Plan,
         before: v1::StoredRecovery,
     ) -> Result<(), Fault> {
-        let mut stopped = Vec::new();
-        for old in plan.map.shards.iter().filter(|shard| plan.replacement(shard.id).is_some()) {
-            // The map also names replicas that are damaged, and may lack one that runs.
+        let mut stopped = before.stopped;
+        let mut intact = intact_groups(member);
+        intact.retain(|group| is_displaced(group, plan));
+        for group in intact {
+            let surveyed = describe(member, &group, &plan.proto.lost).await?;
+            let (shard, replica) = (surveyed.shard, surveyed.replica);
+            let surveyed = Some(v1::SurveyedReplica { keeps_majority: false, ..surveyed });
+            stopped.push(v1::StoppedReplica { shard, replica, surveyed });
+        }
+        // These are damaged, or have no keys yet.
+        let mut others = member.host.groups();
+        others.retain(|group| is_displaced(group, plan));
+        let mut others: Vec<_> = others.iter().map(|it| (it.shard().0, it.replica().0)).collect();
+        for old in plan.map.shards.iter().filter(|shard| plan.replaces(shard.id)) {
             let local = old.replicas.iter().filter(|it| it.node == member.identity.node.0);
-            let running = member.host.group(ShardId(old.id)).map(|group| group.replica().0);
-            let mut replicas: Vec<u64> = local.map(|it| it.id).chain(running).collect();
-            replicas.dedup();
-            let entry = |replica| v1::StoppedReplica { shard: old.id, replica };
-            stopped.extend(replicas.into_iter().map(entry));
+            others.extend(local.map(|it| (old.id, it.id)));
+        }
+        for (shard, replica) in others {
+            if stopped.iter().all(|it| it.replica != replica) {
+                stopped.push(v1::StoppedReplica { shard, replica, surveyed: None });
+            }
         }
         let mut shut_out = [before.shut_out, plan.proto.lost.clone()].concat();
         shut_out.sort_unstable();
@@ -216,25 +254,7 @@ impl NodeRecovery {
 impl Recoverable for NodeRecovery {
     async fn survey(&self, lost: &[u64]) -> Result<v1::SurveyNodeResponse, Fault> {
         let member = self.ctx.member().ok_or_else(still_starting)?;
-        let mut replicas = Vec::new();
-        for group in intact_groups(&member) {
-            let clock = group.clock();
-            let survey = member.host.survey(&group).await;
-            let survey = survey.map_err(|error| unreadable(&member, &group, &error))?;
-            let members = group.status().members.into_values();
-            let voters = members.filter(|it| it.role == Role::Voter);
-            replicas.push(v1::SurveyedReplica {
-                shard: group.shard().0,
-                replica: group.replica().0,
-                last_term: survey.last.term,
-                last_index: survey.last.index,
-                clock_ms: HybridTime(clock).ms(),
-                clock,
-                voter_nodes: voters.map(|voter| voter.node.0).collect(),
-                keeps_majority: group.has_majority_without(lost),
-                reshaping: survey.reshaping,
-            });
-        }
+        let replicas = self.replicas(&member, lost).await?;
         let peers = self.ctx.transport.peers().into_iter().map(|peer| peer.node);
         Ok(v1::SurveyNodeResponse {
             node: member.identity.node.0,
@@ -285,12 +305,14 @@ impl Recoverable for NodeRecovery {
 /// Builds the new groups whose survivors are on this node.
 async fn form(member: &Member, plan: &Plan) -> Result<(), Fault> {
     let node = member.identity.node;
+    let map = ShardMap::from_proto(&plan.map).map_err(|error| invalid(error.to_string()))?;
     for new in plan.groups.iter().filter(|new| new.survivor.node == node.0) {
         let rebuild = Rebuild {
-            survivor: ReplicaId(new.survivor.replica),
+            survivor: Some(ReplicaId(new.survivor.replica)).filter(|id| id.0 != 0),
             replica: ReplicaId(new.replica),
             node,
             descriptor: descriptor_of(&new.shard),
+            rules: EntityRules::of(&map),
             lost_until_ms: plan.lost_until_ms(),
         };
         member.host.rebuild(rebuild).await.map_err(|error| {
@@ -302,6 +324,41 @@ async fn form(member: &Member, plan: &Plan) -> Result<(), Fault> {
         })?;
     }
     Ok(())
+}
+
+async fn describe(
+    member: &Member,
+    group: &Group,
+    lost: &[u64],
+) -> Result<v1::SurveyedReplica, Fault> {
+    let (clock, descriptor) = (group.clock(), group.descriptor());
+    let survey = member.host.survey(group).await;
+    let survey = survey.map_err(|error| unreadable(member, group, &error))?;
+    let voters = group.status().members.into_values().filter(|it| it.role == Role::Voter);
+    let (start, end) = descriptor.as_ref().and_then(|it| it.arc).unwrap_or_default();
+    Ok(v1::SurveyedReplica {
+        shard: group.shard().0,
+        replica: group.replica().0,
+        last_term: survey.last.term,
+        last_index: survey.last.index,
+        clock_ms: HybridTime(clock).ms(),
+        clock,
+        voter_nodes: voters.map(|voter| voter.node.0).collect(),
+        keeps_majority: group.has_majority_without(lost),
+        reshaping: survey.reshaping,
+        start,
+        end,
+        epoch: descriptor.map_or(0, |it| it.epoch),
+        splits_at: survey.splits_at,
+    })
+}
+
+/// Returns whether one of the plan's groups takes the place of a replica's.
+fn is_displaced(group: &Group, plan: &Plan) -> bool {
+    match group.descriptor().and_then(|it| it.arc) {
+        Some((start, _)) => plan.displaces(group.shard().0, start),
+        None => plan.replaces(group.shard().0),
+    }
 }
 
 /// Returns the local replicas that could be survivors.

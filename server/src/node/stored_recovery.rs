@@ -92,7 +92,7 @@ impl NodeContext {
     pub(super) fn awaits_recovered_map(&self) -> bool {
         let plan = self.unfinished_recovery().and_then(|plan| Plan::new(plan).ok());
         plan.is_some_and(|plan| {
-            plan.replacement(META_SHARD.0).is_some() && self.map.epoch() < plan.first_epoch()
+            plan.replaces(META_SHARD.0) && self.map.epoch() < plan.first_epoch()
         })
     }
 

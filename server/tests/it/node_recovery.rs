@@ -197,8 +197,13 @@ fn plan(lost: &[u64], surveys: &[v1::SurveyNodeResponse]) -> v1::RecoveryPlan {
     replicas.sort_by_key(|(_, replica)| (replica.last_term, replica.last_index));
     let newest: BTreeMap<u64, _> = replicas.into_iter().map(|it| (it.1.shard, it)).collect();
     let survivors = newest.into_values().filter(|(_, replica)| !replica.keeps_majority);
-    let survivors =
-        survivors.map(|(node, it)| v1::Survivor { shard: it.shard, node, replica: it.replica });
+    let survivors = survivors.map(|(node, it)| v1::Survivor {
+        shard: it.shard,
+        node,
+        replica: it.replica,
+        start: 0,
+        end: 0,
+    });
     v1::RecoveryPlan {
         id: 7,
         lost: lost.to_vec(),
@@ -207,6 +212,7 @@ fn plan(lost: &[u64], surveys: &[v1::SurveyNodeResponse]) -> v1::RecoveryPlan {
         time_ms: surveys.iter().map(|it| it.time_ms).max().unwrap(),
         survivors: survivors.collect(),
         kept_upto: 0,
+        generation: 0,
     }
 }
 
@@ -221,8 +227,21 @@ async fn last_of_three_nodes_recovers_across_restarts_and_gets_new_peers() {
     let read = cluster.kv().await.get(get("k0")).await.unwrap();
     let at_version = read.into_inner().entry.unwrap().version;
 
-    let plan = cluster.lose(&lost).await;
+    // A plan that has formed empty groups is replaced by one that takes the stopped replicas.
+    let mut plan = cluster.lose(&lost).await;
     assert_eq!(plan.survivors.len(), 5);
+    let mut emptying = v1::RecoveryPlan { id: 6, ..plan.clone() };
+    emptying.survivors.iter_mut().for_each(|survivor| survivor.replica = 0);
+    cluster.run(&emptying, &PHASES[..3]).await;
+    let refused = cluster.advance(0, &plan, RecoveryPhase::Check).await.unwrap_err();
+    assert!(refused.message.contains("another recovery"), "{refused}");
+    plan.generation = 1;
+    // Two groups share the last shard's survivor, as after a split that it has only logged.
+    let last = plan.survivors.pop().unwrap();
+    let old = plan.map.as_ref().unwrap().shards.iter().find(|it| it.id == last.shard).unwrap();
+    let cut = old.start + (1 << 61);
+    let parts = [(old.start, cut), (cut, old.end)];
+    plan.survivors.extend(parts.map(|(start, end)| v1::Survivor { start, end, ..last }));
     for phases in [2, 3] {
         cluster.run(&plan, &PHASES[..phases]).await;
         cluster.stop(0).await;
@@ -287,4 +306,19 @@ async fn three_of_five_nodes_recover_the_meta_group_and_repair_all_shards() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_controller_records_the_recovery_of_data_shards() {
     lose_two_of_five(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn groups_without_a_survivor_begin_empty_also_the_meta_group() {
+    let mut cluster = Cluster::with_keys(3).await;
+    let surveys = cluster.survey(&[]).await;
+    let mut plan = cluster.lose(&[surveys[1].node, surveys[2].node]).await;
+    plan.survivors.iter_mut().for_each(|survivor| survivor.replica = 0);
+    cluster.run(&plan, &PHASES).await;
+    let mut kv = cluster.kv().await;
+    let read = eventually(async || kv.get(get("k0")).await.map_err(text)).await;
+    assert_eq!(read.into_inner().entry, None);
+    cluster.write_keys("new").await;
+    cluster.expect_keys("new").await;
+    cluster.stop_all().await;
 }

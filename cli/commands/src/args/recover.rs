@@ -18,6 +18,9 @@ pub struct RecoverArgs {
     #[arg(long, required = true, value_name = "A,B", value_delimiter = ',')]
     #[arg(value_parser = parse_node)]
     pub lost: Vec<NodeId>,
+    /// Let shards without any remaining replica begin empty; a backup can fill them afterwards
+    #[arg(long)]
+    pub empty: bool,
     /// Show what may be lost, without changing anything
     #[arg(long)]
     pub dry_run: bool,

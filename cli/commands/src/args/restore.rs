@@ -1,6 +1,7 @@
 //! Defines the arguments of `restore`.
 
 use clap::{ArgGroup, Args};
+use coracle_proto::ring::Arc;
 use coracle_proto::units::parse_size;
 
 use super::source::SourceArgs;
@@ -59,10 +60,21 @@ pub struct RestoreArgs {
     /// Also take back changed values, and delete the keys that the backup lacks
     #[arg(long, requires = "in_place")]
     pub exact: bool,
+    /// Only keys in these arcs of the ring, as `coracle recover --empty` prints them
+    #[arg(long = "arc", value_name = "START-END", value_delimiter = ',', value_parser = parse_arc)]
+    #[arg(requires = "in_place", conflicts_with_all = ["exact", "new_name"])]
+    pub arcs: Vec<Arc>,
     /// Count what would change and show a few keys, without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// Do not ask for confirmation of --exact or --replace
     #[arg(long)]
     pub yes: bool,
+}
+
+fn parse_arc(text: &str) -> Result<Arc, String> {
+    let position = |digits| u64::from_str_radix(digits, 16).ok();
+    let arc =
+        text.split_once('-').and_then(|(start, end)| Arc::new(position(start)?, position(end)?));
+    arc.ok_or_else(|| "expected two hex positions, such as 8000000000000000-0".to_owned())
 }

@@ -110,7 +110,7 @@ impl Erasures {
         self.known.extend(known);
     }
 
-    pub(super) fn add_manifest(&mut self, manifest: &Manifest) {
+    pub(crate) fn add_manifest(&mut self, manifest: &Manifest) {
         self.add(manifest.erasures.iter().filter_map(|erasure| {
             let keyspace = erasure.keyspace.as_ref()?;
             Some(Known {

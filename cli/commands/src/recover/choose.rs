@@ -10,20 +10,37 @@ use super::names;
 use super::survey::Survey;
 use crate::failure::{Exit, Failure};
 
-/// Returns the unfinished plan of any node, or else a new one with this `id`. The plan has no
-/// survivors if every group keeps its majority.
+/// A replica, and its node.
+type Candidate<'a> = (u64, &'a v1::SurveyedReplica);
+
+/// Returns the newest unfinished plan of any node, unless a further node is lost. Otherwise it makes
+/// one with this `id`, which has no survivors if every group keeps its majority.
 pub(super) fn choose(
     survey: &Survey,
     lost: &BTreeSet<u64>,
     id: u64,
 ) -> Result<v1::RecoveryPlan, Failure> {
     let reports = || survey.nodes.values().map(|node| &node.report);
-    if let Some(plan) = reports().find_map(|report| report.unfinished.as_ref()) {
-        return check_unfinished(survey, lost, plan).map(|()| plan.clone());
+    let unfinished = reports().filter_map(|report| report.unfinished.as_ref());
+    let unfinished = unfinished.max_by_key(|plan| plan.generation);
+    // The controller drops the lost nodes from a recorded map.
+    let is_listed = |node: &u64| survey.map.nodes.iter().any(|it| it.id == *node);
+    let listed: Vec<u64> = lost.iter().copied().filter(is_listed).collect();
+    if let Some(plan) = unfinished {
+        if plan.lost.iter().any(|node| !lost.contains(node)) {
+            let named = names(&plan.lost);
+            let why = format!("the recovery from the loss of {named} is unfinished");
+            return Err(
+                refusal(&why).next(format!("finish it first: coracle recover --lost {named}"))
+            );
+        }
+        if listed.iter().all(|node| plan.lost.contains(node)) {
+            return Ok(plan.clone());
+        }
     }
     check_lost(survey, lost)?;
     let policies = reports().filter_map(|report| report.policy.as_ref());
-    let survivors = survivors(survey)?;
+    let survivors = survivors(survey, unfinished.is_some());
     // Its recorded position would still claim the lost imports, and a promotion would trust that.
     if !survivors.is_empty() && survey.map.role() == v1::ClusterRole::Standby {
         return Err(refusal("this cluster is a standby, which could lack keys unnoticed").next(
@@ -33,56 +50,44 @@ pub(super) fn choose(
     }
     let clock_of = |survivor: &v1::Survivor| {
         let mut replicas = reports().flat_map(|report| &report.replicas);
-        let found =
-            replicas.find(|it| (it.shard, it.replica) == (survivor.shard, survivor.replica));
-        found.map_or(0, |replica| replica.clock)
+        replicas.find(|it| it.replica == survivor.replica).map_or(0, |replica| replica.clock)
     };
-    let kept_upto = survivors.iter().filter(|it| it.shard != 0).map(clock_of).min().unwrap_or(0);
+    // The clock of a group that the unfinished plan has formed lies above the lost writes.
+    let earlier = unfinished.filter(|plan| plan.survivors.iter().any(|it| it.shard != 0));
+    let clocks = survivors.iter().filter(|it| it.shard != 0).map(clock_of);
+    let kept_upto = clocks.chain(earlier.map(|plan| plan.kept_upto)).min().unwrap_or(0);
     Ok(v1::RecoveryPlan {
         id,
-        lost: lost.iter().copied().collect(),
+        lost: listed,
         map: Some(survey.map.clone()),
         policy: policies.max_by_key(|policy| policy.revision).cloned(),
         time_ms: reports().map(|report| report.time_ms).max().unwrap_or(0),
         survivors,
         kept_upto,
+        generation: unfinished.map_or(0, |plan| plan.generation + 1),
     })
+}
+
+/// Fails if the plan lets a group begin empty.
+pub(super) fn check_none_empty(plan: &v1::RecoveryPlan) -> Result<(), Failure> {
+    let empty = plan.survivors.iter().filter(|it| it.replica == 0);
+    let mut without: Vec<u64> = empty.map(|it| it.shard).collect();
+    without.dedup();
+    if without.is_empty() {
+        return Ok(());
+    }
+    let ids: Vec<String> = without.iter().map(u64::to_string).collect();
+    let (have, ids) = (shards_with_verb(&without, "has", "have").to_lowercase(), ids.join(", "));
+    Err(refusal(&format!("{have} no intact replica on the remaining nodes ({ids})")).next(
+        "if a node is starting, repeat the command; otherwise bring a lost node back, or pass \
+         --empty to go on without their keys, which a backup can bring back: see docs/disaster.md",
+    ))
 }
 
 /// Returns whether two plans rebuild the same groups.
 pub(super) fn is_same_loss(left: &v1::RecoveryPlan, right: &v1::RecoveryPlan) -> bool {
-    left.survivors.iter().map(|it| it.shard).eq(right.survivors.iter().map(|it| it.shard))
-}
-
-/// Returns the nodes that were lost after the plan was stored.
-pub(super) fn lost_since(plan: &v1::RecoveryPlan, lost: &BTreeSet<u64>) -> BTreeSet<u64> {
-    lost.iter().copied().filter(|node| !plan.lost.contains(node)).collect()
-}
-
-/// Fails unless a stored plan can be finished. It can do without further nodes that are silent and
-/// hold no survivor.
-fn check_unfinished(
-    survey: &Survey,
-    lost: &BTreeSet<u64>,
-    plan: &v1::RecoveryPlan,
-) -> Result<(), Failure> {
-    let named = names(&plan.lost);
-    let unfinished = format!("the recovery from the loss of {named} is unfinished");
-    if plan.lost.iter().any(|node| !lost.contains(node)) {
-        let next = format!("finish it first: coracle recover --lost {named}");
-        return Err(refusal(&unfinished).next(next));
-    }
-    let further = lost_since(plan, lost);
-    let mut survivors = plan.survivors.iter();
-    if let Some(v1::Survivor { shard, node, .. }) = survivors.find(|it| further.contains(&it.node))
-    {
-        let why = format!("{unfinished}, and n{node} holds the survivor of shard {shard}");
-        return Err(refusal(&why).next(format!(
-            "bring n{node} back, and run coracle recover --lost {named}; otherwise restore a \
-             backup into a new cluster: see docs/disaster.md"
-        )));
-    }
-    check_silent(survey, &further)
+    let loss = |it: &v1::Survivor| (it.shard, it.start, it.replica == 0);
+    left.survivors.iter().map(loss).eq(right.survivors.iter().map(loss))
 }
 
 /// Fails if a remaining node still gets messages from a node that is named as lost.
@@ -113,43 +118,83 @@ fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     }
 }
 
-/// Takes each group's newest replica, whether it votes or not. Among equals it avoids one that
-/// differs, and then takes the node with the fewest survivors so far, because a survivor leads its
-/// group and sends all its new copies.
-fn survivors(survey: &Survey) -> Result<Vec<v1::Survivor>, Failure> {
-    let mut groups: BTreeMap<u64, Vec<(u64, &v1::SurveyedReplica)>> = BTreeMap::new();
+/// Takes the newest replica for each part of each shard without a majority, whether it votes or not.
+/// Among equals it avoids one that differs, and then takes the node with the fewest survivors so
+/// far, because a survivor leads its group and sends all its new copies.
+fn survivors(survey: &Survey, replaces_plan: bool) -> Vec<v1::Survivor> {
+    let mut all: Vec<Candidate> = Vec::new();
     for (id, node) in &survey.nodes {
-        for replica in &node.report.replicas {
-            groups.entry(replica.shard).or_default().push((*id, replica));
-        }
-    }
-    let (mut survivors, mut without) = (Vec::new(), Vec::new());
-    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
-    for shard in survey.map.shards.iter().map(|shard| shard.id) {
         // A replica that is joining has no log yet, and so neither keys nor members.
-        let replicas = groups.get(&shard).into_iter().flatten();
-        let newest = replicas.filter(|it| !it.1.voter_nodes.is_empty()).max_by_key(|(node, it)| {
-            let agrees = !survey.differing.contains(&it.replica);
-            (it.last_term, it.last_index, agrees, Reverse((counts.get(node).copied(), *node)))
-        });
-        match newest {
-            None => without.push(shard),
-            Some((_, replica)) if replica.keeps_majority => {}
-            Some((node, replica)) => {
-                *counts.entry(*node).or_default() += 1;
-                survivors.push(v1::Survivor { shard, node: *node, replica: replica.replica });
-            }
+        let replicas = node.report.replicas.iter().filter(|it| !it.voter_nodes.is_empty());
+        all.extend(replicas.map(|replica| (*id, replica)));
+    }
+    let (mut survivors, mut counts) = (Vec::new(), BTreeMap::<u64, usize>::new());
+    for shard in &survey.map.shards {
+        let own = all.iter().map(|it| it.1).filter(|it| it.shard == shard.id);
+        let newest = own.max_by_key(|it| (it.last_term, it.last_index));
+        // The meta group keeps its id, also if an unfinished plan has formed and not recorded it.
+        let is_unrecorded = |it: &v1::SurveyedReplica| {
+            let is_listed = shard.replicas.iter().any(|listed| listed.id == it.replica);
+            replaces_plan && it.voter_nodes.len() == 1 && !is_listed
+        };
+        // A rebuilt meta group does not know the operation, and would never end it.
+        let is_meta_lost = survivors.iter().any(|it: &v1::Survivor| it.shard == 0);
+        let is_orphaned = |it| is_meta_lost && is_reshaping(shard, it) && needs_all(survey, it);
+        if newest.is_some_and(|it| it.keeps_majority && !is_unrecorded(it) && !is_orphaned(it)) {
+            continue;
+        }
+        for (start, end) in parts(shard, &all) {
+            let load = |node: u64| Reverse((counts.get(&node).copied(), node));
+            let best = holders(shard, (start, end), &all).into_iter().max_by_key(|(node, it)| {
+                (it.last_term, it.last_index, !survey.differing.contains(&it.replica), load(*node))
+            });
+            let idlest = || survey.nodes.keys().copied().max_by_key(|node| load(*node));
+            let node = best.map(|it| it.0).or_else(idlest).unwrap_or(0);
+            let replica = best.map_or(0, |it| it.1.replica);
+            *counts.entry(node).or_default() += 1;
+            survivors.push(v1::Survivor { shard: shard.id, node, replica, start, end });
         }
     }
-    if without.is_empty() {
-        return Ok(survivors);
+    survivors
+}
+
+fn is_reshaping(shard: &v1::Shard, replica: &v1::SurveyedReplica) -> bool {
+    replica.reshaping || (replica.epoch > shard.epoch && replica.end != shard.end)
+}
+
+/// Returns whether a group commits nothing without each of its remaining voters. Its newest voter
+/// then keeps every acknowledged write, although the group serves until it is stopped.
+fn needs_all(survey: &Survey, replica: &v1::SurveyedReplica) -> bool {
+    let remaining = replica.voter_nodes.iter().filter(|node| survey.nodes.contains_key(*node));
+    remaining.count() == replica.voter_nodes.len() / 2 + 1
+}
+
+/// Cuts a shard's arc wherever a replica's arc ends, or would after a split in its log. A cut that
+/// was not needed only leaves two shards to merge.
+fn parts(shard: &v1::Shard, all: &[Candidate]) -> Vec<(u64, u64)> {
+    let mut starts = BTreeSet::from([shard.start]);
+    for (_, replica) in all.iter().filter(|_| shard.id != 0) {
+        let cuts = [replica.start, replica.end].into_iter().chain(replica.splits_at.clone());
+        starts.extend(cuts.filter(|at| (shard.start..=shard.end.wrapping_sub(1)).contains(at)));
     }
-    let ids: Vec<String> = without.iter().map(u64::to_string).collect();
-    let (have, ids) = (shards_with_verb(&without, "has", "have").to_lowercase(), ids.join(", "));
-    Err(refusal(&format!("{have} no intact replica on the remaining nodes ({ids})")).next(
-        "if a node is starting, repeat the command; otherwise bring a lost node back, or restore \
-         a backup into a new cluster: see docs/disaster.md",
-    ))
+    let ends = starts.iter().copied().skip(1).chain([shard.end]);
+    starts.iter().copied().zip(ends).collect()
+}
+
+/// Returns the replicas of the newest shard that holds a part. The logs of two shards cannot be
+/// compared, but a split, a merge and a recovery each raise the epoch.
+fn holders<'a>(shard: &v1::Shard, part: (u64, u64), all: &[Candidate<'a>]) -> Vec<Candidate<'a>> {
+    let mut holders = all.to_vec();
+    holders.retain(|(node, it)| {
+        // In a group that still serves, only a voter is sure to get the next writes.
+        (!it.keeps_majority || it.voter_nodes.contains(node))
+            && (it.shard == 0) == (shard.id == 0)
+            && it.start <= part.0
+            && part.1.wrapping_sub(1) <= it.end.wrapping_sub(1)
+    });
+    let newest = holders.iter().map(|(_, it)| (it.epoch, it.shard)).max();
+    holders.retain(|(_, it)| newest.is_some_and(|(_, shard)| shard == it.shard));
+    holders
 }
 
 fn refusal(why: &str) -> Failure {

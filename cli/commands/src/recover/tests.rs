@@ -22,15 +22,18 @@ fn map() -> v1::ShardMap {
 
 /// Builds a node's answer. Each replica has its shard, term, index and whether it has a majority.
 fn report(node: u64, replicas: &[(u64, u64, u64, bool)]) -> v1::SurveyNodeResponse {
-    let replica = |(shard, last_term, last_index, keeps_majority)| v1::SurveyedReplica {
-        shard,
-        replica: shard * 10 + node,
-        last_term,
-        last_index,
-        keeps_majority,
-        voter_nodes: vec![1, 4, 5],
-        ..Default::default()
-    };
+    let replica =
+        |(shard, last_term, last_index, keeps_majority): (u64, _, _, _)| v1::SurveyedReplica {
+            shard,
+            replica: shard * 10 + node,
+            last_term,
+            last_index,
+            keeps_majority,
+            voter_nodes: vec![1, 4, 5],
+            start: map().shards[shard as usize].start,
+            end: map().shards[shard as usize].end,
+            ..Default::default()
+        };
     let replicas = replicas.iter().copied().map(replica).collect();
     v1::SurveyNodeResponse { node, map: Some(map()), replicas, ..Default::default() }
 }
@@ -64,7 +67,7 @@ fn chosen(reports: Vec<v1::SurveyNodeResponse>) -> Vec<(u64, u64)> {
 }
 
 fn assert_refused(reports: Vec<v1::SurveyNodeResponse>, text: &str) {
-    let failure = plan(reports).unwrap_err();
+    let failure = plan(reports).and_then(|it| choose::check_none_empty(&it)).unwrap_err();
     let said = format!("{} {}", failure.what, failure.next.unwrap_or_default());
     assert!(said.contains(text), "{said}");
 }
@@ -151,7 +154,57 @@ fn a_gone_node_with_voters_must_be_named() {
 fn an_empty_replica_is_no_survivor() {
     let mut reports = reports();
     reports[0].replicas[2].voter_nodes.clear();
-    assert_refused(reports, "no intact replica on the remaining nodes (2)");
+    assert_refused(reports.clone(), "no intact replica on the remaining nodes (2)");
+    let survey = survey(reports).unwrap();
+    let view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
+    assert!(view.plan().contains("ALL keys in [8000000000000000, 2^64)"), "{}", view.plan());
+    assert_eq!(view.emptied, ["8000000000000000-0"]);
+}
+
+/// Lists the start of each new group's arc, and its survivor.
+fn parts(reports: Vec<v1::SurveyNodeResponse>) -> Vec<(u64, u64)> {
+    plan(reports).unwrap().survivors.iter().map(|it| (it.start, it.replica)).collect()
+}
+
+#[test]
+fn each_half_of_an_unfinished_split_takes_its_newest_replica() {
+    let (half, at) = (1 << 63, 3 << 62);
+    let mut reports = reports();
+    reports[0].replicas[2].splits_at = vec![at];
+    assert_eq!(parts(reports.clone()), [(half, 21), (at, 21)], "the split is only logged");
+    let parent =
+        v1::SurveyedReplica { epoch: 1, ..report(2, &[(2, 1, 8, false)]).replicas[0].clone() };
+    let child =
+        v1::SurveyedReplica { shard: 3, replica: 32, last_term: 0, start: at, ..parent.clone() };
+    reports[1].replicas = vec![v1::SurveyedReplica { end: at, ..parent }, child];
+    assert_eq!(parts(reports), [(half, 21), (at, 32)], "n2 has applied it");
+}
+
+#[test]
+fn a_reshaping_shard_with_a_bare_majority_is_rebuilt_together_with_the_meta_group() {
+    for (has_meta, voters, rebuilt) in
+        [(false, [1, 2, 4], true), (true, [1, 2, 4], false), (false, [1, 2, 3], false)]
+    {
+        let mut reports = reports();
+        reports[0].replicas[0].keeps_majority = has_meta;
+        let replica = &mut reports[0].replicas[1];
+        (replica.reshaping, replica.voter_nodes) = (true, voters.to_vec());
+        assert_eq!(chosen(reports).contains(&(1, 1)), rebuilt, "{has_meta}, {voters:?}");
+    }
+}
+
+#[test]
+fn a_merged_replica_is_newer_than_the_frozen_one_whatever_the_map_says() {
+    let mut reports = reports();
+    reports[0].replicas[1].keeps_majority = false;
+    let mut merged = reports.clone();
+    (merged[0].replicas[1].end, merged[0].replicas[1].epoch) = (0, 1);
+    assert_eq!(parts(merged), [(0, 11), (1 << 63, 11)]);
+    let mut map = v1::ShardMap { epoch: 6, ..map() };
+    map.shards.pop();
+    map.shards[1].end = 0;
+    reports[0].map = Some(map);
+    assert_eq!(parts(reports), [(0, 11), (1 << 63, 21)], "the survivor lags");
 }
 
 #[test]
@@ -166,16 +219,24 @@ fn an_unfinished_plan_is_continued_unchanged() {
 }
 
 #[test]
-fn an_unfinished_plan_does_without_a_further_node_unless_that_has_a_survivor() {
-    let mut stored = v1::RecoveryPlan { lost: vec![4], ..plan(reports()).unwrap() };
+fn a_further_loss_replaces_an_unfinished_plan_and_keeps_what_that_has_formed() {
+    let stored = v1::RecoveryPlan { id: 1, lost: vec![4], ..plan(reports()).unwrap() };
     let mut reports = reports();
-    reports[1].unfinished = Some(stored.clone());
-    assert_eq!(plan(reports.clone()).unwrap(), stored);
+    reports[1].unfinished = Some(stored);
+    let next = plan(reports.clone()).unwrap();
+    assert_eq!((next.id, next.generation, &next.lost), (7, 1, &vec![4, 5]));
+
+    reports[1].replicas = report(2, &[(0, 9, 1, true), (2, 9, 1, true)]).replicas;
+    for formed in &mut reports[1].replicas {
+        (formed.voter_nodes, formed.epoch, formed.clock) = (vec![2], 9, 99);
+    }
+    reports[1].replicas[1].shard = 9;
+    assert_eq!(chosen(reports.clone()), [(0, 2), (2, 2)]);
+    assert_eq!(plan(reports.clone()).unwrap().kept_upto, 0);
     reports[2].hears = vec![5];
     assert_refused(reports.clone(), "n3 still hears n5");
-    stored.survivors[0].node = 5;
-    reports[1].unfinished = Some(stored);
-    assert_refused(reports, "n5 holds the survivor of shard 2");
+    reports[0].unfinished = Some(next.clone());
+    assert_eq!(plan(reports).unwrap(), next);
 }
 
 #[test]

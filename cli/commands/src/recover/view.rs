@@ -12,7 +12,10 @@ use crate::output::{Column, plural, render, timestamp};
 const COLUMNS: &[Column<GroupView>] = &[
     Column::number("SHARD", |group| group.shard.to_string()),
     Column::text("ARC", |group| group.arc.clone().unwrap_or_else(|| "meta group".to_owned())),
-    Column::text("SURVIVOR", |group| format!("n{}", group.node)),
+    Column::text("SURVIVOR", |group| match group.replica {
+        0 => "none".to_owned(),
+        _ => format!("n{}", group.node),
+    }),
     Column::number("INDEX", |group| group.last_index.map_or("-".to_owned(), |it| it.to_string())),
     Column::text("MAY LOSE WRITES AFTER", |group| {
         group.last_write_ms.map_or("-".to_owned(), timestamp)
@@ -42,6 +45,8 @@ pub(super) struct RecoveryView {
     pub(super) groups: Vec<GroupView>,
     /// Number of shards that keep their majority, without the meta group.
     pub(super) shards_intact: usize,
+    /// The arcs that begin empty, as `restore --arc` takes them.
+    pub(super) emptied: Vec<String>,
 }
 
 /// A group without a majority, and its survivor.
@@ -53,8 +58,9 @@ pub(super) struct GroupView {
     /// `None` for the meta group.
     arc: Option<String>,
     node: u64,
+    /// 0 if the group begins empty.
     replica: u64,
-    /// `None` once the recovery has stopped the replica.
+    /// `None` once the recovery has removed the replica.
     last_index: Option<u64>,
     /// The same, and also if it has applied no write.
     last_write_ms: Option<u64>,
@@ -66,13 +72,13 @@ impl RecoveryView {
     pub(super) fn of(plan: &v1::RecoveryPlan, survey: &Survey) -> RecoveryView {
         let map = plan.map.as_ref().unwrap_or(&survey.map);
         let group = |survivor: &v1::Survivor| {
-            let shard = map.shards.iter().find(|it| it.id == survivor.shard && it.id != 0);
+            let arc = Arc::new(survivor.start, survivor.end).filter(|_| survivor.shard != 0);
             let node = survey.nodes.get(&survivor.node);
             let mut replicas = node.into_iter().flat_map(|node| &node.report.replicas);
             let replica = replicas.find(|replica| replica.replica == survivor.replica);
             GroupView {
                 shard: survivor.shard,
-                arc: shard.and_then(|it| Arc::new(it.start, it.end)).map(|arc| arc.to_string()),
+                arc: arc.map(|arc| arc.to_string()),
                 node: survivor.node,
                 replica: survivor.replica,
                 last_index: replica.map(|replica| replica.last_index),
@@ -81,9 +87,11 @@ impl RecoveryView {
             }
         };
         let is_planned = |id: u64| plan.survivors.iter().any(|survivor| survivor.shard == id);
-        let state = match survey.nodes.values().any(|node| node.report.unfinished.is_some()) {
+        let empty = plan.survivors.iter().filter(|it| it.replica == 0 && it.shard != 0);
+        let stored = || survey.nodes.values().filter_map(|node| node.report.unfinished.as_ref());
+        let state = match stored().any(|it| it.id == plan.id) {
             true => State::Unfinished,
-            false if plan.survivors.is_empty() => State::NotNeeded,
+            false if plan.survivors.is_empty() && stored().next().is_none() => State::NotNeeded,
             false => State::Planned,
         };
         RecoveryView {
@@ -92,6 +100,7 @@ impl RecoveryView {
             lost: plan.lost.clone(),
             groups: plan.survivors.iter().map(group).collect(),
             shards_intact: map.shards.iter().filter(|it| it.id != 0 && !is_planned(it.id)).count(),
+            emptied: empty.map(|it| format!("{:x}-{:x}", it.start, it.end)).collect(),
         }
     }
 
@@ -113,6 +122,12 @@ impl RecoveryView {
         if self.groups.iter().any(|group| group.shard == 0) {
             let loss = "The latest changes of keyspaces, access rules and backups may be lost.";
             lines.push(loss.to_owned());
+        }
+        for group in self.groups.iter().filter(|group| group.replica == 0) {
+            lines.push(match &group.arc {
+                Some(arc) => format!("ALL keys in {arc} are lost: it begins empty."),
+                None => "ALL records of backups, restores and erasures are lost.".to_owned(),
+            });
         }
         for GroupView { shard, node, .. } in self.groups.iter().filter(|group| group.differs) {
             lines.push(format!(
@@ -143,13 +158,27 @@ impl RecoveryView {
             }
             State::Recovered => format!(
                 "Recovered: {} again, from a single copy. Wipe the disks of {lost} before they \
-                 start again.\nNext: start new nodes with --join, then: coracle doctor --wait 1h",
-                shards_with_verb(&self.shards(), "serves", "serve").to_lowercase()
+                 start again.\n{}Next: start new nodes with --join, then: coracle doctor --wait 1h",
+                shards_with_verb(&self.shards(), "serves", "serve").to_lowercase(),
+                self.refill()
             ),
         }
     }
 
+    /// Names the command that fills the empty arcs from a backup, if there are any.
+    fn refill(&self) -> String {
+        if self.emptied.is_empty() {
+            return String::new();
+        }
+        format!(
+            "To fill the empty shards: coracle restore URL --all --in-place --arc {} --at TIME\n",
+            self.emptied.join(",")
+        )
+    }
+
     fn shards(&self) -> Vec<u64> {
-        self.groups.iter().map(|group| group.shard).collect()
+        let mut shards: Vec<u64> = self.groups.iter().map(|group| group.shard).collect();
+        shards.dedup();
+        shards
     }
 }

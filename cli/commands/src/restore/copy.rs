@@ -131,8 +131,7 @@ impl Pass {
         let (mut items, mut bytes) = (Vec::new(), 0);
         while let Some(record) = records.next() {
             let Record { keyspace: id, key, value, version, expires_at_ms } = record?;
-            let selected = self.plan.index_of(id).filter(|_| key.starts_with(&options.prefix));
-            let Some(keyspace) = selected else { continue };
+            let Some(keyspace) = self.plan.index_of_record(id, &key) else { continue };
             bytes += (key.len() + value.len()) as u64;
             let is_erased = self.erased[keyspace].covers(&key, version);
             // A record may have expired between its write and the moment.
@@ -140,6 +139,13 @@ impl Pass {
             let expiry = Expiry::of(expires_at_ms, renew_from);
             let value = self.renumbering.apply(id, &key, value);
             items.push(Item { key, value, expiry, is_erased });
+            // Keys of other arcs lie between the selected ones.
+            let is_skipped = |next: &Result<Record, BucketError>| {
+                next.as_ref().is_ok_and(|it| {
+                    it.keyspace == id && self.plan.index_of_record(id, &it.key).is_none()
+                })
+            };
+            while !options.arcs.is_empty() && records.next_if(is_skipped).is_some() {}
             let continues = matches!(
                 records.peek(),
                 Some(Ok(next)) if next.keyspace == id && next.key.starts_with(&options.prefix)

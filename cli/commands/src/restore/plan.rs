@@ -11,7 +11,7 @@ use coracle_client::admin::access::{ALL_KEYSPACES, Grant, Role};
 use coracle_client::admin::{BeginRestore, RestoreKeyspace};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::feed_keys::{QUEUES, SUBSCRIPTIONS};
-use coracle_proto::v1;
+use coracle_proto::{ring, v1};
 
 use crate::args::{At, SourceArgs};
 use crate::backup::last_changes::LastChanges;
@@ -46,6 +46,8 @@ pub(super) struct Options {
     pub(super) keyspace: Option<String>,
     pub(super) new_name: Option<String>,
     pub(super) prefix: Bytes,
+    /// Arcs of the ring that wrote the backup; empty for all of it.
+    pub(super) arcs: Vec<ring::Arc>,
     pub(super) mode: Mode,
     /// Whether closed keyspaces may hold keys.
     pub(super) replace: bool,
@@ -63,10 +65,12 @@ impl Options {
     }
 
     /// Returns whether `--all` passes over a keyspace. In place, these would bring back finished
-    /// tasks and removed subscriptions, and double the tasks that are leased.
+    /// tasks and removed subscriptions, and double the tasks that are leased. Emptied arcs have
+    /// lost theirs, though.
     fn skips(&self, name: &str) -> bool {
         self.keyspace.is_none()
             && self.mode != Mode::Closed
+            && self.arcs.is_empty()
             && [QUEUES, SUBSCRIPTIONS].contains(&name)
     }
 }
@@ -143,6 +147,18 @@ impl Plan {
         self.keyspaces.binary_search_by_key(&keyspace, |selected| selected.source.id).ok()
     }
 
+    /// Returns the place of a record's keyspace among the selected ones, if the record is selected.
+    pub(super) fn index_of_record(&self, keyspace: u32, key: &[u8]) -> Option<usize> {
+        let Options { prefix, arcs, .. } = &self.options;
+        let index = self.index_of(keyspace).filter(|_| key.starts_with(prefix))?;
+        if arcs.is_empty() {
+            return Some(index);
+        }
+        let rule = EntityRule::from_request(self.keyspaces[index].source.entity_rule.as_ref());
+        let position = ring::position(self.manifest().hash_seed, keyspace, rule.ok()?.entity(key));
+        arcs.iter().any(|arc| arc.contains(position)).then_some(index)
+    }
+
     /// Returns the arcs with records of the selected keyspaces.
     pub(super) fn arcs(&self) -> Vec<&ArcEntry> {
         let is_needed = |arc: &&ArcEntry| {
@@ -190,9 +206,9 @@ impl Plan {
         let stored: u64 = arcs.iter().map(|arc| arc.stored_bytes).sum();
         let plain: u64 = arcs.iter().map(ArcEntry::bytes).sum();
         let share = (u128::from(stored) * u128::from(wanted) / u128::from(plain.max(1))) as u64;
-        // The size of a prefix is unknown, and must not be refused for that of its keyspace.
-        let stored_bytes =
-            if self.options.prefix.is_empty() { share + self.changed_bytes() } else { 1 };
+        // The size of a part is unknown, and must not be refused for that of its keyspace.
+        let is_whole = self.options.prefix.is_empty() && self.options.arcs.is_empty();
+        let stored_bytes = if is_whole { share + self.changed_bytes() } else { 1 };
         BeginRestore {
             url: self.moment.base.bucket().url().to_string(),
             version: self.version(),
@@ -231,6 +247,7 @@ impl Plan {
         if !self.moment.is_base() {
             work.extend(self.version().to_be_bytes());
         }
+        work.extend(options.arcs.iter().flat_map(|arc| arc.to_string().into_bytes()));
         Sha256::of(&work)
     }
 

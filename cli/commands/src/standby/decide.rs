@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Logged, State};
 use coracle_backup::manifest::Manifest;
+use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1::{self, ClusterRole};
 use serde::{Deserialize, Serialize};
 
@@ -222,7 +223,8 @@ pub(super) fn mirror_step(
 /// Returns the names of the keyspaces whose keys a promotion loses.
 pub(super) fn lossy(state: &State) -> Vec<String> {
     let unlogged = state.keyspaces.iter().filter(|it| state.since(it.id).is_none());
-    unlogged.map(|it| it.name.clone()).chain(state.without.iter().cloned()).collect()
+    let without = state.without.iter().filter(|it| !it.starts_with(DELETED_KEYSPACE_PREFIX));
+    unlogged.map(|it| it.name.clone()).chain(without.cloned()).collect()
 }
 
 /// Refuses to lose a keyspace that `--without` does not name.

@@ -224,7 +224,11 @@ impl Promotion<'_> {
         {
             self.follower.empty(keyspace.id).await?;
         }
-        for erasures in state.erasures.chunks(ERASURES_PER_STEP) {
+        let mut erasures = state.erasures.clone();
+        if record_of(&self.follower.standby).lost {
+            erasures.extend(self.follower.erase_later(&state).await?);
+        }
+        for erasures in erasures.chunks(ERASURES_PER_STEP) {
             let step = Step::Erasures(v1::ErasuresStep { erasures: erasures.to_vec() });
             self.follower.step("record the erasures", step).await?;
         }
@@ -240,7 +244,9 @@ impl Promotion<'_> {
         match self.follower.catch_up(self.output).await {
             Err(Stop::Blocked(failure)) if may_stop && self.follower.position.is_whole() => {
                 self.note(&format!("warning: later writes are lost: {}", failure.what));
-                self.note("warning: so are later erasures and revocations; repeat them");
+                self.note(
+                    "warning: so are later revocations, and erasures that no intact object lists",
+                );
             }
             Err(Stop::Blocked(failure)) if self.args.lost && self.follower.position.is_whole() => {
                 let next = "repair the bucket; or run this command again, to lose all later writes";

@@ -1,14 +1,16 @@
-//! Deletes the standby's keys that a base lacks, by comparing a scan with the base's keys.
+//! Deletes the standby's keys that a base lacks or an erasure covers, which a scan finds.
 
 use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
 use coracle_backup::base::Base;
+use coracle_client::KeyValue;
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
 
-use crate::backup::last_changes::{Collector, LastChanges};
+use crate::backup::erasures::Erased;
+use crate::backup::last_changes::Collector;
 use crate::failure::{Exit, Failure};
 
 use super::follower::Follower;
@@ -50,8 +52,14 @@ impl Follower<'_> {
         }
         let (index, mut found) = (index.finish().map_err(no_room)?, Tally::default());
         for id in keyspaces {
-            let version = base.manifest().version;
-            self.delete_others(*id, version, Some(&index), &mut found).await?;
+            let keeps = |entry: &KeyValue| -> Result<bool, Stop> {
+                let is_listed = index.find(*id, &entry.key).map_err(no_room)?.is_some();
+                if is_listed {
+                    found.add(entry.version.0, entry.expires_at_ms.is_some());
+                }
+                Ok(is_listed)
+            };
+            self.delete_others(*id, base.manifest().version, true, keeps).await?;
         }
         if found == expected {
             return Ok(());
@@ -63,16 +71,22 @@ impl Follower<'_> {
 
     /// Deletes all keys of a keyspace whose changes the deltas no longer hold.
     pub(super) async fn empty(&self, id: u32) -> Result<(), Stop> {
-        self.delete_others(id, self.position.applied, None, &mut Tally::default()).await
+        self.delete_others(id, self.position.applied, true, |_| Ok(false)).await
     }
 
-    /// Deletes a keyspace's keys that are not in `index` at `version`, and tallies those that stay.
+    /// Deletes erased keys by a change after the imported ones, so that subscriptions learn of it.
+    pub(super) async fn erase(&self, id: u32, erased: &Erased) -> Result<(), Stop> {
+        let keeps = |entry: &KeyValue| Ok(!erased.covers(&entry.key, entry.version.0));
+        self.delete_others(id, self.position.applied + 1, false, keeps).await
+    }
+
+    /// Deletes at `version` the keys that `keeps` refuses, as a part of a base or as changes.
     async fn delete_others(
         &self,
         id: u32,
         version: u64,
-        index: Option<&LastChanges>,
-        kept: &mut Tally,
+        is_base: bool,
+        mut keeps: impl FnMut(&KeyValue) -> Result<bool, Stop>,
     ) -> Result<(), Stop> {
         let Some(keyspace) = self.standby.keyspaces.iter().find(|it| it.id == id) else {
             return Ok(());
@@ -96,10 +110,7 @@ impl Follower<'_> {
             let mut deletions = Vec::new();
             for entry in entries {
                 (last, has_advanced) = (entry.key.clone(), true);
-                let found = index.map(|index| index.find(id, &entry.key));
-                if found.transpose().map_err(no_room)?.flatten().is_some() {
-                    kept.add(entry.version.0, entry.expires_at_ms.is_some());
-                } else {
+                if !keeps(&entry)? {
                     let (key, deleted) = (entry.key, true);
                     deletions.push(v1::ImportRecord {
                         key,
@@ -110,7 +121,8 @@ impl Follower<'_> {
                 }
             }
             if !deletions.is_empty() {
-                self.import(id, version, true, deletions).await?;
+                let position = if is_base { version } else { self.position.kept.from };
+                self.import(id, position, is_base, deletions).await?;
             }
         }
     }

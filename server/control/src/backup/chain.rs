@@ -5,10 +5,12 @@
 //!
 //! Deleting a keyspace also drops the changes that no delta has yet. After a deletion in a backlog
 //! it stays in the chain without a log, and its `since` says up to where deltas name it as missing.
+//! So does one that was created and deleted between two rounds, under the name of a deleted keyspace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::peer::{ChainKeyspace, DeltaChain};
+use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 
@@ -65,6 +67,13 @@ pub(super) fn follow(
         }
     }
     next.keyspaces.extend(deleted_in_backlog(chain, all, fixed));
+    let new = all.iter().filter(|it| it.id > chain.newest_keyspace);
+    let unseen = new.filter(|it| it.name.starts_with(DELETED_KEYSPACE_PREFIX));
+    next.keyspaces.extend(unseen.map(|it| ChainKeyspace {
+        unlogged: true,
+        since: fixed,
+        ..of(it)
+    }));
     next.keyspaces.sort_by_key(|it| it.id);
     next
 }
@@ -101,7 +110,7 @@ fn deleted_in_backlog(chain: &DeltaChain, all: &[v1::Keyspace], fixed: u64) -> V
     deleted
 }
 
-/// Returns whether a keyspace is in the chain only because it was deleted in a backlog.
+/// Returns whether a keyspace is in the chain only to be named as deleted.
 pub(super) fn is_deleted(keyspace: &ChainKeyspace) -> bool {
     keyspace.unlogged && keyspace.since != 0
 }
@@ -239,6 +248,19 @@ mod tests {
         assert!(is_deleted(&chain.keyspaces[0]) && chain.keyspaces[0].name == "users");
         chain.cursor = at(90_000);
         assert!(after(&chain, 200_000).keyspaces.is_empty());
+    }
+
+    #[test]
+    fn a_keyspace_that_no_round_has_seen_alive_is_named_up_to_its_discovery() {
+        let all = [keyspace(1, "users"), keyspace(3, "_deleted-3")];
+        let after = |chain: &DeltaChain, ms| follow(chain, &all[..1], &all, (at(ms), at(10)));
+        let mut chain = after(&running(), 30);
+        assert!(is_deleted(&chain.keyspaces[1]) && !needs_base(&chain, Some(&base(10))));
+        chain.cursor = at(25);
+        chain = after(&chain, 40);
+        assert_eq!(chain.keyspaces[1].name, "_deleted-3");
+        chain.cursor = at(30);
+        assert_eq!(after(&chain, 50).keyspaces.len(), 1);
     }
 
     #[test]

@@ -174,3 +174,18 @@ async fn the_sweep_needs_every_file_and_outlives_its_scans_version() {
     assert_eq!(position.borrow().counts, Counts { deleted: 2, ..Counts::default() });
     assert_eq!(fixture.contents("users").await.len(), 39);
 }
+
+#[tokio::test]
+async fn an_arc_gets_its_keys_back_and_deleted_keys_of_other_arcs_stay_away() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(40, "old"));
+    fixture.restore("--all").await.unwrap();
+    for key in fixture.contents("users").await.into_keys() {
+        fixture.client.keyspace("users").delete(key).await.unwrap();
+    }
+    fixture.restore("-k users --in-place --arc 0-8000000000000000").await.unwrap();
+    let lower = fixture.contents("users").await.len();
+    assert!((1..40).contains(&lower), "{lower}");
+    let upper = fixture.restore("-k users --in-place --arc 8000000000000000-0").await.unwrap();
+    assert_eq!(upper.counts, Counts { restored: 40 - lower as u64, ..Counts::default() });
+}

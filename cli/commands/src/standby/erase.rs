@@ -1,0 +1,95 @@
+//! Repeats on a standby the erasures that the primary made after the state that a failover opens.
+//! They are known if the backup goes on beyond damage or a gap.
+
+use coracle_backup::delta::State;
+use coracle_backup::manifest::Manifest;
+use coracle_proto::v1;
+
+use crate::backup::erasures::{Erased, Erasures};
+
+use super::decide;
+use super::follower::Follower;
+use super::stop::{Stop, fetch};
+
+impl Follower<'_> {
+    /// Deletes the keys of the erasures that the `applied` state lacks, and returns those erasures.
+    pub(super) async fn erase_later(&self, applied: &State) -> Result<Vec<v1::Erasure>, Stop> {
+        let later = later_erasures(applied, &self.newest_states().await?);
+        for keyspace in applied.keyspaces.iter().filter(|it| applied.since(it.id).is_some()) {
+            let erased = erased_in(keyspace, &later);
+            if erased != Erased::default() {
+                self.erase(keyspace.id, &erased).await?;
+            }
+        }
+        Ok(later)
+    }
+
+    /// Reads the newest delta and the newest base that are intact, if they are newer than the
+    /// standby. Each lists all earlier erasures.
+    async fn newest_states(&self) -> Result<Vec<State>, Stop> {
+        let (origin, applied) = (self.origin, self.position.applied);
+        let folder = origin.newest_series().await?;
+        let series = origin.series(&folder);
+        let mut states = Vec::new();
+        if let Some(name) = fetch(|| series.newest()).await?.filter(|it| it.to > applied) {
+            states.extend(unless_damaged(origin.state(&folder, name).await)?);
+        }
+        let bases = origin.bases().await?;
+        for name in bases.iter().rev().filter(|it| it.complete && it.version > applied) {
+            if let Some(base) = unless_damaged(origin.base(&name.folder).await)? {
+                states.push(decide::state_of_base(base.manifest()));
+                break;
+            }
+        }
+        Ok(states)
+    }
+}
+
+fn unless_damaged<T>(result: Result<T, Stop>) -> Result<Option<T>, Stop> {
+    match result {
+        Err(Stop::Blocked(_)) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn later_erasures(applied: &State, newer: &[State]) -> Vec<v1::Erasure> {
+    let mut later: Vec<v1::Erasure> = Vec::new();
+    for erasure in newer.iter().flat_map(|state| &state.erasures) {
+        if !applied.erasures.contains(erasure) && !later.contains(erasure) {
+            later.push(erasure.clone());
+        }
+    }
+    later
+}
+
+fn erased_in(keyspace: &v1::Keyspace, later: &[v1::Erasure]) -> Erased {
+    // With the time 0, each covers all keys with its prefix.
+    let mut erasures = Erasures::new("", 0);
+    erasures.add_manifest(&Manifest { erasures: later.to_vec(), ..Manifest::default() });
+    erasures.of(keyspace, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::credentials::Sha256;
+
+    use super::*;
+
+    #[test]
+    fn only_an_erasure_that_the_opened_state_lacks_deletes_keys() {
+        let erasure = |prefix: &[u8]| {
+            let mut erasure = v1::Erasure { prefix_length: 2, ..Default::default() };
+            erasure.prefix_hash = Sha256::of(prefix).0.to_vec().into();
+            erasure.keyspace.get_or_insert_default().name = "users".to_owned();
+            erasure
+        };
+        let applied = State { erasures: vec![erasure(b"1/")], ..State::default() };
+        let newer = || State { erasures: vec![erasure(b"1/"), erasure(b"2/")], ..State::default() };
+        let later = later_erasures(&applied, &[newer(), newer()]);
+        assert_eq!(later, [erasure(b"2/")]);
+        let named = |name: &str| v1::Keyspace { name: name.to_owned(), ..Default::default() };
+        let erased = erased_in(&named("users"), &later);
+        assert!(erased.covers(b"2/mail", 9) && !erased.covers(b"1/written again", 9));
+        assert_eq!(erased_in(&named("orders"), &later), Erased::default());
+    }
+}

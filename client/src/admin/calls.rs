@@ -1,0 +1,230 @@
+//! Sends an admin call to one node, or to the nodes in turn. Changes have no request id, so one that
+//! may have been applied is retried only if it is idempotent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::v1;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Response, Status};
+
+use super::Admin;
+use crate::connection::fault_of;
+use crate::driver::closed_error;
+use crate::error::Error;
+use crate::pipeline::Pipeline;
+
+/// A request in flight to one node.
+pub(super) trait RpcFuture<T>: Future<Output = Result<Response<T>, Status>> {}
+
+impl<T, F: Future<Output = Result<Response<T>, Status>>> RpcFuture<T> for F {}
+
+/// Pauses before retrying a read whose connection broke.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(100)];
+
+/// Effect of a call on the cluster, which decides its retries and the outcome of its error.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Effect {
+    /// No change.
+    Read,
+    /// A change that may be sent again, whatever became of earlier attempts.
+    IdempotentChange,
+    /// A change that must not be applied twice.
+    Change,
+}
+
+impl Admin {
+    pub(super) fn timeout(&self) -> Duration {
+        self.driver.settings.operation_timeout
+    }
+
+    /// Sends a request to one node. Retries a read on a new connection if the old one broke: nodes
+    /// close connections at their maximum age, and nodes of the first release close all of them
+    /// when they join a cluster.
+    pub(super) async fn call_node<T, F: RpcFuture<T>>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        is_write: bool,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
+        let deadline = Instant::now() + timeout;
+        let mut result = self.send(address, deadline, &call).await;
+        let mut attempts = 1;
+        for pause in RETRY_PAUSES {
+            let is_broken = |fault: &Fault| fault.reason == Reason::Unreachable;
+            if is_write || !result.as_ref().is_err_and(is_broken) || Instant::now() >= deadline {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+            attempts += 1;
+            result = self.send(address, deadline, &call).await;
+        }
+        result.map_err(|fault| Error::from_fault(fault, attempts, is_write))
+    }
+
+    /// Tries the nodes in turn until one answers. A change moves on to the next node only if it was
+    /// definitely not applied.
+    pub(super) async fn call_any<T, F: RpcFuture<T>>(
+        &self,
+        timeout: Duration,
+        is_write: bool,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
+        // An unresponsive node must not use up the whole timeout. A change cannot be sent twice,
+        // though, so its one attempt gets all of it.
+        let (node_timeout, effect) = match is_write {
+            true => (timeout, Effect::Change),
+            false => (self.driver.settings.attempt_timeout, Effect::Read),
+        };
+        self.call_any_within(timeout, node_timeout, effect, call).await
+    }
+
+    /// Retries an idempotent change like a read. If it fails, its outcome covers all attempts.
+    pub(super) async fn call_any_idempotent<T, F: RpcFuture<T>>(
+        &self,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
+        let node_timeout = self.driver.settings.attempt_timeout;
+        self.call_any_within(self.timeout(), node_timeout, Effect::IdempotentChange, call).await
+    }
+
+    /// Like `call_any`, with a timeout of `node_timeout` per node.
+    pub(super) async fn call_any_within<T, F: RpcFuture<T>>(
+        &self,
+        timeout: Duration,
+        node_timeout: Duration,
+        effect: Effect,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
+        let candidates = self.driver.watcher.candidates();
+        self.call_in_turn(&candidates, timeout, node_timeout, effect, call).await
+    }
+
+    /// Returns the nodes to try, starting with the first one that answers a read.
+    pub(super) async fn responsive_first(&self) -> Vec<String> {
+        let deadline = Instant::now() + self.timeout();
+        let mut candidates = self.driver.watcher.candidates();
+        for _ in 1..candidates.len() {
+            if self.probe(&candidates[0], deadline).await.is_ok() {
+                break;
+            }
+            candidates.rotate_left(1);
+        }
+        candidates
+    }
+
+    /// Like `call_any_within`, on the given nodes.
+    pub(super) async fn call_in_turn<T, F: RpcFuture<T>>(
+        &self,
+        candidates: &[String],
+        timeout: Duration,
+        node_timeout: Duration,
+        effect: Effect,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Error> {
+        let deadline = Instant::now() + timeout;
+        let (mut attempts, mut unresolved) = (0, false);
+        let mut last_fault =
+            Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
+        for (index, address) in candidates.iter().enumerate() {
+            if self.driver.is_closed() {
+                if unresolved {
+                    break;
+                }
+                return Err(closed_error());
+            }
+            attempts += 1;
+            // An unanswered change cannot move on, so a silent node gets it only as the last one.
+            let needs_probe = effect == Effect::Change && index + 1 < candidates.len();
+            if needs_probe && let Err(fault) = self.probe(address, deadline).await {
+                last_fault = fault;
+                if Instant::now() >= deadline {
+                    break;
+                }
+                continue;
+            }
+            let until = deadline.min(Instant::now() + node_timeout);
+            last_fault = match self.send(address, until, &call).await {
+                Ok(response) => return Ok(response),
+                Err(fault) => fault,
+            };
+            unresolved |= effect != Effect::Read && last_fault.outcome == Outcome::Unknown;
+            let try_next_node = matches!(
+                last_fault.reason,
+                Reason::Unreachable
+                    | Reason::WrongCluster
+                    | Reason::OutcomeUnknown
+                    | Reason::Draining
+                    | Reason::NotLeader
+                    | Reason::NoQuorum
+                    // One node may lack the newest policy or CA file.
+                    | Reason::Unauthenticated
+                    // The node may have joined without having a map yet. If no node has a cluster,
+                    // the last one's error is returned.
+                    | Reason::NotInitialized
+            );
+            if !try_next_node || (effect == Effect::Change && unresolved) {
+                break;
+            }
+        }
+        Err(match unresolved {
+            true => Error::from_fault(last_fault.with_outcome(Outcome::Unknown), attempts, true),
+            false => Error::from_fault(last_fault, attempts, effect == Effect::Change),
+        })
+    }
+
+    /// Fails unless the node answers a read within the attempt timeout, if only with an error.
+    async fn probe(&self, address: &str, deadline: Instant) -> Result<(), Fault> {
+        let until = deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
+        let answer = self.send(address, until, |node: Arc<Pipeline>| async move {
+            node.connection().cluster().get_map(v1::GetMapRequest {}).await
+        });
+        match answer.await {
+            Err(Fault {
+                reason: Reason::Unreachable | Reason::OutcomeUnknown, message, ..
+            }) => Err(Fault::new(Reason::Unreachable, message).with_outcome(Outcome::NotApplied)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends a call to one node, and once more if it refuses credentials that have been renewed.
+    pub(super) async fn send<T, F: RpcFuture<T>>(
+        &self,
+        address: &str,
+        until: Instant,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Fault> {
+        let dialer = self.driver.watcher.pool.dialer();
+        let generation = dialer.generation();
+        let result = self.send_once(address, until, &call).await;
+        let is_refused = matches!(result, Err(Fault { reason: Reason::Unauthenticated, .. }));
+        if is_refused && dialer.renew(generation, until).await {
+            return self.send_once(address, until, &call).await;
+        }
+        result
+    }
+
+    async fn send_once<T, F: RpcFuture<T>>(
+        &self,
+        address: &str,
+        until: Instant,
+        call: impl Fn(Arc<Pipeline>) -> F,
+    ) -> Result<T, Fault> {
+        let Some(pipeline) = self.driver.watcher.pool.get(address) else {
+            return Err(Fault::invalid("address", format!("{address:?} is not host:port")));
+        };
+        match timeout_at(until, call(pipeline.clone())).await {
+            Ok(Ok(response)) => {
+                pipeline.connection().record_response();
+                Ok(response.into_inner())
+            }
+            Ok(Err(status)) => Err(fault_of(&status, address)),
+            Err(_) => {
+                let message = format!("no answer from {address} in time");
+                Err(Fault::new(Reason::OutcomeUnknown, message))
+            }
+        }
+    }
+}
