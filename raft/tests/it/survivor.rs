@@ -14,7 +14,7 @@ use coracle_raft::clock::Clock;
 use coracle_raft::command::Write;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
-use coracle_raft::group::Group;
+use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::{Host, Rebuild};
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::types::{NodeId, ShardId};
@@ -92,6 +92,30 @@ async fn acknowledged_write_that_the_survivor_has_only_logged_is_kept() {
     assert_eq!(write(&group, &acknowledged).await, version, "a retry gets its stored result");
     assert_eq!(write(&group, &lost).await, None, "the lost nodes may have applied it");
     assert_eq!(applied_version(&group).await, version);
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_halves_of_a_logged_split_come_from_one_survivor() {
+    let (harness, at) = (Harness::start().await, 4);
+    let version = write(&harness.leader, &put_request(2)).await;
+    let replicas = (1..=3).map(|id| (ReplicaId(id), ReplicaId(10 + id))).collect();
+    let epoch = harness.leader.descriptor().expect("the group runs").epoch;
+    let plan = SplitPlan { epoch, at, child: ShardId(77), replicas, rules: EntityRules::default() };
+    harness.leader.split(plan, soon()).await.expect("a healthy group");
+    sleep(Duration::from_millis(5)).await;
+
+    let (host, survivor) = (harness.follower_host(), harness.follower.replica());
+    let survey = host.survey(&harness.follower).await.expect("a healthy disk");
+    assert_eq!(survey.splits_at, [at], "the commit notice waits");
+    host.quarantine(&[survivor], "a recovery replaces its group").await;
+    for (id, arc) in [(1_000, (0, at)), (1_001, (at, 0))] {
+        let descriptor = Descriptor { shard: id, arc: Some(arc), epoch: 1_000 };
+        let whole = rebuild_of(survivor, NodeId(survivor.0));
+        let half = Rebuild { replica: ReplicaId(id), descriptor, ..whole };
+        host.rebuild(half).await.expect("the survivor holds both halves");
+    }
+    let upper = host.group(ShardId(1_001)).expect("the new group runs");
+    assert_eq!(applied_version(&upper).await, version);
 }
 
 #[tokio::test(start_paused = true)]

@@ -58,7 +58,7 @@ impl Write for Scratch {
         let Some(cipher) = &self.cipher else { return self.file.write(bytes) };
         self.tail.extend_from_slice(bytes);
         let (offset, mut sealed) = (self.sectors * SEALED_BYTES as u64, Vec::new());
-        for sector in self.tail.chunks_exact(SECTOR_BYTES) {
+        for sector in self.tail.as_chunks::<SECTOR_BYTES>().0 {
             let mut sector = sector.to_vec();
             cipher.seal(self.sectors, &mut sector);
             sealed.append(&mut sector);
