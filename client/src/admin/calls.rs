@@ -1,5 +1,5 @@
-//! Sends an admin call to one node, or to the nodes in turn. Changes have no request id, so one that
-//! may have been applied is retried only if it is idempotent.
+//! Sends an admin call to one node, or to the nodes in turn. Changes have no request id, so one
+//! that may have been applied is retried only if it is idempotent.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,8 +13,8 @@ use crate::failure::{Exit, Failure};
 /// A replica, and its node.
 type Candidate<'a> = (u64, &'a v1::SurveyedReplica);
 
-/// Returns the newest unfinished plan of any node, unless a further node is lost. Otherwise it makes
-/// one with this `id`, which has no survivors if every group keeps its majority.
+/// Returns the newest unfinished plan of any node, unless a further node is lost. Otherwise it
+/// makes one with this `id`, which has no survivors if every group keeps its majority.
 pub(super) fn choose(
     survey: &Survey,
     lost: &BTreeSet<u64>,
@@ -118,9 +118,9 @@ fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
     }
 }
 
-/// Takes the newest replica for each part of each shard without a majority, whether it votes or not.
-/// Among equals it avoids one that differs, and then takes the node with the fewest survivors so
-/// far, because a survivor leads its group and sends all its new copies.
+/// Takes the newest replica for each part of each shard without a majority, whether it votes or
+/// not. Among equals it avoids one that differs, and then takes the node with the fewest survivors
+/// so far, because a survivor leads its group and sends all its new copies.
 fn survivors(survey: &Survey, replaces_plan: bool) -> Vec<v1::Survivor> {
     let mut all: Vec<Candidate> = Vec::new();
     for (id, node) in &survey.nodes {

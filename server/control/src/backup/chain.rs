@@ -5,7 +5,7 @@
 //!
 //! Deleting a keyspace also drops the changes that no delta has yet. After a deletion in a backlog
 //! it stays in the chain without a log, and its `since` says up to where deltas name it as missing.
-//! So does one that was created and deleted between two rounds, under the name of a deleted keyspace.
+//! So does one that was created and deleted between two rounds, as `_deleted-ID`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
