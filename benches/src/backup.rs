@@ -8,6 +8,7 @@ mod usage;
 mod harness;
 mod latency;
 mod growth;
+pub mod standby;
 
 use crate::failure::Failure;
 pub use options::BackupOptions;

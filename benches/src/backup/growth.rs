@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::data::DataSet;
-use super::harness::{Bucket, Harness};
+use super::harness::{Bucket, Harness, Site};
 use super::options::BackupOptions;
 use super::status::mib;
 use super::usage::{Consumption, UploadLimits, Usage};
@@ -15,11 +15,11 @@ const BYTES_QUICK: u64 = 256 << 20;
 const BYTES_FULL: u64 = 1 << 30;
 
 /// Ratio of the whole to the smaller data set.
-const FACTOR: u64 = 10;
+pub(super) const FACTOR: u64 = 10;
 
 /// Aim: the highest ratio of time or memory. It is that of the data, plus a fifth for noise,
 /// because each figure is measured once.
-const RATIO_MAX: f64 = FACTOR as f64 * 1.2;
+pub(super) const RATIO_MAX: f64 = FACTOR as f64 * 1.2;
 
 /// Name of the backup.
 const NAME: &str = "main";
@@ -27,12 +27,18 @@ const NAME: &str = "main";
 const DIRECTIONS: [&str; 2] = ["backup", "restore"];
 
 /// The figures of one data set.
-struct RoundTrip {
+pub(super) struct RoundTrip {
     data: DataSet,
     /// Size of the base in the bucket.
     stored_bytes: u64,
     /// In the order of `DIRECTIONS`.
     usages: [Usage; 2],
+}
+
+impl RoundTrip {
+    pub(super) fn restore_seconds(&self) -> f64 {
+        self.usages[1].seconds
+    }
 }
 
 /// Fails if the disk cannot hold the whole.
@@ -44,8 +50,8 @@ pub(super) fn check_disk(opts: &BackupOptions) -> Result<(), Failure> {
 /// Runs the part and publishes its results. Returns whether the aim is met.
 pub(super) async fn run(opts: &BackupOptions, progress: &dyn Fn(&str)) -> Result<bool, Failure> {
     let [tenth, whole] = data_sets(opts);
-    let tenth = round_trip(opts, tenth, progress).await?;
-    let whole = round_trip(opts, whole, progress).await?;
+    let tenth = round_trip(&opts.site(), opts.nodes, tenth, progress).await?;
+    let whole = round_trip(&opts.site(), opts.nodes, whole, progress).await?;
     let paced_seconds = whole.data.bytes() as f64 / opts.rate as f64 / opts.nodes as f64;
     let upload = UploadLimits { paced_seconds, nodes: opts.nodes };
     let (method, table) = (method(opts, &whole), table(&tenth, &whole));
@@ -62,13 +68,14 @@ fn data_sets(opts: &BackupOptions) -> [DataSet; 2] {
 }
 
 /// Loads a cluster, backs it up, deletes it, and restores the base into a new one.
-async fn round_trip(
-    opts: &BackupOptions,
+pub(super) async fn round_trip(
+    site: &Site,
+    nodes: usize,
     data: DataSet,
     progress: &dyn Fn(&str),
 ) -> Result<RoundTrip, Failure> {
-    let bucket = Bucket::create(opts)?;
-    let source = Harness::start(opts, opts.nodes, 0, &bucket, progress).await?;
+    let bucket = Bucket::create(&site.dir)?;
+    let source = Harness::start(site, nodes, 0, &bucket, progress).await?;
     data.load(&source.keyspace(), progress).await?;
     source.settle().await;
     progress("backing up");
@@ -77,7 +84,7 @@ async fn round_trip(
     progress(&format!("backed up in {backup}"));
     source.wipe().await;
 
-    let target = Harness::start(opts, opts.nodes, 0, &bucket, progress).await?;
+    let target = Harness::start(site, nodes, 0, &bucket, progress).await?;
     target.settle().await;
     progress("restoring");
     let url = bucket.folder(NAME).display().to_string();

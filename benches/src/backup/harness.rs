@@ -1,14 +1,13 @@
 //! Starts a cluster that may write to a folder bucket, and runs commands against it.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use coracle_client::admin::Job;
 use coracle_client::{Client, Keyspace};
 use tempfile::TempDir;
 
-use super::options::BackupOptions;
 use super::status;
 use super::usage::Usage;
 use crate::cluster::{Cluster, ClusterOptions, connect_as, program};
@@ -26,6 +25,38 @@ const IDLE_TIME: Duration = Duration::from_millis(1_500);
 /// Longest wait for idle nodes. Then the run goes on with a warning.
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(600);
 
+/// What the clusters of a run share.
+#[derive(Clone)]
+pub(super) struct Site {
+    /// The server binary; `None` for the one next to this binary.
+    pub(super) program: Option<PathBuf>,
+    pub(super) dir: PathBuf,
+    /// The nodes' `backup.rate`.
+    pub(super) rate: u64,
+}
+
+impl Site {
+    /// Describes a cluster that may write to `bucket`.
+    pub(super) fn cluster_options(
+        &self,
+        nodes: usize,
+        shards: u32,
+        bucket: &Bucket,
+    ) -> Result<ClusterOptions, Failure> {
+        Ok(ClusterOptions {
+            program: program(self.program.clone())?,
+            nodes,
+            shards,
+            dir: self.dir.clone(),
+            settings: vec![
+                format!("backup.allow={}", bucket.path.display()),
+                format!("backup.rate={}MiB", self.rate >> 20),
+            ],
+            credentials: None,
+        })
+    }
+}
+
 /// A temporary folder for backups, which outlives a cluster.
 pub(super) struct Bucket {
     path: PathBuf,
@@ -33,9 +64,9 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    pub(super) fn create(opts: &BackupOptions) -> Result<Bucket, Failure> {
-        let failed = || Failure::of(format!("create a bucket in {}", opts.run.dir.display()));
-        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&opts.run.dir);
+    pub(super) fn create(parent: &Path) -> Result<Bucket, Failure> {
+        let failed = || Failure::of(format!("create a bucket in {}", parent.display()));
+        let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(parent);
         let dir = dir.map_err(failed())?;
         // A bucket's URL has no relative parts.
         Ok(Bucket { path: fs::canonicalize(dir.path()).map_err(failed())?, _dir: dir })
@@ -59,25 +90,24 @@ pub(super) struct Harness<'a> {
 impl<'a> Harness<'a> {
     /// Starts an empty cluster. With 0 `shards`, it has the default number.
     pub(super) async fn start(
-        opts: &BackupOptions,
+        site: &Site,
         nodes: usize,
         shards: u32,
         bucket: &'a Bucket,
         progress: &'a dyn Fn(&str),
     ) -> Result<Harness<'a>, Failure> {
-        let program = program(opts.run.program.clone())?;
-        let cluster = Cluster::start(&ClusterOptions {
-            program: program.clone(),
-            nodes,
-            shards,
-            dir: opts.run.dir.clone(),
-            settings: vec![
-                format!("backup.allow={}", bucket.path.display()),
-                format!("backup.rate={}MiB", opts.rate >> 20),
-            ],
-            credentials: None,
-        })
-        .await?;
+        let options = site.cluster_options(nodes, shards, bucket)?;
+        let cluster = Cluster::start(&options).await?;
+        Harness::of(cluster, options.program, bucket, progress)
+    }
+
+    /// Adopts nodes that run `program`.
+    pub(super) fn of(
+        cluster: Cluster,
+        program: PathBuf,
+        bucket: &'a Bucket,
+        progress: &'a dyn Fn(&str),
+    ) -> Result<Harness<'a>, Failure> {
         let client = connect_as(&cluster.addresses(), None)?;
         Ok(Harness { client, cluster, bucket, progress, program })
     }

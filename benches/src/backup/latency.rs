@@ -67,8 +67,8 @@ struct Latency<'a> {
 pub(super) async fn run(opts: &BackupOptions, progress: &dyn Fn(&str)) -> Result<bool, Failure> {
     let data = data_set(opts.rate, opts.value);
     data.check_disk(&opts.run.dir, NODES, "--rate")?;
-    let bucket = Bucket::create(opts)?;
-    let harness = Harness::start(opts, NODES, SHARDS, &bucket, progress).await?;
+    let bucket = Bucket::create(&opts.run.dir)?;
+    let harness = Harness::start(&opts.site(), NODES, SHARDS, &bucket, progress).await?;
     data.load(&harness.keyspace(), progress).await?;
     let (clients, checker) = ([harness.client.clone()], Arc::new(AnswerChecker::new(KEYS)));
     let system = System::from_clients(&clients, KEYSPACE, checker);

@@ -4,6 +4,7 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
 use coracle_proto::limits::VALUE_BYTES_MAX;
 
+use super::harness::Site;
 use crate::rounds::RoundsOptions;
 
 const UNITS: [(&str, u64); 3] = [("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
@@ -45,6 +46,12 @@ pub struct BackupOptions {
     pub(super) run: RoundsOptions,
 }
 
+impl BackupOptions {
+    pub(super) fn site(&self) -> Site {
+        Site { program: self.run.program.clone(), dir: self.run.dir.clone(), rate: self.rate }
+    }
+}
+
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(super) enum Part {
@@ -54,7 +61,7 @@ pub(super) enum Part {
     Growth,
 }
 
-fn parse_size(text: &str) -> Result<u64, String> {
+pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     let in_unit = |(unit, bytes): (&str, u64)| {
         text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes)
     };
