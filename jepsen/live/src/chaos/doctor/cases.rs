@@ -7,6 +7,7 @@ mod resources;
 mod operations;
 mod security;
 mod backups;
+mod standby;
 mod subscriptions;
 
 use coracle_server_diagnosis::Problem;
@@ -27,9 +28,7 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::NodeUnused, "its only remedy is to stop the node"),
     (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
     (Problem::SettingsDiffer, "./x jepsen slow provokes it, in the case mixed-timeouts"),
-    (Problem::StandbyBehind, "the testbed has one cluster"),
     (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
-    (Problem::BackupGap, "the base that it starts ends it within seconds"),
 ];
 
 fn all() -> impl Iterator<Item = &'static Case> {
@@ -41,6 +40,7 @@ fn all() -> impl Iterator<Item = &'static Case> {
         operations::CASES,
         security::CASES,
         backups::CASES,
+        standby::CASES,
         subscriptions::CASES,
     ];
     lists.into_iter().flatten()

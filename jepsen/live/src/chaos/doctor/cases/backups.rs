@@ -17,6 +17,9 @@ use crate::chaos::doctor::testbed::{Equipment, Layout};
 const HOUR_S: i64 = 3_600;
 const DAY_S: i64 = 24 * HOUR_S;
 
+/// Time without a change log: a few deltas, and many writes of the load.
+const LOG_OFF: Duration = Duration::from_secs(5);
+
 const LAYOUT: Layout = Layout::of(3, Equipment::Clocks);
 
 pub(super) const CASES: &[Case] = &[
@@ -49,12 +52,17 @@ pub(super) const CASES: &[Case] = &[
         name: "backup-behind",
         about: "the folder of a continuous backup becomes unusable, and five minutes pass",
         layout: LAYOUT,
-        expected: Expected {
-            related: &["backup_gap", "standby_behind"],
-            ..Expected::of(Problem::BackupBehind, "")
-        },
+        expected: Expected::of(Problem::BackupBehind, ""),
         needs: Needs::Nothing,
         steps: |drill| Box::pin(behind(drill)),
+    },
+    Case {
+        name: "backup-gap",
+        about: "a change log is off for a while, and the base that would end the gap fails",
+        layout: LAYOUT,
+        expected: Expected::of(Problem::BackupGap, ""),
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(gap(drill)),
     },
     Case {
         name: "restore-paused",
@@ -102,6 +110,27 @@ async fn behind(drill: &mut Drill) -> Result<(), String> {
     drill.observe().await?;
     drill.follow_advice("remove the cause");
     fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)
+}
+
+async fn gap(drill: &mut Drill) -> Result<(), String> {
+    schedule(drill, "1d --continuous").await?;
+    let backup = drill.testbed.extras.bucket().join("main");
+    let failed = |error: std::io::Error| format!("{}: {error}", backup.display());
+    let mut series = fs::read_dir(&backup).map_err(failed)?.flatten();
+    let bases = series.find_map(|it| Some(it.path().join("base")).filter(|path| path.is_dir()));
+    let (bases, aside) = (bases.ok_or("the backup has no base")?, backup.with_extension("aside"));
+    drill.begin().await?;
+    // Only bases fail. The deltas have a folder of their own.
+    fs::rename(&bases, &aside).and_then(|()| fs::write(&bases, "")).map_err(failed)?;
+    drill.run_confirmed("coracle keyspace set default --change-log off").await?;
+    tokio::time::sleep(LOG_OFF).await;
+    drill.restart_clock();
+    drill.run_confirmed("coracle keyspace set default --change-log on").await?;
+    drill.observe().await?;
+    drill.follow_advice("wait for the next base");
+    fs::remove_file(&bases).and_then(|()| fs::rename(&aside, &bases)).map_err(failed)?;
+    // Skip the pause before the next attempt.
+    drill.testbed.extras.set_clocks(6 * 60)
 }
 
 async fn unverified(drill: &mut Drill) -> Result<(), String> {
