@@ -1,18 +1,21 @@
-//! Switches over to a standby and fails over to another, under the load of one client that lives
-//! through both.
+//! Switches over to a standby and fails over to another, over TLS. Clients in Rust, Python and
+//! Node.js write throughout, without a restart. Each `promote` is killed half way, and run again.
 
 mod counters;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_client::{Client, Error, ErrorKind, Event, Lock, Version};
+use coracle_client::testing::conformance::Handle;
+use coracle_client::{Builder, Client, Credentials, Error, ErrorKind, Event, Lock, Version};
+use coracle_proto::v1::{ClusterRole, StandbyState};
 use futures_util::StreamExt;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::clients::driver::{Driver, Mode};
 use super::testbed::{Testbed, in_directory, until};
 use crate::cluster::operator::{Operator, Running};
 use crate::cluster::process::{Cluster, Setup};
@@ -31,6 +34,11 @@ const EVENTS_MAX: usize = 1 << 17;
 /// Deadline of each step and each request; many elections on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Aim: the longest pause of writes in a switchover, here with the second start of `promote`.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Aim: the acknowledged writes that are lost with all disks are at most this old.
+const LOST_MAX: Duration = Duration::from_secs(5);
+
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
@@ -47,10 +55,12 @@ struct West {
     buckets: String,
 }
 
-/// What the application does through its one client.
+/// What the application does through its clients.
 struct Application {
     client: Client,
     counters: Counters,
+    /// The processes of the clients in other languages.
+    drivers: Vec<Driver>,
     lock: Lock,
     /// The events of a watch, which a task reads as they come.
     watch: mpsc::Receiver<Result<Event, Error>>,
@@ -62,7 +72,20 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         operator.timeout = Some(TIMEOUT);
         let buckets = operator.file("buckets").display().to_string();
         let settings = vec![format!("backup.allow={buckets}")];
-        let setup = Setup { nodes: NODES, shards: SHARDS[0], settings, ..Setup::default() };
+        // Both clusters share a CA, and for brevity a certificate, which has every role.
+        let mut issuer = operator.clone();
+        issuer.enter_folder("certs")?;
+        issuer.run("cert new 127.0.0.1").await?;
+        let node_pem = issuer.file("node.pem");
+        let setup = Setup {
+            nodes: NODES,
+            shards: SHARDS[0],
+            settings,
+            flags: vec![vec![format!("--credentials={}", node_pem.display())]; NODES],
+            credentials: Some(Credentials::file(node_pem.clone())),
+            ..Setup::default()
+        };
+        operator.credentials = Some(node_pem);
         let west = West::start(operator.clone(), setup.clone(), buckets).await?;
         let mut testbed = Testbed::start(operator, setup, west).await?;
         let mut steps = testbed.all_steps().await;
@@ -86,8 +109,7 @@ impl West {
 }
 
 impl Application {
-    async fn start(seeds: Vec<String>) -> Result<Application, Error> {
-        let builder = Client::builder().seeds(seeds).name("coracle-jepsen");
+    async fn start(builder: Builder) -> Result<Application, Error> {
         let client = builder.operation_timeout(TIMEOUT).connect().await?;
         let lock = client.lock("lock", LOCK_TTL).acquire().await?;
         let mut events = client.watch(..).prefix(counters::PREFIX).stream();
@@ -99,7 +121,21 @@ impl Application {
                 && sender.send(event).await.is_ok()
             {}
         });
-        Ok(Application { counters: Counters::start(&client), client, lock, watch })
+        let (counters, drivers) = (Counters::start(&client), Vec::new());
+        Ok(Application { client, counters, drivers, lock, watch })
+    }
+
+    /// Starts the clients in other languages, and waits until they write.
+    async fn start_drivers(&mut self, both: &Operator) -> Result<(), String> {
+        let nodes: BTreeMap<String, String> =
+            both.endpoints.iter().map(|node| (node.clone(), node.clone())).collect();
+        for mode in [Mode::PythonAsyncio, Mode::Node] {
+            let driver = Driver::start_as(mode, &nodes, both.credentials.as_deref())?;
+            let handle = Handle::new(driver.subject()).with_timeout(Some(TIMEOUT));
+            self.counters.add_driver(mode.name(), &handle);
+            self.drivers.push(driver);
+        }
+        wait_for_writes(&self.counters).await.map(drop)
     }
 
     /// Reads the watch until it has passed all `versions`, and returns those that it skipped.
@@ -120,9 +156,11 @@ impl Application {
 
 impl Testbed<West> {
     async fn all_steps(&mut self) -> Result<(), String> {
-        let seeds = [self.extras.cluster.addresses(), self.cluster.addresses()].concat();
-        let started = Application::start(seeds).await;
+        let mut both = self.operator.clone();
+        both.endpoints = [self.extras.cluster.addresses(), self.cluster.addresses()].concat();
+        let started = Application::start(builder(&both)).await;
         let mut application = started.map_err(|error| format!("start the load: {error}"))?;
+        application.start_drivers(&both).await?;
         let buckets = self.extras.buckets.clone();
         self.operator.run(&format!("backup create main --to {buckets}/1 --continuous")).await?;
         self.switch_over(&mut application, &buckets).await?;
@@ -141,11 +179,13 @@ impl Testbed<West> {
 
         let (began, east) = (Instant::now(), self.operator.endpoints.join(","));
         let options = format!("--from {east} --to {buckets}/2 --yes-i-mean {standby}");
-        west.run(&format!("standby promote {url} {options}")).await?;
+        let is_retired = |state: &StandbyState| state.role() == ClusterRole::Retired;
+        promote_twice(&west, &format!("{url} {options}"), &self.operator, is_retired).await?;
         follower.succeed().await?;
         let outcomes = wait_for_writes(&app.counters).await?;
-        let pause = outcomes.longest_pause(began).as_secs_f64();
-        self.say(&format!("switchover: writes paused for {pause:.1} s (aim: 10 s)"));
+        let pause = outcomes.longest_pause(began);
+        let claim = format!("switchover: writes paused for {pause:.1?}, at most {PAUSE_MAX:?}");
+        self.require(&claim, pause <= PAUSE_MAX);
         self.check("no write failed, was lost or was applied twice", &outcomes.faults(None));
         let unwatched = app.unwatched(outcomes.versions()).await?;
         self.check("the watch goes on, and misses no change", &unwatched);
@@ -170,12 +210,15 @@ impl Testbed<West> {
         self.say("the old primary is the standby now; killed every node of the new one");
 
         let options = format!("--lost --to {buckets}/3 --yes-i-mean {standby}");
-        east.run(&format!("standby promote {url} {options}")).await?;
+        let is_decided =
+            |state: &StandbyState| state.record.as_ref().is_some_and(|it| it.decided_ms != 0);
+        promote_twice(&east, &format!("{url} {options}"), &east, is_decided).await?;
         follower.succeed().await?;
         let outcomes = wait_for_writes(&app.counters).await?;
         let (lost, pause) = (outcomes.time_lost(killed), outcomes.longest_pause(killed));
-        let (lost, pause) = (lost.as_secs_f64(), pause.as_secs_f64());
-        self.say(&format!("failover: {lost:.1} s of writes lost (aim: 5 s), {pause:.1} s paused"));
+        self.say(&format!("failover: writes paused for {pause:.1?}"));
+        let claim = format!("failover: {lost:.1?} of writes are lost, at most {LOST_MAX:?}");
+        self.require(&claim, lost <= LOST_MAX);
         let claim = "only the last writes were lost, none was applied twice, and versions rise";
         self.check(claim, &outcomes.faults(Some(killed)));
 
@@ -216,10 +259,44 @@ async fn begin_standby(
     Ok((id.to_owned(), follower))
 }
 
+/// Runs `standby promote`, kills it once the cluster of `watched` is half way, and runs it again.
+async fn promote_twice(
+    operator: &Operator,
+    arguments: &str,
+    watched: &Operator,
+    is_half_way: fn(&StandbyState) -> bool,
+) -> Result<(), String> {
+    let client = builder(watched).any_role().connect_lazy().map_err(|error| error.to_string())?;
+    let line = format!("standby promote {arguments}");
+    let mut first = operator.spawn(&line)?;
+    until("the promotion is half way", TIMEOUT, async || {
+        // The kill reports a command that has ended.
+        if !first.is_running() {
+            return Ok(());
+        }
+        let state = client.admin().standby().await.map_err(|error| error.to_string())?;
+        if is_half_way(&state) { Ok(()) } else { Err(format!("{state:?}")) }
+    })
+    .await?;
+    first.kill().await?;
+    operator.run(&line).await?;
+    client.close().await;
+    Ok(())
+}
+
+/// Returns a builder of clients with the operator's endpoints and credentials.
+fn builder(operator: &Operator) -> Builder {
+    let builder = Client::builder().seeds(operator.endpoints.clone()).name("coracle-jepsen");
+    match &operator.credentials {
+        Some(file) => builder.credentials(Credentials::file(file.clone())),
+        None => builder,
+    }
+}
+
 /// Waits until each counter has been incremented from now on.
 async fn wait_for_writes(counters: &Counters) -> Result<Outcomes, String> {
     let since = Instant::now();
-    until("the client writes to the new primary", TIMEOUT, async || {
+    until("every client writes to the primary", TIMEOUT, async || {
         let outcomes = counters.outcomes();
         outcomes.check_progress(since).map(|()| outcomes)
     })

@@ -1,10 +1,11 @@
 //! Increments counters, each from one writer, so that the returned values show every write that
 //! was lost or applied twice.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_client::testing::conformance::Handle;
 use coracle_client::{Client, Outcome, Version};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -12,25 +13,27 @@ use tokio::time::{Instant, sleep};
 
 /// The prefix of the counters' keys.
 pub(super) const PREFIX: &str = "counter/";
-/// Enough counters that most shards have one.
+/// Counters of the Rust client: enough that most shards have one.
 const COUNTERS: usize = 8;
+/// Counters of each client in another language.
+const COUNTERS_PER_DRIVER: usize = 2;
 /// Pause between the increments of one counter. Two clusters share the machine.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The writers. Dropping them stops them.
 pub(super) struct Counters {
     outcomes: Arc<Mutex<Outcomes>>,
-    _writers: JoinSet<()>,
+    writers: JoinSet<()>,
 }
 
-/// The increments of each counter, in order.
-#[derive(Clone)]
-pub(super) struct Outcomes(Vec<Vec<Increment>>);
+/// The increments of each counter in order, by its key.
+#[derive(Clone, Default)]
+pub(super) struct Outcomes(BTreeMap<String, Vec<Increment>>);
 
 #[derive(Clone)]
 enum Increment {
     Acknowledged(Ack),
-    Unknown,
+    Unknown(String),
     Failed(String),
 }
 
@@ -38,17 +41,42 @@ enum Increment {
 struct Ack {
     at: Instant,
     value: i64,
-    version: Version,
+    /// Only the Rust client's increments tell it.
+    version: Option<Version>,
+}
+
+/// The client through which a counter is incremented.
+enum Writer {
+    Rust(Client),
+    Driver(Handle),
 }
 
 impl Counters {
     pub(super) fn start(client: &Client) -> Counters {
-        let outcomes = Arc::new(Mutex::new(Outcomes(vec![Vec::new(); COUNTERS])));
-        let mut writers = JoinSet::new();
+        let mut counters = Counters { outcomes: Arc::default(), writers: JoinSet::new() };
         for number in 0..COUNTERS {
-            writers.spawn(write(client.clone(), number, outcomes.clone()));
+            counters.add(format!("{PREFIX}rust-{number}"), Writer::Rust(client.clone()));
         }
-        Counters { outcomes, _writers: writers }
+        counters
+    }
+
+    /// Adds counters that a client in another language increments.
+    pub(super) fn add_driver(&mut self, name: &str, handle: &Handle) {
+        for number in 0..COUNTERS_PER_DRIVER {
+            self.add(format!("{PREFIX}{name}-{number}"), Writer::Driver(handle.clone()));
+        }
+    }
+
+    fn add(&mut self, key: String, writer: Writer) {
+        let outcomes = self.outcomes.clone();
+        outcomes.lock().0.insert(key.clone(), Vec::new());
+        self.writers.spawn(async move {
+            loop {
+                let increment = writer.increment(key.clone()).await;
+                outcomes.lock().0.entry(key.clone()).or_default().push(increment);
+                sleep(PAUSE).await;
+            }
+        });
     }
 
     pub(super) fn outcomes(&self) -> Outcomes {
@@ -56,33 +84,46 @@ impl Counters {
     }
 }
 
-async fn write(client: Client, number: usize, outcomes: Arc<Mutex<Outcomes>>) {
-    loop {
-        let increment = match client.increment(format!("{PREFIX}{number}"), 1).await {
-            Ok(counter) => {
-                let (value, version) = (counter.value, counter.written.version);
+impl Writer {
+    async fn increment(&self, key: String) -> Increment {
+        let result = match self {
+            Writer::Rust(client) => match client.increment(key, 1).await {
+                Ok(counter) => Ok((counter.value, Some(counter.written.version))),
+                Err(error) => Err((error.outcome(), error.to_string())),
+            },
+            Writer::Driver(handle) => match handle.increment(key, 1).keep_ttl().await {
+                Ok(value) => Ok((value, None)),
+                Err(failure) => Err((failure.outcome, failure.message)),
+            },
+        };
+        match result {
+            Ok((value, version)) => {
                 Increment::Acknowledged(Ack { at: Instant::now(), value, version })
             }
-            Err(error) if error.outcome() == Outcome::Unknown => Increment::Unknown,
-            Err(error) => Increment::Failed(error.to_string()),
-        };
-        outcomes.lock().0[number].push(increment);
-        sleep(PAUSE).await;
+            Err((Outcome::Unknown, why)) => Increment::Unknown(why),
+            Err((_, why)) => Increment::Failed(why),
+        }
     }
 }
 
 impl Outcomes {
     /// Fails unless every counter has an acknowledgement after `since`.
     pub(super) fn check_progress(&self, since: Instant) -> Result<(), String> {
-        match self.acks().position(|acks| acks.last().is_none_or(|last| last.at <= since)) {
-            Some(number) => Err(format!("counter {number} stands still")),
-            None => Ok(()),
+        for (key, increments) in &self.0 {
+            if increments.iter().rev().find_map(Increment::ack).is_none_or(|it| it.at <= since) {
+                let why = match increments.last() {
+                    Some(Increment::Unknown(why) | Increment::Failed(why)) => why.as_str(),
+                    _ => "its call is pending",
+                };
+                return Err(format!("{key} stands still: {why}"));
+            }
         }
+        Ok(())
     }
 
     /// Returns the versions of all acknowledged writes.
     pub(super) fn versions(&self) -> BTreeSet<Version> {
-        self.acks().flatten().map(|ack| ack.version).collect()
+        self.acks().flatten().filter_map(|ack| ack.version).collect()
     }
 
     /// Returns the longest time between two acknowledgements of a counter that ends after `since`.
@@ -106,12 +147,13 @@ impl Outcomes {
     /// Describes what must not happen. A counter may fall back once, after a `failure`.
     pub(super) fn faults(&self, failure: Option<Instant>) -> Vec<String> {
         let mut faults = Vec::new();
-        for (number, increments) in self.0.iter().enumerate() {
-            let (mut value, mut version, mut unknown, mut excuse) = (0, Version(0), 0, failure);
-            let mut fault = |what: String| faults.push(format!("counter {number}: {what}"));
+        for (key, increments) in &self.0 {
+            let (mut value, mut version, mut unknown, mut excuse) =
+                (0, None::<Version>, 0, failure);
+            let mut fault = |what: String| faults.push(format!("{key}: {what}"));
             for increment in increments {
                 match increment {
-                    Increment::Unknown => unknown += 1,
+                    Increment::Unknown(_) => unknown += 1,
                     Increment::Failed(error) => fault(error.clone()),
                     Increment::Acknowledged(ack) => {
                         if ack.value > value + 1 + unknown {
@@ -120,7 +162,7 @@ impl Outcomes {
                         {
                             fault(format!("{} follows {value}: writes are lost", ack.value));
                         }
-                        if ack.version <= version {
+                        if ack.version.is_some() && ack.version <= version {
                             fault(format!("{:?} follows {version:?}", ack.version));
                         }
                         // A write of unknown outcome may still be applied after this one.
@@ -134,7 +176,7 @@ impl Outcomes {
     }
 
     fn acks(&self) -> impl Iterator<Item = Vec<Ack>> + '_ {
-        self.0.iter().map(|increments| increments.iter().filter_map(Increment::ack).collect())
+        self.0.values().map(|increments| increments.iter().filter_map(Increment::ack).collect())
     }
 }
 
@@ -142,7 +184,7 @@ impl Increment {
     fn ack(&self) -> Option<Ack> {
         match self {
             Increment::Acknowledged(ack) => Some(*ack),
-            Increment::Unknown | Increment::Failed(_) => None,
+            Increment::Unknown(_) | Increment::Failed(_) => None,
         }
     }
 }
@@ -158,10 +200,14 @@ mod tests {
         // One increment a second; 0 stands for an unknown outcome.
         let outcomes = |values: &[i64]| {
             let increments = (1..).zip(values).map(|(number, &value)| {
-                let ack = Ack { at: second(number), value, version: Version(number) };
-                if value == 0 { Increment::Unknown } else { Increment::Acknowledged(ack) }
+                let ack = Ack { at: second(number), value, version: Some(Version(number)) };
+                if value == 0 {
+                    Increment::Unknown(String::new())
+                } else {
+                    Increment::Acknowledged(ack)
+                }
             });
-            Outcomes(vec![increments.collect()])
+            Outcomes(BTreeMap::from([("key".to_owned(), increments.collect())]))
         };
         assert!(outcomes(&[1, 0, 3, 0, 4]).faults(None).is_empty());
         assert!(outcomes(&[1, 0, 3, 5]).faults(None)[0].contains("twice"));
