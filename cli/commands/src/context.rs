@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
+use crate::pinned::Pinned;
 
 pub use credentials::{Auth, Secret, read_bundle, read_file};
 
@@ -228,6 +229,9 @@ impl Contexts {
 
 /// Resolves the target cluster and the credentials for it.
 pub fn resolve(global: &Global, env: &EnvVars) -> Result<Target, Failure> {
+    if let Some(pinned) = Pinned::current() {
+        return Ok(pinned.target.clone());
+    }
     let target = resolve_cluster(global, env)?;
     Ok(Target { auth: Auth::select(global, &env.auth, target.auth)?, ..target })
 }
@@ -345,6 +349,9 @@ impl Target {
 
     /// Creates a client that connects on first use, for a cluster that may not be bootstrapped yet.
     pub fn client_lazy(&self, global: &Global) -> Result<Client, Failure> {
+        if let Some(pinned) = Pinned::current() {
+            return Ok(pinned.client.clone());
+        }
         let builder = self.builder()?.operation_timeout(global.timeout.unwrap_or(TIMEOUT_DEFAULT));
         builder.connect_lazy().map_err(|error| {
             let mut next = format!("use addresses like 127.0.0.1:7400; got: {}", self.describe());
@@ -358,6 +365,9 @@ impl Target {
     /// Connects to a bootstrapped cluster. Fails quickly if no node responds, or if the endpoints
     /// belong to several primaries.
     pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
+        if let Some(pinned) = Pinned::current() {
+            return Ok(pinned.client.clone());
+        }
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let probe = Probe { builder: self.builder()?, timeout };
         // A client has one timeout for all requests, so the connection probe needs a separate

@@ -3,6 +3,7 @@
 //!
 //! `process` and `cluster` start the nodes from this same binary. `load` writes, and `ledger`
 //! records which writes were acknowledged. `screen` draws the terminal; `tour` is the script.
+//! `executor` runs the commands of the terminal, and those that the console sends through `remote`.
 
 mod backups;
 mod patience;
@@ -15,6 +16,8 @@ pub mod load;
 pub mod screen;
 pub mod verdict;
 pub mod tour;
+pub mod remote;
+mod executor;
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -22,21 +25,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
-use coracle_client::NodeId;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::admin::cluster_state::ClusterState;
-use crate::admin::health::Health;
 use crate::args::{Demo, Script};
 use crate::context::{ContextEntry, Contexts, EnvVars};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, count, duration, plural};
 
 use cluster::{ClusterSpec, LocalCluster, Node, SHARDS};
+use executor::Executor;
 use ledger::Ledger;
 use load::{Load, Verified, verify};
+use remote::Remote;
 use screen::{Command, HELP, Screen};
 
 /// Context name under which other terminals reach the demo cluster.
@@ -54,8 +56,15 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Connect timeout for checking whether an earlier demo is still running.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Starts the console of a running demo, and returns its link.
+pub type OpenConsole<'a> = &'a dyn Fn(Remote) -> Result<String, Failure>;
+
 /// Runs `coracle demo`.
-pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
+pub async fn run(
+    demo: Demo,
+    open_console: OpenConsole<'_>,
+    output: &Output,
+) -> Result<(), Failure> {
     let program = std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate this executable: {error}")))?;
     let backups = backup_folder(&demo, output)?;
@@ -74,8 +83,10 @@ pub async fn run(demo: Demo, output: &Output) -> Result<(), Failure> {
     let screen = Screen::new(output, demo.plain);
     let mut cluster = LocalCluster::prepare(&spec)?;
     let mut context = None;
+    let running =
+        run_cluster(&demo, backups, &mut cluster, &mut context, &screen, open_console, output);
     let result = tokio::select! {
-        result = run_cluster(&demo, backups, &mut cluster, &mut context, &screen, output) => result,
+        result = running => result,
         _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Interrupted, "interrupted")),
         _ = terminate.recv() => Err(Failure::new(Exit::Interrupted, "interrupted")),
     };
@@ -115,6 +126,7 @@ async fn run_cluster(
     cluster: &mut LocalCluster,
     context: &mut Option<ContextGuard>,
     screen: &Screen<'_>,
+    open_console: OpenConsole<'_>,
     output: &Output,
 ) -> Result<(), Failure> {
     print_banner(demo, cluster, screen);
@@ -132,7 +144,7 @@ async fn run_cluster(
             // The tour needs at least this rate to finish in time.
             tour::run(cluster, screen, output, demo.load.max(1_000)).await
         }
-        None => interactive(demo, cluster, screen).await,
+        None => interactive(demo, cluster, screen, open_console).await,
     }
 }
 
@@ -259,6 +271,7 @@ async fn interactive(
     demo: &Demo,
     cluster: &mut LocalCluster,
     screen: &Screen<'_>,
+    open_console: OpenConsole<'_>,
 ) -> Result<(), Failure> {
     let logs = cluster.dir().display().to_string();
     screen.line(&match (&demo.data_dir, demo.in_memory) {
@@ -276,33 +289,41 @@ async fn interactive(
         let keyspace = cluster.client().keyspace("default");
         Load::start(vec![keyspace; WRITERS], ledger.clone(), demo.load)
     });
-    let mut console = Console { cluster, screen, ledger: &ledger };
+    let mut executor = Executor::new(cluster, screen, ledger.clone());
+    let (remote, mut orders) = executor.remote();
+    screen.line(&match open_console(remote) {
+        Ok(link) => format!("  Console, with buttons that break nodes: {link}"),
+        Err(failure) => format!("  The console is not available: {}", failure.what),
+    });
+    screen.line("");
     let mut input = Some(screen::input_lines());
     let mut ticks = tokio::time::interval(TICK);
     loop {
         tokio::select! {
-                    line = next_line(&mut input) => {
-         screen.entered();
-         match line.as_deref().map(Command::parse) {
-                        Some(Ok(Some(Command::Quit))) => break,
-                        Some(Ok(Some(command))) => {
-                            if let Err(failure) = console.execute(command).await {
-                                screen.event(&failure.what);
-                            }
-                        }
-                        Some(Ok(None)) => {}
-                        Some(Err(what)) => screen.line(&what),
-                        // Standard input is closed. Keep running until a signal arrives.
-                        None => input = None,
-                    }
-        },
-                    _ = ticks.tick() => {
-                        if let Some(load) = &load {
-                            screen.stats(|| load.take_stats());
-                        }
-                    }
+            line = next_line(&mut input) => {
+                screen.entered();
+                match line.as_deref().map(Command::parse) {
+                    Some(Ok(Some(Command::Quit))) => break,
+                    // The executor shows a failure.
+                    Some(Ok(Some(command))) => drop(executor.execute(command).await),
+                    Some(Ok(None)) => {}
+                    Some(Err(what)) => screen.line(&what),
+                    // Standard input is closed. Keep running until a signal arrives.
+                    None => input = None,
                 }
+            }
+            Some((command, done)) = orders.recv() => {
+                // The page may have been closed meanwhile.
+                let _ = done.send(executor.execute(command).await);
+            }
+            _ = ticks.tick() => {
+                if let Some(load) = &load {
+                    screen.stats(|| load.take_stats());
+                }
+            }
+        }
     }
+    drop(executor);
     if let Some(load) = load {
         load.finish().await;
         final_check(cluster, &ledger, screen).await?;
@@ -335,107 +356,13 @@ async fn final_check(
     for loss in &lost {
         screen.line(&format!("  LOST {loss}"));
     }
-    match lost.is_empty() {
+    let earlier = ledger.read_back().lost;
+    if earlier > 0 {
+        screen.line(&format!("  LOST {earlier} that reads found missing while the load ran"));
+    }
+    match lost.is_empty() && earlier == 0 {
         true => Ok(()),
         false => Err(Failure::new(Exit::Unhealthy, "acknowledged writes were lost")),
-    }
-}
-
-/// Executor of interactive commands.
-struct Console<'a> {
-    cluster: &'a mut LocalCluster,
-    screen: &'a Screen<'a>,
-    ledger: &'a Ledger,
-}
-
-impl Console<'_> {
-    async fn execute(&mut self, command: Command) -> Result<(), Failure> {
-        match command {
-            Command::Kill(node) => self.kill(node).await,
-            Command::Restart(node) => self.restart(node).await,
-            Command::Partition(node) => {
-                let index = self.node_index(node)?;
-                self.cluster.partition(index).await?;
-                let name = self.cluster.nodes()[index].name();
-                self.screen
-                    .event(&format!("{name} is isolated from its peers. :heal reconnects it"));
-                Ok(())
-            }
-            Command::Heal => {
-                self.cluster.heal().await?;
-                self.screen.event("all partitions healed");
-                Ok(())
-            }
-            Command::Status => self.status().await,
-            Command::Help => {
-                self.screen.line(HELP);
-                Ok(())
-            }
-            Command::Quit => Ok(()),
-        }
-    }
-
-    /// Returns the index of the given node, by default the leader of the busiest shard. Fails if it
-    /// is not running.
-    fn node_index(&self, node: Option<NodeId>) -> Result<usize, Failure> {
-        let busiest = || tour::busiest(self.ledger).map(|(node, _)| node);
-        let running = || self.cluster.nodes().iter().find(|node| node.is_started());
-        let node = node.or_else(busiest).or_else(|| running().map(|node| node.id));
-        let node = node.ok_or_else(|| Failure::usage("no node is running: r restarts them"))?;
-        let index = self.cluster.find(node)?;
-        match self.cluster.nodes()[index].is_started() {
-            true => Ok(index),
-            false => Err(Failure::usage(format!("n{node} is not running: :restart n{node}"))),
-        }
-    }
-
-    async fn kill(&mut self, node: Option<NodeId>) -> Result<(), Failure> {
-        let index = self.node_index(node)?;
-        let id = self.cluster.nodes()[index].id;
-        let stats = self.ledger.shards().into_iter().filter(|(_, stats)| stats.node == id);
-        let led: std::collections::BTreeSet<_> = stats.map(|(shard, _)| shard).collect();
-        let shards = plural(led.len(), "shard", "shards");
-        let killed = self.cluster.kill(index);
-        self.ledger.watch_failover(id, led, killed);
-        self.cluster.reap(index).await;
-        self.screen.event(&format!("killed n{id} (leader of {shards} under load). r restarts it"));
-        Ok(())
-    }
-
-    async fn restart(&mut self, node: Option<NodeId>) -> Result<(), Failure> {
-        let indexes: Vec<usize> = match node {
-            Some(node) => vec![self.cluster.find(node)?],
-            None => (0..self.cluster.nodes().len()).collect(),
-        };
-        let stopped = |index: &usize| !self.cluster.nodes()[*index].is_started();
-        let indexes: Vec<usize> = indexes.into_iter().filter(stopped).collect();
-        if indexes.is_empty() {
-            return Err(Failure::usage("no node to restart"));
-        }
-        self.cluster.restart(&indexes).await?;
-        for index in indexes {
-            let name = self.cluster.nodes()[index].name();
-            self.screen.event(&format!("{name} is back"));
-        }
-        Ok(())
-    }
-
-    async fn status(&self) -> Result<(), Failure> {
-        let state = ClusterState::fetch(self.cluster.client()).await?;
-        let health = Health::of(&state);
-        self.screen.line(&format!("  {}", health.summary()));
-        for problem in health.problems() {
-            self.screen.line(&format!("  ! {problem}"));
-        }
-        if let Some(failover) = self.ledger.failover() {
-            let slowest = failover.first_writes.values().max();
-            let slowest = slowest.map_or_else(|| "never".to_owned(), |after| duration(*after));
-            let (recovered, led) = (failover.first_writes.len(), failover.led.len());
-            self.screen.line(&format!(
-                "  last kill: {recovered} of {led} shards recovered, the slowest after {slowest}"
-            ));
-        }
-        Ok(())
     }
 }
 

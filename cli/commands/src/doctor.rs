@@ -9,7 +9,7 @@ mod runbook;
 mod machine;
 mod survey;
 mod redact;
-mod wire_json;
+pub mod wire_json;
 pub mod support;
 
 use std::time::{Duration, Instant};

@@ -12,6 +12,7 @@ pub mod watch;
 mod prompt;
 pub mod settings;
 pub mod context;
+pub mod pinned;
 pub mod slips;
 pub mod state;
 pub mod data;

@@ -46,6 +46,8 @@ pub struct Output {
     /// Whether to clear the terminal before the next output.
     clear_next: AtomicBool,
     stdout: Mutex<BufWriter<io::Stdout>>,
+    /// If set, data collects here and messages are dropped.
+    captured: Option<Mutex<Vec<u8>>>,
 }
 
 #[derive(Serialize)]
@@ -80,7 +82,24 @@ impl Output {
             stderr_terminal,
             clear_next: AtomicBool::new(false),
             stdout: Mutex::new(BufWriter::with_capacity(64 << 10, io::stdout())),
+            captured: None,
         }
+    }
+
+    /// Creates an output that prints nothing, and keeps its data for [`Output::take_captured`].
+    pub fn capturing(format: Format) -> Output {
+        Output {
+            stdout_terminal: false,
+            stderr_terminal: false,
+            captured: Some(Mutex::default()),
+            ..Output::new(&Global { output: format, ..Global::default() })
+        }
+    }
+
+    /// Returns the data that was captured since the previous call.
+    pub fn take_captured(&self) -> Vec<u8> {
+        let Some(captured) = &self.captured else { return Vec::new() };
+        std::mem::take(&mut *captured.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the format selected by `-o`.
@@ -112,6 +131,10 @@ impl Output {
 
     /// Writes raw bytes to standard output.
     pub fn data(&self, bytes: &[u8]) -> Result<(), Failure> {
+        if let Some(captured) = &self.captured {
+            captured.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+            return Ok(());
+        }
         let mut stdout = self.stdout();
         let clear: &[u8] = if self.clear_next.swap(false, Ordering::Relaxed) { CLEAR } else { b"" };
         let written = stdout.write_all(clear).and_then(|()| stdout.write_all(bytes));
@@ -133,7 +156,8 @@ impl Output {
     pub async fn closed(&self) -> Failure {
         // The checked constructor would make the pipe non-blocking for all its writers.
         let copy = io::stdout().as_fd().try_clone_to_owned();
-        if let Ok(pipe) = copy.and_then(pipe::Sender::from_owned_fd_unchecked)
+        if self.captured.is_none()
+            && let Ok(pipe) = copy.and_then(pipe::Sender::from_owned_fd_unchecked)
             && pipe.ready(Interest::ERROR).await.is_ok()
         {
             return Failure::pipe_closed();
@@ -196,8 +220,10 @@ impl Output {
 
     /// Prints a message to standard error.
     pub fn note(&self, text: &str) {
-        // There is nowhere to report a failure to print this.
-        let _ = writeln!(io::stderr().lock(), "{text}");
+        if self.captured.is_none() {
+            // There is nowhere to report a failure to print this.
+            let _ = writeln!(io::stderr().lock(), "{text}");
+        }
     }
 
     /// Prints a command's error to standard error.

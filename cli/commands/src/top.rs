@@ -17,9 +17,12 @@ use crate::admin::client;
 use crate::args::{Format, Global, Top, TopView};
 use crate::failure::Failure;
 use crate::output::{Column, Output};
+use crate::pinned::Pinned;
 use crate::quote::printable;
 use crate::watch;
 use reading::Reading;
+
+pub use rates::p99;
 
 /// Time between the two readings from which the first rates come.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,15 +67,20 @@ async fn show(
     limit: usize,
     output: &Output,
 ) -> Result<Reading, Failure> {
-    let before = match last {
-        None if matches!(view, TopView::Nodes | TopView::Shards) => {
-            let first = Reading::take(client).await?;
-            tokio::time::sleep(FIRST_INTERVAL).await;
-            first
+    let (before, now) = match Pinned::current() {
+        Some(pinned) => Reading::recall(&pinned)?,
+        None => {
+            let before = match last {
+                None if matches!(view, TopView::Nodes | TopView::Shards) => {
+                    let first = Reading::take(client).await?;
+                    tokio::time::sleep(FIRST_INTERVAL).await;
+                    first
+                }
+                last => last.unwrap_or_default(),
+            };
+            (before, Reading::take(client).await?)
         }
-        last => last.unwrap_or_default(),
     };
-    let now = Reading::take(client).await?;
     let list = List { reading: &now, limit, output };
     match view {
         TopView::Nodes => output.list("TopNodeList", views::NODES, &views::nodes(&before, &now))?,

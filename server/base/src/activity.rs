@@ -1,9 +1,11 @@
 //! Records what a node is doing, for `coracle top`: hot keys, slow requests and request counts.
-//! Also defines how a node reaches its process's log level and latest log lines.
+//! Keeps a day of figures for the console. Also defines how a node reaches its process's log level
+//! and latest log lines.
 
 mod space_saving;
 mod hot_keys;
 mod request_counts;
+mod history;
 mod log_control;
 
 use std::collections::VecDeque;
@@ -20,6 +22,7 @@ pub use space_saving::Access;
 use crate::load::Loads;
 use crate::metrics::Metrics;
 use crate::shard_map::MapCache;
+use history::{Counts, History};
 use hot_keys::{HotKey, HotKeys};
 use request_counts::RequestCounts;
 
@@ -36,6 +39,7 @@ pub struct Activity {
     requests: RequestCounts,
     keys: HotKeys,
     slow: Mutex<VecDeque<v1::SlowRequest>>,
+    history: Mutex<History>,
 }
 
 impl Activity {
@@ -44,7 +48,7 @@ impl Activity {
     pub fn new(metrics: &Metrics, loads: Arc<Loads>, map: Arc<MapCache>) -> Arc<Activity> {
         let (started, requests) = (Instant::now(), RequestCounts::new(metrics));
         let (keys, slow) = (HotKeys::default(), Mutex::default());
-        Arc::new(Activity { started, map, loads, requests, keys, slow })
+        Arc::new(Activity { started, map, loads, requests, keys, slow, history: Mutex::default() })
     }
 
     /// Samples the keys of a request that a local replica began to serve `at` that time. Each key
@@ -108,6 +112,18 @@ impl Activity {
             hot_keys_omitted: omitted as u32,
             slow_requests,
         }
+    }
+
+    /// Adds the node's status and the names of its problems to the history. The node must call this
+    /// every few seconds.
+    pub fn observe(&self, now_ms: u64, status: &v1::NodeStatusResponse, problems: &[&'static str]) {
+        let count = || Counts::new(self.requests.read(), self.loads.totals());
+        self.history.lock().observe((self.started.elapsed(), now_ms), status, problems, count);
+    }
+
+    /// Returns the history of the last day or hour.
+    pub fn history(&self, is_day: bool) -> v1::NodeHistoryResponse {
+        self.history.lock().report(is_day)
     }
 
     /// Returns the shards, in order, whose local replica is limited by one key.

@@ -105,7 +105,7 @@ impl Diagnosed for NodeDiagnosis {
 }
 
 impl NodeContext {
-    /// Keeps the vitals and `coracle_problem` up to date, until the node ends.
+    /// Keeps the vitals, the history and `coracle_problem` up to date, until the node ends.
     pub(super) async fn watch_problems(self: Arc<Self>) {
         let mut alerts = Alerts::new(self.metrics.problem.clone());
         let rounds = async {
@@ -121,6 +121,15 @@ impl NodeContext {
                     true => Vec::new(),
                     false => diagnose(&snapshot).alerts(),
                 };
+                let status = snapshot.observer.and_then(|node| snapshot.nodes.get(&node));
+                if let Some((member, status)) = self.member().zip(status) {
+                    let problems: Vec<_> = found.iter().map(|it| it.0.name()).collect();
+                    member.router.activity().observe(
+                        self.gossip.clocks.cluster_ms(),
+                        status,
+                        &problems,
+                    );
+                }
                 let cluster_id = self.data_dir.node_identity().map(|identity| identity.cluster_id);
                 alerts.export(&cluster_id.unwrap_or_default(), found);
             }

@@ -6,12 +6,14 @@ use std::time::Duration;
 use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
 use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId, ShardId};
+use coracle_proto::v1;
 use coracle_server_diagnosis::Snapshot;
 use futures_util::future::join_all;
 
 use super::client;
 use crate::args::Global;
 use crate::failure::Failure;
+use crate::pinned::Pinned;
 
 /// Timeout of a node status request. A slower node is treated as down.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,17 +39,10 @@ impl ClusterState {
     pub async fn fetch_with_warnings(
         client: &Client,
     ) -> Result<(ClusterState, Vec<(NodeId, NodeProblem)>), Failure> {
-        let admin = client.admin().diagnosis();
-        let maps = admin.map_with_wire().await;
-        let (map, wire) = maps.map_err(|error| Failure::call("read the shard map", &error))?;
-        let requests = map.nodes.iter().map(|node| {
-            let admin = admin.clone();
-            async move {
-                let status = admin.wire_status(&node.address);
-                Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?))
-            }
-        });
-        let statuses = join_all(requests).await.into_iter().flatten();
+        let ((map, wire), statuses) = match Pinned::current() {
+            Some(pinned) => recall(&pinned)?,
+            None => ask(client).await?,
+        };
         let (mut nodes, mut warnings, mut refusal) = (BTreeMap::new(), Vec::new(), None);
         let mut wire_nodes = BTreeMap::new();
         for (node, status) in statuses {
@@ -96,6 +91,32 @@ impl ClusterState {
         let (_, client) = client(global).await?;
         ClusterState::fetch(&client).await
     }
+}
+
+/// The answers of the nodes that gave one in time.
+type Statuses = Vec<(NodeId, Result<v1::NodeStatusResponse, Error>)>;
+
+fn recall(pinned: &Pinned) -> Result<((ClusterMap, v1::ShardMap), Statuses), Failure> {
+    let answers = pinned.answers();
+    let statuses = answers.nodes.iter().filter_map(|(id, it)| Some((*id, it.status.clone()?)));
+    let statuses: Statuses = statuses.collect();
+    let maps = answers.maps()?.clone();
+    Ok((maps, statuses))
+}
+
+async fn ask(client: &Client) -> Result<((ClusterMap, v1::ShardMap), Statuses), Failure> {
+    let admin = client.admin().diagnosis();
+    let maps = admin.map_with_wire().await;
+    let (map, wire) = maps.map_err(|error| Failure::call("read the shard map", &error))?;
+    let requests = map.nodes.iter().map(|node| {
+        let admin = admin.clone();
+        async move {
+            let status = admin.wire_status(&node.address);
+            Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?))
+        }
+    });
+    let statuses: Statuses = join_all(requests).await.into_iter().flatten().collect();
+    Ok(((map, wire), statuses))
 }
 
 /// Returns whether a node refused the caller, and so is reachable.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_client::admin::{GroupStatus, Init, NodeStatus};
 use coracle_client::{Admin, Client, NodeId};
+use coracle_server_base::net::QUIET_PORTS;
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
@@ -28,6 +29,12 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of a status request to a node that must answer before anything can go on.
 const AWAITED_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for a new node to join. The demo takes no other command meanwhile.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Most nodes, as for `--nodes`. More would overload a laptop.
+const NODES_MAX: usize = 9;
 
 /// Number of shards, the same as a cluster's default.
 pub const SHARDS: u32 = 16;
@@ -77,9 +84,30 @@ pub struct Node {
     /// The node id, or 0 until one is assigned.
     pub id: NodeId,
     process: NodeProcess,
+    is_paused: bool,
+    is_isolated: bool,
 }
 
 impl Node {
+    fn new(spec: NodeSpec) -> Node {
+        Node {
+            id: NodeId(0),
+            process: NodeProcess::new(spec),
+            is_paused: false,
+            is_isolated: false,
+        }
+    }
+
+    /// Returns what was done to the node: killed, paused or isolated. `None` if it runs freely.
+    pub fn fault(&self) -> Option<&'static str> {
+        match self {
+            _ if !self.is_started() => Some("killed"),
+            Node { is_paused: true, .. } => Some("paused"),
+            Node { is_isolated: true, .. } => Some("isolated"),
+            _ => None,
+        }
+    }
+
     /// Returns the display name, such as `n3`.
     pub fn name(&self) -> String {
         format!("n{}", self.id)
@@ -122,7 +150,7 @@ impl LocalCluster {
         let (ports, has_preferred_ports) =
             chosen.map_err(|error| Failure::failed(format!("cannot choose ports: {error}")))?;
         let nodes = node_specs(spec, &dir, &ports).into_iter();
-        let nodes = nodes.map(|spec| Node { id: NodeId(0), process: NodeProcess::new(spec) });
+        let nodes = nodes.map(Node::new);
         let client = Client::builder()
             .seeds(ports.iter().map(|ports| ports.client.to_string()))
             .name("coracle-demo")
@@ -217,8 +245,65 @@ impl LocalCluster {
 
     /// Sends SIGKILL to a node and returns the time of the signal.
     pub fn kill(&mut self, index: usize) -> Instant {
-        self.nodes[index].process.kill();
+        let node = &mut self.nodes[index];
+        node.process.kill();
+        (node.is_paused, node.is_isolated) = (false, false);
         Instant::now()
+    }
+
+    /// Freezes a node's process, or lets it go on.
+    pub fn set_paused(&mut self, index: usize, is_paused: bool) {
+        self.nodes[index].process.set_paused(is_paused);
+        self.nodes[index].is_paused = is_paused;
+    }
+
+    /// Starts one more node in the zone that has fewest, adds it, and returns its index.
+    pub async fn add(&mut self) -> Result<usize, Failure> {
+        let index = self.nodes.len();
+        if index >= NODES_MAX {
+            return Err(Failure::usage(format!("the demo runs at most {NODES_MAX} nodes")));
+        }
+        let ports = self.unused_ports()?;
+        let in_zone = |zone: &str| self.nodes.iter().filter(|node| node.zone() == zone).count();
+        let like = self.nodes.iter().min_by_key(|node| in_zone(node.zone()));
+        let like = like.unwrap_or(&self.nodes[0]).process.spec().clone();
+        let data_dir = self.dir().join(format!("node{}", index + 1));
+        self.nodes.push(Node::new(NodeSpec { data_dir: data_dir.clone(), ports, ..like }));
+        let joined = self.join(index).await;
+        if joined.is_err() {
+            self.kill(index);
+            self.reap(index).await;
+            self.nodes.pop();
+            // A later start would take the directory for a member's.
+            let _ = fs::remove_dir_all(data_dir);
+        }
+        joined.map(|()| index)
+    }
+
+    /// Chooses free ports that no killed node needs for its restart.
+    fn unused_ports(&self) -> Result<Ports, Failure> {
+        let all = |ports: &Ports| [ports.client, ports.peer, ports.http];
+        let used: Vec<_> = self.nodes.iter().flat_map(|it| all(&it.process.spec().ports)).collect();
+        let free = ports::free(NODES_MAX * 3, QUIET_PORTS, &mut rand::rng());
+        let free =
+            free.map_err(|error| Failure::failed(format!("cannot choose ports: {error}")))?;
+        let unused = free.into_iter().find(|it| all(it).iter().all(|port| !used.contains(port)));
+        unused.ok_or_else(|| Failure::failed("cannot choose ports: all are in use"))
+    }
+
+    /// Starts a new node, which joins through its seeds, and waits for its id.
+    async fn join(&mut self, index: usize) -> Result<(), Failure> {
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        self.nodes[index].process.start()?;
+        loop {
+            let status = self.wait_for_status(index, deadline).await?;
+            if !status.cluster_id.is_empty() && status.node.id != NodeId(0) {
+                self.nodes[index].id = status.node.id;
+                return Ok(());
+            }
+            self.pause(deadline, || "the new node did not join; that needs a quorum".to_owned())
+                .await?;
+        }
     }
 
     /// Waits for a killed node to exit.
@@ -249,19 +334,31 @@ impl LocalCluster {
     }
 
     /// Isolates a node from all its peers.
-    pub async fn partition(&self, index: usize) -> Result<(), Failure> {
+    pub async fn partition(&mut self, index: usize) -> Result<(), Failure> {
         let node = &self.nodes[index];
         let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != node.id);
         let cut_from: Vec<NodeId> = others.collect();
         let cut = self.client.admin().inject_fault(&node.address(), &cut_from).await;
-        cut.map_err(|error| Failure::call(format!("isolate {}", node.name()), &error))
+        cut.map_err(|error| Failure::call(format!("isolate {}", node.name()), &error))?;
+        self.nodes[index].is_isolated = true;
+        Ok(())
     }
 
-    /// Heals all partitions.
-    pub async fn heal(&self) -> Result<(), Failure> {
-        for node in self.nodes.iter().filter(|node| node.is_started()) {
+    /// Heals all partitions, except those of paused nodes.
+    pub async fn heal(&mut self) -> Result<(), Failure> {
+        for index in 0..self.nodes.len() {
+            self.reconnect(index).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a node's isolation, unless it is paused and so cannot be told.
+    pub async fn reconnect(&mut self, index: usize) -> Result<(), Failure> {
+        let node = &mut self.nodes[index];
+        if node.is_started() && !node.is_paused {
             let healed = self.client.admin().inject_fault(&node.address(), &[]).await;
             healed.map_err(|error| Failure::call(format!("heal {}", node.name()), &error))?;
+            node.is_isolated = false;
         }
         Ok(())
     }
@@ -316,7 +413,7 @@ impl LocalCluster {
     /// Stops all nodes: gracefully if their data is kept, otherwise with SIGKILL.
     pub async fn stop(mut self) {
         let stops = self.nodes.iter_mut().map(|node| async {
-            if self.keep_data {
+            if self.keep_data && !node.is_paused {
                 node.process.stop(STOP_TIMEOUT).await;
             } else {
                 node.process.kill();

@@ -78,6 +78,19 @@ pub struct Failover {
     pub led: BTreeSet<ShardId>,
     /// Per shard, the time from the kill to the first write acknowledged by another node.
     pub first_writes: BTreeMap<ShardId, Duration>,
+    /// Whether the node was restored, so that its own answers count again.
+    pub has_returned: bool,
+}
+
+/// What the writers have found when they read their keys.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct ReadBack {
+    /// Keys read back since the last fault.
+    pub read: usize,
+    /// Keys still to be read back.
+    pub left: usize,
+    /// Acknowledged writes that any read found missing.
+    pub lost: usize,
 }
 
 /// The record of all writes, shared by the writers. See the module documentation.
@@ -98,6 +111,11 @@ struct State {
     attempts: u64,
     acknowledged: u64,
     failover: Option<Failover>,
+    /// Keys to be read before their next write, which would hide a loss.
+    unread: BTreeSet<KeyId>,
+    read_back: usize,
+    /// Missing writes, by key and sequence number.
+    lost: BTreeSet<(KeyId, u64)>,
 }
 
 impl Ledger {
@@ -145,7 +163,7 @@ impl Ledger {
         stats.writes += 1;
         if let Some(failover) = &mut state.failover {
             // A response from the killed node may still have been in flight.
-            if node != failover.victim && failover.led.contains(&shard) {
+            if (node != failover.victim || failover.has_returned) && failover.led.contains(&shard) {
                 let after = at.saturating_duration_since(failover.killed_at);
                 failover.first_writes.entry(shard).or_insert(after);
             }
@@ -162,6 +180,7 @@ impl Ledger {
         let mut state = self.state();
         state.in_flight.remove(&attempt.number);
         state.keys[attempt.id.0 as usize].unknown = Some(attempt.sequence);
+        state.unread.remove(&attempt.id);
     }
 
     /// Returns the values that a read of the key may return now.
@@ -197,7 +216,57 @@ impl Ledger {
     /// Starts recording the first write on each shard that a killed node led.
     pub fn watch_failover(&self, victim: NodeId, led: BTreeSet<ShardId>, killed_at: Instant) {
         let first_writes = BTreeMap::new();
-        self.state().failover = Some(Failover { victim, killed_at, led, first_writes });
+        self.state().failover =
+            Some(Failover { victim, killed_at, led, first_writes, has_returned: false });
+    }
+
+    /// Records that a node runs freely again. If no election took place, it still leads.
+    pub fn returned(&self, node: NodeId) {
+        if let Some(failover) = &mut self.state().failover {
+            failover.has_returned |= failover.victim == node;
+        }
+    }
+
+    /// Counts an acknowledged write to a key that is not checked, for its shard's load.
+    pub fn add_load(&self, shard: ShardId, node: NodeId) {
+        let mut state = self.state();
+        let stats = state.shards.entry(shard).or_insert(ShardWrites { node, writes: 0 });
+        *stats = ShardWrites { node, writes: stats.writes + 1 };
+    }
+
+    /// Makes the writers read each written key that is not retired before they write it again.
+    pub fn ask_read_back(&self) {
+        let keys = self.all().into_iter().map(|(id, _)| id);
+        let mut state = self.state();
+        let unread = keys.filter(|id| state.keys[id.0 as usize].unknown.is_none()).collect();
+        state.unread = unread;
+        state.read_back = 0;
+    }
+
+    /// Returns whether the key must be read before its next write.
+    pub fn is_unread(&self, id: KeyId) -> bool {
+        self.state().unread.contains(&id)
+    }
+
+    /// Checks and records a writer's read. It counts as a read-back only if the key `was_unread`
+    /// when the read began.
+    pub fn record_read(&self, id: KeyId, found: Option<&[u8]>, was_unread: bool) -> Verdict {
+        let mut state = self.state();
+        let expected = state.keys[id.0 as usize];
+        let verdict = check_read(id, &expected, found);
+        if verdict == Verdict::Lost {
+            state.lost.insert((id, expected.acknowledged));
+        }
+        if was_unread && state.unread.remove(&id) {
+            state.read_back += 1;
+        }
+        verdict
+    }
+
+    /// Returns what the writers' reads have found.
+    pub fn read_back(&self) -> ReadBack {
+        let state = self.state();
+        ReadBack { read: state.read_back, left: state.unread.len(), lost: state.lost.len() }
     }
 
     /// Returns the failover measurements so far.
@@ -264,6 +333,23 @@ mod tests {
         }
         assert_eq!(ledger.acknowledgements(), 2);
         assert_eq!(ledger.all().len(), 1);
+    }
+
+    #[test]
+    fn a_loss_found_after_a_fault_counts_once_and_outlasts_the_next_write() {
+        let ledger = Ledger::new("t");
+        let (kept, deleted, _unwritten) = (ledger.new_key(), ledger.new_key(), ledger.new_key());
+        let written = acknowledge(&ledger, kept);
+        acknowledge(&ledger, deleted);
+        ledger.ask_read_back();
+        ledger.record_read(kept, Some(&written.value), false);
+        assert!(ledger.is_unread(kept), "that read began before the fault");
+        ledger.record_read(kept, Some(&written.value), true);
+        assert_eq!(ledger.read_back(), ReadBack { read: 1, left: 1, lost: 0 });
+        ledger.record_read(deleted, None, true);
+        ledger.record_read(deleted, None, false);
+        acknowledge(&ledger, deleted);
+        assert_eq!(ledger.read_back(), ReadBack { read: 2, left: 0, lost: 1 });
     }
 
     #[test]

@@ -25,6 +25,11 @@ const READ_ONE_IN: u32 = 4;
 /// Backoff after a failure, so that an unhealthy cluster does not flood the statistics with errors.
 const BACKOFF: Duration = Duration::from_millis(50);
 
+/// Writers of the hot key, and their pause: up to 800 writes a second, over ten times a shard's
+/// part of the default load.
+const HOT_WRITERS: usize = 16;
+const HOT_PAUSE: Duration = Duration::from_millis(20);
+
 /// Keys per request during verification.
 const VERIFY_CHUNK: usize = 256;
 
@@ -129,6 +134,24 @@ impl Load {
     }
 }
 
+/// Starts writers that all put the key `hot`, until the result is dropped.
+pub(super) fn heat_key(keyspace: &Keyspace, ledger: &Arc<Ledger>) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    for _ in 0..HOT_WRITERS {
+        let (keyspace, ledger) = (keyspace.clone(), ledger.clone());
+        tasks.spawn(async move {
+            loop {
+                let key = bytes::Bytes::from_static(b"hot");
+                if let Ok(written) = keyspace.put(key.clone(), key).await {
+                    ledger.add_load(written.served.shard, written.served.node);
+                }
+                tokio::time::sleep(HOT_PAUSE).await;
+            }
+        });
+    }
+    tasks
+}
+
 /// A writer with exclusive keys and one operation in flight at a time.
 struct Writer {
     keyspace: Keyspace,
@@ -171,6 +194,9 @@ impl Writer {
     }
 
     async fn write(&mut self, index: usize) -> bool {
+        if self.ledger.is_unread(self.keys[index]) && !self.read(self.keys[index]).await {
+            return false;
+        }
         let attempt = self.ledger.begin(self.keys[index]);
         let started = Instant::now();
         let written = self.keyspace.put(attempt.key.clone(), attempt.value.clone()).await;
@@ -191,10 +217,11 @@ impl Writer {
     /// Reads and checks a key. It has no other writer, so it must hold the last acknowledged write.
     async fn read(&self, id: KeyId) -> bool {
         let started = Instant::now();
+        let was_unread = self.ledger.is_unread(id);
         let found = self.keyspace.get(self.ledger.key(id)).await;
         let lost = found.as_ref().is_ok_and(|entry| {
             let value = entry.as_ref().map(|entry| &entry.value[..]);
-            self.ledger.check_read(id, value) == Verdict::Lost
+            self.ledger.record_read(id, value, was_unread) == Verdict::Lost
         });
         self.observe(started, found.as_ref().err(), lost)
     }

@@ -1,5 +1,5 @@
-//! Runs one node as a child process: starts it, sends SIGKILL or SIGTERM, and reads its log. Also
-//! used by the end-to-end tests.
+//! Runs one node as a child process: starts it, signals it, and reads its log. Also used
+//! by the end-to-end tests.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -127,6 +127,13 @@ impl NodeProcess {
         if let Some(child) = &mut self.child {
             // Fails only if the process has already exited.
             let _ = child.start_kill();
+        }
+    }
+
+    /// Sends SIGSTOP, or SIGCONT to end the pause.
+    pub fn set_paused(&self, is_paused: bool) {
+        if let Some(child) = &self.child {
+            self.signal(child, if is_paused { Signal::STOP } else { Signal::CONT });
         }
     }
 

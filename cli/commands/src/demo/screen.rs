@@ -22,6 +22,14 @@ pub enum Command {
     Restart(Option<NodeId>),
     /// Isolates a node, by default the leader of the busiest shard.
     Partition(Option<NodeId>),
+    /// Sends SIGSTOP to a node, by default the leader of the busiest shard.
+    Pause(Option<NodeId>),
+    /// Undoes whatever was done to a node, by default to all.
+    Restore(Option<NodeId>),
+    /// Starts one more node.
+    Add,
+    /// Makes one key hot, or ends that.
+    Hot,
     /// Heals all partitions.
     Heal,
     /// Shows cluster health.
@@ -36,7 +44,8 @@ pub enum Command {
 pub const HELP: &str = "k  kill -9 the node that leads the busiest shard   :kill n3\nr  restart killed \
      nodes                            :restart n3\np  isolate the busiest leader's \
      node               :partition n3\nh  heal every partition                            \
-     :heal\ns  show cluster health                             :status\nq  \
+     :heal\ns  show cluster health                             :status\n   \
+     also :pause n3, :restore n3, :add (a node), :hot (a key)\nq  \
      quit                                            (each followed by Enter)";
 
 impl Command {
@@ -51,6 +60,10 @@ impl Command {
             "k" | "kill" => Command::Kill(node),
             "r" | "restart" => Command::Restart(node),
             "p" | "partition" => Command::Partition(node),
+            "pause" => Command::Pause(node),
+            "restore" => Command::Restore(node),
+            "add" => Command::Add,
+            "hot" => Command::Hot,
             "h" | "heal" => Command::Heal,
             "s" | "status" => Command::Status,
             "?" | "help" => Command::Help,

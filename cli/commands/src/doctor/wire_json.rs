@@ -76,7 +76,7 @@ fn replica(replica: &v1::Replica) -> Value {
 }
 
 /// Converts a node's status.
-pub(super) fn status(status: &v1::NodeStatusResponse) -> Value {
+pub fn status(status: &v1::NodeStatusResponse) -> Value {
     json!({
         "node": status.node.as_ref().map(node),
         "clusterId": status.cluster_id,

@@ -39,8 +39,7 @@ impl<'a> Interval<'a> {
         rates.collect()
     }
 
-    /// Estimates the 99th percentile of the requests to `methods`, if there were any. As Prometheus
-    /// does, it interpolates within a bucket and never exceeds the last bound.
+    /// Estimates the 99th percentile of the requests to `methods`, if there were any.
     pub(super) fn p99(&self, methods: &[&str]) -> Option<Duration> {
         let bounds = &self.now.latency_bounds;
         let count = |activity: &NodeActivity, bucket: usize| -> u64 {
@@ -49,24 +48,30 @@ impl<'a> Interval<'a> {
         };
         let added = |bucket| count(self.now, bucket).saturating_sub(count(self.before, bucket));
         let buckets: Vec<f64> = (0..=bounds.len()).map(|bucket| added(bucket) as f64).collect();
-        let mut rank = buckets.iter().sum::<f64>() * 0.99;
-        if rank == 0.0 {
-            return None;
-        }
-        let mut lower = Duration::ZERO;
-        for (upper, requests) in bounds.iter().zip(buckets) {
-            if rank <= requests {
-                return Some(lower + upper.saturating_sub(lower).mul_f64(rank / requests));
-            }
-            (lower, rank) = (*upper, rank - requests);
-        }
-        Some(lower)
+        p99(bounds, &buckets)
     }
 
     /// A count falls if its replica was removed and created again.
     fn per_second(&self, before: u64, now: u64) -> f64 {
         now.saturating_sub(before) as f64 / (self.now.counted - self.before.counted).as_secs_f64()
     }
+}
+
+/// Estimates the 99th percentile of the requests in `buckets`, if there are any. As Prometheus does,
+/// it interpolates within a bucket and never exceeds the last bound.
+pub fn p99(bounds: &[Duration], buckets: &[f64]) -> Option<Duration> {
+    let mut rank = buckets.iter().sum::<f64>() * 0.99;
+    if rank == 0.0 {
+        return None;
+    }
+    let mut lower = Duration::ZERO;
+    for (upper, requests) in bounds.iter().zip(buckets.iter().copied()) {
+        if rank <= requests {
+            return Some(lower + upper.saturating_sub(lower).mul_f64(rank / requests));
+        }
+        (lower, rank) = (*upper, rank - requests);
+    }
+    Some(lower)
 }
 
 #[cfg(test)]

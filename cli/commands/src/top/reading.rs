@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::failure::Failure;
+use crate::pinned::Pinned;
 
 /// Time for a node to answer. A slower node is shown as down, so that it delays no refresh further.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,15 +48,32 @@ impl Reading {
         let members = map.nodes.iter().filter(|node| !node.state.has_left());
         let answers = members.map(|node| async move { (node.id, ask(diagnosis, node).await) });
         let reading = Reading { nodes: join_all(answers).await.into_iter().collect() };
-        let refusal = reading.nodes.values().find_map(|node| match &node.activity {
+        reading.unless_refused()
+    }
+
+    /// Returns the last two readings of a pinned cluster.
+    pub(super) fn recall(pinned: &Pinned) -> Result<(Reading, Reading), Failure> {
+        let answers = pinned.answers();
+        let (mut before, mut now) = (Reading::default(), Reading::default());
+        for node in answers.maps()?.0.nodes.iter().filter(|node| !node.state.has_left()) {
+            let answer = answers.nodes.get(&node.id).cloned().unwrap_or_default();
+            let activity = answer.earlier_activity.ok_or(Absence::Down);
+            before.nodes.insert(node.id, NodeReading { status: None, activity });
+            let activity = answer.activity.map_or(Err(Absence::Down), |it| it.map_err(Absence::of));
+            let status = answer.status.and_then(Result::ok);
+            now.nodes.insert(node.id, NodeReading { status, activity });
+        }
+        Ok((before, now.unless_refused()?))
+    }
+
+    fn unless_refused(self) -> Result<Reading, Failure> {
+        let refusal = self.nodes.values().find_map(|node| match &node.activity {
             Err(Absence::Refused(error)) => Some(Failure::call("watch the nodes", error)),
             _ => None,
         });
         match refusal {
-            Some(failure) if reading.nodes.values().all(|node| node.status.is_none()) => {
-                Err(failure)
-            }
-            _ => Ok(reading),
+            Some(failure) if self.nodes.values().all(|node| node.status.is_none()) => Err(failure),
+            _ => Ok(self),
         }
     }
 

@@ -1,0 +1,297 @@
+//! Answers the page's calls. Equal calls share one read, and a slow read holds no connection.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use bytes::Bytes;
+use clap::{CommandFactory, FromArgMatches};
+use coracle_cli_commands::admin::cluster_state::is_refusal;
+use coracle_cli_commands::args::{Cli, Format, Global, parse_node};
+use coracle_cli_commands::demo::remote::Remote;
+use coracle_cli_commands::demo::screen::Command;
+use coracle_cli_commands::doctor::findings::DiagnosisView;
+use coracle_cli_commands::doctor::wire_json;
+use coracle_cli_commands::failure::{Exit, Failure};
+use coracle_cli_commands::output::Output;
+use coracle_cli_commands::pinned::Pinned;
+use coracle_client::ErrorKind;
+use futures_util::future::join_all;
+use serde_json::json;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::collector::Collector;
+use crate::history;
+use crate::http::{Call, Waiting};
+use crate::reads::{self, READS, Read, WATCH};
+use crate::reply::{Reply, response};
+
+/// Wait for a read, after which the page is told to ask again. A browser has six connections, which
+/// reads that lack a quorum would otherwise occupy.
+const PENDING_AFTER: Duration = Duration::from_millis(1_500);
+/// Different reads that run or are remembered, many times what all views need. More are refused.
+const SHARED_MAX: usize = 256;
+/// Time for which a read with parameters is shared: long enough for a page that was told to ask
+/// again.
+const SHARED_BRIEFLY: Duration = Duration::from_millis(250);
+/// Time for which a history is shared: half of its shorter step.
+const HISTORY_SHARED: Duration = Duration::from_secs(5);
+/// Timeout of a node's diagnosis or history.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a watch's lines are sent.
+const WATCH_FLUSH: Duration = Duration::from_millis(100);
+
+/// A read's reply and when it expires, once it has one. A refusal never expires: repeating the read
+/// would only fill the audit log.
+type Shared = watch::Receiver<Option<(Reply, Option<Instant>)>>;
+
+/// The routes below `/api/`.
+pub(crate) struct Api {
+    collector: Rc<Collector>,
+    global: Global,
+    /// Only the demo has one, and so routes that act.
+    remote: Option<Remote>,
+    /// Built once, because that takes longer than most reads.
+    parser: RefCell<clap::Command>,
+    /// By route and query.
+    shared: RefCell<BTreeMap<(String, String), Shared>>,
+    tasks: RefCell<JoinSet<()>>,
+}
+
+impl Api {
+    pub(crate) fn new(pinned: Arc<Pinned>, global: Global, remote: Option<Remote>) -> Rc<Api> {
+        Rc::new(Api {
+            collector: Collector::new(pinned),
+            global,
+            remote,
+            parser: RefCell::new(Cli::command()),
+            shared: RefCell::default(),
+            tasks: RefCell::default(),
+        })
+    }
+
+    /// Answers calls concurrently, until the listener ends.
+    pub(crate) async fn serve(self: Rc<Self>, mut calls: mpsc::Receiver<Waiting>) {
+        while let Some((call, done)) = calls.recv().await {
+            let api = self.clone();
+            self.spawn(async move {
+                // The tab may have been closed meanwhile.
+                let _ = done.send(api.answer(call).await);
+            });
+        }
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let mut tasks = self.tasks.borrow_mut();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn_local(task);
+    }
+
+    async fn answer(self: Rc<Self>, call: Call) -> Response {
+        let Call { method, route, query } = call;
+        let reply = match (method.as_str(), route.as_str(), &self.remote) {
+            ("GET", "watch", _) => return self.clone().watch(query),
+            ("GET", "Demo", Some(remote)) => Reply::document("Demo", &remote.state()),
+            ("GET", _, _) => self.share(route.clone(), query).await,
+            ("POST", "retry", _) => {
+                self.collector.forget_refusals();
+                self.shared.borrow_mut().retain(|_, it| it.borrow().is_none());
+                Reply::document("Retry", &json!({}))
+            }
+            (_, _, Some(remote)) if method == Method::POST => {
+                act(remote, &route, &query).await.unwrap_or_else(|it| Reply::failure(&it))
+            }
+            _ => Reply::refusal(StatusCode::METHOD_NOT_ALLOWED, "the console changes nothing"),
+        };
+        reply.into_response()
+    }
+
+    /// Returns the reply of an equal read that is running or recent, or else of a new one.
+    async fn share(self: &Rc<Self>, route: String, query: String) -> Reply {
+        let Some(mut shared) = self.join_or_begin(route, query) else {
+            return Reply::refusal(StatusCode::TOO_MANY_REQUESTS, "too many reads at once");
+        };
+        let _ = timeout(PENDING_AFTER, shared.wait_for(Option::is_some)).await;
+        let ended = shared.borrow().clone();
+        match ended {
+            Some((reply, _)) => reply,
+            None => {
+                Reply { status: StatusCode::ACCEPTED, ..Reply::document("Pending", &json!({})) }
+            }
+        }
+    }
+
+    fn join_or_begin(self: &Rc<Self>, route: String, query: String) -> Option<Shared> {
+        let mut all = self.shared.borrow_mut();
+        let is_full = all.len() >= SHARED_MAX;
+        all.retain(|_, it| {
+            let expiry = it.borrow().as_ref().map(|(_, expiry)| *expiry);
+            match expiry {
+                Some(Some(expiry)) => Instant::now() < expiry,
+                Some(None) => !is_full,
+                // A read that panicked has dropped its sender.
+                None => it.has_changed().is_ok(),
+            }
+        });
+        let key = (route.clone(), query.clone());
+        if all.len() >= SHARED_MAX || all.contains_key(&key) {
+            return all.get(&key).cloned();
+        }
+        let (api, (done, shared)) = (self.clone(), watch::channel(None));
+        self.spawn(async move {
+            let reply = api.read(&route, &query).await.unwrap_or_else(|it| Reply::failure(&it));
+            let lasts = match route.as_str() {
+                "History" => HISTORY_SHARED,
+                _ if query.is_empty() => api.collector.interval() / 2,
+                _ => SHARED_BRIEFLY,
+            };
+            let expiry = (reply.status != StatusCode::FORBIDDEN).then(|| Instant::now() + lasts);
+            done.send_replace(Some((reply, expiry)));
+        });
+        all.insert(key, shared.clone());
+        Some(shared)
+    }
+
+    async fn read(&self, route: &str, query: &str) -> Result<Reply, Failure> {
+        let read = READS.iter().find(|read| read.kind == route);
+        if read.is_none_or(|read| read.needs_nodes) {
+            self.collector.refresh().await;
+        }
+        if route == "Diagnosis"
+            && let Some(reply) = self.diagnosis().await
+        {
+            return Ok(reply);
+        }
+        match (route, query, read) {
+            (_, _, Some(read)) => {
+                let output = Output::capturing(Format::Json);
+                let result = self.run(read, query, &output).await;
+                Ok(Reply::printed(result, &output))
+            }
+            ("Console", "", None) => Ok(self.about()),
+            ("NodeStatus", _, None) => self.node_status(query),
+            ("History", "span=hour" | "span=day", None) => self.history(query == "span=day").await,
+            _ => Err(Failure::new(Exit::NotFound, format!("there is no read {route}?{query}"))),
+        }
+    }
+
+    async fn run(&self, read: &Read, query: &str, output: &Output) -> Result<(), Failure> {
+        let words = read.command_line(query)?;
+        let matches = self.parser.borrow_mut().try_get_matches_from_mut(words);
+        let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
+        let cli = cli.map_err(|error| Failure::usage(error.to_string()))?;
+        self.collector.pinned.clone().run(reads::run(cli.command, &self.global, output)).await
+    }
+
+    fn about(&self) -> Reply {
+        let target = &self.collector.pinned.target;
+        let about = json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "context": target.context,
+            "endpoints": target.endpoints,
+            "keyspace": target.keyspace,
+            "demo": self.remote.is_some(),
+            "intervalMs": self.collector.interval().as_millis() as u64,
+            "nodes": self.collector.freshness(),
+        });
+        Reply::document("Console", &about)
+    }
+
+    /// Asks only the node that hears most, because it asks all others. Without its answer, `coracle
+    /// doctor` takes over, which asks every node.
+    async fn diagnosis(&self) -> Option<Reply> {
+        let (_, address) = self.collector.answering().into_iter().next()?;
+        let admin = self.collector.pinned.client.admin().diagnosis();
+        let diagnosis = timeout(NODE_TIMEOUT, admin.diagnose(&address)).await.ok()?.ok()?;
+        let view = DiagnosisView::of(&diagnosis, &self.global);
+        (diagnosis.shards > 0).then(|| Reply::document("Diagnosis", &view))
+    }
+
+    fn node_status(&self, query: &str) -> Result<Reply, Failure> {
+        let node =
+            parse_node(query.strip_prefix("node=").unwrap_or(query)).map_err(Failure::usage)?;
+        let answers = self.collector.pinned.answers();
+        match answers.nodes.get(&node).and_then(|it| it.status.as_ref()) {
+            Some(Ok(status)) => Ok(Reply::document("NodeStatus", &wire_json::status(status))),
+            Some(Err(error)) => Err(Failure::call(format!("read the status of n{node}"), error)),
+            None => Err(Failure::new(Exit::Unreachable, format!("n{node} does not answer"))),
+        }
+    }
+
+    async fn history(&self, is_day: bool) -> Result<Reply, Failure> {
+        let admin = &self.collector.pinned.client.admin().diagnosis();
+        let asked = self.collector.answering().into_iter().map(|(id, address)| async move {
+            (id, timeout(NODE_TIMEOUT, admin.wire_history(&address, is_day)).await.ok())
+        });
+        let mut received: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
+        let mut answers: Vec<history::Answer> = Vec::new();
+        for (id, _) in self.collector.members() {
+            let status_error =
+                || self.collector.pinned.answers().nodes.get(&id)?.status.clone()?.err();
+            let answer = match received.remove(&id).flatten().or_else(|| status_error().map(Err)) {
+                Some(Ok(history)) => Ok(history),
+                Some(Err(error)) if is_refusal(&error) => {
+                    return Err(Failure::call(format!("read the history of n{id}"), &error));
+                }
+                Some(Err(error)) if error.kind() == ErrorKind::Unsupported => Err("unsupported"),
+                _ => Err("down"),
+            };
+            answers.push((id.0, answer));
+        }
+        Ok(Reply::document("History", &history::view(&answers, is_day)))
+    }
+
+    /// Streams the lines of `coracle watch -o jsonl`, and last its failure. The command waits while
+    /// the browser does not read, and ends when that disconnects.
+    fn watch(self: Rc<Self>, query: String) -> Response {
+        let (lines, mut received) = mpsc::channel::<Bytes>(1);
+        let api = self.clone();
+        self.spawn(async move {
+            let output = Output::capturing(Format::Jsonl);
+            let mut command = Box::pin(api.run(&WATCH, &query, &output));
+            while !lines.is_closed() {
+                let ended = timeout(WATCH_FLUSH, &mut command).await;
+                let mut chunk = output.take_captured();
+                if let Ok(Err(failure)) = &ended {
+                    chunk.extend_from_slice(&Reply::failure(failure).body);
+                }
+                if !chunk.is_empty() {
+                    // The loop's condition notices a failure.
+                    let _ = lines.send(chunk.into()).await;
+                }
+                if ended.is_ok() {
+                    break;
+                }
+            }
+        });
+        let chunks = futures_util::stream::poll_fn(move |context| {
+            received.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, Infallible>))
+        });
+        response(StatusCode::OK, "application/x-ndjson", Body::from_stream(chunks))
+    }
+}
+
+/// Sends the demo a command, and returns its state afterwards.
+async fn act(remote: &Remote, route: &str, query: &str) -> Result<Reply, Failure> {
+    let node = (!query.is_empty()).then(|| query.strip_prefix("node=").unwrap_or(query));
+    let node = node.map(parse_node).transpose().map_err(Failure::usage)?;
+    let command = match route {
+        "demo/kill" => Command::Kill(node),
+        "demo/pause" => Command::Pause(node),
+        "demo/isolate" => Command::Partition(node),
+        "demo/restore" => Command::Restore(node),
+        "demo/add" => Command::Add,
+        "demo/hot" => Command::Hot,
+        _ => return Err(Failure::new(Exit::NotFound, format!("the demo has no route {route}"))),
+    };
+    remote.send(command).await?;
+    Ok(Reply::document("Demo", &remote.state()))
+}

@@ -1,0 +1,202 @@
+//! Asks the nodes for their status and activity, once for all views and tabs.
+//!
+//! A round begins only when a view needs one, so a console without a visible tab sends nothing.
+//! Each node is asked separately, and a silent one delays no other.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_cli_commands::admin::cluster_state::{STATUS_TIMEOUT, is_refusal};
+use coracle_cli_commands::pinned::{NodeAnswers, Pinned};
+use coracle_client::NodeId;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Time between two rounds, and in a cluster beyond either size.
+const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_LARGE: Duration = Duration::from_secs(5);
+const SMALL_NODES_MAX: usize = 10;
+const SMALL_SHARDS_MAX: usize = 256;
+
+/// Wait for a round's answers. After it, a slow node's previous answer is used.
+const ROUND_WAIT: Duration = Duration::from_millis(250);
+/// The same wait when there are no previous answers, which still lets the page draw within 2 s.
+const FIRST_WAIT: Duration = Duration::from_millis(1_200);
+/// Rounds left out after which the answers are too old to show.
+const RESTED_AFTER: u32 = 4;
+const POLL: Duration = Duration::from_millis(10);
+
+/// The gatherer of the answers that commands find in [`Pinned`].
+pub(crate) struct Collector {
+    pub(crate) pinned: Arc<Pinned>,
+    /// When the latest round began, and until when views wait for it.
+    round: Cell<Option<(Instant, Instant)>>,
+    /// The nodes whose answer is outstanding. `None` stands for the shard map.
+    asking: RefCell<BTreeSet<Option<NodeId>>>,
+    /// Those that refused the caller. Asking again would only fill the audit log.
+    refused: RefCell<BTreeSet<Option<NodeId>>>,
+    heard_at: RefCell<BTreeMap<NodeId, Instant>>,
+    tasks: RefCell<JoinSet<()>>,
+}
+
+impl Collector {
+    pub(crate) fn new(pinned: Arc<Pinned>) -> Rc<Collector> {
+        Rc::new(Collector {
+            pinned,
+            round: Cell::default(),
+            asking: RefCell::default(),
+            refused: RefCell::default(),
+            heard_at: RefCell::default(),
+            tasks: RefCell::default(),
+        })
+    }
+
+    /// Returns the time between two rounds.
+    pub(crate) fn interval(&self) -> Duration {
+        let shards = self.pinned.answers().maps().map_or(0, |(map, _)| map.shards.len());
+        // The map also lists the meta group.
+        let is_large = self.members().len() > SMALL_NODES_MAX || shards > SMALL_SHARDS_MAX + 1;
+        if is_large { INTERVAL_LARGE } else { INTERVAL }
+    }
+
+    /// Returns the nodes that have not left, with their addresses.
+    pub(crate) fn members(&self) -> Vec<(NodeId, String)> {
+        let answers = self.pinned.answers();
+        let nodes = answers.maps().into_iter().flat_map(|(map, _)| &map.nodes);
+        let members = nodes.filter(|node| !node.state.has_left());
+        members.map(|node| (node.id, node.address.clone())).collect()
+    }
+
+    /// Returns the members that sent their status, those connected to most peers first.
+    pub(crate) fn answering(&self) -> Vec<(NodeId, String)> {
+        let mut members = self.members();
+        let answers = self.pinned.answers();
+        let peers = |id: &NodeId| -> Option<usize> {
+            let status = answers.nodes.get(id)?.status.as_ref()?.as_ref().ok()?;
+            Some(status.peers.iter().filter(|peer| peer.connected).count())
+        };
+        members.retain(|(id, _)| peers(id).is_some());
+        members.sort_by_key(|(id, _)| std::cmp::Reverse(peers(id)));
+        members
+    }
+
+    /// Lets the next round ask the nodes that refused.
+    pub(crate) fn forget_refusals(&self) {
+        self.refused.borrow_mut().clear();
+    }
+
+    /// Begins a round if one is due, and waits briefly for its answers.
+    pub(crate) async fn refresh(self: &Rc<Self>) {
+        let (now, interval) = (Instant::now(), self.interval());
+        let age = self.round.get().map(|(began, _)| now - began);
+        // A page that polls at the interval is sometimes a little early.
+        if age.is_none_or(|age| age >= interval.mul_f64(0.8)) {
+            let has_rested = age.is_none_or(|age| age > interval * RESTED_AFTER);
+            if has_rested {
+                let refused = self.refused.borrow();
+                self.pinned.answers().nodes.retain(|id, _| refused.contains(&Some(*id)));
+            }
+            self.round.set(Some((now, now + if has_rested { FIRST_WAIT } else { ROUND_WAIT })));
+            self.spawn(None, self.clone().ask_map());
+            self.ask_members(|_| true);
+        }
+        let until = self.round.get().map_or(now, |(_, until)| until);
+        while !self.asking.borrow().is_empty() && Instant::now() < until {
+            sleep(POLL).await;
+        }
+    }
+
+    /// Describes how current each member's figures are.
+    pub(crate) fn freshness(&self) -> Vec<Value> {
+        let members = self.members();
+        let (answers, heard_at) = (self.pinned.answers(), self.heard_at.borrow());
+        let describe = |(id, _): &(NodeId, String)| {
+            let state = match answers.nodes.get(id).map(|it| &it.status) {
+                None => "pending",
+                Some(Some(Ok(_))) => "up",
+                Some(Some(Err(error))) if is_refusal(error) => "refused",
+                Some(_) => "down",
+            };
+            let age_ms = heard_at.get(id).map(|at| at.elapsed().as_millis() as u64);
+            json!({"id": id.0, "state": state, "ageMs": age_ms})
+        };
+        members.iter().map(describe).collect()
+    }
+
+    fn ask_members(self: &Rc<Self>, select: impl Fn(NodeId) -> bool) {
+        for (id, address) in self.members().into_iter().filter(|(id, _)| select(*id)) {
+            self.spawn(Some(id), self.clone().ask_node(id, address));
+        }
+    }
+
+    /// Runs a question, unless the same one is outstanding or was refused.
+    fn spawn(&self, whom: Option<NodeId>, question: impl Future<Output = ()> + 'static) {
+        if !self.refused.borrow().contains(&whom) && self.asking.borrow_mut().insert(whom) {
+            let mut tasks = self.tasks.borrow_mut();
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_local(question);
+        }
+    }
+
+    fn answered(&self, whom: Option<NodeId>, was_refused: bool) {
+        self.asking.borrow_mut().remove(&whom);
+        if was_refused {
+            self.refused.borrow_mut().insert(whom);
+        }
+    }
+
+    async fn ask_map(self: Rc<Self>) {
+        let admin = self.pinned.client.admin().diagnosis();
+        let maps = admin.map_with_wire().await;
+        let was_refused = maps.as_ref().is_err_and(is_refusal);
+        let known: BTreeSet<NodeId> = self.members().into_iter().map(|(id, _)| id).collect();
+        let mut answers = self.pinned.answers();
+        // The last map still shows which nodes are silent. A lagging node may send an older one.
+        let keeps = match (answers.maps(), &maps) {
+            (Ok((old, _)), Ok((new, _))) => {
+                old.cluster_id == new.cluster_id && old.epoch > new.epoch
+            }
+            (Ok(_), Err(_)) => !was_refused,
+            (Err(_), _) => false,
+        };
+        if !keeps {
+            answers.maps = Some(maps);
+        }
+        drop(answers);
+        let members: BTreeSet<NodeId> = self.members().into_iter().map(|(id, _)| id).collect();
+        self.pinned.answers().nodes.retain(|id, _| members.contains(id));
+        self.ask_members(|id| !known.contains(&id));
+        self.answered(None, was_refused);
+    }
+
+    async fn ask_node(self: Rc<Self>, id: NodeId, address: String) {
+        let admin = self.pinned.client.admin().diagnosis();
+        let (status, activity) = tokio::join!(
+            timeout(STATUS_TIMEOUT, admin.wire_status(&address)),
+            timeout(STATUS_TIMEOUT, admin.node_activity(&address)),
+        );
+        let mut now =
+            NodeAnswers { status: status.ok(), activity: activity.ok(), earlier_activity: None };
+        let was_refused = matches!(&now.status, Some(Err(error)) if is_refusal(error));
+        let answered_as = match &now.status {
+            Some(Ok(status)) => status.node.as_ref().map(|node| node.id),
+            _ => None,
+        };
+        match answered_as {
+            Some(node) if node == id.0 => {
+                self.heard_at.borrow_mut().insert(id, Instant::now());
+            }
+            // Another node has its address now.
+            Some(_) => now = NodeAnswers::default(),
+            None => {}
+        }
+        let mut answers = self.pinned.answers();
+        now.earlier_activity = answers.nodes.remove(&id).and_then(|before| before.activity?.ok());
+        answers.nodes.insert(id, now);
+        self.answered(Some(id), was_refused);
+    }
+}
