@@ -7,7 +7,7 @@
 //!
 //! Commands are not `Send`, so everything behind `http` runs on one thread.
 //!
-//! Not here: logins and changes. A shared console would need a second path through grants and audit.
+//! Not here: logins and changes. A shared console would need a second path through grants.
 
 mod reply;
 mod guard;

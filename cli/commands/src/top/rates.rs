@@ -57,8 +57,8 @@ impl<'a> Interval<'a> {
     }
 }
 
-/// Estimates the 99th percentile of the requests in `buckets`, if there are any. As Prometheus does,
-/// it interpolates within a bucket and never exceeds the last bound.
+/// Estimates the 99th percentile of the requests in `buckets`, if there are any. As Prometheus
+/// does, it interpolates within a bucket and never exceeds the last bound.
 pub fn p99(bounds: &[Duration], buckets: &[f64]) -> Option<Duration> {
     let mut rank = buckets.iter().sum::<f64>() * 0.99;
     if rank == 0.0 {

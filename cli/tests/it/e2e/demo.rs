@@ -7,7 +7,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::{CLUSTER_LOCK, run, until};
@@ -75,6 +76,36 @@ fn contexts(home: &Path) -> String {
     std::fs::read_to_string(home.join(".config/coracle/contexts.toml")).unwrap_or_default()
 }
 
+/// Sends a request such as `GET /api/Demo` to the console whose link is in `line`.
+async fn call(line: &str, request: &str) -> Value {
+    let (address, secret) = line.split_once("http://").unwrap().1.split_once("/#").unwrap();
+    let mut socket = tokio::net::TcpStream::connect(address).await.unwrap();
+    let head = format!("{request} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {secret}");
+    socket.write_all(format!("{head}\r\n\r\n").as_bytes()).await.unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+}
+
+/// Pauses a node through the console, and waits until that shows it, and the nodes' history.
+async fn use_console(line: &str) {
+    let paused = call(line, "POST /api/demo/pause?node=3").await;
+    assert_eq!(paused["nodes"][2]["state"], "paused", "{paused}");
+    let limit = Duration::from_secs(60);
+    until("the console shows n3 alone as silent", limit, async || {
+        let nodes = call(line, "GET /api/NodeList").await;
+        nodes["items"][0]["answers"] == true && nodes["items"][2]["answers"] == false
+    })
+    .await;
+    let restored = call(line, "POST /api/demo/restore").await;
+    assert_eq!(restored["nodes"][2]["state"], "running", "{restored}");
+    assert_eq!(restored["lost"], 0, "{restored}");
+    until("a node has a sample", limit, async || {
+        call(line, "GET /api/History?span=hour").await["timesMs"][0].is_u64()
+    })
+    .await;
+}
+
 async fn wait_closed(address: &str) {
     let is_closed = async || TcpStream::connect(address).is_err();
     until("the port is closed", Duration::from_secs(10), is_closed).await;
@@ -91,6 +122,7 @@ async fn a_second_terminal_needs_no_flags_and_nothing_stays() {
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
     }
     assert_eq!(run(home.path(), &["get", "hello"], b"").await.stdout, b"world");
+    use_console(&demo.wait_for("Console, with buttons").await).await;
     demo.type_line(":kill n2").await;
     demo.wait_for("killed n2").await;
     demo.type_line("r").await;

@@ -1,5 +1,5 @@
-//! Keeps an hour and a day of a node's figures, and the new leaders that its replicas saw. Operators
-//! open the console after the trouble began, so each node records without being asked.
+//! Keeps an hour and a day of a node's figures, and the new leaders that its replicas saw.
+//! Operators open the console after the trouble began, so each node records unasked.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
