@@ -254,7 +254,7 @@ case "$command" in
   jepsen)
     setup
     build --bin coracle --bin coracle-jepsen
-    if [[ ${1:-} == clients ]]; then
+    if [[ ${1:-} =~ ^(clients|standby)$ ]]; then
       build --quiet --lib
       develop "$CARGO_TARGET_DIR/debug"
     fi

@@ -50,6 +50,16 @@ struct Node {
 impl Cluster {
     /// Starts the nodes and bootstraps the cluster.
     pub async fn start(opts: &ClusterOptions) -> Result<Cluster, Failure> {
+        let cluster = Cluster::start_empty(opts).await?;
+        let client = connect_as(&cluster.addresses(), opts.credentials.as_deref())?;
+        let init = Init { shards: opts.shards, replicas: 0, nodes: opts.nodes as u32 };
+        client.admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
+        client.close().await;
+        Ok(cluster)
+    }
+
+    /// Starts the nodes, and leaves them without a cluster.
+    pub async fn start_empty(opts: &ClusterOptions) -> Result<Cluster, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-").tempdir_in(&opts.dir);
         let dir =
             dir.map_err(Failure::of(format!("create a directory in {}", opts.dir.display())))?;
@@ -65,9 +75,6 @@ impl Cluster {
             let answers = || async { client.admin().node_status(&address).await.is_ok() };
             node.process.wait_for(deadline, answers).await?;
         }
-        let nodes = opts.nodes as u32;
-        let init = Init { shards: opts.shards, replicas: 0, nodes };
-        client.admin().init(init).await.map_err(Failure::of("bootstrap the cluster"))?;
         client.close().await;
         Ok(cluster)
     }

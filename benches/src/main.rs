@@ -1,6 +1,6 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients` or `watch`
-//! missed an aim.
+//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `standby`, `clients` or
+//! `watch` missed an aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use coracle_benches::aims::{self, Aim};
 use coracle_benches::answer_check::AnswerChecker;
+use coracle_benches::backup::standby::{self, StandbyOptions};
 use coracle_benches::backup::{self, BackupOptions};
 use coracle_benches::baseline::Baseline;
 use coracle_benches::binding::System;
@@ -96,6 +97,8 @@ enum Command {
     Tenants(TenantsOptions),
     /// Measures latency during a backup, and the speed and memory of backups and restores
     Backup(BackupOptions),
+    /// Measures what a continuous backup costs, whether a standby keeps up, and restore times
+    Standby(StandbyOptions),
     /// Compares the Python and Node.js clients with the Rust client, redis-py and ioredis
     Clients(RoundsOptions),
     /// Compares watches with etcd's, and measures what they and the change log cost
@@ -322,6 +325,7 @@ fn main() -> ExitCode {
         Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
         Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
+        Command::Standby(opts) => runtime.block_on(standby::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),

@@ -11,8 +11,8 @@ use coracle_cli_commands::context::EnvVars;
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::{
-    access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, lock,
-    recover, restore, slips, standby, top, watch,
+    access, admin, backup, cert, data, delete_range, doctor, export, feed, import, lock, recover,
+    restore, slips, standby, top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -104,6 +104,9 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         }
         Command::Support => interruptible(doctor::support::run(&global, output)).await,
         Command::Top(args) => interruptible(top::run(args, &global, output)).await,
+        Command::Console { port, no_open } => {
+            interruptible(coracle_cli_console::run(port, no_open, &global, output)).await
+        }
         Command::Node(Node::Ls { all, watch }) => {
             let list = async || admin::node::run(Node::Ls { all, watch }, &global, output).await;
             interruptible(watch::show(watch, output, list)).await
@@ -140,7 +143,7 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Lock(args) => lock::run(args, &global, output).await.map(|code| *done = code),
         Command::Restore(args) => restore::run(args, &global, output).await,
         Command::Server(server) => server::run(server, output).await,
-        Command::Demo(demo) => demo::run(demo, output).await,
+        Command::Demo(demo) => coracle_cli_console::demo(demo, output).await,
     }
 }
 

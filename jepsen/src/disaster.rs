@@ -2,6 +2,7 @@
 //! A run without one draws nothing for them, so they change no other trace.
 
 mod ledger;
+mod faults;
 pub(crate) mod backup;
 pub(crate) mod majority;
 
@@ -23,6 +24,8 @@ pub enum Disaster {
     Backup,
     /// After the faults, a group's majority is destroyed under load, and recovered
     Majority,
+    /// The same, while links fail and the remaining nodes lose power
+    MajorityInFaults,
 }
 
 impl Disaster {

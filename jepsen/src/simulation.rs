@@ -136,9 +136,12 @@ impl Run {
                 }
                 final_checks::check(&mut self).await;
                 // Last, because the other checks allow no write to be lost.
-                if disaster == Some(Disaster::Majority) && self.violations.is_empty() {
+                let in_faults = disaster == Some(Disaster::MajorityInFaults);
+                let loses_majority = in_faults || disaster == Some(Disaster::Majority);
+                if loses_majority && self.violations.is_empty() {
+                    let (cluster, trace) = (&self.cluster, &self.trace);
                     let recovered =
-                        majority::destroy_and_recover(&self.cluster, self.seed, &self.trace).await;
+                        majority::destroy_and_recover(cluster, self.seed, trace, in_faults).await;
                     self.violations.extend(recovered.err());
                 }
             }

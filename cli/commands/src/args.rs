@@ -210,6 +210,20 @@ pub enum Command {
         coracle top slow --once -o json\n\nOn a terminal, refreshes every 2 seconds until \
         Ctrl-C. Needs no quorum. Only callers who may\nscan a key see it.")]
     Top(Top),
+    /// Show the cluster in a browser
+    #[command(after_help = "Examples:\n  \
+        coracle console --context prod\n  \
+        coracle console --port 7701 --no-open\n\nServes a page on this machine until Ctrl-C, with \
+        your credentials. It changes nothing. Whoever\nhas the printed link sees what you may \
+        see. See docs/console.md")]
+    Console {
+        /// Port on 127.0.0.1 (default 7700, or a free one if that is in use)
+        #[arg(long, value_name = "PORT")]
+        port: Option<u16>,
+        /// Print the link, but open no browser
+        #[arg(long)]
+        no_open: bool,
+    },
     /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
@@ -557,6 +571,9 @@ pub struct Demo {
     /// Print plain text without styling
     #[arg(long)]
     pub plain: bool,
+    /// Print the console's link, but open no browser
+    #[arg(long)]
+    pub no_open: bool,
     /// Run a script unattended and report pass or fail
     #[arg(long, value_name = "NAME", conflicts_with = "in_memory")]
     pub script: Option<Script>,
@@ -586,6 +603,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "status",
             "doctor",
             "top",
+            "console",
             "node",
             "shard",
             "replica",

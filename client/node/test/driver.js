@@ -122,7 +122,8 @@ function run(client) {
 
 if (require.main === module) {
   const settings = JSON.parse(process.argv[2]);
-  run(new Client(settings.seeds, { addressMap: settings.address_map }));
+  const { seeds, address_map: addressMap, credentials } = settings;
+  run(new Client(seeds, { addressMap, credentials }));
 }
 
 module.exports = { run };

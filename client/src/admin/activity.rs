@@ -126,6 +126,19 @@ impl DiagnosisAdmin {
         Ok(NodeActivity::from_wire(response.await?))
     }
 
+    /// Returns a node's figures of the last day or hour as they were sent. Not a stable API.
+    #[doc(hidden)]
+    pub async fn wire_history(
+        &self,
+        address: &str,
+        day: bool,
+    ) -> Result<v1::NodeHistoryResponse, Error> {
+        let response = self.read(address, |node: Arc<Pipeline>| async move {
+            node.connection().diagnosis().node_history(v1::NodeHistoryRequest { day }).await
+        });
+        response.await
+    }
+
     /// Makes a node log at `level` (error, warn, info, debug or trace) for at most a day. Libraries
     /// and the audit log keep their levels. Returns the configured filter, which applies again
     /// after `lasts` or a restart.

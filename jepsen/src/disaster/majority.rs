@@ -3,6 +3,7 @@
 //!
 //! The logs are read directly, so the check relies on nothing that the recovery reports.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use super::ledger::{self, Contents, KEYSPACE, Load, Write, Writers};
-use super::{eventually, text};
+use super::{eventually, faults, text};
 use crate::cluster::SimCluster;
 use crate::cluster::net::Down;
 use crate::invariant::arcs_tile;
@@ -39,14 +40,19 @@ const REPLICATED_AFTER: Duration = Duration::from_secs(3);
 /// Time for which the clients begin further writes after the loss.
 const WRITES_AFTER_LOSS: Duration = Duration::from_millis(300);
 
+/// Longest time of faults before the loss, in which a survivor may fall behind.
+const FAULTS_BEFORE_MS_MAX: u64 = 4_000;
+
 /// The machine of each node, by its id.
 type Machines = BTreeMap<u64, usize>;
 
-/// Runs the disaster in a cluster whose faults have ended. Returns the first violation.
+/// Runs the disaster in a cluster whose faults have ended. With `in_faults`, new ones last from
+/// before the loss to the end of the recovery. Returns the first violation.
 pub(crate) async fn destroy_and_recover(
     cluster: &SimCluster,
     seed: u64,
     trace: &Trace,
+    in_faults: bool,
 ) -> Result<(), String> {
     let mut rng = rng::of(seed, "majority");
     let operator = cluster.client("recovery").connect_lazy().map_err(text)?;
@@ -61,35 +67,62 @@ pub(crate) async fn destroy_and_recover(
     let writers = Writers::start(cluster, seed, LOAD)?;
     sleep(REPLICATED_AFTER + Duration::from_millis(500 + rng.below(1_000))).await;
     let map = cluster.node(0).and_then(|node| node.map()).ok_or("n1 has no map")?;
-    let (lost, lost_at) = (draw_lost(&map, &mut rng)?, Instant::now());
-    for at in lost.iter().filter_map(|node| machines.remove(node)) {
-        cluster.crash(at, Down::Power, Loss::All);
-    }
-    sleep(WRITES_AFTER_LOSS).await;
-    let writes = writers.finish().await;
-
-    let survey = async || plan(cluster, &admin, &machines, &lost).await;
-    let plan = eventually("a recovery can be planned", survey).await?;
-    let rebuilt: BTreeSet<u64> = plan.survivors.iter().map(|it| it.shard).collect();
-    trace.event(format_args!("nodes {lost:?} are lost, and shards {rebuilt:?} are recovered"));
-    let logged = logged_payloads(cluster, &machines, &plan)?;
-    for phase in PHASES {
-        let request = v1::AdvanceRecoveryRequest { plan: Some(plan.clone()), phase: phase.into() };
-        let round = async || advance(cluster, &admin, &machines, &request).await;
-        eventually(&format!("a recovery completes its phase {phase:?}"), round).await?;
-    }
+    let (lost, calm_until) = (draw_lost(&map, &mut rng)?, Instant::now());
+    let victims: Vec<usize> = lost.iter().filter_map(|node| machines.remove(node)).collect();
+    let remaining: Vec<usize> = machines.values().copied().collect();
+    let is_over = Cell::new(!in_faults);
+    let disaster = async {
+        if in_faults {
+            sleep(Duration::from_millis(rng.below(FAULTS_BEFORE_MS_MAX))).await;
+        }
+        victims.iter().for_each(|at| cluster.crash(*at, Down::Power, Loss::All));
+        sleep(WRITES_AFTER_LOSS).await;
+        let writes = writers.finish().await;
+        let recovered = recover(cluster, &admin, &machines, &lost, trace).await;
+        is_over.set(true);
+        (writes, recovered)
+    };
+    let injecting = faults::inject(cluster, &remaining, seed, trace, &is_over);
+    let (injected, (writes, recovered)) = tokio::join!(biased; injecting, disaster);
+    let (rebuilt, logged) = injected.and(recovered)?;
     operator.close().await;
 
     let keyspace = map.keyspace(KEYSPACE).ok_or("the map lacks the ledger's keyspace")?;
-    let must_remain = |write: &&Write| {
+    let must_remain = |write: &Write| {
         let is_rebuilt = rebuilt.contains(&map.locate_key(keyspace, &write.key).id.0);
-        let is_safe = !is_rebuilt || write.ended + REPLICATED_AFTER <= lost_at;
-        (write.version.is_some() && is_safe) || is_in(&logged, write)
+        let is_safe = !is_rebuilt || write.ended + REPLICATED_AFTER <= calm_until;
+        // A deposed leader may hold an earlier attempt, whose version was never acknowledged.
+        let version = write.version.filter(|_| is_safe || !in_faults);
+        let remains = (write.version.is_some() && is_safe) || is_in(&logged, write);
+        remains.then(|| Write { version, ..write.clone() })
     };
-    let kept: Vec<&Write> = writes.iter().filter(must_remain).collect();
+    let kept: Vec<Write> = writes.iter().filter_map(must_remain).collect();
     check(cluster, &kept, &writes).await?;
     trace.event(format_args!("the recovery has kept {} of {} writes", kept.len(), writes.len()));
     Ok(())
+}
+
+/// Plans and runs the recovery. Returns the rebuilt shards, and what their survivors had logged.
+async fn recover(
+    cluster: &SimCluster,
+    admin: &Admin,
+    machines: &Machines,
+    lost: &[u64],
+    trace: &Trace,
+) -> Result<(BTreeSet<u64>, Vec<Bytes>), String> {
+    let survey = async || -> Result<_, String> {
+        let plan = plan(cluster, admin, machines, lost).await?;
+        Ok((logged_payloads(cluster, machines, &plan)?, plan))
+    };
+    let (logged, plan) = eventually("a recovery can be planned", survey).await?;
+    let rebuilt: BTreeSet<u64> = plan.survivors.iter().map(|it| it.shard).collect();
+    trace.event(format_args!("nodes {lost:?} are lost, and shards {rebuilt:?} are recovered"));
+    for phase in PHASES {
+        let request = v1::AdvanceRecoveryRequest { plan: Some(plan.clone()), phase: phase.into() };
+        let round = async || advance(cluster, admin, machines, &request).await;
+        eventually(&format!("a recovery completes its phase {phase:?}"), round).await?;
+    }
+    Ok((rebuilt, logged))
 }
 
 /// Draws two of the three voters of a group, in half of the seeds those of the meta group.
@@ -136,6 +169,7 @@ async fn plan(
         shard: it.shard,
         node,
         replica: it.replica,
+        ..Default::default()
     });
     Ok(v1::RecoveryPlan {
         id: 1,
@@ -145,6 +179,7 @@ async fn plan(
         time_ms: surveys.iter().map(|it| it.time_ms).max().unwrap_or(0),
         survivors: survivors.collect(),
         kept_upto,
+        generation: 0,
     })
 }
 
@@ -200,7 +235,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 /// Checks the recovered cluster. Of all `writes`, it must have those that are `kept`.
-async fn check(cluster: &SimCluster, kept: &[&Write], writes: &[Write]) -> Result<(), String> {
+async fn check(cluster: &SimCluster, kept: &[Write], writes: &[Write]) -> Result<(), String> {
     let client = cluster.client("after the recovery").connect_lazy().map_err(text)?;
     let found = eventually("all shards can be read again", async || scan(&client).await).await?;
     for write in kept {

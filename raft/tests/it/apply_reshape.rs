@@ -516,3 +516,48 @@ fn merge_evicts_results_down_to_the_limits() {
         assert!(left.write(retry).duplicate, "a recent result is retained");
     }
 }
+
+#[test]
+fn imports_go_on_across_a_merge_and_a_split() {
+    use coracle_raft::command::{Import, ImportRecord};
+
+    let import = |arc, position: u64| {
+        let record = ImportRecord { key: "k".into(), version: position + 1, put: None };
+        let records = vec![record];
+        Command::Import(Import { keyspace: KEYSPACE, arc, position, is_base: false, records })
+    };
+    let outcome = |group: &mut TestGroup, command| group.entry(command).remove(0).outcome;
+    let (mut left, mut right) = neighbours();
+    for (group, arc, position) in [(&mut left, (0, AT), 10), (&mut right, (AT, 0), 20)] {
+        let settings =
+            Settings { keyspace: KEYSPACE, history_ms: 0, revision: 1, change_log_off: false };
+        group.entry(Command::Settings(vec![settings]));
+        group.entry(Command::BeginImports);
+        assert!(matches!(outcome(group, import(arc, position)), Outcome::Applied { .. }));
+    }
+    announce(&mut left, true);
+    announce(&mut right, false);
+    right.entry(Command::Freeze(FreezeShard { planned: PLANNED, merge: 7 }));
+    let absorption = plan_to_absorb(&right);
+    assert!(matches!(outcome(&mut right, import((AT, 0), 20)), Outcome::StaleRoute { .. }));
+    absorb(&mut left, &right, &absorption);
+    assert_eq!(outcome(&mut left, import((AT, 0), 10)), Outcome::ImportTooOld { oldest: 20 });
+    assert!(matches!(outcome(&mut left, import((AT, 0), 30)), Outcome::Applied { .. }));
+
+    left.entry(Command::EndMerge(EndMerge { merge: 7, epoch: 2 }));
+    let planned = PlannedState { epoch: 3, membership: MEMBERSHIP };
+    let (parent, reshaped, child) = split(&left, members(), SplitShard { planned, ..plan() });
+    assert!(reshaped.is_ok(), "{reshaped:?}");
+    let halves = [(parent, (0, AT), (AT, 0)), (child.expect("a child").state, (AT, 0), (0, AT))];
+    for (mut state, own, other) in halves {
+        assert_eq!(state.history.threshold(KEYSPACE), 30, "the threshold still waits");
+        let mut run = |command| {
+            let entry = TimestampedCommand { timestamp: 0, ceiling: 0, command }.encode();
+            let at = Position { term: left.term, index: left.index + 2 };
+            let applied = apply(&mut left.store.overlay(), &mut state, at, &entry, None);
+            applied.expect("a valid entry").replies.remove(0).outcome
+        };
+        assert!(matches!(run(import(other, 30)), Outcome::StaleRoute { .. }));
+        assert!(matches!(run(import(own, 30)), Outcome::Applied { .. }));
+    }
+}

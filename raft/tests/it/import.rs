@@ -70,6 +70,8 @@ struct Standby {
     /// Every import so far, any of which may arrive again.
     sent: Vec<Import>,
     refused: usize,
+    /// The mutant: an import that is too old is written all the same.
+    accepts_late: bool,
 }
 
 impl Standby {
@@ -123,11 +125,25 @@ impl Standby {
             _ => {}
         }
         let late = self.sent[self.rng.random_range(0..self.sent.len())].clone();
-        match self.entry(Command::Import(late)) {
+        match self.entry(Command::Import(late.clone())) {
             Some(Outcome::Applied { .. }) => {}
+            Some(Outcome::ImportTooOld { .. }) if self.accepts_late => self.write_unchecked(&late),
             Some(Outcome::ImportTooOld { .. }) => self.refused += 1,
             other => panic!("a late import got {other:?}"),
         }
+    }
+
+    /// Writes the records that apply would write if it did not refuse the import.
+    fn write_unchecked(&mut self, import: &Import) {
+        let base = self.state().history.unlogged_upto(KEYSPACE);
+        let mut batch = self.store.indexed_batch();
+        for it in import.records.iter().filter(|it| import.is_base || it.version > base) {
+            match &it.put {
+                Some((value, expiry)) => batch.put(KEYSPACE, &it.key, it.version, value, *expiry),
+                None => batch.delete(KEYSPACE, &it.key, it.version),
+            }
+        }
+        self.store.write(batch.into_batch()).expect("a healthy disk");
     }
 
     /// Reads through the row cache up to `version_max`, and judges expiry at `version`.
@@ -171,7 +187,7 @@ impl Standby {
 }
 
 /// Follows one history. Returns the numbers of refused late imports and of dropped versions.
-fn follow(seed: u64) -> (usize, u64) {
+fn follow(seed: u64, accepts_late: bool) -> (usize, u64) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let engines = RocksEngines::on_disk(&StateOptions::test_min(), Arc::new(|_| {}));
     let engines = engines.expect("valid options");
@@ -179,7 +195,7 @@ fn follow(seed: u64) -> (usize, u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let history = history(&mut rng);
     let store = store.expect("an empty directory");
-    let mut standby = Standby { store, index: 0, rng, sent: Vec::new(), refused: 0 };
+    let mut standby = Standby { store, index: 0, rng, sent: Vec::new(), refused: 0, accepts_late };
     standby.entry(Command::InitDescriptor(Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 }));
     standby.entry(Command::Settings(Vec::new()));
     standby.flush();
@@ -197,10 +213,12 @@ fn follow(seed: u64) -> (usize, u64) {
         assert_eq!(standby.state().history.threshold(KEYSPACE), at(oldest_s), "seed {seed}");
         for key in KEYS {
             let newest = standby.live(key, u64::MAX, at(to_s));
-            assert_eq!(newest, live(&history, key, at(to_s)), "seed {seed}, newest at {to_s} s");
+            let wanted = live(&history, key, at(to_s));
+            assert_eq!(newest, wanted, "a key differs: seed {seed}, newest at {to_s} s");
             for version in (oldest_s..=to_s).map(at) {
                 let found = standby.live(key, version, version);
-                assert_eq!(found, live(&history, key, version), "seed {seed}, version {version}");
+                let wanted = live(&history, key, version);
+                assert_eq!(found, wanted, "a key differs: seed {seed}, version {version}");
             }
         }
         from_s = to_s;
@@ -210,9 +228,17 @@ fn follow(seed: u64) -> (usize, u64) {
 
 #[test]
 fn imports_in_any_order_give_the_primarys_history() {
-    let counts: Vec<_> = (0..6).map(follow).collect();
+    let counts: Vec<_> = (0..6).map(|seed| follow(seed, false)).collect();
     assert!(counts.iter().any(|(refused, _)| *refused > 0), "no late import: {counts:?}");
     assert!(counts.iter().any(|(_, dropped)| *dropped > 0), "no compaction: {counts:?}");
+}
+
+#[test]
+#[should_panic(expected = "a key differs")]
+fn accepting_a_late_import_revives_a_key() {
+    for seed in 0..30 {
+        follow(seed, true);
+    }
 }
 
 /// Returns a group with settings from [`NOW_S`], which has not begun imports.

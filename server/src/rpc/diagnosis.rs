@@ -54,6 +54,15 @@ impl DiagnosisService for DiagnosisApi {
         administer(&request, Role::Monitor, act).await
     }
 
+    async fn node_history(
+        &self,
+        request: Request<v1::NodeHistoryRequest>,
+    ) -> Result<Response<v1::NodeHistoryResponse>, Status> {
+        let is_day = request.get_ref().day;
+        let act = async { Ok(self.0.activity().map(|it| it.history(is_day)).unwrap_or_default()) };
+        administer(&request, Role::Monitor, act).await
+    }
+
     async fn set_log_level(
         &self,
         request: Request<v1::SetLogLevelRequest>,

@@ -55,7 +55,19 @@ const EDGES: &Edges = &[
         "cli-commands",
         &["backup", "client", "proto", "server-base", "server-diagnosis", "server-security"],
     ),
-    ("cli", &["cli-commands", "client", "proto", "server", "server-base", "server-security"]),
+    ("cli-console", &["cli-commands", "client", "proto"]),
+    (
+        "cli",
+        &[
+            "cli-commands",
+            "cli-console",
+            "client",
+            "proto",
+            "server",
+            "server-base",
+            "server-security",
+        ],
+    ),
     ("cli-tidy", &[]),
     ("jepsen-check", &["client", "proto", "storage-env"]),
     (
@@ -127,10 +139,10 @@ fn openraft_and_rocksdb_stay_in_one_crate() {
     );
 }
 
-/// The crates with a build script. Neither generates code. That of `storage` checks whether
+/// The crates with a build script. That of `storage` checks whether
 /// `./x setup` compiled RocksDB's fault-injection environment, which the power-loss tests need.
-/// That of `node` passes linker flags.
-const BUILD_SCRIPT_CRATES: &[&str] = &["storage", "node"];
+/// That of `node` passes linker flags, and that of `cli-console` lists the page's files.
+const BUILD_SCRIPT_CRATES: &[&str] = &["storage", "node", "cli-console"];
 
 #[test]
 fn our_crates_have_no_build_scripts() {

@@ -7,7 +7,7 @@
 //! 3. The negative control breaks the clients. Each of the three checks must then find violations.
 
 mod codec;
-mod driver;
+pub(super) mod driver;
 mod memory;
 mod control;
 mod workloads;

@@ -75,6 +75,7 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
     simulated("sim-backup", "sim --disaster backup --seeds 6"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
+    simulated("sim-majority-faults", "sim --disaster majority-in-faults --seconds 1 --seeds 8"),
     simulated("mutants", "mutants --quick"),
 ];
 

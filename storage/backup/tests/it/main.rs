@@ -6,3 +6,4 @@ mod buckets;
 mod catalog;
 mod verify;
 mod prune;
+mod golden;

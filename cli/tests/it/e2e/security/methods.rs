@@ -281,6 +281,7 @@ fn diagnosis_cases() -> Vec<Case> {
     let cases = vec![
         case("Diagnose", &(), MONITOR),
         case("NodeActivity", &(), MONITOR),
+        case("NodeHistory", &(), MONITOR),
         case("SetLogLevel", &(), OPERATE),
         case("NodeSupport", &(), OPERATE),
     ];

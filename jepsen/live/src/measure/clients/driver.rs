@@ -42,14 +42,14 @@ const EXIT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// A language with one way to make concurrent calls.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Mode {
+pub(in crate::measure) enum Mode {
     PythonAsyncio,
     PythonThreads,
     Node,
 }
 
 /// A running driver. Dropping it kills the process.
-pub(super) struct Driver {
+pub(in crate::measure) struct Driver {
     child: Child,
     pipe: Pipe,
     writer: AbortHandle,
@@ -82,7 +82,7 @@ struct OpenStream {
 
 impl Mode {
     /// Returns the name in the output and in keyspaces.
-    pub(super) fn name(self) -> &'static str {
+    pub(in crate::measure) fn name(self) -> &'static str {
         match self {
             Mode::PythonAsyncio => "python-asyncio",
             Mode::PythonThreads => "python-threads",
@@ -117,8 +117,20 @@ impl Driver {
         mode: Mode,
         address_map: &BTreeMap<String, String>,
     ) -> Result<Driver, String> {
+        Driver::start_as(mode, address_map, None)
+    }
+
+    /// Starts a driver whose client uses a credentials file, or else plain text.
+    pub(in crate::measure) fn start_as(
+        mode: Mode,
+        address_map: &BTreeMap<String, String>,
+        credentials: Option<&Path>,
+    ) -> Result<Driver, String> {
         let seeds: Vec<&str> = address_map.keys().map(String::as_str).collect();
-        let settings = json!({ "seeds": seeds.join(","), "address_map": address_map });
+        let mut settings = json!({ "seeds": seeds.join(","), "address_map": address_map });
+        if let Some(file) = credentials {
+            settings["credentials"] = file.display().to_string().into();
+        }
         let mut command = mode.command();
         command.arg(settings.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn().map_err(|error| {
@@ -136,7 +148,7 @@ impl Driver {
     }
 
     /// Returns the driver's client.
-    pub(super) fn subject(&self) -> Arc<dyn Subject> {
+    pub(in crate::measure) fn subject(&self) -> Arc<dyn Subject> {
         Arc::new(self.pipe.clone())
     }
 
