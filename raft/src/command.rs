@@ -8,18 +8,25 @@ mod retention;
 mod delete_range;
 mod import;
 mod reshape;
+mod transaction;
+pub(crate) mod transaction_bytes;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::wire::Reader;
 use descriptor::Descriptor;
-use encoding::{put_bytes, put_len};
+use encoding::put_len;
 
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
 pub use encoding::{DecodeError, FORMAT_VERSION};
+pub(crate) use encoding::put_bytes;
 pub use import::{Import, ImportRecord};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Hold, Pin, Settings};
+pub use transaction::{
+    Action, Cause, Committed, Decision, Entity, FailedCondition, Prepared, RangeCheck, Refusal,
+    Step, StepOutcome, TransactionRecord, Vote,
+};
 
 const KIND_WRITES: u8 = 1;
 const KIND_RAISE_CEILING: u8 = 2;
@@ -32,6 +39,7 @@ const KIND_FREEZE: u8 = 8;
 const KIND_THAW: u8 = 9;
 const KIND_ABSORB: u8 = 10;
 const KIND_END_MERGE: u8 = 11;
+const KIND_STEPS: u8 = 12;
 const KIND_START_LOG: u8 = 13;
 const KIND_HOLDS: u8 = 14;
 const KIND_LOG_SETTINGS: u8 = 15;
@@ -50,6 +58,7 @@ const CHANGE_INCREMENT: u8 = 3;
 const CHANGE_CHECK: u8 = 4;
 const CHANGE_DELETE_RANGE: u8 = 5;
 const CHANGE_INCREMENT_KEEP_TTL: u8 = 6;
+const CHANGE_CHECK_RANGE: u8 = 7;
 
 /// Format version, kind, leader timestamp, version ceiling, and the number of writes.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 1 + 8 + 8 + 4;
@@ -114,6 +123,8 @@ pub enum Change {
     /// Deletes live keys starting at the operation's key. Must be the only operation and have no
     /// condition.
     DeleteRange(DeleteRange),
+    /// Changes nothing, and fails like a condition. Valid only in a [`Step`].
+    CheckRange(RangeCheck),
 }
 
 /// A write's operation on one key.
@@ -148,6 +159,8 @@ pub struct Write {
 pub enum Command {
     /// Writes, applied in order, each at its own version.
     Writes(Vec<Write>),
+    /// Steps and writes, applied in order, each at its own version.
+    Steps(Vec<Step>),
     /// Only raises the version ceiling.
     RaiseCeiling,
     /// Sets the group's first descriptor. No effect if it has one.
@@ -211,6 +224,7 @@ impl TimestampedCommand {
         out.put_u8(FORMAT_VERSION);
         out.put_u8(match &self.command {
             Command::Writes(_) => KIND_WRITES,
+            Command::Steps(_) => KIND_STEPS,
             Command::RaiseCeiling => KIND_RAISE_CEILING,
             Command::InitDescriptor(_) => KIND_INIT_DESCRIPTOR,
             Command::Settings(settings) if Settings::need_flag(settings) => KIND_LOG_SETTINGS,
@@ -235,6 +249,7 @@ impl TimestampedCommand {
                 put_len(&mut out, writes.len());
                 writes.iter().for_each(|write| put_write(&mut out, write));
             }
+            Command::Steps(steps) => transaction_bytes::put_list(&mut out, steps, Step::put),
             Command::RaiseCeiling | Command::StartLog => {}
             Command::BeginImports | Command::EndImports => {}
             Command::Import(import) => import.put(&mut out),
@@ -276,6 +291,11 @@ impl TimestampedCommand {
                     writes.push(get_write(&mut reader)?);
                 }
                 Command::Writes(writes)
+            }
+            KIND_STEPS => {
+                let count = reader.count(WRITE_OVERHEAD_BYTES)?;
+                let steps = (0..count).map(|_| Step::get(&mut reader));
+                Command::Steps(steps.collect::<Result<_, _>>()?)
             }
             KIND_RAISE_CEILING => Command::RaiseCeiling,
             KIND_INIT_DESCRIPTOR => Command::InitDescriptor(Descriptor::get(&mut reader)?),
@@ -333,6 +353,9 @@ impl Command {
         ENTRY_OVERHEAD_BYTES
             + match self {
                 Command::Writes(writes) => writes.iter().map(Write::size).sum(),
+                Command::Steps(steps) => {
+                    steps.iter().map(|step| step.write.size() + step.action.size()).sum()
+                }
                 Command::RaiseCeiling | Command::StartLog => 0,
                 Command::BeginImports | Command::EndImports => 0,
                 Command::Import(import) => import.size(),
@@ -362,6 +385,7 @@ impl Write {
     pub fn weight(&self) -> usize {
         let extra = |operation: &Operation| match &operation.change {
             Change::DeleteRange(range) => range.weight(),
+            Change::CheckRange(range) => range.keys as usize * delete_range::KEY_WEIGHT_BYTES,
             _ => 0,
         };
         self.size() + self.operations.iter().map(extra).sum::<usize>()
@@ -381,16 +405,14 @@ impl Operation {
             Change::IncrementKeepTtl { .. } => 8 + 8,
             Change::Delete | Change::Check => 0,
             Change::DeleteRange(range) => range.size(),
+            Change::CheckRange(range) => 4 + range.end.len() + 4 + 8,
         };
         OPERATION_OVERHEAD_BYTES + self.key.len() + condition + change
     }
 }
 
 fn put_write(out: &mut BytesMut, write: &Write) {
-    out.put_u64(write.id.client);
-    out.put_u64(write.id.sequence);
-    out.put_u64(write.id.created_ms);
-    out.put_u64(write.id.lowest_unanswered);
+    write.id.put(out);
     out.put_u32(write.keyspace);
     out.put_u64(write.position);
     out.put_u64(write.epoch);
@@ -398,7 +420,7 @@ fn put_write(out: &mut BytesMut, write: &Write) {
     write.operations.iter().for_each(|operation| put_operation(out, operation));
 }
 
-fn put_operation(out: &mut BytesMut, operation: &Operation) {
+pub(crate) fn put_operation(out: &mut BytesMut, operation: &Operation) {
     put_bytes(out, &operation.key);
     match &operation.condition {
         None => out.put_u8(CONDITION_NONE),
@@ -433,16 +455,17 @@ fn put_operation(out: &mut BytesMut, operation: &Operation) {
             out.put_u8(CHANGE_DELETE_RANGE);
             range.put(out);
         }
+        Change::CheckRange(range) => {
+            out.put_u8(CHANGE_CHECK_RANGE);
+            put_bytes(out, &range.end);
+            out.put_u32(range.keys);
+            out.put_u64(range.version);
+        }
     }
 }
 
 fn get_write(reader: &mut Reader) -> Result<Write, DecodeError> {
-    let id = RequestId {
-        client: reader.u64()?,
-        sequence: reader.u64()?,
-        created_ms: reader.u64()?,
-        lowest_unanswered: reader.u64()?,
-    };
+    let id = RequestId::get(reader)?;
     let keyspace = reader.u32()?;
     let (position, epoch) = (reader.u64()?, reader.u64()?);
     let count = reader.count(OPERATION_OVERHEAD_BYTES)?;
@@ -477,6 +500,11 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
         }
         CHANGE_CHECK => Change::Check,
         CHANGE_DELETE_RANGE => Change::DeleteRange(DeleteRange::get(reader)?),
+        CHANGE_CHECK_RANGE => Change::CheckRange(RangeCheck {
+            end: reader.bytes()?,
+            keys: reader.u32()?,
+            version: reader.u64()?,
+        }),
         found => {
             return Err(DecodeError::UnknownKind { what: "change", found });
         }

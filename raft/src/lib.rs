@@ -7,6 +7,7 @@ mod job;
 pub mod gate;
 pub mod runtime;
 pub mod command;
+pub mod locks;
 mod merge_status;
 pub mod apply;
 pub mod types;

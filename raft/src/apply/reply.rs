@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::history::PinOutcome;
-use crate::command::DecodeError;
 use crate::command::descriptor::Descriptor;
+use crate::command::{DecodeError, Entity, StepOutcome};
 use crate::wire::Malformed;
 
 /// Bytes of current values in one reply to failed conditions; equals the size limit of a batch.
@@ -87,6 +87,13 @@ pub enum Outcome {
         /// The lowest position that the group accepts.
         oldest: u64,
     },
+    /// A batch over several entities holds a lock. Not applied, and no result was stored.
+    Locked {
+        /// The locked entity.
+        entity: Entity,
+    },
+    /// The outcome of a step; never returned for a write.
+    Step(StepOutcome),
     /// The outcome of a pin command; never returned for a write.
     Pinned(PinOutcome),
     /// The outcome of a split or merge step; never returned for a write.

@@ -12,7 +12,7 @@ use crate::wire::Reader;
 /// Bytes charged per key that a delete-range may delete: a tombstone with a short key, plus batch
 /// overhead. Limits an entry to about ten thousand keys and a group's queue to a few hundred
 /// thousand.
-const KEY_WEIGHT_BYTES: usize = 100;
+pub(super) const KEY_WEIGHT_BYTES: usize = 100;
 
 /// Disables the fence. An atomic delete-range needs none, because its request id prevents repeats.
 pub const NO_FENCE: u64 = u64::MAX;

@@ -35,7 +35,7 @@ pub(super) fn put_len(out: &mut BytesMut, len: usize) {
     out.put_u32(u32::try_from(len).expect("an entry is bounded far below 4 GiB"));
 }
 
-pub(super) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_len(out, bytes.len());
     out.put_slice(bytes);
 }

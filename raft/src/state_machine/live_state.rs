@@ -12,6 +12,7 @@ use crate::apply::history::History;
 use crate::apply::{GroupState, Membership, MergeState};
 use crate::command::descriptor::Descriptor;
 use crate::entry::{decode_stored_membership, get_log_id, put_log_id};
+use crate::locks::Locks;
 use crate::types::{LogId, Position, StoredMembership, position};
 use crate::wire::{Malformed, Reader};
 
@@ -41,6 +42,7 @@ pub(super) struct Summary {
     pub(super) descriptor: Option<Descriptor>,
     pub(super) history: History,
     pub(super) change_log_from: Option<u64>,
+    pub(super) locks: Locks,
     /// Weak, so that statistics do not keep a store open during a swap.
     pub(super) engine: Weak<dyn Engine>,
     /// Expires when the store is closed.
@@ -73,6 +75,7 @@ impl LiveState {
             descriptor: self.group.descriptor.clone(),
             history: self.group.history.clone(),
             change_log_from: self.group.change_log_from(),
+            locks: self.group.locks().clone(),
             engine: Arc::downgrade(store.engine()),
             open_marker: store.engine().open_marker(),
             clean_epoch: self.clean_epoch,

@@ -11,6 +11,7 @@ use super::applied_state::AppliedState;
 use crate::apply::history::History;
 use crate::command::descriptor::Descriptor;
 use crate::error::GroupError;
+use crate::locks::Locks;
 use crate::types::{Position, StoredMembership, position};
 
 /// A consistent view of a replica's state.
@@ -29,6 +30,8 @@ pub struct ReadView {
     pub clock: u64,
     /// The version above which the change log is complete; `None` until it has started.
     pub change_log_from: Option<u64>,
+    /// The locks and transaction records of this view.
+    pub locks: Locks,
     history: History,
     filter: Arc<Filter>,
     /// The membership as of this view.
@@ -97,6 +100,7 @@ impl AppliedState {
             position: current.last_applied.as_ref().map(position).unwrap_or_default(),
             clock: current.group.clock,
             change_log_from: current.group.change_log_from(),
+            locks: current.group.locks().clone(),
             history: current.group.history.clone(),
             filter: store.filter().clone(),
             membership: current.membership.clone(),
@@ -119,6 +123,7 @@ impl AppliedState {
             position: summary.position,
             clock: summary.clock,
             change_log_from: summary.change_log_from,
+            locks: summary.locks.clone(),
             history: summary.history.clone(),
             filter: summary.filter.clone(),
             membership: summary.membership.clone(),

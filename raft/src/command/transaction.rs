@@ -1,0 +1,233 @@
+//! Defines the steps of a batch over several entities, and their outcomes. `transaction_bytes`
+//! encodes them, and `apply::transaction` gives them their effects.
+//!
+//! The first entity of a batch is its *home*, and every other one a *participant*. Participants
+//! prepare, the home commits, and then participants resolve. No step may be proposed below the
+//! active version `formats::FULLER_RECORDS`.
+
+use bytes::Bytes;
+
+use super::{RequestId, Write};
+
+/// An entity, as steps and locks name it. Entities that share a position count as one.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Entity {
+    /// The keyspace id.
+    pub keyspace: u32,
+    /// The ring position.
+    pub position: u64,
+}
+
+/// A condition on the keys from the operation's key onward, which must all lie in one entity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeCheck {
+    /// Exclusive end key; empty means the end of the keyspace.
+    pub end: Bytes,
+    /// The exact number of live keys. Apply reads at most one more.
+    pub keys: u32,
+    /// No live key may have a higher version.
+    pub version: u64,
+}
+
+/// A message of a batch to one entity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// The batch's id and the entity. Only a prepare and a commit have operations: those on this
+    /// entity, at least one, and no delete-range.
+    pub write: Write,
+    /// What to do there.
+    pub action: Action,
+}
+
+/// The kinds of steps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// An ordinary write that shares an entry with steps.
+    Write,
+    /// Checks a participant's conditions, stores its provisional write and locks it. Yields
+    /// [`StepOutcome::Voted`]. While the lock lasts, a repeat gets the same version and deadline.
+    Prepare {
+        /// The entity that decides.
+        home: Entity,
+        /// Time from the step's version to the commit deadline.
+        span_ms: u64,
+    },
+    /// Decides the batch at its home, and stores that as the id's result. Yields
+    /// [`StepOutcome::Decided`], or any refusal of a write but `Locked`.
+    Commit {
+        /// One per participant. The first refusal, or the first failed condition among them, is the
+        /// batch's failure. A coordinator aborts for a reason of its own by adding a refusal.
+        votes: Vec<Vote>,
+    },
+    /// Writes a participant's provisional write and unlocks it. Yields [`StepOutcome::Done`], also
+    /// if the lock is gone.
+    Resolve {
+        /// The version of the prepare.
+        prepared: u64,
+        /// The commit version.
+        committed: u64,
+    },
+    /// Like `Resolve`, but writes nothing.
+    Discard {
+        /// The version of the prepare.
+        prepared: u64,
+    },
+    /// Asks the home for the batch's record, and rules out any later commit below the deadline.
+    /// Yields [`StepOutcome::Found`].
+    Inquire {
+        /// The lock's commit deadline.
+        deadline: u64,
+    },
+    /// Deletes the home's record, once all participants have resolved. Yields
+    /// [`StepOutcome::Done`].
+    Forget,
+}
+
+/// The outcome of an applied step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StepOutcome {
+    /// A participant's answer to a prepare.
+    Voted(Vote),
+    /// The stored result of a commit.
+    Decided(Decision),
+    /// The answer to an inquiry.
+    Found(Option<TransactionRecord>),
+    /// The lock or record no longer exists.
+    Done,
+}
+
+/// A participant's answer to a prepare.
+pub type Vote = Result<Prepared, Refusal>;
+
+/// The result of a batch.
+pub type Decision = Result<Committed, Refusal>;
+
+/// A participant that is locked for a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prepared {
+    /// The participant.
+    pub entity: Entity,
+    /// The version of the prepare. With the entity, it names the lock.
+    pub version: u64,
+    /// The commit version must be lower.
+    pub deadline: u64,
+    /// The index among the entity's operations and the new value of each increment.
+    pub counters: Vec<(u32, i64)>,
+    /// The shard that answered.
+    pub shard: u64,
+    /// Its epoch.
+    pub epoch: u64,
+    /// The term of the entry that answered.
+    pub term: u64,
+    /// The index of that entry. A replica that has applied it has the lock, or its end.
+    pub index: u64,
+}
+
+/// A batch that is applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    /// The version of all its changes.
+    pub version: u64,
+    /// The index among the home's operations and the new value of each increment.
+    pub counters: Vec<(u32, i64)>,
+    /// The participants, in the order of the votes.
+    pub participants: Vec<Prepared>,
+}
+
+/// The reason why a batch is not applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// The entity that refused.
+    pub entity: Entity,
+    /// The version at which it refused; 0 if no entry did.
+    pub version: u64,
+    /// The reason.
+    pub cause: Cause,
+}
+
+/// The kinds of refusals.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// These conditions or range checks are false.
+    Conditions(Vec<FailedCondition>),
+    /// A value to increment is not a 64-bit decimal number.
+    NotANumber,
+    /// An increment overflows.
+    Overflow,
+    /// Another batch has locked the entity, or writes wait for it.
+    Locked,
+    /// The commit came at or after the participant's deadline.
+    Late,
+    /// The shard has too many provisional writes or records.
+    Overloaded,
+    /// The participant did not answer in time. Only a coordinator gives this cause.
+    Unanswered,
+    /// A reason of the coordinator's, in its own encoding. It must hold no values.
+    Other(Bytes),
+}
+
+/// A condition or range check that is false.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct FailedCondition {
+    /// Its index among the entity's operations.
+    pub operation: u32,
+    /// The key's version and expiry version (0 for never). `None` if it is absent, and for a range.
+    pub found: Option<(u64, u64)>,
+}
+
+/// The home's proof that a batch has committed. It lasts until all participants have resolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransactionRecord {
+    /// The batch's id.
+    pub id: RequestId,
+    /// The home.
+    pub home: Entity,
+    /// The commit version.
+    pub version: u64,
+    /// Each participant, with the version of its prepare.
+    pub participants: Vec<(Entity, u64)>,
+}
+
+impl Write {
+    /// Returns the entity that it writes.
+    pub fn entity(&self) -> Entity {
+        Entity { keyspace: self.keyspace, position: self.position }
+    }
+}
+
+impl Step {
+    /// Returns a step without operations, for any epoch.
+    pub fn at(entity: Entity, id: RequestId, action: Action) -> Step {
+        let Entity { keyspace, position } = entity;
+        Step { write: Write { id, keyspace, position, epoch: 0, operations: Vec::new() }, action }
+    }
+}
+
+impl Action {
+    /// Returns the version that the step's own must exceed.
+    pub fn above(&self) -> u64 {
+        match self {
+            Action::Commit { votes } => {
+                votes.iter().flatten().map(|prepared| prepared.version).max().unwrap_or(0)
+            }
+            Action::Resolve { committed, .. } => *committed,
+            Action::Inquire { deadline } => *deadline,
+            Action::Write | Action::Prepare { .. } | Action::Discard { .. } | Action::Forget => 0,
+        }
+    }
+
+    /// Returns whether the step only helps locks and records to end. Nothing may refuse such a step
+    /// for good: no fence, deleted keyspace, quota or disk reserve.
+    pub fn is_cleanup(&self) -> bool {
+        !matches!(self, Action::Write | Action::Prepare { .. } | Action::Commit { .. })
+    }
+}
+
+impl TransactionRecord {
+    /// Returns the steps that resolve its participants.
+    pub fn resolves(&self) -> impl Iterator<Item = Step> + '_ {
+        self.participants.iter().map(|&(entity, prepared)| {
+            Step::at(entity, self.id, Action::Resolve { prepared, committed: self.version })
+        })
+    }
+}

@@ -1,0 +1,317 @@
+//! Encodes steps and their outcomes, for the log, the store and other nodes (FORMAT.md).
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::encoding::{DecodeError, FORMAT_VERSION, put_bytes, put_len};
+use super::transaction::{
+    Action, Cause, Committed, Decision, Entity, FailedCondition, Prepared, Refusal, Step,
+    StepOutcome, TransactionRecord, Vote,
+};
+use super::{RequestId, get_write, put_write};
+use crate::wire::{Malformed, Reader};
+
+impl Step {
+    /// Encodes the step for another node.
+    pub fn encode(&self) -> Bytes {
+        encode_record(|out| self.put(out))
+    }
+
+    /// Reads the result of [`Step::encode`].
+    pub fn decode(bytes: Bytes) -> Result<Step, DecodeError> {
+        decode_record(bytes, Step::get)
+    }
+
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        put_write(out, &self.write);
+        self.action.put(out);
+    }
+
+    pub(super) fn get(reader: &mut Reader) -> Result<Step, DecodeError> {
+        let write = get_write(reader)?;
+        let action = match reader.u8()? {
+            0 => Action::Write,
+            1 => Action::Prepare { home: Entity::get(reader)?, span_ms: reader.u64()? },
+            2 => Action::Commit { votes: get_list(reader, get_vote)? },
+            3 => Action::Resolve { prepared: reader.u64()?, committed: reader.u64()? },
+            4 => Action::Discard { prepared: reader.u64()? },
+            5 => Action::Inquire { deadline: reader.u64()? },
+            6 => Action::Forget,
+            found => return Err(DecodeError::UnknownKind { what: "step", found }),
+        };
+        Ok(Step { write, action })
+    }
+}
+
+impl Action {
+    /// Returns the encoded size.
+    pub(crate) fn size(&self) -> usize {
+        let mut out = BytesMut::new();
+        self.put(&mut out);
+        out.len()
+    }
+
+    fn put(&self, out: &mut BytesMut) {
+        match self {
+            Action::Write => out.put_u8(0),
+            Action::Prepare { home, span_ms } => {
+                out.put_u8(1);
+                home.put(out);
+                out.put_u64(*span_ms);
+            }
+            Action::Commit { votes } => {
+                out.put_u8(2);
+                put_list(out, votes, put_vote);
+            }
+            Action::Resolve { prepared, committed } => {
+                out.put_u8(3);
+                out.put_u64(*prepared);
+                out.put_u64(*committed);
+            }
+            Action::Discard { prepared } => {
+                out.put_u8(4);
+                out.put_u64(*prepared);
+            }
+            Action::Inquire { deadline } => {
+                out.put_u8(5);
+                out.put_u64(*deadline);
+            }
+            Action::Forget => out.put_u8(6),
+        }
+    }
+}
+
+impl StepOutcome {
+    /// Encodes the outcome for another node.
+    pub fn encode(&self) -> Bytes {
+        encode_record(|out| match self {
+            StepOutcome::Voted(vote) => {
+                out.put_u8(1);
+                put_vote(vote, out);
+            }
+            StepOutcome::Decided(decision) => {
+                out.put_u8(2);
+                put_decision(decision, out);
+            }
+            StepOutcome::Found(record) => {
+                out.put_u8(3);
+                out.put_u8(u8::from(record.is_some()));
+                record.iter().for_each(|record| record.put(out));
+            }
+            StepOutcome::Done => out.put_u8(4),
+        })
+    }
+
+    /// Reads the result of [`StepOutcome::encode`].
+    pub fn decode(bytes: Bytes) -> Result<StepOutcome, Malformed> {
+        decode_record(bytes, |reader| match reader.u8()? {
+            1 => get_vote(reader).map(StepOutcome::Voted),
+            2 => get_decision(reader).map(StepOutcome::Decided),
+            3 => reader.option(TransactionRecord::get).map(StepOutcome::Found),
+            4 => Ok(StepOutcome::Done),
+            _ => Err(Malformed("unknown outcome of a step")),
+        })
+    }
+}
+
+impl Entity {
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.keyspace);
+        out.put_u64(self.position);
+    }
+
+    pub(crate) fn get(reader: &mut Reader) -> Result<Entity, Malformed> {
+        Ok(Entity { keyspace: reader.u32()?, position: reader.u64()? })
+    }
+}
+
+impl RequestId {
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        out.put_u64(self.client);
+        out.put_u64(self.sequence);
+        out.put_u64(self.created_ms);
+        out.put_u64(self.lowest_unanswered);
+    }
+
+    pub(crate) fn get(reader: &mut Reader) -> Result<RequestId, Malformed> {
+        Ok(RequestId {
+            client: reader.u64()?,
+            sequence: reader.u64()?,
+            created_ms: reader.u64()?,
+            lowest_unanswered: reader.u64()?,
+        })
+    }
+}
+
+impl TransactionRecord {
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        self.id.put(out);
+        self.home.put(out);
+        out.put_u64(self.version);
+        put_list(out, &self.participants, |(entity, prepared), out| {
+            entity.put(out);
+            out.put_u64(*prepared);
+        });
+    }
+
+    pub(crate) fn get(reader: &mut Reader) -> Result<TransactionRecord, Malformed> {
+        Ok(TransactionRecord {
+            id: RequestId::get(reader)?,
+            home: Entity::get(reader)?,
+            version: reader.u64()?,
+            participants: get_list(reader, |reader| Ok((Entity::get(reader)?, reader.u64()?)))?,
+        })
+    }
+}
+
+impl Prepared {
+    fn put(&self, out: &mut BytesMut) {
+        self.entity.put(out);
+        out.put_u64(self.version);
+        out.put_u64(self.deadline);
+        put_counters(out, &self.counters);
+        for number in [self.shard, self.epoch, self.term, self.index] {
+            out.put_u64(number);
+        }
+    }
+
+    fn get(reader: &mut Reader) -> Result<Prepared, Malformed> {
+        Ok(Prepared {
+            entity: Entity::get(reader)?,
+            version: reader.u64()?,
+            deadline: reader.u64()?,
+            counters: get_counters(reader)?,
+            shard: reader.u64()?,
+            epoch: reader.u64()?,
+            term: reader.u64()?,
+            index: reader.u64()?,
+        })
+    }
+}
+
+impl Refusal {
+    fn put(&self, out: &mut BytesMut) {
+        self.entity.put(out);
+        out.put_u64(self.version);
+        match &self.cause {
+            Cause::Conditions(failed) => {
+                out.put_u8(1);
+                put_list(out, failed, |failed, out| {
+                    out.put_u32(failed.operation);
+                    out.put_u8(u8::from(failed.found.is_some()));
+                    if let Some((version, expires_at)) = failed.found {
+                        out.put_u64(version);
+                        out.put_u64(expires_at);
+                    }
+                });
+            }
+            Cause::NotANumber => out.put_u8(2),
+            Cause::Overflow => out.put_u8(3),
+            Cause::Locked => out.put_u8(4),
+            Cause::Late => out.put_u8(5),
+            Cause::Overloaded => out.put_u8(6),
+            Cause::Unanswered => out.put_u8(7),
+            Cause::Other(reason) => {
+                out.put_u8(8);
+                put_bytes(out, reason);
+            }
+        }
+    }
+
+    fn get(reader: &mut Reader) -> Result<Refusal, Malformed> {
+        let (entity, version) = (Entity::get(reader)?, reader.u64()?);
+        let cause = match reader.u8()? {
+            1 => Cause::Conditions(get_list(reader, |reader| {
+                let operation = reader.u32()?;
+                let found = reader.option(|reader| Ok((reader.u64()?, reader.u64()?)))?;
+                Ok(FailedCondition { operation, found })
+            })?),
+            2 => Cause::NotANumber,
+            3 => Cause::Overflow,
+            4 => Cause::Locked,
+            5 => Cause::Late,
+            6 => Cause::Overloaded,
+            7 => Cause::Unanswered,
+            8 => Cause::Other(reader.bytes()?),
+            _ => return Err(Malformed("unknown cause of a refusal")),
+        };
+        Ok(Refusal { entity, version, cause })
+    }
+}
+
+fn put_vote(vote: &Vote, out: &mut BytesMut) {
+    out.put_u8(u8::from(vote.is_ok()));
+    match vote {
+        Ok(prepared) => prepared.put(out),
+        Err(refusal) => refusal.put(out),
+    }
+}
+
+fn get_vote(reader: &mut Reader) -> Result<Vote, Malformed> {
+    Ok(if reader.bool()? { Ok(Prepared::get(reader)?) } else { Err(Refusal::get(reader)?) })
+}
+
+pub(crate) fn put_decision(decision: &Decision, out: &mut BytesMut) {
+    out.put_u8(u8::from(decision.is_ok()));
+    match decision {
+        Ok(committed) => {
+            out.put_u64(committed.version);
+            put_counters(out, &committed.counters);
+            put_list(out, &committed.participants, Prepared::put);
+        }
+        Err(refusal) => refusal.put(out),
+    }
+}
+
+pub(crate) fn get_decision(reader: &mut Reader) -> Result<Decision, Malformed> {
+    if !reader.bool()? {
+        return Ok(Err(Refusal::get(reader)?));
+    }
+    let (version, counters) = (reader.u64()?, get_counters(reader)?);
+    Ok(Ok(Committed { version, counters, participants: get_list(reader, Prepared::get)? }))
+}
+
+pub(crate) fn put_counters(out: &mut BytesMut, counters: &[(u32, i64)]) {
+    put_list(out, counters, |(operation, number), out| {
+        out.put_u32(*operation);
+        out.put_i64(*number);
+    });
+}
+
+pub(crate) fn get_counters(reader: &mut Reader) -> Result<Vec<(u32, i64)>, Malformed> {
+    get_list(reader, |reader| Ok((reader.u32()?, reader.u64()? as i64)))
+}
+
+pub(crate) fn put_list<T>(out: &mut BytesMut, items: &[T], put: impl Fn(&T, &mut BytesMut)) {
+    put_len(out, items.len());
+    items.iter().for_each(|item| put(item, out));
+}
+
+pub(crate) fn get_list<T>(
+    reader: &mut Reader,
+    get: impl Fn(&mut Reader) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    let count = reader.count(1)?;
+    (0..count).map(|_| get(reader)).collect()
+}
+
+/// Returns the format version, followed by what `put` writes.
+pub(crate) fn encode_record(put: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_u8(FORMAT_VERSION);
+    put(&mut out);
+    out.freeze()
+}
+
+/// Reads the result of [`encode_record`] to its end.
+pub(crate) fn decode_record<T, E: From<Malformed>>(
+    bytes: Bytes,
+    get: impl FnOnce(&mut Reader) -> Result<T, E>,
+) -> Result<T, E> {
+    let mut reader = Reader::new(bytes);
+    if reader.u8()? != FORMAT_VERSION {
+        return Err(Malformed("unknown format version of a step, lock or record").into());
+    }
+    let value = get(&mut reader)?;
+    reader.end()?;
+    Ok(value)
+}
