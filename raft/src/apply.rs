@@ -4,8 +4,9 @@
 //! configuration or randomness. All replicas therefore produce the same bytes and replies, also on
 //! replay after a crash and however entries are batched.
 //!
-//! Delete-ranges are evaluated in `delete_range`, splits in `reshape`, merges in `merge`, and a
-//! standby's imports in `import`.
+//! Operations are evaluated in `evaluate`, delete-ranges in `delete_range`, splits in `reshape`,
+//! merges in `merge`, a standby's imports in `import`, and the steps of batches over several
+//! entities in `transaction`.
 //!
 //! # Applying a write
 //!
@@ -14,12 +15,12 @@
 //! 2. The request id must be new (see `dedup`). A duplicate gets the original result, term and
 //!    index.
 //! 3. The write gets its own version: the leader timestamp or the group clock plus one, whichever
-//!    is higher.
+//!    is higher. If it meets a lock, it ends here, and no result is stored.
 //! 4. All conditions are evaluated at that version, against the state before the write. If one
 //!    fails, nothing changes.
 //! 5. Operations apply in order, each seeing the previous ones. They share the version, so only the
 //!    last on a key is visible: a put followed by an increment leaves one number.
-//! 6. From step 3 on, the result is stored in the same batch, whatever the outcome.
+//! 6. From step 4 on, the result is stored in the same batch, whatever the outcome.
 //! 7. Once the change log has started, each written key is listed there (see `change_log`).
 //!
 //! An increment parses the value as a decimal number and treats an absent, deleted or expired key
@@ -35,32 +36,36 @@ mod lineage;
 mod merge_state;
 mod result;
 mod reply;
+mod lock_state;
 mod group_state;
+mod evaluate;
+mod transaction;
 mod delete_range;
 mod import;
 mod reshape;
 mod merge;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, Versioned, View, key};
+use coracle_storage::state::{self, ArcFilter, IndexedBatch, MetaName, View, key};
 use coracle_storage_env::Mutant;
 
 use crate::command::descriptor::Descriptor;
 use crate::command::{
-    AbsorbShard, Change, Command, Condition, Operation, RequestId, TimestampedCommand, Write,
+    AbsorbShard, Action, Command, Entity, RequestId, SplitShard, StepOutcome, TimestampedCommand,
+    Write,
 };
 use crate::position::Position;
 use crate::wire::Reader;
 use change_log::EntryChanges;
 use dedup::{IdStatus, WATERMARK_SEQUENCE};
-use history::{COUNTER_BITS, physical_ms};
+use evaluate::live_value;
+use history::physical_ms;
 use lineage::LineageRecord;
 use reply::EntryContext;
-use result::{FoundVersion, Invalid, StoredResult, Verdict};
+use result::{FoundVersion, StoredResult, Verdict};
 
 pub use group_state::{GroupState, Membership};
+pub use lock_state::stored_locks;
 pub use merge::Neighbour;
 pub use merge_state::MergeState;
 pub use reply::{
@@ -71,17 +76,19 @@ pub use reshape::{CHILD_START, SplitChild};
 
 /// Retry delay after `Overloaded`. Results age out in steps of one second.
 const RETRY_AFTER_MS: u64 = 1_000;
-/// The highest millisecond that a version can represent.
-const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
+
+/// The action of every request in [`Command::Writes`].
+static WRITE: Action = Action::Write;
 
 const NO_OPERATIONS: &str = "the request has no operations";
 const ID_INCONSISTENT: &str = "the request id's lowest unanswered sequence exceeds its sequence";
+const ID_REUSED: &str = "the request id was used for both a write and a commit";
 const SEQUENCE_RESERVED: &str = "the request id uses the reserved sequence number";
 
 /// The effects of an entry other than its changes to the store.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// One per write, in order, or one for a pin, split or merge step. Empty for other entries.
+    /// One per write or step, in order, or one for a pin, split or merge step. Empty for other entries.
     pub replies: Vec<Reply>,
     /// The child of a split. It must exist durably before the entry's batch is written.
     pub child: Option<Box<SplitChild>>,
@@ -109,7 +116,14 @@ pub fn apply(
         return Ok(Applied { replies, child, needs_neighbour });
     }
     match decoded.command {
-        Command::Writes(requests) => replies = apply_writes(batch, state, &context, &requests)?,
+        Command::Writes(requests) => {
+            let requests = requests.iter().map(|write| (write, &WRITE));
+            replies = apply_requests(batch, state, &context, requests)?;
+        }
+        Command::Steps(steps) => {
+            let requests = steps.iter().map(|step| (&step.write, &step.action));
+            replies = apply_requests(batch, state, &context, requests)?;
+        }
         Command::RaiseCeiling => {}
         Command::StartLog => state.start_change_log(),
         Command::Holds { read_at, holds } => state.history.set_holds(read_at, &holds),
@@ -128,15 +142,7 @@ pub fn apply(
             let pinned = state.history.pin(&pin, physical_ms(state.clock));
             replies.push(context.reply(Outcome::Pinned(pinned)));
         }
-        Command::Split(plan) => {
-            let result = reshape::split(state, &context, &plan).map(|(reshaped, new_child)| {
-                // The child's keys are now out of range in this store.
-                batch.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
-                child = Some(Box::new(new_child));
-                reshaped
-            });
-            replies.push(context.reply(Outcome::Reshaped(result)));
-        }
+        Command::Split(plan) => replies.push(split(batch, state, &context, &plan, &mut child)),
         Command::AnnounceMerge(plan) => {
             replies.push(context.reply(Outcome::Reshaped(merge::announce(state, &plan))));
         }
@@ -166,10 +172,26 @@ pub fn apply(
         return Ok(Applied { replies, child, needs_neighbour });
     }
     for state in child.iter_mut().map(|child| &mut child.state).chain([state]) {
-        state.ceiling = state.ceiling.max(decoded.ceiling).max(state.clock);
-        state.history.end_entry(state.clock);
+        state.end_entry(decoded.ceiling);
     }
     Ok(Applied { replies, child, needs_neighbour })
+}
+
+/// Applies a split and, unless it is refused, sets `child`.
+fn split(
+    batch: &mut IndexedBatch,
+    state: &mut GroupState,
+    context: &EntryContext,
+    plan: &SplitShard,
+    child: &mut Option<Box<SplitChild>>,
+) -> Reply {
+    let result = reshape::split(state, context, plan).map(|(reshaped, new_child)| {
+        // The child's keys are now out of range in this store.
+        batch.delete_raw(key::meta(MetaName::IN_RANGE_SINCE));
+        *child = Some(Box::new(new_child));
+        reshaped
+    });
+    context.reply(Outcome::Reshaped(result))
 }
 
 /// Hashes all data visible through `reader` at the group clock, in a full scan. `group` must be at
@@ -190,6 +212,7 @@ fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Comm
         Command::Writes(requests) => {
             requests.iter().map(|_| context.reply(stale.clone())).collect()
         }
+        Command::Steps(steps) => steps.iter().map(|_| context.reply(stale.clone())).collect(),
         // Except for a pin, these have no reply on success, so a reply signals refusal.
         Command::Pin(_) | Command::RaiseCeiling | Command::StartLog | Command::Holds { .. } => {
             vec![context.reply(stale)]
@@ -210,17 +233,18 @@ fn frozen_replies(state: &mut GroupState, context: &EntryContext, command: &Comm
     }
 }
 
-fn apply_writes(
+/// Applies an entry's writes and steps in order.
+fn apply_requests<'a>(
     batch: &mut IndexedBatch,
     state: &mut GroupState,
     context: &EntryContext,
-    requests: &[Write],
+    requests: impl ExactSizeIterator<Item = (&'a Write, &'a Action)>,
 ) -> Result<Vec<Reply>, ApplyError> {
     let mut changes =
         state.change_log.begin_entry(state.descriptor.as_ref(), &state.history, requests.len());
     let mut replies = Vec::with_capacity(requests.len());
     for request in requests {
-        replies.push(apply_write(batch, &mut changes, state, context, request)?);
+        replies.push(apply_request(batch, &mut changes, state, context, request)?);
     }
     changes.finish(batch);
     state.dedup.write_watermarks(batch);
@@ -230,26 +254,32 @@ fn apply_writes(
     Ok(replies)
 }
 
-fn apply_write(
+fn apply_request(
     batch: &mut IndexedBatch,
     changes: &mut EntryChanges,
     state: &mut GroupState,
     context: &EntryContext,
-    request: &Write,
+    (request, action): (&Write, &Action),
 ) -> Result<Reply, ApplyError> {
     let refused = |outcome| Ok(context.reply(outcome));
     let serves = |descriptor: &Descriptor| {
         descriptor.serves(request.keyspace, request.position, request.epoch)
+            || (Mutant::InquiresAnywhere.enabled() && matches!(action, Action::Inquire { .. }))
     };
     if !state.descriptor.as_ref().is_some_and(serves) {
         return refused(Outcome::StaleRoute { descriptor: state.descriptor.clone() });
     }
-    if let Some(why) = invalid_reason(request) {
+    if let Some(why) = invalid_reason(request, action) {
         return refused(Outcome::Invalid { why });
     }
     let next_version = state.clock.checked_add(1);
     let next_version = next_version.ok_or(ApplyError::ClockExhausted { index: context.index })?;
     let version = context.timestamp.max(next_version);
+    if !matches!(action, Action::Write | Action::Commit { .. }) {
+        state.clock = version;
+        let step = transaction::apply_unstored(batch, state, context, (request, action), version)?;
+        return Ok(context.reply(Outcome::Step(step)));
+    }
     if delete_range::is_fence_ahead(request, version) {
         return refused(Outcome::FenceBeyondClock);
     }
@@ -260,11 +290,7 @@ fn apply_write(
         IdStatus::New => {}
         IdStatus::Known(bytes)
             if Mutant::SkipsDedupAfterReshape.enabled() && is_inherited(state, &bytes) => {}
-        IdStatus::Known(bytes) => {
-            let stored = StoredResult::decode(bytes)
-                .map_err(|source| ApplyError::Record { record: "result", source })?;
-            return build_reply(batch, state, request, &stored, true);
-        }
+        IdStatus::Known(bytes) => return retry_reply(batch, state, (request, action), bytes),
         IdStatus::Expired => return refused(Outcome::RetryWindowPassed),
         IdStatus::CreatedInFuture => return refused(Outcome::CreatedInFuture),
         IdStatus::Overloaded => {
@@ -272,20 +298,55 @@ fn apply_write(
         }
     }
     state.clock = version;
-    let verdict = match delete_range::of(request) {
-        Some(range) => {
-            let descriptor = state.descriptor.as_ref();
-            let descriptor = descriptor.expect("a serving group has a descriptor");
-            delete_range::evaluate(batch, changes, descriptor, request, range, version)?
-        }
-        None => match evaluate_plain_put(batch, changes, request, version) {
-            Some(verdict) => verdict,
-            None => evaluate(batch, changes, request, version)?,
-        },
+    let verdict = match decide(batch, changes, state, (request, action), version)? {
+        Ok(verdict) => verdict,
+        Err(entity) => return refused(Outcome::Locked { entity }),
     };
     let stored = StoredResult { term: context.term, index: context.index, version, verdict };
-    state.dedup.store_result(batch, &request.id, stored.encode())?;
+    if !(Mutant::ForgetsAborts.enabled() && matches!(stored.verdict, Verdict::Decided(Err(_)))) {
+        state.dedup.store_result(batch, &request.id, stored.encode())?;
+    }
     build_reply(batch, state, request, &stored, false)
+}
+
+/// Evaluates a write or commit whose id is new and, if it succeeds, adds it to the batch. A write
+/// that meets a lock has no verdict, but yields the locked entity.
+fn decide(
+    batch: &mut IndexedBatch,
+    changes: &mut EntryChanges,
+    state: &mut GroupState,
+    (request, action): (&Write, &Action),
+    version: u64,
+) -> Result<Result<Verdict, Entity>, ApplyError> {
+    if let Action::Commit { votes } = action {
+        let decision = transaction::commit(batch, changes, state, request, votes, version)?;
+        return Ok(Ok(Verdict::Decided(decision)));
+    }
+    if let Some(range) = delete_range::of(request) {
+        return delete_range::evaluate(batch, changes, state, request, range, version);
+    }
+    if transaction::meets_lock(state.locks(), request, version)
+        && !Mutant::WritesPastLocks.enabled()
+    {
+        return Ok(Err(request.entity()));
+    }
+    evaluate::write(batch, changes, request, version).map(Ok)
+}
+
+/// Builds the reply to a write or commit whose id has the stored result `bytes`.
+fn retry_reply(
+    batch: &mut IndexedBatch,
+    state: &GroupState,
+    (request, action): (&Write, &Action),
+    bytes: Bytes,
+) -> Result<Reply, ApplyError> {
+    let stored = StoredResult::decode(bytes)
+        .map_err(|source| ApplyError::Record { record: "result", source })?;
+    if matches!(stored.verdict, Verdict::Decided(_)) != matches!(action, Action::Commit { .. }) {
+        let outcome = Outcome::Invalid { why: ID_REUSED };
+        return Ok(positioned_reply(state.lineage.record(), &stored, outcome, true));
+    }
+    build_reply(batch, state, request, &stored, true)
 }
 
 /// Returns whether a result was stored before the group's last split or merge.
@@ -294,162 +355,18 @@ fn is_inherited(state: &GroupState, result: &Bytes) -> bool {
     stored.is_ok_and(|stored| state.lineage.record().inherited_at(stored.version).is_some())
 }
 
-/// Validates a write independently of the state, before its id is looked up.
-fn invalid_reason(request: &Write) -> Option<&'static str> {
-    if request.operations.is_empty() {
+/// Validates a write or step independently of the state, before its id is looked up.
+fn invalid_reason(request: &Write, action: &Action) -> Option<&'static str> {
+    if request.operations.is_empty() && !action.is_cleanup() {
         Some(NO_OPERATIONS)
     } else if request.id.sequence == WATERMARK_SEQUENCE {
         Some(SEQUENCE_RESERVED)
     } else if request.id.lowest_unanswered > request.id.sequence {
         Some(ID_INCONSISTENT)
     } else {
-        delete_range::invalid_reason(request)
+        transaction::invalid_reason(request, action)
+            .or_else(|| delete_range::invalid_reason(request))
     }
-}
-
-/// A key's new state.
-enum KeyWrite {
-    Value { value: Bytes, expires_at: u64 },
-    Tombstone,
-}
-
-/// Adds a write to the batch if it is one put without a condition. Has the effect of [`evaluate`],
-/// without its map of written keys.
-fn evaluate_plain_put(
-    batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
-    request: &Write,
-    version: u64,
-) -> Option<Verdict> {
-    let [Operation { key, condition: None, change: Change::Put { value, ttl_ms } }] =
-        &request.operations[..]
-    else {
-        return None;
-    };
-    batch.put(request.keyspace, key, version, value, expiry(version, *ttl_ms));
-    changes.add(batch, request.keyspace, key, version);
-    Some(Verdict::Applied { operations: 1, counters: Vec::new() })
-}
-
-/// Evaluates a write at its version and, if it succeeds, adds it to the batch.
-fn evaluate(
-    batch: &mut IndexedBatch,
-    changes: &mut EntryChanges,
-    request: &Write,
-    version: u64,
-) -> Result<Verdict, ApplyError> {
-    let keyspace = request.keyspace;
-    let mut failed = Vec::new();
-    for (op_index, operation) in (0u32..).zip(&request.operations) {
-        let Some(condition) = &operation.condition else {
-            continue;
-        };
-        let found = live_value(batch, keyspace, &operation.key, version)?;
-        if !condition_holds(condition, found.as_ref()) {
-            let to_version = |found: Versioned| FoundVersion {
-                version: found.version,
-                expires_at: found.expires_at_version,
-            };
-            failed.push((op_index, found.map(to_version)));
-        }
-    }
-    let operations = request.operations.len() as u32;
-    if !failed.is_empty() {
-        return Ok(Verdict::ConditionFailed { operations, failed });
-    }
-    let mut writes: BTreeMap<&Bytes, KeyWrite> = BTreeMap::new();
-    let mut counters = Vec::new();
-    for (op_index, operation) in (0u32..).zip(&request.operations) {
-        let write = match &operation.change {
-            Change::Put { value, ttl_ms } => {
-                KeyWrite::Value { value: value.clone(), expires_at: expiry(version, *ttl_ms) }
-            }
-            Change::Delete => KeyWrite::Tombstone,
-            Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
-                let before = match writes.get(&operation.key) {
-                    Some(KeyWrite::Value { value, expires_at }) => {
-                        Some((value.clone(), *expires_at))
-                    }
-                    Some(KeyWrite::Tombstone) => None,
-                    None => live_value(batch, keyspace, &operation.key, version)?
-                        .map(|found| (found.value, found.expires_at_version)),
-                };
-                let (before, expires_at) = before.unzip();
-                let expires_at = counter_expiry(&operation.change, expires_at, version);
-                match increment(before.as_deref(), *by) {
-                    Ok(number) => {
-                        counters.push((op_index, number));
-                        KeyWrite::Value { value: number.to_string().into(), expires_at }
-                    }
-                    Err(invalid) => return Ok(Verdict::Invalid(invalid)),
-                }
-            }
-            Change::Check => continue,
-            Change::DeleteRange(_) => unreachable!("delete-ranges are evaluated separately"),
-        };
-        writes.insert(&operation.key, write);
-    }
-    for (key, write) in writes {
-        match write {
-            KeyWrite::Value { value, expires_at } => {
-                batch.put(keyspace, key, version, &value, expires_at);
-            }
-            KeyWrite::Tombstone => batch.delete(keyspace, key, version),
-        }
-        changes.add(batch, keyspace, key, version);
-    }
-    Ok(Verdict::Applied { operations, counters })
-}
-
-/// Returns the key's live value at `version`. Deleted and expired values count as absent, including
-/// their version, because some replicas may have compacted them away.
-fn live_value(
-    batch: &mut IndexedBatch,
-    keyspace: u32,
-    key: &[u8],
-    version: u64,
-) -> Result<Option<Versioned>, ApplyError> {
-    let found = batch.get_at(keyspace, key, version)?;
-    let mutant_sees = |found: &Versioned| Mutant::SeesExpiredValues.enabled() && !found.tombstone;
-    Ok(found.filter(|found| !found.is_absent_at(version) || mutant_sees(found)))
-}
-
-fn condition_holds(condition: &Condition, found: Option<&Versioned>) -> bool {
-    match (condition, found) {
-        _ if Mutant::IgnoresConditions.enabled() => true,
-        (Condition::IfAbsent, found) => found.is_none(),
-        (Condition::IfVersion(version), Some(found)) => found.version == *version,
-        (Condition::IfValue(value), Some(found)) => found.value == *value,
-        (Condition::IfVersion(_) | Condition::IfValue(_), None) => false,
-    }
-}
-
-/// Returns the version at which a value written at `version` expires: always above `version`, or 0
-/// for never.
-fn expiry(version: u64, ttl_ms: u64) -> u64 {
-    if ttl_ms == 0 {
-        return 0;
-    }
-    physical_ms(version).saturating_add(ttl_ms).min(LAST_MS) << COUNTER_BITS
-}
-
-/// Returns a counter's expiry after `change`. `before` is `None` unless the key is live.
-fn counter_expiry(change: &Change, before: Option<u64>, version: u64) -> u64 {
-    match change {
-        Change::IncrementKeepTtl { ttl_ms, .. } => before.unwrap_or(expiry(version, *ttl_ms)),
-        _ => 0,
-    }
-}
-
-fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
-    let before = match before {
-        None => 0,
-        Some(text) => std::str::from_utf8(text)
-            .ok()
-            .and_then(|text| text.parse::<i64>().ok())
-            .ok_or(Invalid::CounterNotANumber)?,
-    };
-    before.checked_add(by).ok_or(Invalid::CounterOverflow)
 }
 
 /// Returns the reply that a retry of `request` would get from its stored result, if there is one.
@@ -458,18 +375,17 @@ pub(crate) fn stored_reply(
     batch: &mut IndexedBatch,
     state: &GroupState,
     request: &Write,
+    action: &Action,
 ) -> Result<Option<Reply>, ApplyError> {
     let Write { id, keyspace, position, epoch, .. } = *request;
     let serves = state.descriptor.as_ref().is_some_and(|it| it.serves(keyspace, position, epoch));
-    if !serves || state.is_frozen() || invalid_reason(request).is_some() {
+    if !serves || state.is_frozen() || invalid_reason(request, action).is_some() {
         return Ok(None);
     }
     let Some(bytes) = dedup::known_result(batch, &id)? else {
         return Ok(None);
     };
-    let stored = StoredResult::decode(bytes)
-        .map_err(|source| ApplyError::Record { record: "result", source })?;
-    build_reply(batch, state, request, &stored, true).map(Some)
+    retry_reply(batch, state, (request, action), bytes).map(Some)
 }
 
 /// Returns the stored reply of the delete-range with this id, as a retry would get it. `None` if
@@ -550,6 +466,7 @@ fn build_reply(
             range_outcome(stored).expect("the verdict is a delete-range's")
         }
         Verdict::Invalid(invalid) => Outcome::Invalid { why: invalid.why() },
+        Verdict::Decided(decision) => Outcome::Step(StepOutcome::Decided(decision.clone())),
     };
     Ok(positioned_reply(state.lineage.record(), stored, outcome, duplicate))
 }
@@ -565,17 +482,4 @@ fn positioned_reply(
     let original = Position { term: stored.term, index: stored.index };
     let Position { term, index } = inherited_at.unwrap_or(original);
     Reply { outcome, term, index, or_earlier: inherited_at.is_some(), duplicate }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn expiry_lies_above_its_version_and_never_wraps() {
-        let version = (5 << COUNTER_BITS) + 9;
-        assert_eq!(expiry(version, 0), 0);
-        assert_eq!(expiry(version, 1), 6 << COUNTER_BITS);
-        assert_eq!(expiry(version, u64::MAX), LAST_MS << COUNTER_BITS);
-    }
 }

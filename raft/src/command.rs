@@ -18,8 +18,8 @@ use descriptor::Descriptor;
 use encoding::put_len;
 
 pub use delete_range::{DeleteRange, KeyHashing, NO_FENCE};
-pub use encoding::{DecodeError, FORMAT_VERSION};
 pub(crate) use encoding::put_bytes;
+pub use encoding::{DecodeError, FORMAT_VERSION};
 pub use import::{Import, ImportRecord};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Hold, Pin, Settings};

@@ -36,13 +36,15 @@ use tokio_util::sync::CancellationToken;
 use crate::apply::history::REVISION_DELETED;
 use crate::batch_interval::Pacer;
 use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
-use crate::command::{Change, Command, TimestampedCommand, Write};
+use crate::command::{Action, Change, Command, TimestampedCommand};
 use crate::error::GroupError;
 use crate::observer::{Observer, Stage};
 use crate::raft_status::{Raft, RaftStatus};
 use crate::state_machine::AppliedState;
 use crate::types::{EncodedCommand, Position, Replies, log_id};
-use queue::{ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, QUEUE_BYTES_MAX, Queue, QueueItem};
+use queue::{
+    ENTRY_WRITES_MAX, FixRequest, ITEM_BYTES, PendingWrite, QUEUE_BYTES_MAX, Queue, QueueItem,
+};
 use replies::{Proposed, refuse, reply_all, wait_applied};
 use unanswered::Unanswered;
 use window::Flight;
@@ -377,19 +379,22 @@ impl ProposerTask {
     ) -> BoxFuture<'static, Completion> {
         let mut senders = Vec::with_capacity(items.len());
         let mut requests = Vec::with_capacity(items.len());
-        let (mut internal, mut bytes, now) = (None, 0, Instant::now());
+        let (mut internal, mut actions, mut bytes, now) = (None, Vec::new(), 0, Instant::now());
         for item in items {
             match item {
                 QueueItem::Write(pending) if pending.deadline <= now => {
                     let _ = pending.sender.send(Err(GroupError::Expired));
                 }
-                QueueItem::Write(pending) if self.is_for_deleted_keyspace(&pending.request) => {
+                QueueItem::Write(pending) if self.is_for_deleted_keyspace(&pending) => {
                     let _ = pending.sender.send(Err(GroupError::TooStale));
                 }
                 QueueItem::Write(pending) => {
                     let queued = now.duration_since(pending.queued);
                     self.observer.stage(Stage::Queue, queued);
                     bytes += pending.bytes;
+                    if !matches!(pending.action, Action::Write) {
+                        actions.push((requests.len(), pending.action));
+                    }
                     requests.push(pending.request);
                     senders.push((pending.sender, queued));
                 }
@@ -406,7 +411,9 @@ impl ProposerTask {
         }
         self.last_writes = requests.len();
         let flight = Some(self.handle.queue.lock().window.begin(bytes, now));
-        let result = self.propose(term, Command::Writes(requests), highest).await;
+        let (command, above) = writes::entry_command(requests, actions);
+        self.timestamps.last = self.timestamps.last.max(above);
+        let result = self.propose(term, command, highest).await;
         // Each write gets its own version.
         // Counting only the first would let a scan miss a write that a follower has already served.
         self.timestamps.last += self.last_writes as u64 - 1;
@@ -453,9 +460,11 @@ impl ProposerTask {
 
     /// Returns whether a write, other than the cleanup, is for a deleted keyspace. A new leader may
     /// have applied the deletion only after its node admitted the write.
-    fn is_for_deleted_keyspace(&self, write: &Write) -> bool {
+    fn is_for_deleted_keyspace(&self, pending: &PendingWrite) -> bool {
+        let PendingWrite { request: write, action, .. } = pending;
         let is_step = |change: &Change| matches!(change, Change::DeleteRange(it) if !it.atomic);
-        let is_cleanup = write.operations.iter().any(|it| is_step(&it.change));
+        let is_cleanup =
+            action.is_cleanup() || write.operations.iter().any(|it| is_step(&it.change));
         !is_cleanup && self.state.settings_revision(write.keyspace) == REVISION_DELETED
     }
 

@@ -7,6 +7,7 @@ pub mod local_groups;
 mod child_backlog;
 mod live_state;
 mod applied_state;
+mod lock_waits;
 mod inline;
 mod replay;
 mod durability;
@@ -51,6 +52,7 @@ use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
 pub(crate) use applied_state::AppliedState;
 pub(crate) use live_state::{applied_bytes, decode_applied};
+pub use lock_waits::WriterTurn;
 pub use read_view::ReadView;
 pub(crate) use sweep::SweepSchedule;
 

@@ -61,7 +61,7 @@ pub use key::{Key, Kind, MetaName};
 pub use map_engine::MapEngines;
 pub use physical::PhysicalKey;
 pub use read::{KeyRange, Reader, Scan, ScanItem};
-pub use replica_state::ReplicaState;
+pub use replica_state::{ReplicaState, is_locks_format, mark_locks_format};
 pub use rocks::RocksEngines;
 pub use rocks_options::StateOptions;
 pub use rocks_version::ROCKSDB_VERSION;

@@ -67,7 +67,7 @@ impl ChangeLog {
         }))
     }
 
-    /// Begins the changes of an import with this number of records.
+    /// Begins the changes of an import or a resolve with this number of records.
     pub(super) fn begin_import(&self, history: &History, records: usize) -> EntryChanges {
         let begin = |_| (ChangeWriter::for_import(records), history.logged_keyspaces());
         EntryChanges(self.from.map(begin))
@@ -78,8 +78,8 @@ impl ChangeLog {
         self.changed |= self.from.is_some();
     }
 
-    /// Writes the record and the store's format, if the record changed.
-    pub(super) fn store(&mut self, batch: &mut IndexedBatch) {
+    /// Writes the record if it changed, and the store's format unless that is higher.
+    pub(super) fn store(&mut self, batch: &mut IndexedBatch, has_higher_format: bool) {
         if !std::mem::take(&mut self.changed) {
             return;
         }
@@ -90,7 +90,9 @@ impl ChangeLog {
         out.put_u8(FORMAT_VERSION);
         out.put_u64(from);
         batch.put_meta(MetaName::CHANGE_LOG, out.freeze());
-        mark_change_log_format(batch);
+        if !has_higher_format {
+            mark_change_log_format(batch);
+        }
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<ChangeLog, Malformed> {

@@ -23,16 +23,24 @@
 //! a higher version, after which the group never assigns a version at or below the fence. So no key
 //! in the covered range is ever again as old as the fence: a repeated or delayed step, under any
 //! id, deletes nothing written since.
+//!
+//! # Locks
+//!
+//! A range within one entity meets any lock on it. A range across entities meets only the locks of
+//! the keys that it would delete, and provisional writes in it that may yet get a version at or
+//! below the fence. Otherwise steady batches anywhere in the shard would hold it up for good.
 
 use bytes::Bytes;
 use coracle_storage::state::{IndexedBatch, KeyRange};
 use coracle_storage_env::Mutant;
 
 use super::change_log::EntryChanges;
+use super::group_state::GroupState;
 use super::reply::ApplyError;
 use super::result::Verdict;
 use crate::command::descriptor::Descriptor;
-use crate::command::{Change, DeleteRange, NO_FENCE, Write};
+use crate::command::{Change, DeleteRange, Entity, NO_FENCE, Write};
+use crate::locks::Locks;
 
 const NOT_ALONE: &str = "a delete-range must be the only operation and have no condition";
 const NO_LIMIT: &str = "a delete-range's key limit must be at least 1";
@@ -64,21 +72,26 @@ pub(super) fn is_fence_ahead(request: &Write, version: u64) -> bool {
     of(request).is_some_and(|range| range.fence != NO_FENCE && range.fence >= version)
 }
 
-/// Evaluates a delete-range at its version and, if it succeeds, writes its tombstones.
+/// Evaluates a delete-range at its version and, if it succeeds, writes its tombstones. Yields the
+/// entity instead if it meets a lock.
 pub(super) fn evaluate(
     batch: &mut IndexedBatch,
     changes: &mut EntryChanges,
-    descriptor: &Descriptor,
+    state: &GroupState,
     request: &Write,
     range: &DeleteRange,
     version: u64,
-) -> Result<Verdict, ApplyError> {
+) -> Result<Result<Verdict, Entity>, ApplyError> {
+    let descriptor = state.descriptor.as_ref().expect("a serving group has a descriptor");
     let limit = range.limit as usize;
     // An atomic delete-range reads one extra key to detect that it exceeds the limit.
     let keys_max = limit.saturating_add(usize::from(range.atomic));
     let keys = live_keys(batch, descriptor, request, range, version, keys_max)?;
+    if let Some(entity) = locked_entity(state.locks(), request, range, &keys) {
+        return Ok(Err(entity));
+    }
     if range.atomic && keys.len() > limit {
-        return Ok(Verdict::RangeTooLarge { limit: range.limit });
+        return Ok(Ok(Verdict::RangeTooLarge { limit: range.limit }));
     }
     let next = match keys.last() {
         Some(last) if !range.atomic && keys.len() == limit => next_key(last),
@@ -89,7 +102,28 @@ pub(super) fn evaluate(
         batch.delete(request.keyspace, key, version);
         changes.add(batch, request.keyspace, key, version);
     }
-    Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc })
+    Ok(Ok(Verdict::RangeDeleted { deleted: keys.len() as u32, next, arc: descriptor.arc }))
+}
+
+/// Returns an entity whose lock keeps out the deletion of `keys`.
+fn locked_entity(
+    locks: &Locks,
+    request: &Write,
+    range: &DeleteRange,
+    keys: &[Bytes],
+) -> Option<Entity> {
+    if locks.is_empty() || Mutant::DeletesPastLocks.enabled() {
+        return None;
+    }
+    let is_locked = |entity: &Entity| locks.on(*entity).next().is_some();
+    let Some(hashing) = range.hashing else { return Some(request.entity()).filter(is_locked) };
+    let (keyspace, start) = (request.keyspace, &request.operations[0].key);
+    let in_range = |key: &Bytes| key >= start && (range.end.is_empty() || *key < range.end);
+    let mut older = locks.in_keyspace(keyspace).filter(|lock| lock.version < range.fence);
+    let mut deleted =
+        keys.iter().map(|key| Entity { keyspace, position: hashing.position(keyspace, key) });
+    let writing = older.find(|lock| lock.keys().any(in_range));
+    writing.map(|lock| lock.entity).or_else(|| deleted.find(is_locked))
 }
 
 /// Returns the first keys of the range that are live at `version`, not newer than the fence, and

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_proto::entity::EntityRule;
-use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample};
+use coracle_storage::state::{ArcFilter, IndexedBatch, MetaName, Sample, is_locks_format};
 
 use super::change_log::ChangeLog;
 use super::dedup::Dedup;
@@ -13,10 +13,12 @@ use super::history::{History, Keyspaces, Pins};
 use super::hold::Holds;
 use super::import_state::ImportState;
 use super::lineage::{Lineage, LineageRecord};
+use super::lock_state::{LockState, stored_locks};
 use super::merge_state::MergeState;
 use super::reply::ApplyError;
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
+use crate::locks::Locks;
 use crate::position::Position;
 use crate::wire::{Malformed, Reader};
 
@@ -51,6 +53,8 @@ pub struct GroupState {
     pub(crate) lineage: Lineage,
     /// The start of the change log.
     pub(crate) change_log: ChangeLog,
+    /// Entity locks and transaction records.
+    pub(crate) locks: LockState,
     /// Merge progress.
     pub merge: MergeState,
     /// The membership as of the last applied entry. Set by the state machine.
@@ -73,10 +77,15 @@ pub struct Membership {
 impl GroupState {
     /// Reads the state written by [`GroupState::store`]. An empty store yields a new group's state.
     pub fn load(batch: &mut IndexedBatch) -> Result<GroupState, ApplyError> {
-        GroupState::read(&mut |name| batch.meta(name))
+        let mut state = GroupState::read(&mut |name| batch.meta(name))?;
+        if state.locks.has_format {
+            let reader = batch.reader()?;
+            state.locks.table = stored_locks(reader.view())?;
+        }
+        Ok(state)
     }
 
-    /// Like [`GroupState::load`], from any source of `Meta` records.
+    /// Like [`GroupState::load`], from any source of `Meta` records, but without the locks.
     pub(crate) fn read(meta: &mut MetaSource<'_>) -> Result<GroupState, ApplyError> {
         let mut number = |name, record| {
             read_record(meta, name, record, |reader| {
@@ -101,6 +110,7 @@ impl GroupState {
         let lineage = Lineage::load(lineage.unwrap_or_default(), rules.unwrap_or_default());
         let merge = read_record(meta, MetaName::MERGE, "merge", MergeState::get)?;
         let (merge, membership) = (merge.unwrap_or_default(), Membership::default());
+        let has_locks = meta(MetaName::FORMAT)?.is_some_and(|format| is_locks_format(&format));
         let stored_descriptor = descriptor.clone();
         Ok(GroupState {
             clock,
@@ -110,6 +120,7 @@ impl GroupState {
             dedup,
             lineage,
             change_log: change_log.unwrap_or_default(),
+            locks: LockState::new(has_locks),
             merge,
             membership,
             stored_descriptor,
@@ -137,7 +148,8 @@ impl GroupState {
         if let Some(imports) = self.history.take_changed_imports() {
             batch.put_meta(MetaName::IMPORTS, imports.freeze());
         }
-        self.change_log.store(batch);
+        self.change_log.store(batch, self.locks.has_format);
+        self.locks.store(batch);
         if let Some((lineage, rules)) = self.lineage.take_changed() {
             batch.put_meta(MetaName::LINEAGE, lineage.freeze());
             batch.put_meta(MetaName::RULES, rules.freeze());
@@ -161,6 +173,17 @@ impl GroupState {
     /// Returns the version above which the change log is complete; `None` until it has started.
     pub fn change_log_from(&self) -> Option<u64> {
         self.change_log.complete_above()
+    }
+
+    /// Returns the entity locks and transaction records.
+    pub fn locks(&self) -> &Locks {
+        &self.locks.table
+    }
+
+    /// Raises the version ceiling to an applied entry's, and moves the GC thresholds.
+    pub(super) fn end_entry(&mut self, ceiling: u64) {
+        self.ceiling = self.ceiling.max(ceiling).max(self.clock);
+        self.history.end_entry(self.clock);
     }
 
     /// Starts the change log, unless it runs or the group has no arc.

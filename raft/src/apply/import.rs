@@ -77,6 +77,9 @@ fn refusal(state: &GroupState, import: &Import) -> Option<Outcome> {
     if !state.history.is_importing() {
         return Some(Outcome::Invalid { why: NOT_IMPORTING });
     }
+    if let Some(lock) = state.locks().in_keyspace(keyspace).next() {
+        return Some(Outcome::Locked { entity: lock.entity });
+    }
     let (versions, why) = match is_base {
         true => (1..=position, ABOVE_BASE),
         false => (position.saturating_add(1)..=u64::MAX, BELOW_POSITION),

@@ -9,7 +9,8 @@
 //! thresholds, and the union of results, client watermarks and pins. A pin below the other group's
 //! GC threshold is dropped, because its data there is already gone. The clock moves past the
 //! neighbour's version ceiling, so no version at which the neighbour served reads is assigned
-//! again. The change log starts where the later of the two does, and the newer holds win.
+//! again. The change log starts where the later of the two does, and the newer holds win. Locks
+//! and transaction records are copied.
 //!
 //! Ending a merge raises the epoch on both sides, whether or not it had started there, so its
 //! delayed commands fail.
@@ -143,6 +144,7 @@ pub(super) fn absorb(
     );
     let now_ms = physical_ms(context.timestamp.max(state.clock).max(other.clock));
     state.dedup.merge(batch, &other.dedup, neighbour.view, now_ms)?;
+    state.locks.merge(batch, &other.locks);
     state.history.merge(&other.history);
     state.change_log.merge(&other.change_log);
     state.lineage.add_rules(&plan.rules);

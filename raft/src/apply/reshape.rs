@@ -9,7 +9,8 @@
 //! The child inherits the clock, version ceiling, retention settings, pins, holds, change log,
 //! results and watermarks. So later versions exceed all that were served, pinned versions stay
 //! readable on both sides, and retries find their results. The parent's arc ends where the child's
-//! begins. Both get a new epoch, so requests with the old one are rerouted.
+//! begins. Both get a new epoch, so requests with the old one are rerouted. Each side keeps only
+//! the locks and transaction records in its own arc.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +67,8 @@ pub(super) fn split(
     let parent = Descriptor { arc: Some((start, plan.at)), epoch, ..descriptor };
     state.descriptor = Some(parent.clone());
     child.descriptor = Some(child_descriptor.clone());
+    state.locks.keep_arc(&parent);
+    child.locks.keep_arc(&child_descriptor);
     child.lineage.inherit(version, CHILD_START);
     child.history.end_entry(version);
     let reshaped =

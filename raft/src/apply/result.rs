@@ -2,6 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::command::Decision;
+use crate::command::transaction_bytes::{get_decision, put_decision};
 use crate::wire::{Malformed, Reader};
 
 const FORMAT_VERSION: u8 = 1;
@@ -11,6 +13,7 @@ const VERDICT_CONDITION_FAILED: u8 = 2;
 const VERDICT_INVALID: u8 = 3;
 const VERDICT_RANGE_DELETED: u8 = 4;
 const VERDICT_RANGE_TOO_LARGE: u8 = 5;
+const VERDICT_DECIDED: u8 = 6;
 
 /// Encoded size of a success without counters, the result of most writes.
 pub(super) const PLAIN_RESULT_BYTES: usize = 1 + 3 * 8 + 1 + 4 + 4;
@@ -50,6 +53,8 @@ pub(super) enum Verdict {
     RangeTooLarge {
         limit: u32,
     },
+    /// The result of a batch over several entities.
+    Decided(Decision),
 }
 
 /// The state of a key whose condition failed, without its value.
@@ -131,6 +136,10 @@ impl StoredResult {
                 out.put_u8(VERDICT_RANGE_TOO_LARGE);
                 out.put_u32(*limit);
             }
+            Verdict::Decided(decision) => {
+                out.put_u8(VERDICT_DECIDED);
+                put_decision(decision, &mut out);
+            }
         }
         out.freeze()
     }
@@ -163,6 +172,7 @@ impl StoredResult {
                 arc: reader.option(|reader| Ok((reader.u64()?, reader.u64()?)))?,
             },
             VERDICT_RANGE_TOO_LARGE => Verdict::RangeTooLarge { limit: reader.u32()? },
+            VERDICT_DECIDED => Verdict::Decided(get_decision(&mut reader)?),
             _ => return Err(Malformed("unknown verdict")),
         };
         reader.end()?;

@@ -1,5 +1,5 @@
-//! Passes writes to the proposer, and counts them in the load histogram. The retry of an unanswered
-//! write waits for that attempt and gets its stored result, without another entry.
+//! Passes writes and steps to the proposer, and counts them in the load histogram. The retry of an
+//! unanswered write waits for that attempt and gets its stored result, without another entry.
 
 use std::slice;
 use std::time::Duration;
@@ -8,9 +8,14 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{Group, Written};
-use crate::command::{RequestId, Write};
+use crate::apply::{Outcome, Reply};
+use crate::clock::{HostServices, HybridTime};
+use crate::command::{Action, Cause, Entity, Refusal, RequestId, Step, StepOutcome, Write};
 use crate::error::GroupError;
 use crate::job::blocking;
+use crate::locks::{Locks, record_name};
+use crate::state_machine::WriterTurn;
+use crate::types::Position;
 
 impl Group {
     /// Proposes a write and waits until it is applied. Exactly once: a duplicate gets the original
@@ -39,6 +44,48 @@ impl Group {
         self.proposer.write_all(requests, deadline).await
     }
 
+    /// Proposes a step above [`Action::above`] and waits until it is applied. Fails with
+    /// [`GroupError::ClockOutOfBound`] if that version is still too far ahead at `deadline`. The
+    /// caller must have checked the active version.
+    pub async fn step(&self, step: Step, deadline: Instant) -> Result<Written, GroupError> {
+        self.wait_for_clock(step.action.above(), deadline).await?;
+        if let Some(refused) = self.yield_to_writers(&step) {
+            return Ok(refused);
+        }
+        if !step.action.is_cleanup() {
+            self.count_writes(slice::from_ref(&step.write));
+        }
+        self.proposer.step(step, deadline).await
+    }
+
+    /// Returns the reply that a commit of `home` would get from its id's stored result. `None`
+    /// proves nothing: only the commit's entry does.
+    pub async fn stored_decision(&self, home: &Write, deadline: Instant) -> Option<Reply> {
+        self.stored_reply(home, Action::Commit { votes: Vec::new() }, deadline).await
+    }
+
+    /// Returns the locks and transaction records that this replica has applied.
+    pub fn locks(&self) -> Locks {
+        self.state.locks()
+    }
+
+    /// Waits until `is_over` accepts the locks and records. It is asked again after each change of
+    /// them or of the descriptor. The wait does not end when the replica stops.
+    pub async fn wait_for_locks(&self, mut is_over: impl FnMut(&Locks) -> bool) {
+        self.state.wait_for_locks(move |locks, _| is_over(locks)).await;
+    }
+
+    /// Waits until a write that found `entity` locked should be tried again, and returns the turn
+    /// to hold meanwhile. `None` if too many writes wait, or if the lock outlasts `deadline`.
+    pub async fn wait_for_release(&self, entity: Entity, deadline: Instant) -> Option<WriterTurn> {
+        let (turn, before) = (self.state.writer_turn(entity)?, self.descriptor());
+        let released = self.state.wait_for_locks(|locks, descriptor| {
+            descriptor != before.as_ref() || locks.on(entity).next().is_none()
+        });
+        tokio::time::timeout_at(deadline, released).await.ok()?;
+        Some(turn)
+    }
+
     /// Waits until an attempt with this id has ended, if its caller left this replica without an
     /// outcome. Fails with an unknown outcome if it is still pending at `deadline`.
     pub async fn await_earlier_attempt(
@@ -61,12 +108,57 @@ impl Group {
         if !self.leads() {
             return Ok(None);
         }
+        let reply = self.stored_reply(request, Action::Write, deadline).await;
+        let replicated = began.elapsed();
+        Ok(reply.map(|reply| Written { reply, queued: Duration::ZERO, replicated }))
+    }
+
+    async fn stored_reply(
+        &self,
+        request: &Write,
+        action: Action,
+        deadline: Instant,
+    ) -> Option<Reply> {
         let (state, request) = (self.state.clone(), request.clone());
-        let lookup = blocking(&*self.context.exec, move || state.stored_reply(&request));
-        let Ok(Ok(Some(reply))) = tokio::time::timeout_at(deadline, lookup).await else {
-            return Ok(None);
+        let lookup = blocking(&*self.context.exec, move || state.stored_reply(&request, &action));
+        tokio::time::timeout_at(deadline, lookup).await.ok()?.ok()?
+    }
+
+    /// Waits until the leader may put its timestamps above `version`. Like a reader, a step may
+    /// take them only the clock bound ahead, or one wrong clock would expire keys on other shards.
+    async fn wait_for_clock(&self, version: u64, deadline: Instant) -> Result<(), GroupError> {
+        loop {
+            self.raft_status.leader_term()?;
+            let now = HybridTime::at_ms(HostServices::clock(&*self.context).now_ms()).0;
+            let allowed = self.clock().max(now + HybridTime::BOUND);
+            if version <= allowed {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(GroupError::ClockOutOfBound);
+            }
+            // At most a lease, since cluster time may jump and the leader may change.
+            let ahead = Duration::from_millis(HybridTime(version - allowed).ms() + 1);
+            let wake = Instant::now() + ahead.min(self.timing.lease());
+            tokio::time::sleep_until(wake.min(deadline)).await;
+        }
+    }
+
+    /// Returns the refusal of a new prepare on an entity for which writes wait.
+    fn yield_to_writers(&self, step: &Step) -> Option<Written> {
+        let (Action::Prepare { home, .. }, entity) = (&step.action, step.write.entity()) else {
+            return None;
         };
-        Ok(Some(Written { reply, queued: Duration::ZERO, replicated: began.elapsed() }))
+        let (locks, name) = (self.locks(), record_name(*home, &step.write.id));
+        let is_repeat = locks.on(entity).any(|lock| record_name(lock.home, &lock.id) == name);
+        if is_repeat || !self.state.has_waiting_writer(entity) {
+            return None;
+        }
+        let refusal = Refusal { entity, version: 0, cause: Cause::Locked };
+        let outcome = Outcome::Step(StepOutcome::Voted(Err(refusal)));
+        let Position { term, index } = self.state.applied();
+        let reply = Reply { outcome, term, index, or_earlier: false, duplicate: false };
+        Some(Written { reply, queued: Duration::ZERO, replicated: Duration::ZERO })
     }
 
     fn count_writes(&self, requests: &[Write]) {

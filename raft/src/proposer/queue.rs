@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::window::{OVERDUE, Window};
 use crate::apply::Reply;
-use crate::command::{Command, Write};
+use crate::command::{Action, Command, Write};
 use crate::error::GroupError;
 use crate::types::Replies;
 
@@ -62,6 +62,8 @@ pub(crate) struct FixReply {
 
 pub(super) struct PendingWrite {
     pub(super) request: Write,
+    /// [`Action::Write`] unless it is a step.
+    pub(super) action: Action,
     pub(super) bytes: usize,
     pub(super) deadline: Instant,
     pub(super) queued: Instant,
@@ -226,6 +228,7 @@ mod tests {
         queue.bytes += bytes;
         queue.add(QueueItem::Write(PendingWrite {
             request,
+            action: Action::Write,
             bytes,
             deadline: now + timeout,
             queued: now,

@@ -1,4 +1,4 @@
-//! Queues callers' writes, and waits for their results until their deadline.
+//! Queues callers' writes and steps, and waits for their results until their deadline.
 
 use coracle_storage_env::Mutant;
 use tokio::sync::oneshot;
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Proposer;
 use super::queue::{PendingWrite, Queue, QueueItem, WriteReceiver, Written};
-use crate::command::{RequestId, Write};
+use crate::command::{Action, Command, RequestId, Step, Write};
 use crate::error::GroupError;
 
 /// A caller's wait for an attempt. If it ends without an outcome, also by being dropped, the write
@@ -30,6 +30,18 @@ impl Proposer {
         let (id, now) = (request.id, Instant::now());
         let (write, receiver) = pending(request, now, deadline);
         let admits = |queue: &Queue| self.admits(queue, now);
+        self.push_if(write.bytes, admits, |queue| queue.add(QueueItem::Write(write)))?;
+        self.waiter(id, receiver).result(deadline).await
+    }
+
+    /// Like [`Proposer::write`], for a step whose version the clock allows.
+    pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<Written, GroupError> {
+        let (id, now, is_cleanup) = (step.write.id, Instant::now(), step.action.is_cleanup());
+        let (mut write, receiver) = pending(step.write, now, deadline);
+        write.bytes += step.action.size();
+        write.action = step.action;
+        // A refused cleanup would keep others waiting, and add to the load.
+        let admits = |queue: &Queue| is_cleanup || self.admits(queue, now);
         self.push_if(write.bytes, admits, |queue| queue.add(QueueItem::Write(write)))?;
         self.waiter(id, receiver).result(deadline).await
     }
@@ -151,5 +163,19 @@ impl Drop for Waiter<'_> {
 /// Prepares a write for the queue, and returns it with the receiver of its result.
 fn pending(request: Write, queued: Instant, deadline: Instant) -> (PendingWrite, WriteReceiver) {
     let (bytes, (sender, receiver)) = (request.weight(), oneshot::channel());
-    (PendingWrite { request, bytes, deadline, queued, sender }, receiver)
+    (PendingWrite { request, action: Action::Write, bytes, deadline, queued, sender }, receiver)
+}
+
+/// Returns the command for an entry's requests, and the version that its timestamp must exceed.
+/// `actions` has the index and action of each step. Without steps, any release can read the entry.
+pub(super) fn entry_command(requests: Vec<Write>, actions: Vec<(usize, Action)>) -> (Command, u64) {
+    let Some(above) = actions.iter().map(|(_, action)| action.above()).max() else {
+        return (Command::Writes(requests), 0);
+    };
+    let mut steps: Vec<Step> =
+        requests.into_iter().map(|write| Step { write, action: Action::Write }).collect();
+    for (index, action) in actions {
+        steps[index].action = action;
+    }
+    (Command::Steps(steps), above)
 }

@@ -20,12 +20,13 @@ use tokio::sync::watch;
 use super::child_backlog::ChildBacklog;
 use super::dead_ranges::DeadRange;
 use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
+use super::lock_waits::LockWaits;
 use super::stall::Stall;
 use crate::apply::history::History;
 use crate::apply::{Applied, GroupState, Neighbour, Reply, SplitChild, apply, stored_reply};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
-use crate::command::{self, AbsorbShard, Write};
+use crate::command::{self, AbsorbShard, Action, Write};
 use crate::entry::encode_stored_membership;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
@@ -61,6 +62,7 @@ pub(super) struct Inner {
     pub(super) stall: Mutex<Option<Stall>>,
     /// See [`AppliedState::add_dead_range`].
     pub(super) dead_ranges: Mutex<Vec<DeadRange>>,
+    pub(super) lock_waits: LockWaits,
 }
 
 /// A guard that marks the state machine as waiting on another group.
@@ -99,7 +101,7 @@ impl AppliedState {
             (watch::Sender::new(at), watch::Sender::new(current.inherited_at()));
         let (current, summary, closed) =
             (RwLock::new(current), RwLock::new(summary), Mutex::default());
-        let (busy, disk_full, stall, dead_ranges) = Default::default();
+        let (busy, disk_full, stall, dead_ranges, lock_waits) = Default::default();
         let inner = Inner {
             current,
             summary,
@@ -110,6 +112,7 @@ impl AppliedState {
             disk_full,
             stall,
             dead_ranges,
+            lock_waits,
         };
         Ok(Self(Arc::new(inner)))
     }
@@ -177,10 +180,10 @@ impl AppliedState {
 
     /// Returns the reply to the retry of an applied write. `None` leaves the write to apply, which
     /// also reports a store's errors. Blocks.
-    pub(crate) fn stored_reply(&self, request: &Write) -> Option<Reply> {
+    pub(crate) fn stored_reply(&self, request: &Write, action: &Action) -> Option<Reply> {
         let current = self.0.current.try_read_for(LOOKUP_WAIT)?;
         let mut batch = current.store.as_ref()?.indexed_batch();
-        stored_reply(&mut batch, &current.group, request).ok().flatten()
+        stored_reply(&mut batch, &current.group, request, action).ok().flatten()
     }
 
     /// Flushes and compacts the whole store. Returns its size before and after. Blocks.
@@ -270,6 +273,7 @@ impl AppliedState {
         }
         self.0.inherited_at.send_replace(inherited_at);
         self.0.applied.send_replace(at);
+        self.0.lock_waits.wake();
         Ok(())
     }
 
@@ -357,6 +361,7 @@ impl AppliedState {
             current.clean_epoch = None;
         }
         let ends_a_merge = current.group.merge.merging.is_some() && group.merge.merging.is_none();
+        let wakes_waiters = LockWaits::concern(&current.group, &group);
         current.group = group;
         if ends_a_merge && current.may_resume_compaction() {
             // The merge was cancelled. After an absorb, the flush resumes compaction instead.
@@ -371,6 +376,9 @@ impl AppliedState {
         drop(store);
         drop(current);
         self.0.applied.send_replace(position(&last));
+        if wakes_waiters {
+            self.0.lock_waits.wake();
+        }
         replies
     }
 }

@@ -99,7 +99,7 @@ fn is_cheap(store: &ReplicaState, group: &GroupState, entries: &[Entry]) -> bool
                         operation.condition.is_some()
                     }
                     Change::Increment { .. } | Change::IncrementKeepTtl { .. } => true,
-                    Change::DeleteRange(_) => return false,
+                    Change::DeleteRange(_) | Change::CheckRange(_) => return false,
                 };
                 cost += usize::from(reads);
                 if cost > OPERATIONS_MAX

@@ -64,6 +64,7 @@ fn check_counts(raw: &Raw, dedup: &Dedup) {
             }
             Key::ResultAge { .. } => ages += 1,
             Key::Meta(_) | Key::Data { .. } | Key::Change { .. } => {}
+            Key::Lock { .. } | Key::Transaction { .. } => unreachable!("there are no steps"),
         }
     }
     assert_eq!((dedup.results, dedup.result_bytes, dedup.watermarks), (results, bytes, watermarks));
@@ -272,6 +273,7 @@ fn histories_cover_every_outcome() {
                     (Outcome::Pinned(PinOutcome::OutOfRange), _) => "pinned out of range",
                     (Outcome::Pinned(PinOutcome::Full), _) => "pinned beyond the bound",
                     (Outcome::ImportTooOld { .. }, _) => unreachable!("there are no imports"),
+                    (Outcome::Locked { .. } | Outcome::Step(_), _) => unreachable!("no steps"),
                     (Outcome::Reshaped(_), _) => unreachable!("the generator creates no splits"),
                 };
                 *met.entry(name).or_default() += 1;

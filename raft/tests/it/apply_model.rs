@@ -310,6 +310,7 @@ impl Model {
                 Change::Put { value, ttl_ms } => (Some(value.clone()), *ttl_ms),
                 Change::Delete => (None, 0),
                 Change::DeleteRange(_) => unreachable!("a delete-range is handled above"),
+                Change::CheckRange(_) => unreachable!("the generator creates no steps"),
                 Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
                     let live = cells.last().filter(|cell| {
                         cell.expires_ms.is_none_or(|expires_ms| version >> 16 < expires_ms)

@@ -21,6 +21,10 @@ pub enum Kind {
     ResultAge = 0x03,
     /// Client watermark: a client's lowest unanswered sequence number.
     Watermark = 0x04,
+    /// An entity's lock, with its provisional writes.
+    Lock = 0x05,
+    /// The record of a committed batch over several entities.
+    Transaction = 0x06,
     /// One version of one user key.
     Data = 0x10,
     /// A record of the change log: keys that one Raft entry changed in one keyspace.
@@ -106,6 +110,24 @@ pub enum Key {
         /// The client id.
         client: u64,
     },
+    /// See [`Kind::Lock`].
+    Lock {
+        /// The keyspace id.
+        keyspace: u32,
+        /// The entity's ring position.
+        position: u64,
+        /// The version at which it was locked.
+        version: u64,
+    },
+    /// See [`Kind::Transaction`].
+    Transaction {
+        /// The keyspace id of the batch's first entity.
+        keyspace: u32,
+        /// That entity's ring position.
+        position: u64,
+        /// Client, sequence and creation time of the request id.
+        id: [u64; 3],
+    },
     /// See [`Kind::Data`].
     Data {
         /// The keyspace id.
@@ -151,6 +173,8 @@ impl Key {
                 result_age(*created, *client, *sequence)
             }
             Key::Watermark { client } => watermark(*client),
+            Key::Lock { keyspace, position, version } => lock(*keyspace, *position, *version),
+            Key::Transaction { keyspace, position, id } => transaction(*keyspace, *position, *id),
             Key::Data { keyspace, key, version } => data(*keyspace, key, *version),
             Key::Change { keyspace, first, shard, part } => {
                 change(*keyspace, *first, *shard, *part)
@@ -173,6 +197,15 @@ impl Key {
             }
             k if k == Kind::Watermark as u8 => {
                 numbers(rest).map(|[client]| Key::Watermark { client })
+            }
+            k if k == Kind::Lock as u8 => {
+                let [keyspace, position, version] = numbers(rest)?;
+                Some(Key::Lock { keyspace: keyspace.try_into().ok()?, position, version })
+            }
+            k if k == Kind::Transaction as u8 => {
+                let [keyspace, position, client, sequence, created] = numbers(rest)?;
+                let id = [client, sequence, created];
+                Some(Key::Transaction { keyspace: keyspace.try_into().ok()?, position, id })
             }
             k if k == Kind::Data as u8 => {
                 let (prefix, version) = split_data(bytes)?;
@@ -225,6 +258,16 @@ pub fn result_age(created: u64, client: u64, sequence: u64) -> PhysicalKey {
 /// Returns the key of a client watermark.
 pub fn watermark(client: u64) -> PhysicalKey {
     join(Kind::Watermark, &[client])
+}
+
+/// Returns the key of a `Lock` record.
+pub fn lock(keyspace: u32, position: u64, version: u64) -> PhysicalKey {
+    join(Kind::Lock, &[keyspace.into(), position, version])
+}
+
+/// Returns the key of a `Transaction` record.
+pub fn transaction(keyspace: u32, position: u64, id: [u64; 3]) -> PhysicalKey {
+    join(Kind::Transaction, &[keyspace.into(), position, id[0], id[1], id[2]])
 }
 
 /// Returns the key of one version of a user key.
@@ -396,7 +439,16 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let golden: [(Key, &[u8]); 7] = [
+        let golden: [(Key, &[u8]); 9] = [
+            (
+                Key::Lock { keyspace: 7, position: 1, version: 2 },
+                b"\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02",
+            ),
+            (
+                Key::Transaction { keyspace: 7, position: 1, id: [2, 3, 4] },
+                b"\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\
+                  \0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04",
+            ),
             (
                 Key::Change { keyspace: 7, first: 1, shard: 2, part: 3 },
                 b"\x11\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\x03",

@@ -25,6 +25,8 @@ use crate::state::write_attempt::WriteAttempt;
 
 /// Format version of a new store. The start of its change log raises it.
 const FORMAT: u32 = 1;
+/// Format version of a store that has had a lock or a transaction record.
+const LOCKS_FORMAT: u32 = 3;
 /// Largest value that counts as small: copying it takes a few microseconds.
 const SMALL_VALUE_BYTES_MAX: usize = 16 << 10;
 
@@ -193,13 +195,24 @@ impl ReplicaState {
     }
 }
 
+/// Raises the store to the format that allows locks, transaction records and change records. Older
+/// programs then refuse it.
+pub fn mark_locks_format(batch: &mut IndexedBatch) {
+    batch.put_meta(MetaName::FORMAT, LOCKS_FORMAT.to_be_bytes().to_vec());
+}
+
+/// Returns whether a `FORMAT` record is that of [`mark_locks_format`].
+pub fn is_locks_format(record: &[u8]) -> bool {
+    *record == LOCKS_FORMAT.to_be_bytes()
+}
+
 /// Checks the `FORMAT` record, or writes it if the store is empty.
 fn check_format(engine: &dyn Engine, dir: &Path) -> Result<(), Error> {
     let file = || dir.to_path_buf();
     match engine.get(&key::meta(MetaName::FORMAT))? {
         Some(bytes) => match <[u8; 4]>::try_from(&bytes[..]).map(u32::from_be_bytes) {
-            Ok(FORMAT | CHANGE_LOG_FORMAT) => Ok(()),
-            Ok(found) => Err(Error::Format { file: file(), found, known: CHANGE_LOG_FORMAT }),
+            Ok(FORMAT | CHANGE_LOG_FORMAT | LOCKS_FORMAT) => Ok(()),
+            Ok(found) => Err(Error::Format { file: file(), found, known: LOCKS_FORMAT }),
             Err(_) => {
                 Err(Error::corruption(dir, 0, "the store's format record has a wrong length"))
             }

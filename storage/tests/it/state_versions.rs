@@ -217,8 +217,10 @@ fn an_unknown_format_is_refused() {
             state.write(batch).expect("a write");
             state.flush().expect("a flush");
         };
+        write(Some(&[0, 0, 0, 4]));
+        assert!(matches!(open(), Err(Error::Format { found: 4, known: 3, .. })), "{kind:?}");
         write(Some(&[0, 0, 0, 3]));
-        assert!(matches!(open(), Err(Error::Format { found: 3, known: 2, .. })), "{kind:?}");
+        assert!(open().is_ok(), "{kind:?}");
         write(Some(&[0, 0, 0, 2]));
         assert!(open().is_ok(), "{kind:?}");
         write(Some(b"x"));

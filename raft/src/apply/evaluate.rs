@@ -1,0 +1,263 @@
+//! Evaluates the operations on one entity at a version, and writes their results.
+//!
+//! The two are separate because a participant of a batch writes at a later version than it is
+//! evaluated at. What it writes is final, so replicas agree however much they have compacted since.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use coracle_storage::state::{IndexedBatch, KeyRange, Versioned};
+use coracle_storage_env::Mutant;
+
+use super::change_log::EntryChanges;
+use super::history::{COUNTER_BITS, physical_ms};
+use super::reply::ApplyError;
+use super::result::{FoundVersion, Invalid, Verdict};
+use crate::command::{Change, Condition, Operation, RangeCheck, Write};
+use crate::locks::Lifetime;
+
+/// The highest millisecond that a version can represent.
+const LAST_MS: u64 = u64::MAX >> COUNTER_BITS;
+
+/// The effects of operations whose conditions hold.
+pub(super) struct Effects<'a> {
+    /// Each written key's new value, or `None` to delete it.
+    pub(super) writes: BTreeMap<&'a Bytes, (Option<Bytes>, Lifetime)>,
+    /// The index and new value of each increment.
+    pub(super) counters: Vec<(u32, i64)>,
+    /// The earliest expiry of a key that they depend on; `u64::MAX` if none expires.
+    pub(super) expiry: u64,
+}
+
+/// The reason why operations have no effects.
+pub(super) enum Failure {
+    /// The index of each false condition or range check, with the key's state.
+    Conditions(Vec<(u32, Option<FoundVersion>)>),
+    Invalid(Invalid),
+}
+
+/// Evaluates a write without a delete-range and, if it succeeds, adds it to the batch.
+pub(super) fn write(
+    batch: &mut IndexedBatch,
+    changes: &mut EntryChanges,
+    request: &Write,
+    version: u64,
+) -> Result<Verdict, ApplyError> {
+    // The most common write needs no map of written keys.
+    if let [Operation { key, condition: None, change: Change::Put { value, ttl_ms } }] =
+        &request.operations[..]
+    {
+        batch.put(request.keyspace, key, version, value, expiry(version, *ttl_ms));
+        changes.add(batch, request.keyspace, key, version);
+        return Ok(Verdict::Applied { operations: 1, counters: Vec::new() });
+    }
+    let operations = request.operations.len() as u32;
+    Ok(match effects(batch, request, version)? {
+        Ok(effects) => {
+            effects.write(batch, changes, request.keyspace, version);
+            Verdict::Applied { operations, counters: effects.counters }
+        }
+        Err(Failure::Conditions(failed)) => Verdict::ConditionFailed { operations, failed },
+        Err(Failure::Invalid(invalid)) => Verdict::Invalid(invalid),
+    })
+}
+
+/// Evaluates operations at `version`, without changing anything.
+pub(super) fn effects<'a>(
+    batch: &mut IndexedBatch,
+    request: &'a Write,
+    version: u64,
+) -> Result<Result<Effects<'a>, Failure>, ApplyError> {
+    let keyspace = request.keyspace;
+    let mut effects = Effects { writes: BTreeMap::new(), counters: Vec::new(), expiry: u64::MAX };
+    let failed = effects.check(batch, request, version)?;
+    if !failed.is_empty() {
+        return Ok(Err(Failure::Conditions(failed)));
+    }
+    for (op_index, operation) in (0u32..).zip(&request.operations) {
+        let write = match &operation.change {
+            Change::Put { value, ttl_ms } => (Some(value.clone()), Lifetime::Ttl(*ttl_ms)),
+            Change::Delete => (None, Lifetime::Ttl(0)),
+            Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
+                let before = match effects.writes.get(&operation.key).cloned() {
+                    Some((value, lifetime)) => value.map(|value| (value, lifetime)),
+                    None => live_value(batch, keyspace, &operation.key, version)?.map(|found| {
+                        effects.depend_on(found.expires_at_version);
+                        (found.value, Lifetime::Until(found.expires_at_version))
+                    }),
+                };
+                let (before, kept) = before.unzip();
+                let lifetime = match operation.change {
+                    Change::IncrementKeepTtl { ttl_ms, .. } => {
+                        kept.unwrap_or(Lifetime::Ttl(ttl_ms))
+                    }
+                    _ => Lifetime::Ttl(0),
+                };
+                let number = match increment(before.as_deref(), *by) {
+                    Ok(number) => number,
+                    Err(invalid) => return Ok(Err(Failure::Invalid(invalid))),
+                };
+                effects.counters.push((op_index, number));
+                (Some(Bytes::from(number.to_string())), lifetime)
+            }
+            Change::Check | Change::CheckRange(_) => continue,
+            Change::DeleteRange(_) => unreachable!("delete-ranges are evaluated separately"),
+        };
+        effects.writes.insert(&operation.key, write);
+    }
+    Ok(Ok(effects))
+}
+
+impl Effects<'_> {
+    /// Adds the written keys to the batch.
+    pub(super) fn write(
+        &self,
+        batch: &mut IndexedBatch,
+        changes: &mut EntryChanges,
+        keyspace: u32,
+        version: u64,
+    ) {
+        for (key, (value, lifetime)) in &self.writes {
+            write_key(batch, keyspace, key, value.as_deref(), *lifetime, version);
+            changes.add(batch, keyspace, key, version);
+        }
+    }
+
+    /// Returns the conditions and range checks that are false.
+    fn check(
+        &mut self,
+        batch: &mut IndexedBatch,
+        request: &Write,
+        version: u64,
+    ) -> Result<Vec<(u32, Option<FoundVersion>)>, ApplyError> {
+        let (keyspace, mut failed) = (request.keyspace, Vec::new());
+        for (op_index, Operation { key, condition, change }) in (0u32..).zip(&request.operations) {
+            if let Change::CheckRange(range) = change
+                && !self.range_holds(batch, keyspace, key, range, version)?
+            {
+                failed.push((op_index, None));
+                continue;
+            }
+            let Some(condition) = condition else { continue };
+            let found = live_value(batch, keyspace, key, version)?;
+            self.depend_on(found.as_ref().map_or(0, |found| found.expires_at_version));
+            if !condition_holds(condition, found.as_ref()) {
+                let to_version = |found: Versioned| FoundVersion {
+                    version: found.version,
+                    expires_at: found.expires_at_version,
+                };
+                failed.push((op_index, found.map(to_version)));
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Counts only live keys, which are the same on all replicas (see `delete_range`).
+    fn range_holds(
+        &mut self,
+        batch: &mut IndexedBatch,
+        keyspace: u32,
+        start: &Bytes,
+        range: &RangeCheck,
+        version: u64,
+    ) -> Result<bool, ApplyError> {
+        if !range.end.is_empty() && range.end <= *start {
+            return Ok(range.keys == 0);
+        }
+        let end = (!range.end.is_empty()).then(|| range.end.to_vec());
+        let (reader, mut keys) = (batch.reader()?, 0);
+        let scan =
+            reader.scan(keyspace, KeyRange { start: start.to_vec(), end }, false, version)?;
+        for found in scan {
+            let found = found?;
+            let is_newer = found.version > range.version && !Mutant::OnlyCountsRanges.enabled();
+            if is_newer || keys == range.keys {
+                return Ok(false);
+            }
+            keys += 1;
+            self.depend_on(found.expires_at_version);
+        }
+        Ok(keys == range.keys)
+    }
+
+    fn depend_on(&mut self, expires_at: u64) {
+        if expires_at != 0 {
+            self.expiry = self.expiry.min(expires_at);
+        }
+    }
+}
+
+/// Adds a value or a tombstone to the batch.
+pub(super) fn write_key(
+    batch: &mut IndexedBatch,
+    keyspace: u32,
+    key: &[u8],
+    value: Option<&[u8]>,
+    lifetime: Lifetime,
+    version: u64,
+) {
+    let expires_at = match lifetime {
+        Lifetime::Ttl(ttl_ms) => expiry(version, ttl_ms),
+        Lifetime::Until(expires_at) => expires_at,
+    };
+    match value {
+        Some(value) => batch.put(keyspace, key, version, value, expires_at),
+        None => batch.delete(keyspace, key, version),
+    }
+}
+
+/// Returns the key's live value at `version`. Deleted and expired values count as absent, including
+/// their version, because some replicas may have compacted them away.
+pub(super) fn live_value(
+    batch: &mut IndexedBatch,
+    keyspace: u32,
+    key: &[u8],
+    version: u64,
+) -> Result<Option<Versioned>, ApplyError> {
+    let found = batch.get_at(keyspace, key, version)?;
+    let mutant_sees = |found: &Versioned| Mutant::SeesExpiredValues.enabled() && !found.tombstone;
+    Ok(found.filter(|found| !found.is_absent_at(version) || mutant_sees(found)))
+}
+
+fn condition_holds(condition: &Condition, found: Option<&Versioned>) -> bool {
+    match (condition, found) {
+        _ if Mutant::IgnoresConditions.enabled() => true,
+        (Condition::IfAbsent, found) => found.is_none(),
+        (Condition::IfVersion(version), Some(found)) => found.version == *version,
+        (Condition::IfValue(value), Some(found)) => found.value == *value,
+        (Condition::IfVersion(_) | Condition::IfValue(_), None) => false,
+    }
+}
+
+/// Returns the version at which a value written at `version` expires: always above `version`, or 0
+/// for never.
+fn expiry(version: u64, ttl_ms: u64) -> u64 {
+    if ttl_ms == 0 {
+        return 0;
+    }
+    physical_ms(version).saturating_add(ttl_ms).min(LAST_MS) << COUNTER_BITS
+}
+
+fn increment(before: Option<&[u8]>, by: i64) -> Result<i64, Invalid> {
+    let before = match before {
+        None => 0,
+        Some(text) => std::str::from_utf8(text)
+            .ok()
+            .and_then(|text| text.parse::<i64>().ok())
+            .ok_or(Invalid::CounterNotANumber)?,
+    };
+    before.checked_add(by).ok_or(Invalid::CounterOverflow)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_lies_above_its_version_and_never_wraps() {
+        let version = (5 << COUNTER_BITS) + 9;
+        assert_eq!(expiry(version, 0), 0);
+        assert_eq!(expiry(version, 1), 6 << COUNTER_BITS);
+        assert_eq!(expiry(version, u64::MAX), LAST_MS << COUNTER_BITS);
+    }
+}
