@@ -3,6 +3,7 @@
 //! Batches become visible atomically, so a view always matches its descriptor. The state machine
 //! decides when to apply and write them.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -20,13 +21,12 @@ use tokio::sync::watch;
 use super::child_backlog::ChildBacklog;
 use super::dead_ranges::DeadRange;
 use super::live_state::{LiveState, Summary, applied_bytes, decode_applied, members, read_applied};
-use super::lock_waits::LockWaits;
 use super::stall::Stall;
 use crate::apply::history::History;
 use crate::apply::{Applied, GroupState, Neighbour, Reply, SplitChild, apply, stored_reply};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
-use crate::command::{self, AbsorbShard, Action, Write};
+use crate::command::{self, AbsorbShard, Action, Entity, Write};
 use crate::entry::encode_stored_membership;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
@@ -62,7 +62,10 @@ pub(super) struct Inner {
     pub(super) stall: Mutex<Option<Stall>>,
     /// See [`AppliedState::add_dead_range`].
     pub(super) dead_ranges: Mutex<Vec<DeadRange>>,
-    pub(super) lock_waits: LockWaits,
+    /// Signals a change of the locks, records, descriptor or freeze, once the summary has it.
+    pub(super) locks_changed: watch::Sender<()>,
+    /// The number of writes per entity that wait for its release.
+    pub(super) waiting_writers: Mutex<BTreeMap<Entity, usize>>,
 }
 
 /// A guard that marks the state machine as waiting on another group.
@@ -101,7 +104,7 @@ impl AppliedState {
             (watch::Sender::new(at), watch::Sender::new(current.inherited_at()));
         let (current, summary, closed) =
             (RwLock::new(current), RwLock::new(summary), Mutex::default());
-        let (busy, disk_full, stall, dead_ranges, lock_waits) = Default::default();
+        let (busy, disk_full, stall, dead_ranges, waiting_writers) = Default::default();
         let inner = Inner {
             current,
             summary,
@@ -112,7 +115,8 @@ impl AppliedState {
             disk_full,
             stall,
             dead_ranges,
-            lock_waits,
+            locks_changed: watch::Sender::new(()),
+            waiting_writers,
         };
         Ok(Self(Arc::new(inner)))
     }
@@ -273,7 +277,7 @@ impl AppliedState {
         }
         self.0.inherited_at.send_replace(inherited_at);
         self.0.applied.send_replace(at);
-        self.0.lock_waits.wake();
+        self.0.locks_changed.send_replace(());
         Ok(())
     }
 
@@ -361,7 +365,9 @@ impl AppliedState {
             current.clean_epoch = None;
         }
         let ends_a_merge = current.group.merge.merging.is_some() && group.merge.merging.is_none();
-        let wakes_waiters = LockWaits::concern(&current.group, &group);
+        let wakes_waiters = !current.group.locks().is_same(group.locks())
+            || current.group.descriptor != group.descriptor
+            || current.group.is_frozen() != group.is_frozen();
         current.group = group;
         if ends_a_merge && current.may_resume_compaction() {
             // The merge was cancelled. After an absorb, the flush resumes compaction instead.
@@ -377,7 +383,7 @@ impl AppliedState {
         drop(current);
         self.0.applied.send_replace(position(&last));
         if wakes_waiters {
-            self.0.lock_waits.wake();
+            self.0.locks_changed.send_replace(());
         }
         replies
     }

@@ -1,12 +1,6 @@
 //! Lets tasks wait for changes of a group's locks, and counts the writes that wait for a release.
 
-use std::collections::BTreeMap;
-
-use parking_lot::Mutex;
-use tokio::sync::watch;
-
 use super::applied_state::AppliedState;
-use crate::apply::GroupState;
 use crate::command::Entity;
 use crate::command::descriptor::Descriptor;
 use crate::locks::Locks;
@@ -14,33 +8,11 @@ use crate::locks::Locks;
 /// Writes per group that wait for a release. Each wakes at every change of the locks.
 const WRITERS_MAX: usize = 1_000;
 
-/// The waiters for a group's locks.
-#[derive(Default)]
-pub(super) struct LockWaits {
-    changed: watch::Sender<()>,
-    /// The number of [`WriterTurn`]s per entity.
-    writers: Mutex<BTreeMap<Entity, usize>>,
-}
-
 /// A write's claim on an entity that it found locked. While it exists, this replica proposes no new
 /// prepare there, so a series of batches cannot starve the write.
 pub struct WriterTurn {
     state: AppliedState,
     entity: Entity,
-}
-
-impl LockWaits {
-    /// Returns whether a batch changes anything that waiters see.
-    pub(super) fn concern(before: &GroupState, after: &GroupState) -> bool {
-        !before.locks().is_same(after.locks())
-            || before.descriptor != after.descriptor
-            || before.is_frozen() != after.is_frozen()
-    }
-
-    /// Wakes all waiters. The summary must be up to date.
-    pub(super) fn wake(&self) {
-        self.changed.send_replace(());
-    }
 }
 
 impl AppliedState {
@@ -54,7 +26,7 @@ impl AppliedState {
         &self,
         mut is_over: impl FnMut(&Locks, Option<&Descriptor>) -> bool,
     ) {
-        let mut changed = self.0.lock_waits.changed.subscribe();
+        let mut changed = self.0.locks_changed.subscribe();
         loop {
             let (locks, descriptor) = self.locks_and_descriptor();
             if is_over(&locks, descriptor.as_ref()) {
@@ -68,7 +40,7 @@ impl AppliedState {
 
     /// Returns a claim on the entity, unless too many writes wait.
     pub(crate) fn writer_turn(&self, entity: Entity) -> Option<WriterTurn> {
-        let mut writers = self.0.lock_waits.writers.lock();
+        let mut writers = self.0.waiting_writers.lock();
         if writers.values().sum::<usize>() >= WRITERS_MAX {
             return None;
         }
@@ -78,7 +50,7 @@ impl AppliedState {
 
     /// Returns whether a write has a claim on the entity.
     pub(crate) fn has_waiting_writer(&self, entity: Entity) -> bool {
-        self.0.lock_waits.writers.lock().contains_key(&entity)
+        self.0.waiting_writers.lock().contains_key(&entity)
     }
 
     fn locks_and_descriptor(&self) -> (Locks, Option<Descriptor>) {
@@ -90,7 +62,7 @@ impl AppliedState {
 
 impl Drop for WriterTurn {
     fn drop(&mut self) {
-        let mut writers = self.state.0.lock_waits.writers.lock();
+        let mut writers = self.state.0.waiting_writers.lock();
         if let Some(count) = writers.remove(&self.entity).filter(|count| *count > 1) {
             writers.insert(self.entity, count - 1);
         }

@@ -14,8 +14,8 @@ use coracle_raft::apply::{
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{
-    AbsorbShard, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, Pin,
-    PlannedState, RequestId, Settings, SplitShard, TimestampedCommand, Write,
+    AbsorbShard, Action, AnnounceMerge, Change, Command, EndMerge, FreezeShard, Operation, Pin,
+    PlannedState, RequestId, Settings, SplitShard, Step, TimestampedCommand, Write,
 };
 use coracle_raft::types::Position;
 use coracle_storage::state::Kind;
@@ -418,6 +418,10 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
             records: Vec::new(),
         }),
         Command::EndImports,
+        Command::Steps(vec![Step {
+            write: Write { position: AT, ..request(group.id(5, 2), vec![put("u", "late")]) },
+            action: Action::Commit { votes: Vec::new() },
+        }]),
     ];
     for merge in [7, 8] {
         all.extend([announce(merge, true), announce(merge, false), freeze(merge)]);
@@ -443,8 +447,9 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         Command::BeginImports => 13,
         Command::Import(_) => 14,
         Command::EndImports => 15,
+        Command::Steps(_) => 16,
     };
-    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=15).collect());
+    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=16).collect());
     all
 }
 

@@ -1,0 +1,171 @@
+//! Runs random batches over several entities on the real apply, with lost, late and repeated steps,
+//! wrong clocks, expiry, recovery, splits and merges. Catches any history that is not serial in the
+//! order of its commits. `transaction_rules` has the sequences that random runs rarely reach.
+
+use bytes::Bytes;
+use coracle_raft::command::{
+    Action, Cause, Change, Condition, Operation, Refusal, Step, Vote, Write,
+};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::apply_harness::{operation, put_for};
+use crate::transaction_world::{World, delete_entity, range_check};
+
+const SEEDS: u64 = 32;
+const EVENTS: usize = 250;
+const ENTITIES: u64 = 5;
+/// How far a leader's clock may be from the true time.
+const SKEW_MS: u64 = 500;
+
+/// A batch, with the last vote of each participant that any of its coordinators has heard.
+struct Batch {
+    parts: Vec<Write>,
+    votes: Vec<Vote>,
+}
+
+struct Run {
+    world: World,
+    rng: StdRng,
+    true_ms: u64,
+    batches: Vec<Batch>,
+    /// Steps that may arrive at any later time, and more than once.
+    in_flight: Vec<Step>,
+    commits: usize,
+}
+
+impl Run {
+    fn below(&mut self, end: usize) -> usize {
+        self.rng.random_range(0..end)
+    }
+
+    fn operation(&mut self, position: u64, number: usize) -> Operation {
+        let (key, ttl_ms) = (format!("{position}/{number}"), [0, 0, 300, 1_200][self.below(4)]);
+        let mut made = match self.below(6) {
+            0 => operation(&key, Change::Delete),
+            1 => operation(&key, Change::IncrementKeepTtl { by: 1, ttl_ms }),
+            2 | 3 => operation(&key, Change::Check),
+            _ => put_for(&key, &self.world.unique().to_string(), ttl_ms),
+        };
+        if made.change == Change::Check || self.below(4) == 0 {
+            made.condition = Some(match self.world.newest(&made.key) {
+                Some((version, (Some(value), expires_at))) => match self.below(3) {
+                    0 if expires_at != 0 => Condition::IfAbsent,
+                    1 => Condition::IfValue(Bytes::from(value.to_string())),
+                    _ => Condition::IfVersion(version),
+                },
+                _ => Condition::IfAbsent,
+            });
+        }
+        made
+    }
+
+    fn operations(&mut self, position: u64) -> Vec<Operation> {
+        let numbers = [0..1, 1..2, 0..2][self.below(3)].clone();
+        numbers.map(|number| self.operation(position, number)).collect()
+    }
+
+    fn begin(&mut self) {
+        let (first, mut parts) = (self.rng.random_range(0..ENTITIES), Vec::new());
+        for offset in 0..[1, 2, 2, 2, 3][self.below(5)] {
+            let position = (first + 2 * offset) % ENTITIES;
+            parts.push(match self.below(8) {
+                0 => vec![range_check(position, self.below(3) as u32, (self.true_ms - 300) << 16)],
+                _ => self.operations(position),
+            });
+        }
+        let parts = self.world.batch(parts);
+        let unanswered = |part: &Write| -> Vote {
+            Err(Refusal { entity: part.entity(), version: 0, cause: Cause::Unanswered })
+        };
+        let votes = parts[1..].iter().map(unanswered).collect();
+        self.batches.push(Batch { parts, votes });
+        self.prepare(self.batches.len() - 1);
+    }
+
+    fn prepare(&mut self, batch: usize) {
+        for part in 1..self.batches[batch].parts.len() {
+            let vote = self.world.prepare(&self.batches[batch].parts, part);
+            if self.below(20) > 0 {
+                self.batches[batch].votes[part - 1] = vote;
+            }
+        }
+    }
+
+    fn commit(&mut self, batch: usize) {
+        let Batch { parts, votes } = &self.batches[batch];
+        let decision = self.world.commit(parts, votes.clone());
+        self.commits += usize::from(decision.is_ok() && parts.len() > 1);
+        if decision.is_err() && self.rng.random_range(0..5) > 0 {
+            for prepared in votes.iter().flatten() {
+                let action = Action::Discard { prepared: prepared.version };
+                let step = Step::at(prepared.entity, parts[0].id, action);
+                self.world.send(step.clone());
+                self.in_flight.push(step);
+            }
+        }
+    }
+
+    fn recover(&mut self) {
+        for lock in self.world.locks() {
+            if lock.deadline <= (self.world.now_ms + SKEW_MS) << 16 {
+                let guess = self.below(self.world.shards.len());
+                let ending = self.world.inquire(&lock, guess);
+                self.world.send(ending.clone());
+                self.in_flight.push(ending);
+            }
+        }
+    }
+
+    fn event(&mut self) {
+        self.true_ms += if self.below(40) == 0 { 3_000 } else { self.rng.random_range(0..80) };
+        self.world.now_ms = self.true_ms - SKEW_MS + self.rng.random_range(0..=2 * SKEW_MS);
+        let age = [0, 0, 0, 1, 2, 5][self.below(6)];
+        let recent = (self.batches.len() - 1).saturating_sub(age);
+        let position = self.rng.random_range(0..ENTITIES);
+        match self.below(32) {
+            0..6 => self.begin(),
+            6..8 => self.prepare(recent),
+            8..17 => self.commit(recent),
+            17..22 => {
+                for record in self.world.records() {
+                    self.world.finish(&record);
+                    self.in_flight.extend(record.resolves());
+                }
+            }
+            22..25 => self.recover(),
+            25..27 if !self.in_flight.is_empty() => {
+                let late = self.in_flight.len().saturating_sub(1 + age);
+                self.world.send(self.in_flight[late].clone());
+            }
+            27 => self.world.split(position),
+            28 if self.world.shards.len() > 1 => {
+                let at = self.below(self.world.shards.len() - 1);
+                self.world.merge(at);
+            }
+            _ => {
+                let deletes = self.below(4) == 0;
+                let operations =
+                    if deletes { vec![delete_entity(position)] } else { self.operations(position) };
+                self.world.write(operations);
+            }
+        }
+    }
+}
+
+#[test]
+fn random_batches_are_atomic_and_serial() {
+    let mut commits = 0;
+    for seed in 0..SEEDS {
+        println!("seed {seed}");
+        let (mut world, rng) = (World::new(), StdRng::seed_from_u64(seed));
+        world.split(2);
+        let (true_ms, batches, in_flight) = (world.now_ms, Vec::new(), Vec::new());
+        let mut run = Run { world, rng, true_ms, batches, in_flight, commits: 0 };
+        run.begin();
+        (0..EVENTS).for_each(|_| run.event());
+        commits += run.commits;
+        run.world.check();
+    }
+    assert!(commits > SEEDS as usize, "only {commits} batches over several entities committed");
+}

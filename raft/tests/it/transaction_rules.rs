@@ -1,0 +1,207 @@
+//! Tests each rule of the steps' apply with a fixed sequence, under the checks of
+//! `transaction_world`, and shows that the mutant of each rule fails one of them.
+
+use bytes::Bytes;
+use coracle_proto::entity::EntityRule;
+use coracle_raft::apply::Outcome;
+use coracle_raft::command::{
+    Action, Cause, Change, Condition, DeleteRange, KeyHashing, Operation, Refusal, Step, Vote,
+    Write,
+};
+use coracle_raft::locks::PROVISIONAL_BYTES_MAX;
+use coracle_storage::state::{MetaName, key};
+use coracle_storage_env::Mutant;
+
+use crate::apply_harness::{KEYSPACE, operation, put, put_for, when};
+use crate::transaction_world::{MUTANT, SPAN_MS, Shard, World, delete_entity, entity, range_check};
+
+/// Returns two shards, of which the first has only entity 0.
+fn two_shards() -> World {
+    let mut world = World::new();
+    world.split(1);
+    world
+}
+
+/// Returns a batch that writes the home 0 and has this operation on a participant.
+fn batch_with(world: &mut World, operation: Operation) -> Vec<Write> {
+    world.batch(vec![vec![put("0/0", "1")], vec![operation]])
+}
+
+fn check(key: &str, condition: Condition) -> Operation {
+    when(condition, operation(key, Change::Check))
+}
+
+fn cause<T>(result: Result<T, Refusal>) -> Option<Cause> {
+    result.err().map(|refusal| refusal.cause)
+}
+
+#[test]
+fn a_write_lock_keeps_out_everything_on_its_entity() {
+    let mut world = two_shards();
+    let batch = batch_with(&mut world, put_for("1/0", "1", 50));
+    let vote = world.prepare(&batch, 1);
+    let version = |vote: &Vote| vote.as_ref().expect("unlocked").version;
+    assert_eq!(version(&world.prepare(&batch, 1)), version(&vote), "a repeat");
+    let locked = Outcome::Locked { entity: entity(1) };
+    assert_eq!(world.write(vec![put("1/1", "2")]), locked);
+    assert_eq!(world.write(vec![check("1/1", Condition::IfAbsent)]), locked);
+    assert_eq!(world.write(vec![delete_entity(1)]), locked);
+    let other = batch_with(&mut world, put("1/1", "3"));
+    assert_eq!(cause(world.prepare(&other, 1)), Some(Cause::Locked));
+    let at_home = world.batch(vec![vec![put("1/1", "4")]]);
+    assert_eq!(cause(world.run(&at_home)), Some(Cause::Locked));
+    assert!(matches!(world.write(vec![put("2/0", "5")]), Outcome::Applied { .. }));
+    world.now_ms += 1_000;
+    world.commit(&batch, vec![vote]).expect("in time");
+    world.check();
+}
+
+#[test]
+fn a_check_lock_is_shared_until_a_key_expires() {
+    let mut world = two_shards();
+    world.write(vec![put_for("1/0", "7", 100)]);
+    let is_seven = || check("1/0", Condition::IfValue(Bytes::from("7")));
+    let (first, second) = (batch_with(&mut world, is_seven()), batch_with(&mut world, is_seven()));
+    let votes = [world.prepare(&first, 1), world.prepare(&second, 1)];
+    assert!(votes.iter().all(Result::is_ok));
+    let locked = Outcome::Locked { entity: entity(1) };
+    assert_eq!(world.write(vec![put("1/0", "8")]), locked);
+    world.now_ms += 100;
+    assert_eq!(world.write(vec![check("1/0", Condition::IfAbsent)]), locked);
+    assert_eq!(cause(world.commit(&second, vec![votes[1].clone()])), Some(Cause::Late));
+    // The home's next leader has a slower clock, but its group clock has passed the deadline.
+    world.now_ms -= 50;
+    assert_eq!(cause(world.commit(&first, vec![votes[0].clone()])), Some(Cause::Late));
+    world.check();
+}
+
+#[test]
+fn no_commit_follows_an_inquiry() {
+    let mut world = two_shards();
+    let batch = batch_with(&mut world, put("1/0", "1"));
+    let vote = world.prepare(&batch, 1);
+    let lock = world.locks().remove(0);
+    assert_eq!(lock.deadline, lock.version + (SPAN_MS << 16));
+    let ending = world.inquire(&lock, 0);
+    world.send(ending);
+    assert_eq!(cause(world.commit(&batch, vec![vote])), Some(Cause::Late));
+    world.check();
+}
+
+#[test]
+fn a_failure_is_the_result_of_its_id() {
+    let mut world = two_shards();
+    let batch = batch_with(&mut world, put("1/0", "1"));
+    let vote = world.prepare(&batch, 1);
+    let refusal = Refusal { entity: entity(1), version: 0, cause: Cause::Other("why".into()) };
+    assert_eq!(world.commit(&batch, vec![Err(refusal.clone())]), Err(refusal.clone()));
+    assert_eq!(world.commit(&batch, vec![vote]), Err(refusal));
+    let as_write = world.send(Step { write: batch[0].clone(), action: Action::Write });
+    assert!(matches!(as_write, Outcome::Invalid { .. }), "{as_write:?}");
+    world.check();
+}
+
+#[test]
+fn a_late_prepare_is_never_resolved() {
+    let mut world = two_shards();
+    let batch =
+        batch_with(&mut world, operation("1/0", Change::IncrementKeepTtl { by: 1, ttl_ms: 0 }));
+    world.run(&batch).expect("no conflict");
+    let record = world.records().remove(0);
+    let resolve = record.resolves().next().expect("one participant");
+    world.send(resolve.clone());
+    world.prepare(&batch, 1).expect("unlocked");
+    world.send(resolve);
+    let lock = world.locks().pop().expect("the late prepare's lock");
+    let ending = world.inquire(&lock, 0);
+    assert_eq!(ending.action, Action::Discard { prepared: lock.version });
+    world.check();
+}
+
+#[test]
+fn locks_and_records_follow_splits_and_merges() {
+    let mut world = World::new();
+    let parts = ["2/0", "0/0", "3/0"].map(|key| vec![put(key, "1")]);
+    let batch = world.batch(parts.into());
+    world.run(&batch).expect("no conflict");
+    world.split(1);
+    assert_eq!((world.locks().len(), world.records().len()), (2, 1));
+    let lock = world.locks().remove(0);
+    assert!(matches!(world.inquire(&lock, 0).action, Action::Resolve { .. }));
+    world.merge(0);
+    assert_eq!((world.locks().len(), world.records().len()), (2, 1));
+    let Shard { store, state } = &world.shards[0];
+    assert_eq!(store.state().locks(), state.locks(), "a restart loses nothing");
+    assert_eq!(store.raw()[&key::meta(MetaName::FORMAT)[..]][..], [0, 0, 0, 3]);
+    let hash = store.hash();
+    let record = world.records().remove(0);
+    world.send(Step::at(lock.entity, lock.id, Action::Discard { prepared: 0 }));
+    assert_eq!(world.shards[0].store.hash(), hash, "another version names another lock");
+    world.finish(&record);
+    world.check();
+}
+
+#[test]
+fn a_range_check_notices_new_replaced_and_missing_keys() {
+    let mut world = two_shards();
+    let Outcome::Applied { version, .. } = world.write(vec![put("1/0", "1")]) else {
+        panic!("an unlocked entity")
+    };
+    let holds = |world: &mut World, keys| {
+        let batch = world.batch(vec![vec![range_check(1, keys, version)]]);
+        world.run(&batch).is_ok()
+    };
+    assert_eq!([0, 1, 2].map(|keys| holds(&mut world, keys)), [false, true, false]);
+    world.write(vec![operation("1/0", Change::Delete), put("1/1", "2")]);
+    assert!(!holds(&mut world, 1));
+    assert!(matches!(world.write(vec![range_check(1, 1, u64::MAX)]), Outcome::Invalid { .. }));
+    world.check();
+}
+
+#[test]
+fn a_range_across_entities_meets_only_the_locks_that_concern_it() {
+    let mut world = World::new();
+    let hashing = KeyHashing { rule: EntityRule::Whole, hash_seed: 7 };
+    world.write(vec![put("2/0", "1")]);
+    let mut batch = batch_with(&mut world, put("1/0", "1"));
+    let prepared = world.prepare(&batch, 1).expect("unlocked").version;
+    batch[1].position = hashing.position(KEYSPACE, b"2/0");
+    batch[1].operations = vec![operation("2/0", Change::Check)];
+    world.prepare(&batch, 1).expect("unlocked");
+    let mut locked = |position, fence| {
+        let mut deletion = delete_entity(position);
+        let Change::DeleteRange(range) = deletion.change else { unreachable!("a delete-range") };
+        let range = DeleteRange { fence, atomic: false, hashing: Some(hashing), ..range };
+        deletion.change = Change::DeleteRange(range);
+        matches!(world.write(vec![deletion]), Outcome::Locked { .. })
+    };
+    assert!(locked(1, prepared + 1), "a key may yet appear at the fence");
+    assert!(!locked(1, prepared));
+    assert!(locked(2, prepared), "a checked key");
+    assert!(!locked(3, prepared + 1));
+}
+
+#[test]
+fn provisional_writes_are_limited() {
+    let mut world = World::new();
+    let value = Bytes::from(vec![b'1'; PROVISIONAL_BYTES_MAX]);
+    let large = batch_with(&mut world, operation("1/0", Change::Put { value, ttl_ms: 0 }));
+    assert_eq!(cause(world.prepare(&large, 1)), Some(Cause::Overloaded));
+    world.check();
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "a mutant is enabled for a whole process")]
+fn each_mutant_fails_a_rule() {
+    // Release builds have no mutants.
+    for mutant in Mutant::OF_STEPS.iter().filter(|_| cfg!(debug_assertions)) {
+        let output = std::process::Command::new(std::env::current_exe().expect("the test binary"))
+            .args(["transaction_rules::", "--skip", "each_mutant", "--skip", "are_limited"])
+            .env(MUTANT, mutant.name())
+            .env("RUST_BACKTRACE", "0")
+            .output()
+            .expect("the test binary runs");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("test result: FAILED"), "{mutant:?} goes unnoticed:\n{report}");
+    }
+}

@@ -1,0 +1,398 @@
+//! Provides shards that run the real apply, for the tests of batches over several entities.
+//!
+//! A serial reference executes each batch when its commit is applied. The world panics if a batch
+//! commits that the reference refuses, if an id gets two results, or if the two differ in the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use coracle_raft::apply::dedup::Bounds;
+use coracle_raft::apply::{Applied, GroupState, Neighbour, Outcome, Reply, apply, stored_locks};
+use coracle_raft::command::descriptor::Descriptor;
+use coracle_raft::command::entity_rules::EntityRules;
+use coracle_raft::command::{
+    AbsorbShard, Action, AnnounceMerge, Change, Command, Condition, Decision, DeleteRange,
+    EndMerge, Entity, FreezeShard, NO_FENCE, Operation, PlannedState, RangeCheck, RequestId,
+    SplitShard, Step, StepOutcome, TimestampedCommand, TransactionRecord, Vote, Write,
+};
+use coracle_raft::locks::Lock;
+use coracle_raft::types::Position;
+use coracle_storage::state::{Key, Kind, change_records};
+use coracle_storage_env::Mutant;
+
+use crate::apply_harness::{KEYSPACE, START_MS, operation};
+use crate::apply_store::Store;
+
+/// The environment variable that names a mutant for the whole process.
+pub(crate) const MUTANT: &str = "CORACLE_MODEL_MUTANT";
+/// Time from a prepare to its commit deadline.
+pub(crate) const SPAN_MS: u64 = 3_000;
+
+/// One version of a key: its number unless it is deleted, and its expiry version.
+type Cell = (Option<i64>, u64);
+
+pub(crate) struct Shard {
+    pub(crate) store: Store,
+    pub(crate) state: GroupState,
+}
+
+/// Entity `e` lies at position `e`, and has the keys `e/0` and `e/1`.
+pub(crate) struct World {
+    /// In the order of their arcs.
+    pub(crate) shards: Vec<Shard>,
+    /// The clock of whichever leader proposes next.
+    pub(crate) now_ms: u64,
+    /// The source of log indexes and of all ids.
+    counter: u64,
+    results: BTreeMap<u64, Outcome>,
+    reference: BTreeMap<(Bytes, u64), Cell>,
+    /// The versions that a batch has seen as expired.
+    expired: BTreeSet<(Bytes, u64)>,
+}
+
+pub(crate) fn entity(position: u64) -> Entity {
+    Entity { keyspace: KEYSPACE, position }
+}
+
+/// Returns a check that an entity has this many live keys, none newer than `version`.
+pub(crate) fn range_check(position: u64, keys: u32, version: u64) -> Operation {
+    let range = RangeCheck { end: format!("{position}0").into(), keys, version };
+    operation(&format!("{position}/"), Change::CheckRange(range))
+}
+
+/// Returns an atomic deletion of an entity.
+pub(crate) fn delete_entity(position: u64) -> Operation {
+    let end = format!("{position}0").into();
+    let range = DeleteRange { end, limit: 9, fence: NO_FENCE, atomic: true, hashing: None };
+    operation(&format!("{position}/"), Change::DeleteRange(range))
+}
+
+fn keys_of(position: u64) -> [Bytes; 2] {
+    [0, 1].map(|number| Bytes::from(format!("{position}/{number}")))
+}
+
+fn position_of(key: &[u8]) -> u64 {
+    u64::from(key[0] - b'0')
+}
+
+fn number(value: &[u8]) -> i64 {
+    std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).expect("a number")
+}
+
+fn rules() -> EntityRules {
+    EntityRules { hash_seed: 7, keyspaces: BTreeMap::new() }
+}
+
+impl Shard {
+    fn descriptor(&self) -> Descriptor {
+        self.state.descriptor.clone().expect("a described shard")
+    }
+
+    fn owns(&self, position: u64) -> bool {
+        self.descriptor().owns(KEYSPACE, position)
+    }
+
+    fn planned(&self) -> PlannedState {
+        PlannedState { epoch: self.descriptor().epoch, membership: Position::default() }
+    }
+
+    fn check_locks(&self) {
+        let mut overlay = self.store.overlay();
+        let reader = overlay.reader().expect("a healthy disk");
+        let stored = stored_locks(reader.view()).expect("valid records");
+        assert_eq!(&stored, self.state.locks(), "the store and the memory differ");
+        let homes = stored.records().map(|record| record.home);
+        for entity in stored.iter().map(|lock| lock.entity).chain(homes) {
+            assert!(self.owns(entity.position), "{entity:?} is outside the arc");
+        }
+    }
+}
+
+impl World {
+    /// Creates one shard that owns the whole ring and logs its changes.
+    pub(crate) fn new() -> World {
+        if let Ok(name) = std::env::var(MUTANT) {
+            Mutant::from_name(&name).expect("a known mutant").enable();
+        }
+        let store = Store::new(Bounds::DEFAULT);
+        let shards = vec![Shard { state: store.state(), store }];
+        let (results, reference, expired) = Default::default();
+        let mut world = World { shards, now_ms: START_MS, counter: 1, results, reference, expired };
+        let descriptor = Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 };
+        world.entry(0, Command::InitDescriptor(descriptor), 0, None);
+        world.entry(0, Command::StartLog, 0, None);
+        world
+    }
+
+    pub(crate) fn unique(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    /// Returns the parts of a new batch, the home first. Each list is for one entity.
+    pub(crate) fn batch(&mut self, parts: Vec<Vec<Operation>>) -> Vec<Write> {
+        let sequence = self.unique();
+        let id = RequestId { client: 1, sequence, created_ms: self.now_ms, lowest_unanswered: 0 };
+        let part = |operations: Vec<Operation>| {
+            let position = position_of(&operations[0].key);
+            Write { id, keyspace: KEYSPACE, position, epoch: 0, operations }
+        };
+        parts.into_iter().map(part).collect()
+    }
+
+    fn entry(&mut self, at: usize, command: Command, above: u64, other: Option<&Shard>) -> Applied {
+        let (timestamp, index) = ((self.now_ms << 16).max(above + 1), self.unique());
+        let entry = TimestampedCommand { timestamp, ceiling: timestamp, command }.encode();
+        let mut theirs = other.map(|other| other.store.overlay());
+        let reader = theirs.as_mut().map(|theirs| theirs.reader().expect("a healthy disk"));
+        let neighbour = other
+            .zip(reader.as_ref())
+            .map(|(other, reader)| Neighbour { state: &other.state, view: reader.view() });
+        let shard = &mut self.shards[at];
+        let (mut overlay, position) = (shard.store.overlay(), Position { term: 1, index });
+        let applied = apply(&mut overlay, &mut shard.state, position, &entry, neighbour.as_ref());
+        let applied = applied.expect("a valid entry");
+        shard.store.write(&mut shard.state, overlay);
+        shard.check_locks();
+        applied
+    }
+
+    fn owner(&self, position: u64) -> usize {
+        self.shards.iter().position(|shard| shard.owns(position)).expect("arcs cover the ring")
+    }
+
+    fn send_to(&mut self, at: usize, step: Step) -> Reply {
+        assert_eq!(Step::decode(step.encode()).as_ref(), Ok(&step));
+        let above = step.action.above();
+        let reply = self.entry(at, Command::Steps(vec![step]), above, None).replies.remove(0);
+        if let Outcome::Step(outcome) = &reply.outcome {
+            assert_eq!(StepOutcome::decode(outcome.encode()).as_ref(), Ok(outcome));
+        }
+        reply
+    }
+
+    /// Applies a step on the shard that owns its entity.
+    pub(crate) fn send(&mut self, step: Step) -> Outcome {
+        self.send_to(self.owner(step.write.position), step).outcome
+    }
+
+    pub(crate) fn prepare(&mut self, batch: &[Write], part: usize) -> Vote {
+        let action = Action::Prepare { home: batch[0].entity(), span_ms: SPAN_MS };
+        match self.send(Step { write: batch[part].clone(), action }) {
+            Outcome::Step(StepOutcome::Voted(vote)) => vote,
+            other => panic!("no vote: {other:?}"),
+        }
+    }
+
+    pub(crate) fn commit(&mut self, batch: &[Write], votes: Vec<Vote>) -> Decision {
+        let outcome = self.send(Step { write: batch[0].clone(), action: Action::Commit { votes } });
+        let is_first = self.note_result(&batch[0], &outcome);
+        let Outcome::Step(StepOutcome::Decided(decision)) = outcome else {
+            panic!("no decision: {outcome:?}")
+        };
+        if is_first && let Ok(committed) = &decision {
+            let mut counters = vec![committed.counters.clone()];
+            counters.extend(committed.participants.iter().map(|it| it.counters.clone()));
+            let executed = batch.iter().map(|part| self.execute(part, committed.version));
+            assert_eq!(executed.collect::<Vec<_>>(), counters);
+        }
+        decision
+    }
+
+    /// Prepares all participants and commits.
+    pub(crate) fn run(&mut self, batch: &[Write]) -> Decision {
+        let votes = (1..batch.len()).map(|part| self.prepare(batch, part)).collect();
+        self.commit(batch, votes)
+    }
+
+    /// Applies an ordinary write under a new id.
+    pub(crate) fn write(&mut self, operations: Vec<Operation>) -> Outcome {
+        let write = self.batch(vec![operations]).remove(0);
+        let (at, command) = (self.owner(write.position), Command::Writes(vec![write.clone()]));
+        let outcome = self.entry(at, command, 0, None).replies.remove(0).outcome;
+        if let Outcome::Applied { version, .. } | Outcome::RangeDeleted { version, .. } = outcome {
+            self.execute(&write, version);
+        }
+        outcome
+    }
+
+    /// Asks about a lock, first on the shard `guess`, and returns the step that ends it.
+    pub(crate) fn inquire(&mut self, lock: &Lock, guess: usize) -> Step {
+        let mut outcome = self.send_to(guess, lock.inquiry()).outcome;
+        if matches!(outcome, Outcome::StaleRoute { .. }) {
+            outcome = self.send(lock.inquiry());
+        }
+        let Outcome::Step(StepOutcome::Found(found)) = outcome else {
+            panic!("no answer: {outcome:?}")
+        };
+        lock.ending(found.as_ref())
+    }
+
+    pub(crate) fn locks(&self) -> Vec<Lock> {
+        let locks = self.shards.iter().flat_map(|shard| shard.state.locks().iter());
+        locks.map(|lock| Lock::clone(lock)).collect()
+    }
+
+    pub(crate) fn records(&self) -> Vec<TransactionRecord> {
+        let records = self.shards.iter().flat_map(|shard| shard.state.locks().records());
+        records.map(|record| TransactionRecord::clone(record)).collect()
+    }
+
+    /// Resolves a record's participants, and deletes it.
+    pub(crate) fn finish(&mut self, record: &TransactionRecord) {
+        for step in record.resolves().chain([Step::at(record.home, record.id, Action::Forget)]) {
+            assert_eq!(self.send(step), Outcome::Step(StepOutcome::Done));
+        }
+    }
+
+    /// Begins a shard at `position`, unless one begins there.
+    pub(crate) fn split(&mut self, position: u64) {
+        let (at, child) = (self.owner(position), self.unique());
+        let (planned, replicas) = (self.shards[at].planned(), BTreeMap::new());
+        let plan = SplitShard { planned, at: position, child, replicas, rules: rules() };
+        let checkpoint = self.shards[at].store.raw();
+        let Some(child) = self.entry(at, Command::Split(plan), 0, None).child else { return };
+        let (store, mut state) = (Store::from_raw(&checkpoint, Bounds::DEFAULT), child.state);
+        store.write(&mut state, store.overlay());
+        let child = Shard { state: store.state(), store };
+        child.check_locks();
+        self.shards.insert(at + 1, child);
+    }
+
+    /// Lets the shard `at` absorb the next.
+    pub(crate) fn merge(&mut self, at: usize) {
+        let (merge, planned, replicas) =
+            (self.unique(), self.shards[at].planned(), BTreeSet::new());
+        let announce = AnnounceMerge { planned, merge, absorbs: true, replicas, rules: rules() };
+        self.entry(at, Command::AnnounceMerge(announce), 0, None);
+        let freeze = FreezeShard { planned: self.shards[at + 1].planned(), merge };
+        self.entry(at + 1, Command::Freeze(freeze), 0, None);
+        let (frozen_at, other) = (self.counter, self.shards.remove(at + 1));
+        // Nothing is compacted, so keys outside an arc are only copies of their owner's.
+        let shard = &mut self.shards[at];
+        let mut overlay = shard.store.overlay();
+        for (key, value) in other.store.raw() {
+            if key[0] >= Kind::Data as u8 {
+                overlay.put_raw(key, value);
+            }
+        }
+        shard.store.write(&mut shard.state, overlay);
+        let plan = AbsorbShard {
+            planned: shard.planned(),
+            merge,
+            other: other.descriptor(),
+            frozen_at,
+            replicas: BTreeMap::new(),
+            rules: rules(),
+        };
+        let replies = self.entry(at, Command::Absorb(plan), 0, Some(&other)).replies;
+        assert!(matches!(replies[0].outcome, Outcome::Reshaped(Ok(_))), "{replies:?}");
+        let epoch = self.shards[at].descriptor().epoch;
+        self.entry(at, Command::EndMerge(EndMerge { merge, epoch }), 0, None);
+    }
+
+    /// Ends all records and locks, and compares the keys and the change log with the reference.
+    pub(crate) fn check(mut self) {
+        for record in self.records() {
+            self.finish(&record);
+        }
+        for lock in self.locks() {
+            let ending = self.inquire(&lock, 0);
+            self.send(ending);
+        }
+        assert!(self.locks().is_empty() && self.records().is_empty(), "a lock or record stays");
+        let (mut stored, mut logged) = (BTreeMap::new(), BTreeSet::new());
+        for shard in &self.shards {
+            let mut overlay = shard.store.overlay();
+            for raw in shard.store.raw().keys() {
+                if let Some(Key::Data { key, version, .. }) = Key::decode(raw)
+                    && shard.owns(position_of(&key))
+                {
+                    let found = overlay.get_at(KEYSPACE, &key, version).expect("a healthy disk");
+                    let found = found.expect("a listed version");
+                    let value = (!found.tombstone).then(|| number(&found.value));
+                    stored.insert((Bytes::from(key), version), (value, found.expires_at_version));
+                }
+            }
+            let reader = overlay.reader().expect("a healthy disk");
+            for record in change_records(reader.view(), KEYSPACE, 0, u64::MAX).expect("readable") {
+                for change in record.expect("a valid record") {
+                    let (version, key) = change.expect("a valid change");
+                    logged.insert((key, version));
+                }
+            }
+        }
+        assert_eq!(stored, self.reference, "a batch is not atomic");
+        assert!(logged.iter().eq(self.reference.keys()), "the change log differs");
+    }
+
+    /// Returns whether this is the id's first result.
+    fn note_result(&mut self, write: &Write, outcome: &Outcome) -> bool {
+        let first = self.results.insert(write.id.sequence, outcome.clone());
+        assert!(first.as_ref().is_none_or(|first| first == outcome), "{first:?}, then {outcome:?}");
+        first.is_none()
+    }
+
+    /// Returns the reference's newest version of a key.
+    pub(crate) fn newest(&self, key: &Bytes) -> Option<(u64, Cell)> {
+        let mut versions = self.reference.range((key.clone(), 0)..=(key.clone(), u64::MAX));
+        versions.next_back().map(|((_, version), cell)| (*version, *cell))
+    }
+
+    /// Returns the version, number and expiry of a key that is live at `at`.
+    fn read(&mut self, key: &Bytes, at: u64) -> Option<(u64, i64, u64)> {
+        let (version, (value, expires_at)) = self.newest(key)?;
+        if (1..=at).contains(&expires_at) {
+            self.expired.insert((key.clone(), version));
+            return None;
+        }
+        assert!(!self.expired.contains(&(key.clone(), version)), "{key:?} lives after its expiry");
+        Some((version, value?, expires_at))
+    }
+
+    /// Executes a part, with one change per key and ranges over its whole entity, on the reference.
+    /// Returns its counters.
+    fn execute(&mut self, part: &Write, at: u64) -> Vec<(u32, i64)> {
+        let keys = keys_of(part.position);
+        for key in &keys {
+            assert!(self.newest(key).is_none_or(|(version, _)| version < at), "versions fall");
+        }
+        let expiry = |ttl_ms: u64| if ttl_ms == 0 { 0 } else { ((at >> 16) + ttl_ms) << 16 };
+        let (mut writes, mut counters) = (Vec::new(), Vec::new());
+        for (index, Operation { key, condition, change }) in (0u32..).zip(&part.operations) {
+            if let Some(condition) = condition {
+                let found = self.read(key, at);
+                let holds = match condition {
+                    Condition::IfAbsent => found.is_none(),
+                    Condition::IfVersion(version) => found.is_some_and(|it| it.0 == *version),
+                    Condition::IfValue(value) => found.is_some_and(|it| it.1 == number(value)),
+                };
+                assert!(holds, "{condition:?} is false for {key:?} at the commit version");
+            }
+            match change {
+                Change::Put { value, ttl_ms } => {
+                    writes.push((key, (Some(number(value)), expiry(*ttl_ms))));
+                }
+                Change::Delete => writes.push((key, (None, 0))),
+                Change::Check => {}
+                Change::Increment { .. } => unreachable!("the tests' counters keep their expiry"),
+                Change::IncrementKeepTtl { by, ttl_ms } => {
+                    let (_, before, kept) = self.read(key, at).unwrap_or((0, 0, expiry(*ttl_ms)));
+                    counters.push((index, before + by));
+                    writes.push((key, (Some(before + by), kept)));
+                }
+                Change::DeleteRange(_) => {
+                    let live = keys.iter().filter(|key| self.read(key, at).is_some());
+                    writes.extend(live.map(|key| (key, (None, 0))));
+                }
+                Change::CheckRange(range) => {
+                    let live: Vec<_> = keys.iter().filter_map(|key| self.read(key, at)).collect();
+                    assert_eq!(live.len(), range.keys as usize, "a phantom");
+                    assert!(live.iter().all(|it| it.0 <= range.version), "a newer key");
+                }
+            }
+        }
+        self.reference.extend(writes.into_iter().map(|(key, cell)| ((key.clone(), at), cell)));
+        counters
+    }
+}
