@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_raft::command::{
     Action, Cause, Change, Condition, Operation, Refusal, Step, Vote, Write,
 };
-use rand::rngs::StdRng;
+use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::apply_harness::{operation, put_for};
@@ -26,7 +26,7 @@ struct Batch {
 
 struct Run {
     world: World,
-    rng: StdRng,
+    rng: SmallRng,
     true_ms: u64,
     batches: Vec<Batch>,
     /// Steps that may arrive at any later time, and more than once.
@@ -158,7 +158,7 @@ fn random_batches_are_atomic_and_serial() {
     let mut commits = 0;
     for seed in 0..SEEDS {
         println!("seed {seed}");
-        let (mut world, rng) = (World::new(), StdRng::seed_from_u64(seed));
+        let (mut world, rng) = (World::new(), SmallRng::seed_from_u64(seed));
         world.split(2);
         let (true_ms, batches, in_flight) = (world.now_ms, Vec::new(), Vec::new());
         let mut run = Run { world, rng, true_ms, batches, in_flight, commits: 0 };

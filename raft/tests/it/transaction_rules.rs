@@ -182,6 +182,33 @@ fn a_range_across_entities_meets_only_the_locks_that_concern_it() {
 }
 
 #[test]
+fn golden_bytes_of_a_step_its_lock_and_its_record() {
+    let mut world = World::new();
+    let batch = batch_with(&mut world, put_for("1/0", "7", 9));
+    let committed = world.run(&batch).expect("no conflict");
+    let (id, prepared) = (batch[0].id, &committed.participants[0]);
+    let numbers = |all: &[u64]| all.iter().flat_map(|it| it.to_be_bytes()).collect::<Vec<u8>>();
+    let at = |position| [&KEYSPACE.to_be_bytes()[..], &numbers(&[position])[..]].concat();
+    let (id_bytes, one) = (numbers(&[1, id.sequence, id.created_ms, 0]), vec![0, 0, 0, 1]);
+    let (p, c) = (numbers(&[prepared.version]), numbers(&[committed.version]));
+
+    let step = world.records()[0].resolves().next().expect("one participant");
+    let head = [vec![1], id_bytes.clone(), at(1), numbers(&[0])].concat();
+    assert_eq!(step.encode(), [head, vec![0, 0, 0, 0, 3], p.clone(), c.clone()].concat());
+
+    let raw = world.shards[0].store.raw();
+    let record = &raw[&key::transaction(KEYSPACE, 0, [1, id.sequence, id.created_ms])[..]];
+    assert_eq!(*record, [vec![1], id_bytes.clone(), at(0), c, one, at(1), p.clone()].concat());
+
+    let content = b"\0\0\0\x031/0\0\x01\0\0\0\0\0\0\0\x09\0\0\0\x017";
+    let checksum = crc32fast::hash(content).to_be_bytes().to_vec();
+    let writes = b"\0\0\0\0\0\0\0\x01\0\0\0\x031/0\x01\0\0\0\x017\0\0\0\0\0\0\0\0\x09".to_vec();
+    let times = numbers(&[prepared.deadline, u64::MAX]);
+    let lock = [vec![1], at(1), p, id_bytes, at(0), times, checksum, writes].concat();
+    assert_eq!(raw[&key::lock(KEYSPACE, 1, prepared.version)[..]], lock);
+}
+
+#[test]
 fn provisional_writes_are_limited() {
     let mut world = World::new();
     let value = Bytes::from(vec![b'1'; PROVISIONAL_BYTES_MAX]);

@@ -131,8 +131,9 @@ impl World {
 
     /// Returns the parts of a new batch, the home first. Each list is for one entity.
     pub(crate) fn batch(&mut self, parts: Vec<Vec<Operation>>) -> Vec<Write> {
-        let sequence = self.unique();
-        let id = RequestId { client: 1, sequence, created_ms: self.now_ms, lowest_unanswered: 0 };
+        // No leader's clock is more than a second behind this one.
+        let (sequence, created_ms) = (self.unique(), self.now_ms - 1_000);
+        let id = RequestId { client: 1, sequence, created_ms, lowest_unanswered: 0 };
         let part = |operations: Vec<Operation>| {
             let position = position_of(&operations[0].key);
             Write { id, keyspace: KEYSPACE, position, epoch: 0, operations }
