@@ -88,7 +88,8 @@ const SEQUENCE_RESERVED: &str = "the request id uses the reserved sequence numbe
 /// The effects of an entry other than its changes to the store.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// One per write or step, in order, or one for a pin, split or merge step. Empty for other entries.
+    /// One per write or step, in order, or one for a pin, split or merge command. Empty for other
+    /// entries.
     pub replies: Vec<Reply>,
     /// The child of a split. It must exist durably before the entry's batch is written.
     pub child: Option<Box<SplitChild>>,
