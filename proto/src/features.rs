@@ -8,8 +8,11 @@ use crate::reason::{Fault, Reason};
 /// for it.
 pub const HEADER: &str = "coracle-needs";
 
+/// A read sets `ReadOptions.unchanged_since`.
+pub const UNCHANGED_SINCE: u64 = 1;
+
 /// Features that this version supports. Bits are never reused.
-pub const KNOWN: u64 = 0;
+pub const KNOWN: u64 = UNCHANGED_SINCE;
 
 /// Rejects a request that requires an unsupported feature.
 pub fn check(required: u64) -> Result<(), Fault> {

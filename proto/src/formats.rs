@@ -12,7 +12,8 @@ pub const FIRST: u32 = 1;
 pub const COUNTER_TTL: u32 = 2;
 /// Adds the change log: store format 2, and the log entries that start it and that hold history.
 pub const CHANGE_LOG: u32 = 3;
-/// Adds fields to the cluster's records that release 0.2.0 would ignore or drop.
+/// Adds fields to the cluster's records that release 0.2.0 would ignore or drop, and batches
+/// over several entities.
 pub const FULLER_RECORDS: u32 = 4;
 /// The newest version that this program knows.
 pub const NEWEST: u32 = FULLER_RECORDS;

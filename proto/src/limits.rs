@@ -42,6 +42,10 @@ pub const BATCH_OPERATIONS_MAX: usize = 1_000;
 /// which every voter must receive within its heartbeat timeout. Beyond: `TOO_LARGE`.
 pub const BATCH_BYTES_MAX: usize = 4 * MIB;
 
+/// Maximum entities per `Commit`. Each costs two log entries, and stays locked until the slowest has
+/// answered. Beyond: `TOO_LARGE`.
+pub const COMMIT_ENTITIES_MAX: usize = 128;
+
 /// Maximum total of current values returned for a batch's failed conditions. Without it, 1,000
 /// small operations could fetch 1 GiB. Beyond: `value_left_out` replaces the value.
 pub const BATCH_CURRENT_BYTES_MAX: usize = MIB;
@@ -337,27 +341,61 @@ pub fn check_delete(request: &v1::DeleteRequest) -> Result<(), LimitError> {
 
 /// Checks all limits of a batch, but not that its keys share an entity (see [`crate::entity`]).
 pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
-    let count = operations.len();
-    let limit = if count == 0 { "BATCH_OPERATIONS_MIN" } else { "BATCH_OPERATIONS_MAX" };
-    let (min, max) = (BATCH_OPERATIONS_MIN, BATCH_OPERATIONS_MAX);
-    check(limit, "operations", "operations", count, min, max)?;
+    check_operation_count(operations.len())?;
     // No overflow: at most 1,000 parts, each checked before it is added.
+    let bytes = operations.iter().map(check_operation).sum::<Result<usize, _>>()?;
+    check("BATCH_BYTES_MAX", "operations", "bytes", bytes, 0, BATCH_BYTES_MAX)
+}
+
+/// Checks all limits of a `Commit` but the number of its entities, which depends on the keyspaces.
+pub fn check_commit(items: &[v1::CommitItem]) -> Result<(), LimitError> {
+    check_operation_count(items.len())?;
     let mut bytes = 0;
-    for operation in operations {
-        check_key(&operation.key)?;
-        check_condition(operation.condition.as_ref())?;
-        bytes += operation.key.len() + compared_bytes(operation.condition.as_ref());
-        match &operation.kind {
-            Some(v1::operation::Kind::Put(put)) => {
-                check_value(&put.value)?;
-                check_ttl(put.ttl_ms)?;
-                bytes += put.value.len();
+    for item in items {
+        match &item.kind {
+            Some(v1::commit_item::Kind::Operation(operation)) => {
+                bytes += check_operation(operation)?;
             }
-            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => check_ttl(increment.ttl_ms)?,
-            _ => {}
+            Some(v1::commit_item::Kind::RangeCheck(range)) => {
+                check_bound("start", &range.start)?;
+                check_bound("end", &range.end)?;
+                check_bound("prefix", &range.prefix)?;
+                let keys = range.keys as usize;
+                check("DELETE_RANGE_KEYS_MAX", "keys", "keys", keys, 0, DELETE_RANGE_KEYS_MAX)?;
+                bytes += range.start.len() + range.end.len() + range.prefix.len();
+            }
+            None => {}
         }
     }
     check("BATCH_BYTES_MAX", "operations", "bytes", bytes, 0, BATCH_BYTES_MAX)
+}
+
+/// Checks the number of entities in a `Commit`.
+pub fn check_commit_entities(count: usize) -> Result<(), LimitError> {
+    check("COMMIT_ENTITIES_MAX", "operations", "entities", count, 0, COMMIT_ENTITIES_MAX)
+}
+
+fn check_operation_count(count: usize) -> Result<(), LimitError> {
+    let limit = if count == 0 { "BATCH_OPERATIONS_MIN" } else { "BATCH_OPERATIONS_MAX" };
+    let (min, max) = (BATCH_OPERATIONS_MIN, BATCH_OPERATIONS_MAX);
+    check(limit, "operations", "operations", count, min, max)
+}
+
+/// Checks one operation of a batch, and returns the bytes that count towards the batch's limit.
+fn check_operation(operation: &v1::Operation) -> Result<usize, LimitError> {
+    check_key(&operation.key)?;
+    check_condition(operation.condition.as_ref())?;
+    let mut bytes = operation.key.len() + compared_bytes(operation.condition.as_ref());
+    match &operation.kind {
+        Some(v1::operation::Kind::Put(put)) => {
+            check_value(&put.value)?;
+            check_ttl(put.ttl_ms)?;
+            bytes += put.value.len();
+        }
+        Some(v1::operation::Kind::IncrementKeepTtl(increment)) => check_ttl(increment.ttl_ms)?,
+        _ => {}
+    }
+    Ok(bytes)
 }
 
 /// Checks the keys of a `BatchGet`. An empty list is allowed.

@@ -59,6 +59,14 @@ pub mod metadata {
     pub const FILE: &str = "file";
     /// Offset in that file.
     pub const OFFSET: &str = "offset";
+    /// Why a transaction was aborted: see [`super::AbortCause`].
+    pub const CAUSE: &str = "cause";
+    /// The start of the key concerned, with ASCII escapes: see [`super::Fault::with_key`].
+    pub const KEY: &str = "key";
+    /// The index of the item concerned in a `Commit`.
+    pub const ITEM: &str = "item";
+    /// A version that includes the change that ended a transaction's run.
+    pub const VERSION: &str = "version";
     /// The original unknown reason, or the code of an error from outside Coracle.
     pub const RECEIVED: &str = "received";
 }
@@ -97,6 +105,29 @@ impl Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
+    }
+}
+
+/// The cause of a `TRANSACTION_ABORTED`. Every cause can pass, so the batch is worth repeating under
+/// a new request id. A lasting obstacle is reported under its own reason, such as `DISK_FULL`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum AbortCause {
+    /// Another batch had locked one of the entities.
+    Locked,
+    /// A shard did not prepare in time, or the commit came after a participant's deadline.
+    Unavailable,
+    /// A read with `unchanged_since` found a change.
+    Changed,
+}
+
+impl AbortCause {
+    /// Returns the name used in error metadata.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AbortCause::Locked => "locked",
+            AbortCause::Unavailable => "unavailable",
+            AbortCause::Changed => "changed",
+        }
     }
 }
 
@@ -205,6 +236,8 @@ reasons! {
     /// The leader's clock is too far from its peers', or the request id's creation time is too far
     /// ahead of it.
     ClockOutOfBound = "CLOCK_OUT_OF_BOUND", Unavailable, BackOff, NotApplied, Failure;
+    /// A batch over several entities has locked the key's entity for longer than the request waited.
+    KeyLocked = "KEY_LOCKED", ResourceExhausted, BackOff, NotApplied, Refusal;
 
     // --- unknown outcome ---
 
@@ -243,6 +276,9 @@ reasons! {
     VersionGone = "VERSION_GONE", OutOfRange, Never, NotApplied, Refusal;
     /// The request was planned for an outdated epoch.
     Conflict = "CONFLICT", Aborted, Never, NotApplied, Refusal;
+    /// No attempt under this request id was applied or ever will be. Metadata names the
+    /// [`AbortCause`], and the key or shard.
+    TransactionAborted = "TRANSACTION_ABORTED", Aborted, Never, NotApplied, Refusal;
     /// The credential is missing, invalid, expired or revoked.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Never, NotApplied, Refusal;
     /// The caller has no grant for the request, or nobody may make it, such as a write to `system`.
@@ -330,6 +366,24 @@ impl Fault {
     /// Creates an `INVALID_ARGUMENT` error for a request field.
     pub fn invalid(field: &str, message: impl Into<String>) -> Fault {
         Fault::new(Reason::InvalidArgument, message).with(metadata::FIELD, field)
+    }
+
+    /// Creates a `TRANSACTION_ABORTED` error.
+    pub fn aborted(cause: AbortCause, message: impl Into<String>) -> Fault {
+        Fault::new(Reason::TransactionAborted, message).with(metadata::CAUSE, cause.as_str())
+    }
+
+    /// Names a key by its first 64 bytes, which fit into the metadata even if all need escapes.
+    #[must_use]
+    pub fn with_key(self, key: &[u8]) -> Fault {
+        self.with(metadata::KEY, key[..key.len().min(64)].escape_ascii())
+    }
+
+    /// Returns the cause of a `TRANSACTION_ABORTED`, if this version knows it.
+    pub fn abort_cause(&self) -> Option<AbortCause> {
+        let name = self.text(metadata::CAUSE)?;
+        let causes = [AbortCause::Locked, AbortCause::Unavailable, AbortCause::Changed];
+        causes.into_iter().find(|cause| cause.as_str() == name)
     }
 
     /// Returns how to retry. An unknown outcome requires the same request id.

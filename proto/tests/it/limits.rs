@@ -256,6 +256,7 @@ fn the_largest_read_fits_into_a_message() {
         session: vec![0; SESSION_TOKEN_BYTES_MAX].into(),
         max_staleness_ms: MOST,
         at_version: MOST,
+        unchanged_since: MOST,
     };
     let get = v1::BatchGetRequest {
         keyspace: "k".repeat(KEYSPACE_NAME_MAX),
