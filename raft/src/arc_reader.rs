@@ -8,6 +8,8 @@
 //!   below the version while the group has no writes.
 //! - **The version ceiling has reached the version.** Every fixed version is at or below the
 //!   ceiling at its index, so this exposes a version that was never fixed here.
+//! - **No write lock in the arc is at or below the version.** Its batch may belong to the version.
+//!   The leader waited for such locks before it named the index.
 //! - **The arc covers the requested one.** After a split, compaction may have dropped the rest.
 //! - **No keyspace's GC threshold is above the version.** A compaction uses a state that was
 //!   flushed before it began. A checkpoint with its output therefore has that state or a later
@@ -18,8 +20,9 @@ use std::path::Path;
 
 use coracle_storage::state::{Engines, LiveKey, MetaName, SliceRequest, View, key, read_slice};
 
-use crate::apply::GroupState;
+use crate::apply::{GroupState, stored_locks};
 use crate::command::entity_rules::EntityRules;
+use crate::locks::Locks;
 use crate::state_machine::decode_applied;
 
 /// The data that a checkpoint must hold.
@@ -97,7 +100,11 @@ impl ArcReader {
         let state = GroupState::read(&mut |name| view.get(&key::meta(name))).map_err(unreadable)?;
         let applied = view.get(&key::meta(MetaName::APPLIED)).map_err(unreadable)?;
         let applied = applied.map(decode_applied).transpose().map_err(unreadable)?;
-        check(&state, applied.flatten().map_or(0, |id| id.index()), &wanted)?;
+        let applied = applied.flatten().map_or(0, |id| id.index());
+        check(&state, applied, &wanted)?;
+        if may_lack_batch(&stored_locks(&*view).map_err(unreadable)?, &wanted) {
+            return Err(CheckpointError::Behind { applied, version: wanted.version });
+        }
         Ok(ArcReader { view, wanted })
     }
 
@@ -146,6 +153,11 @@ fn check(state: &GroupState, applied: u64, wanted: &ArcAtVersion) -> Result<(), 
         Some(keyspace) => Err(CheckpointError::VersionGone { keyspace, version }),
         None => Ok(()),
     }
+}
+
+fn may_lack_batch(locks: &Locks, wanted: &ArcAtVersion) -> bool {
+    let mut held = locks.iter().filter(|lock| contains(wanted.arc, lock.entity.position));
+    held.any(|lock| lock.is_write() && lock.version <= wanted.version)
 }
 
 fn contains((start, end): (u64, u64), position: u64) -> bool {

@@ -9,6 +9,9 @@
 //! other, and during a merge reach beyond the group clock. Readers filter by position and version,
 //! and a change is next only once the following record begins above it.
 //!
+//! A locked entity may yet change at any version above its lock. Answers therefore end below the
+//! shard's oldest write lock.
+//!
 //! Compaction ignores views, so both reads check the arc and the GC threshold again at their end.
 
 use std::collections::BTreeMap;
@@ -175,6 +178,7 @@ fn read_page(
     let mut pager = Pager {
         view,
         query,
+        settled: settled_upto(view),
         arc: if Mutant::TellsMissing.enabled() { query.arc } else { arc },
         pending: BTreeMap::new(),
         changes: Vec::new(),
@@ -222,10 +226,19 @@ pub fn read_changed_keys(
 }
 
 /// Returns the version up to which a reader that has reached the end of the log has all changes.
-/// Every write gets a version above both the group clock and the fixed versions.
+/// Every write gets a version above both the group clock and the fixed versions, or above its lock.
 fn complete_upto(view: &ReadView, after: u64, fixed: u64) -> u64 {
     let ahead = if Mutant::RunsAhead.enabled() { 250 << 16 } else { 0 };
-    (view.clock + ahead).max(fixed).max(after)
+    (view.clock + ahead).max(fixed).min(below_locks(view)).max(after)
+}
+
+/// Returns the version up to which the view's changes may be reported.
+fn settled_upto(view: &ReadView) -> u64 {
+    view.clock.min(below_locks(view))
+}
+
+fn below_locks(view: &ReadView) -> u64 {
+    view.locks.oldest_write().map_or(u64::MAX, |version| version - 1)
 }
 
 /// Returns the part of `asked` that the view holds and logs.
@@ -266,13 +279,14 @@ fn changed_keys(
     position: PositionOf<'_>,
 ) -> Result<Option<Keys>, ChangesError> {
     let (mut keys, mut bytes, mut scanned) = (Vec::new(), 0, 0);
+    let settled = settled_upto(view);
     for &keyspace in &query.keyspaces {
-        for record in change_records(view.reader.view(), keyspace, query.after, view.clock)? {
+        for record in change_records(view.reader.view(), keyspace, query.after, settled)? {
             let record = record?;
             scanned += record.stored_bytes();
             for change in record {
                 let (version, key) = change?;
-                if version <= query.after || version > view.clock {
+                if version <= query.after || version > settled {
                     continue;
                 }
                 let Some(position) = position(keyspace, &key) else { return Ok(None) };
@@ -299,6 +313,8 @@ struct Cut {
 struct Pager<'a> {
     view: &'a ReadView,
     query: &'a ChangeQuery,
+    /// See [`settled_upto`].
+    settled: u64,
     arc: (u64, u64),
     /// Positions by version and key, of matching changes that a later record may still precede.
     pending: BTreeMap<(u64, Bytes), u64>,
@@ -311,9 +327,9 @@ struct Pager<'a> {
 impl Pager<'_> {
     /// Fills the page, and returns its end unless that is the end of the log.
     fn fill(&mut self, position: PositionOf<'_>) -> Result<Option<Cut>, ChangesError> {
-        let (view, query) = (self.view, self.query);
+        let (view, query, settled) = (self.view, self.query, self.settled);
         let mut scanned = 0;
-        for record in change_records(view.reader.view(), query.keyspace, query.after, view.clock)? {
+        for record in change_records(view.reader.view(), query.keyspace, query.after, settled)? {
             let record = record?;
             let mut upto = record.first.saturating_sub(1);
             let mut ends = scanned >= SCANNED_BYTES_MAX;
@@ -342,12 +358,12 @@ impl Pager<'_> {
                 }
             }
         }
-        self.load_upto(view.clock)
+        self.load_upto(settled)
     }
 
     fn is_wanted(&self, version: u64, key: &Bytes) -> bool {
         let ChangeQuery { after, after_key, start, end, .. } = self.query;
-        if version <= *after || version > self.view.clock {
+        if version <= *after || version > self.settled {
             return false;
         }
         let is_received = version - 1 == *after && !after_key.is_empty() && key <= after_key;

@@ -43,6 +43,9 @@ pub enum GroupError {
     /// The replica did not reach the required index in time.
     #[error("the replica is too far behind")]
     TooStale,
+    /// A batch over several entities held its lock for longer than the read could wait.
+    #[error("a batch over several entities still holds a lock: retry, or run `coracle doctor`")]
+    Locked,
     /// A voter's disk is below its reserve.
     #[error("the disk of a replica is full")]
     DiskFull,

@@ -10,6 +10,7 @@ mod install_state;
 mod install;
 mod bootstrap;
 mod write;
+mod lock_wait;
 mod transfer;
 mod membership;
 mod history;
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use coracle_storage::{Error, ReplicaId};
 use coracle_storage_env::Mutant;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -53,7 +55,7 @@ use crate::raft_status::{GroupStatus, Raft, RaftRole, RaftStatus, RoleWatch};
 use crate::reader::ReadBatcher;
 use crate::reader::read_index::ReadIndex;
 use crate::state_machine::{AppliedState, ReadView};
-use crate::types::{MemberNode, NodeId, Position, ShardId};
+use crate::types::{MemberNode, NodeId, ShardId};
 use append_receiver::AppendReceiver;
 use install_state::Installs;
 use start::{config, has_only_bootstrap_entry, start_core};
@@ -62,6 +64,7 @@ pub use crate::proposer::Written;
 pub use crate::reader::read_index::FixedVersion;
 pub(crate) use bootstrap::bootstrap_entry;
 pub use history::Reclaimed;
+pub use lock_wait::{Awaited, LockScope};
 pub use mark::Agreement;
 pub use membership::Members;
 pub use merge::{Absorbed, Frozen, MergePlan, MergeStatus, PrepareMerge};
@@ -82,6 +85,8 @@ pub struct Group {
     raft_status: RaftStatus,
     proposer: Proposer,
     reads: ReadBatcher,
+    /// See [`Group::await_release`].
+    lock_waiters: Semaphore,
     snapshots: Arc<Snapshots>,
     notices: Arc<CommitNotices>,
     acks: Arc<Acks>,
@@ -152,6 +157,7 @@ impl Group {
             raft_status,
             proposer,
             reads,
+            lock_waiters: Semaphore::new(lock_wait::WAITERS_MAX),
             snapshots,
             notices,
             acks,
@@ -265,7 +271,7 @@ impl Group {
 
     /// Reads a state that includes every write acknowledged before the call. Works on any replica:
     /// a non-leader gets a read index from the leader, waits briefly to apply it, and reads
-    /// locally.
+    /// locally. A batch may still be among the view's locks: see [`Group::await_release`].
     pub async fn read<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -316,7 +322,8 @@ impl Group {
 
     /// Fixes a version for [`Group::read_at`]: no later write gets it or a lower one, under any
     /// leader. `None` fixes the newest version, which covers every write acknowledged before the
-    /// call. A non-leader forwards the request to the leader.
+    /// call, but not every batch: see [`Group::choose_version`]. A non-leader forwards the request
+    /// to the leader.
     pub async fn fix_version(&self, version: Option<u64>) -> Result<FixedVersion, GroupError> {
         self.reads.fix_version(version).await
     }
@@ -325,28 +332,6 @@ impl Group {
     /// the call. Leader only.
     pub async fn fix_version_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
         self.reads.fix_version_from(version).await
-    }
-
-    /// Reads a state that includes all writes up to a fixed version; later ones may be missing.
-    /// Call it on the replica that returned `fixed`.
-    pub async fn read_at<T: Send + 'static>(
-        &self,
-        fixed: FixedVersion,
-        deadline: Instant,
-        read: impl FnOnce(&ReadView) -> T + Send + 'static,
-    ) -> Result<T, GroupError> {
-        self.reads.read_after(fixed.index, deadline, read).await
-    }
-
-    /// Waits until all writes up to a fixed version are applied, and returns the applied position.
-    /// Call it on the replica that returned `fixed`.
-    pub async fn wait_for_version(
-        &self,
-        fixed: FixedVersion,
-        deadline: Instant,
-    ) -> Result<Position, GroupError> {
-        self.reads.wait_for_index(fixed.index, deadline).await?;
-        Ok(self.state.applied())
     }
 
     /// Bootstraps the group. Call it on exactly one initial replica. Idempotent.

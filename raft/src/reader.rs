@@ -239,32 +239,28 @@ impl ReadBatcher {
     }
 
     async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
-        let waits = index > 0 && self.state.applied().index < index;
-        if waits && self.read_index.should_announce_reads() {
-            self.refresh();
+        if index > 0 && self.state.applied().index < index {
+            self.announce_reads();
         }
         let applied = self.state.wait_for_index(index);
         let applied = tokio::time::timeout_at(deadline, applied).await;
         applied.map_err(|_| GroupError::TooStale)
     }
 
-    /// Waits until an index from the leader is applied. See [`ReadBatcher::read_after`].
+    /// Tells a follower's leader that a read waits here, so that it delays no commit notice.
+    pub(crate) fn announce_reads(&self) {
+        if self.read_index.should_announce_reads() {
+            self.refresh();
+        }
+    }
+
+    /// Waits until an index from the leader is applied. A non-leader waits only briefly.
     pub(crate) async fn wait_for_index(
         &self,
         index: u64,
         deadline: Instant,
     ) -> Result<(), GroupError> {
         self.wait_applied(index, self.catch_up_deadline(deadline)).await
-    }
-
-    /// Reads once an index from the leader is applied. A non-leader waits only briefly.
-    pub(crate) async fn read_after<T: Send + 'static>(
-        &self,
-        index: u64,
-        deadline: Instant,
-        read_fn: impl FnOnce(&ReadView) -> T + Send + 'static,
-    ) -> Result<T, GroupError> {
-        self.local(index, self.catch_up_deadline(deadline), read_fn).await
     }
 
     fn catch_up_deadline(&self, deadline: Instant) -> Instant {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, ShardId, ShardMap};
 use coracle_proto::token::{Need, SessionToken, TokenError};
 use coracle_proto::{limits, v1};
@@ -16,6 +16,8 @@ pub(crate) struct Lookup {
     pub(crate) consistency: ReadConsistency,
     /// The keyspace's [`Keyspace::readable_from`].
     pub(crate) readable_from: u64,
+    /// Whether it waits for locks. Otherwise it fails at once.
+    pub(crate) waits: bool,
 }
 
 impl Lookup {
@@ -25,10 +27,10 @@ impl Lookup {
         keys: Vec<(u64, Bytes)>,
         consistency: ReadConsistency,
     ) -> Result<Lookup, Fault> {
-        if let ReadConsistency::AtVersion(version) = consistency {
+        if let ReadConsistency::AtVersion(version) | ReadConsistency::UnchangedSince(version) = consistency {
             keyspace.check_version(version)?;
         }
-        Ok(Lookup { keys, consistency, readable_from: keyspace.readable_from })
+        Ok(Lookup { keys, consistency, readable_from: keyspace.readable_from, waits: true })
     }
 }
 
@@ -51,6 +53,8 @@ pub(crate) enum ReadConsistency {
     Linearizable { expiry_version_min: u64 },
     /// The state at a version.
     AtVersion(u64),
+    /// The latest state, provided that no key has changed after this version.
+    UnchangedSince(u64),
 }
 
 impl ReadConsistency {
@@ -59,7 +63,7 @@ impl ReadConsistency {
         match self {
             Self::Any | Self::Bounded { .. } => Self::Linearizable { expiry_version_min: 0 },
             Self::Session { expiry_version_min, .. } => Self::Linearizable { expiry_version_min },
-            Self::Linearizable { .. } | Self::AtVersion(_) => self,
+            Self::Linearizable { .. } | Self::AtVersion(_) | Self::UnchangedSince(_) => self,
         }
     }
 }
@@ -81,6 +85,9 @@ pub(crate) fn required_consistency(
             "this version does not support the requested consistency",
         ));
     };
+    if let Some(version) = unchanged_since(Some(read))? {
+        return Ok(ReadConsistency::UnchangedSince(version));
+    }
     if read.at_version > 0 {
         return Ok(ReadConsistency::AtVersion(read.at_version));
     }
@@ -114,6 +121,35 @@ pub(crate) fn required_consistency(
             ReadConsistency::Linearizable { expiry_version_min: 0 }
         }
     })
+}
+
+/// Returns the version of the option `unchanged_since`, if it is set.
+pub(crate) fn unchanged_since(read: Option<&v1::ReadOptions>) -> Result<Option<u64>, Fault> {
+    match read.filter(|read| read.unchanged_since > 0) {
+        Some(read) if read.at_version > 0 => {
+            let message = "unchanged_since reads the newest state: leave out at_version";
+            Err(Fault::invalid("read.unchanged_since", message))
+        }
+        read => Ok(read.map(|read| read.unchanged_since)),
+    }
+}
+
+/// Fails if a key's newest entry, given by its version and expiry, was written after `since`, or
+/// has expired between then and `now`. A tombstone counts as a write, because a comparison of
+/// values would miss a key that came and went.
+pub(crate) fn check_unchanged(
+    key: &[u8],
+    (version, expiry): (u64, u64),
+    since: u64,
+    now: u64,
+) -> Result<(), Fault> {
+    let changed_at = if expiry <= now { version.max(expiry) } else { version };
+    if changed_at <= since {
+        return Ok(());
+    }
+    let message = format!("a key has changed since version {since}: read again");
+    let fault = Fault::aborted(AbortCause::Changed, message);
+    Err(fault.with_key(key).with(metadata::VERSION, changed_at))
 }
 
 /// Returns the epoch from which a shard includes everything that the session may have seen of its

@@ -5,16 +5,21 @@
 //! expired, none may return it again. So the leader fixes a version V, also on behalf of a
 //! follower. An entry that expires after V was live when it was read. One that expires by V may
 //! have been overwritten between the read and V, so the read is repeated at V.
+//!
+//! A read that finds a write lock on one of its entities waits for the locks that exist then, and
+//! is repeated. It ignores later locks, whose batches were not acknowledged when it began. Only
+//! `Any` waits for none.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits;
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_raft::clock::HybridTime;
+use coracle_raft::command::Entity;
 use coracle_raft::error::GroupError;
-use coracle_raft::group::{FixedVersion, Group};
+use coracle_raft::group::{Awaited, FixedVersion, Group, LockScope};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
@@ -22,7 +27,7 @@ use coracle_storage::state::Versioned;
 use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
-use super::consistency::{Lookup, ReadConsistency};
+use super::consistency::{Lookup, ReadConsistency, check_unchanged};
 use super::error::ServeError;
 
 /// Time for a follower to reach the session mark before the read goes to the leader: a few
@@ -56,7 +61,16 @@ pub(crate) struct ReadResult {
 struct KeyQuery {
     keyspace: u32,
     keys: Arc<Vec<(u64, Bytes)>>,
+    /// The read fails at a write lock up to this version. It is [`ALL_LOCKS`] until it has waited.
+    locks_upto: u64,
+    /// See [`ReadConsistency::UnchangedSince`].
+    unchanged_since: Option<u64>,
 }
+
+/// A version above all locks.
+const ALL_LOCKS: u64 = u64::MAX;
+/// A version below all locks.
+const NO_LOCKS: u64 = 0;
 
 /// Backoff before repeating a read that raced with compaction; the race is brief.
 const RACE_BACKOFF: Duration = Duration::from_millis(2);
@@ -70,10 +84,24 @@ pub(crate) async fn look_up(
     now_ms: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
+    let keys = Arc::new(lookup.keys.clone());
+    let mut query = KeyQuery { keyspace, keys, locks_upto: ALL_LOCKS, unchanged_since: None };
     loop {
-        match look_up_once(group, keyspace, lookup, now_ms, deadline).await {
+        match look_up_once(group, query.clone(), lookup, now_ms, deadline).await {
             Err(ServeError::CompactionRace) if Instant::now() < deadline => {
                 tokio::time::sleep(RACE_BACKOFF).await;
+            }
+            Err(ServeError::Group(GroupError::Locked)) => {
+                Box::pin(query.await_locks(group, lookup, deadline)).await?;
+            }
+            Ok(mut found) if query.has_waited() => {
+                // The ignored locks are as old as the first view allowed.
+                match lookup.consistency {
+                    ReadConsistency::Bounded { bound } => found.staleness = Some(bound),
+                    ReadConsistency::Session { .. } => found.staleness = None,
+                    _ => {}
+                }
+                return Ok(found);
             }
             result => return result,
         }
@@ -82,12 +110,11 @@ pub(crate) async fn look_up(
 
 async fn look_up_once(
     group: &Group,
-    keyspace: u32,
+    query: KeyQuery,
     lookup: &Lookup,
     now_ms: u64,
     deadline: Instant,
 ) -> Result<ReadResult, ServeError> {
-    let query = KeyQuery { keyspace, keys: Arc::new(lookup.keys.clone()) };
     match lookup.consistency.clone() {
         ReadConsistency::Linearizable { expiry_version_min } => {
             linearizable(group, query, expiry_version_min, deadline).await
@@ -115,6 +142,7 @@ async fn look_up_relaxed(
 ) -> Result<ReadResult, ServeError> {
     match consistency {
         ReadConsistency::Any => {
+            let query = KeyQuery { locks_upto: NO_LOCKS, ..query };
             let read_fn = move |view: &ReadView| query.read(view, u64::MAX);
             let mut found = group.read_local(0, deadline, read_fn).await??;
             let expiry_version = found.clock.max(HybridTime::at_ms(now_ms).0);
@@ -138,7 +166,7 @@ async fn look_up_relaxed(
                 read => read??,
             };
             let resolved = found.and_then(|mut found| {
-                found.try_expire_locally(expiry_version_min, now_ms).then_some(found)
+                query.try_expire(&mut found, expiry_version_min, now_ms).then_some(found)
             });
             let found = match resolved {
                 Some(found) => found,
@@ -153,7 +181,7 @@ async fn look_up_relaxed(
             let (found, staleness) = group.read_bounded(bound, deadline, read_fn).await?;
             let mut found = found?;
             found.staleness = Some(staleness);
-            match found.try_expire_locally(0, now_ms) {
+            match query.try_expire(&mut found, 0, now_ms) {
                 true => Ok(found),
                 false => linearizable(group, query, 0, deadline).await,
             }
@@ -168,7 +196,25 @@ async fn look_up_relaxed(
         ReadConsistency::Linearizable { expiry_version_min } => {
             linearizable(group, query, expiry_version_min, deadline).await
         }
+        ReadConsistency::UnchangedSince(version) => {
+            unchanged(group, query, version, deadline).await
+        }
     }
+}
+
+/// Performs a linearizable read that fails if a key has changed after `since`.
+async fn unchanged(
+    group: &Group,
+    query: KeyQuery,
+    since: u64,
+    deadline: Instant,
+) -> Result<ReadResult, ServeError> {
+    let keyspace = query.keyspace;
+    let query = KeyQuery { unchanged_since: Some(since), ..query };
+    let found = linearizable(group, query, since, deadline).await?;
+    // Otherwise a tombstone may be gone.
+    check_retained(group, keyspace, since, found.arc)?;
+    Ok(found)
 }
 
 /// Rejects a session that is ahead of the latest state. Sessions see only committed entries, so it
@@ -194,12 +240,14 @@ async fn linearizable(
     let local = query.clone();
     let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
     let mut found = match query.keys.len() {
-        ..=CACHED_KEYS_MAX => group.read_cached_first(deadline, read_fn).await??,
+        // A cached read could see a part of an ignored lock's batch, which may lie below its clock.
+        ..=CACHED_KEYS_MAX if !query.has_waited() => group.read_cached_first(deadline, read_fn).await??,
         _ => group.read(deadline, read_fn).await??,
     };
     found.staleness = Some(Duration::ZERO);
     match found.first_expiry_after(0) {
         None => {
+            query.check_unchanged(&found, 0)?;
             found.drop_absent(0);
             Ok(found)
         }
@@ -237,6 +285,7 @@ async fn linearizable_with_expiry(
             checked => checked?,
         }
     }
+    query.check_unchanged(&found, fixed.version)?;
     found.drop_absent(fixed.version);
     found.expiry_version = fixed.version;
     Ok(found)
@@ -272,6 +321,61 @@ pub(crate) fn check_retained(
 }
 
 impl KeyQuery {
+    fn scope(&self) -> LockScope {
+        LockScope::Entities(self.keys.iter().map(|(position, _)| self.entity(*position)).collect())
+    }
+
+    fn entity(&self, position: u64) -> Entity {
+        Entity { keyspace: self.keyspace, position }
+    }
+
+    fn has_waited(&self) -> bool {
+        self.locks_upto != ALL_LOCKS
+    }
+
+    /// Waits for the write locks that exist now, unless the read has waited already or must not.
+    async fn await_locks(
+        &mut self,
+        group: &Group,
+        lookup: &Lookup,
+        deadline: Instant,
+    ) -> Result<(), ServeError> {
+        let is_fixed = matches!(lookup.consistency, ReadConsistency::AtVersion(_));
+        if lookup.waits && !is_fixed && !self.has_waited() {
+            self.locks_upto = group.clock();
+            let scope = self.scope();
+            match group.await_release(&scope, Awaited::Writes(self.locks_upto), deadline).await {
+                Err(GroupError::Locked) => {}
+                released => return Ok(released?),
+            }
+        }
+        let locks = group.locks();
+        let locked = self.keys.iter().find(|(at, _)| locks.on(self.entity(*at)).next().is_some());
+        let fault = Fault::new(Reason::KeyLocked, GroupError::Locked.to_string());
+        Err(match locked {
+            Some((_, key)) => fault.with_key(key).into(),
+            None => fault.into(),
+        })
+    }
+
+    /// Like [`ReadResult::try_expire_locally`]. The batch of an ignored lock may have renewed a key
+    /// before it expired, so a read that has waited leaves every expiry to the leader.
+    fn try_expire(&self, found: &mut ReadResult, expiry_version_min: u64, now_ms: u64) -> bool {
+        let is_uncertain = self.has_waited() && found.first_expiry_after(0).is_some();
+        !is_uncertain && found.try_expire_locally(expiry_version_min, now_ms)
+    }
+
+    /// Applies `unchanged_since` to entries that still include the absent ones.
+    fn check_unchanged(&self, found: &ReadResult, now: u64) -> Result<(), Fault> {
+        let Some(since) = self.unchanged_since else { return Ok(()) };
+        for ((_, key), entry) in self.keys.iter().zip(&found.entries) {
+            if let Some(entry) = entry {
+                check_unchanged(key, (entry.version, entry.expires_at_version), since, now)?;
+            }
+        }
+        Ok(())
+    }
+
     async fn read_at(
         &self,
         group: &Group,
@@ -288,9 +392,10 @@ impl KeyQuery {
         fixed: FixedVersion,
         deadline: Instant,
     ) -> Result<ReadResult, ServeError> {
-        let query = self.clone();
+        let query = KeyQuery { locks_upto: NO_LOCKS, ..self.clone() };
         let read_fn = move |view: &ReadView| query.read(view, fixed.version);
-        let mut found: ReadResult = group.read_at(fixed, deadline, read_fn).await??;
+        let scope = self.scope();
+        let mut found: ReadResult = group.read_scope_at(fixed, scope, deadline, read_fn).await??;
         found.staleness = Some(Duration::ZERO);
         Ok(found)
     }
@@ -310,6 +415,9 @@ impl KeyQuery {
             bytes += found.as_ref().map_or(0, |found| found.value.len());
             limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
             entries.push(found);
+        }
+        if !view.locks.is_empty() && self.scope().has(&view.locks, Awaited::Writes(self.locks_upto)) {
+            return Err(GroupError::Locked.into());
         }
         if !view.is_complete(self.keyspace) {
             return Err(ServeError::CompactionRace);

@@ -8,14 +8,14 @@
 use bytes::{Bytes, BytesMut};
 use coracle_proto::entity::{EntityRule, successor};
 use coracle_proto::limits::{SCAN_PAGE_BYTES, SCAN_PAGE_ENTRIES};
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Keyspace, ShardMap};
 use coracle_proto::token::{ScanToken, TokenError, check_map_is_current};
 use coracle_proto::{ring, v1};
 use coracle_raft::clock::HybridTime;
+use coracle_raft::command::Entity;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::error::GroupError;
-use coracle_raft::group::{FixedVersion, Group};
+use coracle_raft::group::{FixedVersion, Group, LockScope};
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
 use coracle_storage::Error as StorageError;
@@ -23,6 +23,7 @@ use coracle_storage::state::value::{HEADER_BYTES, decode_header, is_absent_at};
 use coracle_storage::state::{Cursor, View, key};
 use tokio::time::Instant;
 
+use super::consistency::{check_unchanged, unchanged_since};
 use super::error::ServeError;
 use super::read::{check_retained, fix};
 
@@ -58,6 +59,8 @@ pub(crate) struct PageSpec {
     page_entries: usize,
     /// Scan position. Its version is 0 while the leader may still choose it.
     token: ScanToken,
+    /// The version after which no examined key may have changed.
+    unchanged_since: Option<u64>,
 }
 
 /// A version to fix, and what to read at it.
@@ -152,7 +155,8 @@ impl PageSpec {
             0 => SCAN_PAGE_BYTES,
             requested => requested,
         };
-        Ok(PageSpec {
+        let unchanged_since = unchanged_since(request.read.as_ref())?;
+        let spec = PageSpec {
             keyspace: keyspace.id.0,
             rule: keyspace.rule,
             hash_seed: map.hash_seed(),
@@ -162,7 +166,16 @@ impl PageSpec {
             page_bytes: requested.clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES),
             page_entries: page_entries(request),
             token,
-        })
+            unchanged_since,
+        };
+        if let Some(since) = unchanged_since {
+            keyspace.check_version(since)?;
+            if spec.entity(keyspace).is_none() {
+                let message = "unchanged_since needs a range within one entity: narrow the range";
+                return Err(Fault::new(Reason::CrossEntity, message));
+            }
+        }
+        Ok(spec)
     }
 
     /// Returns the entity if the whole range lies within one, and thus on one shard.
@@ -228,10 +241,15 @@ pub(crate) async fn read_page(
     position: Option<u64>,
     deadline: Instant,
 ) -> Result<(Page, Position), ServeError> {
-    let requested = spec.token.version;
-    let fixed = match fixed {
-        Some(fixed) => fixed,
-        None => fix(group, (requested > 0).then_some(requested), deadline).await?,
+    let keyspace = spec.keyspace;
+    let scope = match position {
+        Some(position) => LockScope::Entities([Entity { keyspace, position }].into()),
+        None => LockScope::Keyspace(keyspace),
+    };
+    let fixed = match (fixed, spec.token.version) {
+        (Some(fixed), _) => fixed,
+        (None, 0) => group.choose_version(None, &scope, deadline).await?,
+        (None, requested) => fix(group, Some(requested), deadline).await?,
     };
     let version = fixed.version;
     let page_spec = spec.clone();
@@ -246,11 +264,12 @@ pub(crate) async fn read_page(
         let page = page_spec.read(view.reader.view(), descriptor, version)?;
         Ok::<_, ServeError>((page, view.position, descriptor.arc))
     };
-    let (page, at, arc) = group.read_at(fixed, deadline, read_fn).await??;
+    let (page, at, arc) = group.read_scope_at(fixed, scope, deadline, read_fn).await??;
     if page.dead.count >= DEAD_KEYS_MIN {
         group.report_dead_keys(spec.keyspace, spec.examined(&page), page.dead.since);
     }
-    check_retained(group, spec.keyspace, version, arc)?;
+    let oldest_needed = spec.unchanged_since.map_or(version, |since| since.min(version));
+    check_retained(group, keyspace, oldest_needed, arc)?;
     Ok((page, at))
 }
 
@@ -269,12 +288,16 @@ pub(crate) async fn fix_version(
     else {
         return Err(ServeError::StaleRoute(before));
     };
+    // A scan covers one keyspace. Snapshots, bases and the closing of keyspaces cover the shard.
+    let scope = match &spec.page {
+        Some(page) => LockScope::Keyspace(page.keyspace),
+        None => LockScope::Shard,
+    };
     let fixed = match (spec.version, spec.proposed) {
-        (0, proposed) if proposed > 0 && group.leads() => {
-            let fixed = tokio::time::timeout_at(deadline, group.fix_version_from(proposed)).await;
-            fixed.unwrap_or(Err(GroupError::Expired))?
+        (0, proposed) => {
+            let from = (proposed > 0 && group.leads()).then_some(proposed);
+            group.choose_version(from, &scope, deadline).await?
         }
-        (0, _) => fix(group, None, deadline).await?,
         (version, _) => fix(group, Some(version), deadline).await?,
     };
     // Epochs only rise, so an equal epoch before and after also held when the version was fixed.
@@ -286,7 +309,7 @@ pub(crate) async fn fix_version(
             let (page, at) = read_page(group, page, Some(fixed), epoch, None, deadline).await?;
             (Some(page), at)
         }
-        None => (None, group.wait_for_version(fixed, deadline).await?),
+        None => (None, group.wait_for_scope(fixed, &scope, deadline).await?),
     };
     let (_, descriptor) = group.threshold_and_descriptor(DEFAULT_KEYSPACE.0);
     if descriptor.as_ref().is_none_or(|after| after.epoch != epoch) {
@@ -302,7 +325,7 @@ impl PageSpec {
         view: &dyn View,
         descriptor: &Descriptor,
         version: u64,
-    ) -> Result<Page, StorageError> {
+    ) -> Result<Page, ServeError> {
         let mut page = Page { version, ..Page::default() };
         if self.is_exhausted() {
             page.done = true;
@@ -325,7 +348,10 @@ impl PageSpec {
                 let position = ring::position(self.hash_seed, self.keyspace, entity);
                 descriptor.owns(self.keyspace, position.0)
             };
-            if let Some(found) = found.filter(|_| owned(&user_key)) {
+            if let Some((found, since)) = found.zip(self.unchanged_since) {
+                check_unchanged(&user_key, (found.version, found.expires_at), since, version)?;
+            }
+            if let Some(found) = found.filter(|found| !found.absent && owned(&user_key)) {
                 let value = if self.keys_only { Bytes::new() } else { keys.take_value() };
                 let expires_at_ms = HybridTime(found.expires_at).ms();
                 let entry = v1::Entry { value, version: found.version, expires_at_ms };
@@ -392,7 +418,7 @@ impl<'a> KeyIter<'a> {
         self.examined >= EXAMINED_MAX || self.examined_bytes >= EXAMINED_BYTES_MAX
     }
 
-    /// Returns the next key with its visible version, if any.
+    /// Returns the next key with its version at the scan's, if any. That may be absent.
     fn next(&mut self) -> Result<Option<(Bytes, Option<VisibleVersion>)>, StorageError> {
         let mut found = None;
         let mut steps = 0;
@@ -432,7 +458,7 @@ impl<'a> KeyIter<'a> {
         }
         let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);
         keyspace.ok_or_else(|| corruption(&self.prefix))?;
-        Ok(Some((self.keys.split().freeze(), found.filter(|found| !found.absent))))
+        Ok(Some((self.keys.split().freeze(), found)))
     }
 
     /// Seeks past a key's remaining versions, and looks up the visible one among them.

@@ -71,7 +71,7 @@ impl Fixer {
     }
 
     /// Fixes a version now, outside the rate limit, and waits until its writes are applied. `None`
-    /// fixes the newest.
+    /// fixes the newest. It waits for no lock, since reads of the log end below them.
     pub(super) async fn fix(
         &self,
         group: &Arc<Group>,
@@ -79,7 +79,7 @@ impl Fixer {
         deadline: Instant,
     ) -> Result<(), GroupError> {
         let fixed = read::fix(group, version, deadline).await?;
-        group.wait_for_version(fixed, deadline).await?;
+        group.wait_until_applied(fixed, deadline).await?;
         self.metrics.feed_fixed_versions.inc();
         self.with_replica(group, |replica| {
             replica.fixed.send_modify(|known| *known = fixed.version.max(*known));

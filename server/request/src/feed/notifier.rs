@@ -333,7 +333,7 @@ impl Notifier {
                     self.reach.hit(ShardId(asked.shard));
                     let mut registry = self.registry.lock();
                     let answered = registry.book(&request.keyspaces, asked, answer);
-                    if request.confirm {
+                    if request.confirm && !answer.unconfirmed {
                         registry.rounds.confirm(answered, answer.upto);
                     }
                     drop(registry);

@@ -4,6 +4,9 @@
 //! no write can fall between a read and the wait. A poll takes no admission permit, or it would
 //! delay a drain.
 //!
+//! Answers end below the shard's oldest write lock. A poll that confirms must cover acknowledged
+//! batches too, so it waits briefly for their locks.
+//!
 //! Only leaders answer, except to a probe (see `reach`): a poll that confirms, waits for nothing
 //! and names no keyspace.
 
@@ -20,7 +23,7 @@ use coracle_proto::shard_map::{KeyspaceId, ShardId};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangedKeys, KeyQuery, read_changed_keys};
 use coracle_raft::error::GroupError;
-use coracle_raft::group::Group;
+use coracle_raft::group::{Awaited, Group, LockScope};
 use coracle_raft::state_machine::ReadView;
 use coracle_storage_env::Mutant;
 use futures_util::future::join_all;
@@ -38,6 +41,9 @@ use crate::error::ServeError;
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Timeout for reading one arc. It then answers with an error, and delays the others no longer.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Wait of a confirming poll for locks. The arc then stays unconfirmed, so that the other shards
+/// answer within their round.
+const LOCK_WAIT: Duration = Duration::from_millis(100);
 /// Interval for checking that a quiet shard is still led here, and for asking again to fix it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a repeated read without a result, so that writes to other keyspaces do not cost a
@@ -228,17 +234,37 @@ impl<'a> PolledArc<'a> {
             };
             (changed, pages, view.position.index)
         };
-        let (changed, mut pages, index) = match request.confirm && self.reads == 0 {
-            true => group.read(deadline, read).await?,
-            false => group.read_local(0, deadline, read).await?,
+        let mut unconfirmed = false;
+        let (changed, mut pages, index) = if request.confirm && self.reads == 0 {
+            let (first, has_keyspaces) = (read.clone(), !request.keyspaces.is_empty());
+            let unless_locked = move |view: &ReadView| {
+                (!has_keyspaces || view.locks.oldest_write().is_none()).then(|| first(view))
+            };
+            match group.read(deadline, unless_locked).await? {
+                Some(answer) => answer,
+                None => {
+                    unconfirmed = await_batches(group).await.is_err();
+                    group.read_local(0, deadline, read).await?
+                }
+            }
+        } else {
+            group.read_local(0, deadline, read).await?
         };
         let changed = changed.map_err(|error| serve_error(group, error))?;
         // The cleanup of a deleted keyspace is no change that a watch may see.
         pages.retain(|page| {
             group.settings_revision(self.selections[page.selection].keyspace) != REVISION_DELETED
         });
-        Ok((to_wire(changed, skips, bytes_max), pages, index))
+        Ok((PolledShard { unconfirmed, ..to_wire(changed, skips, bytes_max) }, pages, index))
     }
+}
+
+/// Waits until the change log is complete up to the batches that hold write locks now.
+async fn await_batches(group: &Group) -> Result<(), GroupError> {
+    let deadline = Instant::now() + LOCK_WAIT;
+    group.await_release(&LockScope::Shard, Awaited::Writes(group.clock()), deadline).await?;
+    // The clock has passed their commit versions, but a later lock may lie below those.
+    group.await_release(&LockScope::Shard, Awaited::Writes(group.clock()), deadline).await
 }
 
 fn to_wire(changed: ChangedKeys, skips: bool, bytes_max: usize) -> PolledShard {
