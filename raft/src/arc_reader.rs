@@ -171,6 +171,7 @@ fn unreadable(error: impl std::fmt::Display) -> CheckpointError {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Arc;
 
     use coracle_proto::entity::EntityRule;
 
@@ -178,6 +179,8 @@ mod tests {
     use crate::apply::history::RETENTION_MS;
     use crate::clock::HybridTime;
     use crate::command::descriptor::Descriptor;
+    use crate::command::{Entity, RequestId};
+    use crate::locks::{Lifetime, Lock, ProvisionalWrite};
 
     const VERSION_MS: u64 = 1_000_000;
 
@@ -200,6 +203,30 @@ mod tests {
         assert_eq!(verdict(1, |_| {}), "Ok(())");
         assert!(verdict(1, |wanted| wanted.index += 1).contains("Behind"));
         assert!(verdict(1, |wanted| wanted.version += 1).contains("Behind"));
+    }
+
+    #[test]
+    fn write_lock_in_the_arc_must_lie_above_the_version() {
+        let entity = Entity { keyspace: 1, position: 15 };
+        let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 1 };
+        let write = ProvisionalWrite { key: "k".into(), value: None, lifetime: Lifetime::Ttl(0) };
+        let mut locks = Locks::default();
+        locks.insert(Arc::new(Lock {
+            entity,
+            version: 7,
+            id,
+            home: entity,
+            deadline: 9,
+            expiry: u64::MAX,
+            checksum: 0,
+            counters: Vec::new(),
+            writes: vec![write],
+        }));
+        let lacks = |(arc, version)| {
+            let rules = EntityRules { hash_seed: 7, keyspaces: BTreeMap::new() };
+            may_lack_batch(&locks, &ArcAtVersion { arc, version, index: 5, rules })
+        };
+        assert_eq!([((10, 20), 7), ((10, 20), 6), ((10, 15), 7)].map(lacks), [true, false, false]);
     }
 
     #[test]

@@ -88,6 +88,13 @@ fn covers(bounds: (u64, u64), arc: (u64, u64)) -> bool {
 }
 
 impl AppliedState {
+    /// Returns the last applied entry and the group clock, both no older than any locks seen so
+    /// far. [`AppliedState::applied`] follows a moment later.
+    pub(crate) fn position_and_clock(&self) -> (Position, u64) {
+        let summary = self.0.summary.read();
+        (summary.position, summary.clock)
+    }
+
     /// Returns a view of the state with its matching descriptor.
     pub(crate) fn read(&self) -> Result<ReadView, GroupError> {
         let current = self.0.current.read();

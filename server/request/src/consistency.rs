@@ -27,7 +27,9 @@ impl Lookup {
         keys: Vec<(u64, Bytes)>,
         consistency: ReadConsistency,
     ) -> Result<Lookup, Fault> {
-        if let ReadConsistency::AtVersion(version) | ReadConsistency::UnchangedSince(version) = consistency {
+        if let ReadConsistency::AtVersion(version) | ReadConsistency::UnchangedSince(version) =
+            consistency
+        {
             keyspace.check_version(version)?;
         }
         Ok(Lookup { keys, consistency, readable_from: keyspace.readable_from, waits: true })

@@ -241,7 +241,9 @@ async fn linearizable(
     let read_fn = move |view: &ReadView| local.read(view, u64::MAX);
     let mut found = match query.keys.len() {
         // A cached read could see a part of an ignored lock's batch, which may lie below its clock.
-        ..=CACHED_KEYS_MAX if !query.has_waited() => group.read_cached_first(deadline, read_fn).await??,
+        ..=CACHED_KEYS_MAX if !query.has_waited() => {
+            group.read_cached_first(deadline, read_fn).await??
+        }
         _ => group.read(deadline, read_fn).await??,
     };
     found.staleness = Some(Duration::ZERO);
@@ -416,7 +418,8 @@ impl KeyQuery {
             limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
             entries.push(found);
         }
-        if !view.locks.is_empty() && self.scope().has(&view.locks, Awaited::Writes(self.locks_upto)) {
+        if !view.locks.is_empty() && self.scope().has(&view.locks, Awaited::Writes(self.locks_upto))
+        {
             return Err(GroupError::Locked.into());
         }
         if !view.is_complete(self.keyspace) {
