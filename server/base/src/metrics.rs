@@ -205,6 +205,14 @@ metrics! {
         stage_duration_seconds: Family<Histogram, 1>, "coracle_stage_duration_seconds", ["stage"],
             "Duration of each stage of a request";
     }
+    "Transactions" {
+        transactions: Family<Counter, 1>, "coracle_transactions_total", ["outcome"],
+            "Batches over any keys that this node has coordinated: `committed`, \
+             `condition_failed`, `aborted`, or `undecided` if it stored no result";
+        provisional_writes: Gauge, "coracle_provisional_writes", [],
+            "Entities with a prepared write that is not resolved yet, on the shards that this node \
+             leads";
+    }
     "Change feed" {
         watches: Gauge, "coracle_watches", [],
             "Open watches on this node";

@@ -7,9 +7,9 @@ use coracle_proto::v1::{self, Severity};
 use super::problem::Problem;
 use super::problem::Problem::{
     AddressUnreachable, AuditLost, CapacityLow, ClockSkew, CpuStarved, DiskFull, DiskSlow,
-    Isolated, LeaderFlapping, MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy, OperationStuck,
-    Overloaded, QuorumLost, RebalanceStalled, ReplicaDamaged, ReplicaLagging, ReplicaStalled,
-    RoundFailing, UnderReplicated, WritesRefused,
+    Isolated, KeysLocked, LeaderFlapping, MemoryLow, NetworkSlow, NoLeader, NodeDown, OldCopy,
+    OperationStuck, Overloaded, QuorumLost, RebalanceStalled, ReplicaDamaged, ReplicaLagging,
+    ReplicaStalled, RoundFailing, UnderReplicated, WritesRefused,
 };
 
 /// Stands for the cluster where a node id is expected. No member has this id.
@@ -49,6 +49,7 @@ pub(super) fn causes(problem: Problem) -> &'static [Problem] {
         ],
         NodeDown => &[AddressUnreachable],
         Isolated => &[OldCopy, AddressUnreachable, NodeDown],
+        KeysLocked => &[Isolated, ClockSkew, QuorumLost, NoLeader, WritesRefused],
         RoundFailing => &[Isolated, DiskFull, QuorumLost, NoLeader, WritesRefused],
         NetworkSlow => {
             &[AddressUnreachable, Isolated, DiskSlow, DiskFull, CpuStarved, ReplicaStalled]

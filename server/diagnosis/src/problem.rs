@@ -102,6 +102,8 @@ problems! {
         "An operation has been blocked or failing for a long time."
     RoundFailing "round_failing" Warning 5
         "A node's background work fails every time."
+    KeysLocked "keys_locked" Warning 3
+        "Keys stay locked by batches whose outcome their shard cannot learn."
     CapacityLow "capacity_low" Warning 30
         "The cluster lacks the disk space or processors to do without one node."
     ZoneToleranceLost "zone_tolerance_lost" Warning 30

@@ -30,6 +30,10 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
             // A shard without a quorum fails the rounds of other nodes than its own.
             return draft.advice(advice).suspect([CLUSTER]);
         }
+        Problem::KeysLocked => {
+            let advice = "make the shards of those homes writable again; the locks then end";
+            return draft.advice(advice).suspect([CLUSTER]);
+        }
         Problem::AddressUnreachable => format!(
             "unless n{node} has just started, correct its --peer-advertise and restart it, or let \
              the other nodes reach that address"

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE_NAME, split_fence};
+use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, Role};
@@ -28,6 +29,9 @@ impl Router {
         mut operation: Option<Operation>,
         ctx: &RequestContext,
     ) -> Result<(Answer, Permit), Fault> {
+        if let Some(Operation::Commit(request)) = operation {
+            return Box::pin(self.serve_client_commit(rights, bytes, request, ctx)).await;
+        }
         let Some(known) = &mut operation else {
             return self.admit_and_execute(bytes, None, ctx).await;
         };
@@ -48,29 +52,21 @@ impl Router {
             rights.charge_response(keyspace, (0, payload_bytes(response)));
         }
         if let Some(mut audited) = audited {
-            audited.result = match &served {
-                Ok((
-                    Answer::Put(v1::PutResponse { applied: false, .. })
-                    | Answer::Delete(v1::DeleteResponse { applied: false, .. })
-                    | Answer::Write(v1::WriteResponse { applied: false, .. }),
-                    _,
-                )) => DataResult::ConditionFailed,
-                Ok(_) => DataResult::Served,
-                Err(fault) => DataResult::Failed(fault.clone()),
-            };
+            audited.record(&served);
         }
         served
     }
 
     /// Checks the caller's grants, and returns the id of the operation's keyspace if it has one.
+    /// All items of a `Commit` must have the same keyspace, here and in the functions below.
     pub async fn authorize(
         &self,
         rights: &Rights,
         operation: &Operation,
         ctx: &RequestContext,
     ) -> Result<Option<u32>, Fault> {
-        use Operation::{FixVersion, ImportArc, PinVersion};
-        if matches!(operation, FixVersion(_) | PinVersion(_) | ImportArc(_)) {
+        use Operation::{FixVersion, ImportArc, PinVersion, Step};
+        if matches!(operation, FixVersion(_) | PinVersion(_) | ImportArc(_) | Step(_)) {
             // Nodes send these to each other, and they affect all keyspaces of a shard.
             rights.authorize(name_of(operation), &Need::cluster(Role::Admin))?;
         }
@@ -154,10 +150,10 @@ pub(super) fn may_batch(rights: &Rights, operation: &Operation, keyspace: u32) -
     granted.is_ok() && !is_audited(rights, operation, keyspace)
 }
 
-/// Returns whether a rule audits an operation. A write that needs `read` counts as a read too,
-/// because it can return values.
+/// Returns whether a rule audits an operation. A write that needs `read` or `scan` counts as a
+/// read too, because it reveals what is stored.
 pub fn is_audited(rights: &Rights, operation: &Operation, keyspace: u32) -> bool {
-    let stop_at_read = |role: Role, _: Keys<'_>| if role == Role::Read { Err(()) } else { Ok(()) };
+    let stop_at_read = |role: Role, _: Keys<'_>| if role == Role::Write { Ok(()) } else { Err(()) };
     rights.audits(keyspace, is_write(operation))
         || (rights.audits(keyspace, false) && for_each_need(operation, stop_at_read).is_err())
 }
@@ -167,11 +163,9 @@ fn for_each_need<E>(
     operation: &Operation,
     mut check: impl FnMut(Role, Keys<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut on_key = |key: &[u8], writes: bool, reads: bool| {
-        let roles = [(Role::Write, writes), (Role::Read, reads)].into_iter();
-        roles.filter(|(_, is_needed)| *is_needed).try_for_each(|(it, _)| check(it, Keys::One(key)))
-    };
-    let (role, [start, end, prefix]) = match operation {
+    let mut on_key =
+        |key: &[u8], writes: bool, reads: bool| key_needs(key, writes, reads, &mut check);
+    let (role, bounds) = match operation {
         Operation::Get(get) => return on_key(&get.key, false, true),
         Operation::BatchGet(batch) if batch.keys.is_empty() => return on_key(b"", false, true),
         Operation::BatchGet(batch) => {
@@ -182,18 +176,50 @@ fn for_each_need<E>(
         Operation::Delete(delete) => return on_key(&delete.key, true, delete.condition.is_some()),
         Operation::Write(write) if write.operations.is_empty() => return on_key(b"", true, false),
         Operation::Write(write) => {
-            return write.operations.iter().try_for_each(|part| {
-                use v1::operation::Kind::{Check, Delete, Put};
-                let is_blind = matches!(part.kind, Some(Put(_) | Delete(_)));
-                let writes = !matches!(part.kind, Some(Check(_)));
-                on_key(&part.key, writes, !is_blind || part.condition.is_some())
+            return write.operations.iter().try_for_each(|part| part_needs(part, &mut check));
+        }
+        Operation::Commit(commit) => {
+            return commit.items.iter().try_for_each(|item| match &item.kind {
+                Some(Kind::Operation(part)) => part_needs(part, &mut check),
+                Some(Kind::RangeCheck(it)) => {
+                    range_need(Role::Scan, [&it.start, &it.end, &it.prefix], &mut check)
+                }
+                None => check(Role::Write, Keys::One(b"")),
             });
         }
         Operation::Scan(scan) => (Role::Scan, [&scan.start, &scan.end, &scan.prefix]),
         Operation::DeleteRange(range) => (Role::Write, [&range.start, &range.end, &range.prefix]),
         Operation::FixVersion(_) | Operation::PinVersion(_) => return Ok(()),
-        Operation::ImportArc(_) => return Ok(()),
+        Operation::ImportArc(_) | Operation::Step(_) => return Ok(()),
     };
+    range_need(role, bounds, &mut check)
+}
+
+fn key_needs<E>(
+    key: &[u8],
+    writes: bool,
+    reads: bool,
+    check: &mut impl FnMut(Role, Keys<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let roles = [(Role::Write, writes), (Role::Read, reads)].into_iter();
+    roles.filter(|(_, is_needed)| *is_needed).try_for_each(|(it, _)| check(it, Keys::One(key)))
+}
+
+fn part_needs<E>(
+    part: &v1::Operation,
+    check: &mut impl FnMut(Role, Keys<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    use v1::operation::Kind::{Check, Delete, Put};
+    let is_blind = matches!(part.kind, Some(Put(_) | Delete(_)));
+    let writes = !matches!(part.kind, Some(Check(_)));
+    key_needs(&part.key, writes, !is_blind || part.condition.is_some(), check)
+}
+
+fn range_need<E>(
+    role: Role,
+    [start, end, prefix]: [&Bytes; 3],
+    check: &mut impl FnMut(Role, Keys<'_>) -> Result<(), E>,
+) -> Result<(), E> {
     match entity::bounds(start, end, prefix) {
         Some((start, end)) => check(role, Keys::Range(&start, end.as_deref())),
         None => check(role, Keys::One(start.max(prefix))),
@@ -209,6 +235,7 @@ pub fn charge(
 ) -> Result<(), Fault> {
     let operations = match operation {
         Operation::Write(write) => write.operations.len(),
+        Operation::Commit(commit) => commit.items.len(),
         Operation::BatchGet(batch) => batch.keys.len(),
         _ => 1,
     };
@@ -219,7 +246,7 @@ pub fn charge(
 }
 
 /// An operation that is audited when this is dropped: a write outlives a caller that cancels it.
-struct PendingAudit<'a> {
+pub(super) struct PendingAudit<'a> {
     rights: &'a Rights,
     operation: Operation,
     result: DataResult,
@@ -227,10 +254,25 @@ struct PendingAudit<'a> {
 
 impl<'a> PendingAudit<'a> {
     /// Boxed, to keep the future of every other operation small.
-    fn new(rights: &'a Rights, operation: &Operation) -> Box<PendingAudit<'a>> {
+    pub(super) fn new(rights: &'a Rights, operation: &Operation) -> Box<PendingAudit<'a>> {
         let result =
             DataResult::Failed(Fault::new(Reason::OutcomeUnknown, "the caller disconnected"));
         Box::new(PendingAudit { rights, operation: operation.clone(), result })
+    }
+
+    /// Sets the result that the audit log gets.
+    pub(super) fn record(&mut self, served: &Result<(Answer, Permit), Fault>) {
+        self.result = match served {
+            Ok((
+                Answer::Put(v1::PutResponse { applied: false, .. })
+                | Answer::Delete(v1::DeleteResponse { applied: false, .. })
+                | Answer::Write(v1::WriteResponse { applied: false, .. })
+                | Answer::Commit(v1::CommitResponse { applied: false, .. }),
+                _,
+            )) => DataResult::ConditionFailed,
+            Ok(_) => DataResult::Served,
+            Err(fault) => DataResult::Failed(fault.clone()),
+        };
     }
 }
 
@@ -252,7 +294,17 @@ pub fn audit(rights: &Rights, operation: &Operation, result: &DataResult) {
         Operation::Scan(scan) => of_scan(scan).to_vec(),
         Operation::FixVersion(fix) => fix.page.as_deref().into_iter().flat_map(of_scan).collect(),
         Operation::DeleteRange(it) => [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec(),
-        Operation::PinVersion(_) | Operation::ImportArc(_) => Vec::new(),
+        Operation::Commit(commit) => {
+            let keys_of = |item: &v1::CommitItem| match &item.kind {
+                Some(Kind::Operation(part)) => vec![part.key.clone()],
+                Some(Kind::RangeCheck(it)) => {
+                    [&it.start, &it.end, &it.prefix].map(Bytes::clone).to_vec()
+                }
+                None => Vec::new(),
+            };
+            commit.items.iter().flat_map(keys_of).collect()
+        }
+        Operation::PinVersion(_) | Operation::ImportArc(_) | Operation::Step(_) => Vec::new(),
     };
     rights.audit_data((name_of(operation), keyspace_name(operation).unwrap_or("")), keys, result);
 }
@@ -304,6 +356,20 @@ mod tests {
         let operations = vec![part("e", Kind::IncrementKeepTtl(Default::default()), None)];
         let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
         assert_eq!(needs(write), ["Write e", "Read e"]);
+    }
+
+    #[test]
+    fn a_commit_needs_the_roles_of_each_item() {
+        use v1::commit_item::Kind::{Operation as Part, RangeCheck};
+        let kind = Some(Kind::Increment(Default::default()));
+        let kinds = [
+            Part(v1::Operation { key: "a".into(), condition: None, kind }),
+            RangeCheck(v1::RangeCheck { prefix: "m/".into(), ..Default::default() }),
+        ];
+        let items = kinds.map(|it| v1::CommitItem { kind: Some(it), ..Default::default() }).into();
+        let commit = Operation::Commit(v1::CommitRequest { items, ..Default::default() });
+        assert!(grows(&commit, "shop"));
+        assert_eq!(needs(commit), ["Write a", "Read a", "Scan m/..m0"]);
     }
 
     #[test]

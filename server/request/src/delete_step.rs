@@ -178,7 +178,12 @@ pub(crate) async fn prepare(
         });
         let descriptor =
             descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
-        Ok::<_, ServeError>(range.scan_extent(view.reader.view(), descriptor, view.clock)?)
+        Ok::<_, ServeError>(range.scan_extent(
+            view.reader.view(),
+            descriptor,
+            view.clock,
+            &mut (0, 0),
+        )?)
     };
     let end = match group.read_local(0, deadline, read_fn).await?? {
         ScanExtent::Whole => spec.end.clone(),
@@ -186,6 +191,49 @@ pub(crate) async fn prepare(
         ScanExtent::UpTo(_) => return stored_or_too_large(group, spec, deadline).await,
     };
     Ok(PreparedStep::Propose(spec.to_write(epoch, end)))
+}
+
+/// Checks that apply can afford the range checks of a step. Together they have the limits of one
+/// atomic delete-range.
+pub(crate) async fn check_ranges(
+    group: &Group,
+    write: &command::Write,
+    deadline: Instant,
+) -> Result<(), ServeError> {
+    let mut ranges = Vec::new();
+    for operation in &write.operations {
+        let Change::CheckRange(check) = &operation.change else { continue };
+        ranges.push(RangeSpec {
+            id: write.id,
+            keyspace: write.keyspace,
+            start: operation.key.clone(),
+            end: (!check.end.is_empty()).then(|| check.end.clone()),
+            limit: check.keys,
+            atomic: true,
+            hashing: None,
+            scope: RangeScope::Entity(Position(write.position)),
+        });
+    }
+    if ranges.is_empty() {
+        return Ok(());
+    }
+    let read_fn = move |view: &ReadView| -> Result<(), ServeError> {
+        let descriptor = view.descriptor.as_ref().ok_or(ServeError::StaleRoute(None))?;
+        let mut used = (0, 0);
+        for range in &ranges {
+            let extent =
+                range.scan_extent(view.reader.view(), descriptor, view.clock, &mut used)?;
+            if extent != ScanExtent::Whole {
+                let message = "the checked ranges of an entity hold too many or too large \
+                               versions, deleted ones included: check less, or wait for compaction";
+                let max = DELETE_RANGE_EXAMINED_MAX as u64;
+                let fault = range_too_large("DELETE_RANGE_EXAMINED_MAX", max, message.to_owned());
+                return Err(fault.into());
+            }
+        }
+        Ok(())
+    };
+    group.read_local(0, deadline, read_fn).await?
 }
 
 /// Handles an atomic delete-range that is now too large. A retry gets its stored result, as it
@@ -227,11 +275,13 @@ enum ScanExtent {
 }
 
 impl RangeSpec {
+    /// Scans the range, and adds the versions and bytes that it examines to `used`.
     fn scan_extent(
         &self,
         view: &dyn View,
         descriptor: &Descriptor,
         clock: u64,
+        used: &mut (usize, usize),
     ) -> Result<ScanExtent, StorageError> {
         let (examined_max, bytes_max) = self.examined_max();
         if self.end.as_ref().is_some_and(|end| *end <= self.start) {
@@ -239,16 +289,16 @@ impl RangeSpec {
         }
         let range = key::data_range(self.keyspace, &self.start, self.end.as_deref());
         let mut cursor = view.seek(range, false)?;
-        let (mut examined, mut bytes, mut live) = (0, 0, 0);
+        let ((examined, bytes), mut live) = (used, 0);
         let mut prefix = Bytes::new();
         let mut versions = 0;
         while let Some((physical, stored)) = cursor.next()? {
-            examined += 1;
-            bytes += physical.len() + stored.len();
+            *examined += 1;
+            *bytes += physical.len() + stored.len();
             if !prefix.is_empty() && physical.starts_with(&prefix) {
                 versions += 1;
                 if versions == STEPS_BEFORE_SEEK {
-                    examined += STEPS_BEFORE_SEEK;
+                    *examined += STEPS_BEFORE_SEEK;
                     cursor.seek_to(&key::data_prefix_end(&prefix))?;
                 }
                 continue;
@@ -261,7 +311,7 @@ impl RangeSpec {
             // For an atomic delete, apply enforces the key limit and stops at the first excess key.
             let full = !self.atomic && live >= self.limit;
             // Never stop at the first key: every step must make progress.
-            if full || (examined > 1 && (examined > examined_max || bytes > bytes_max)) {
+            if full || (*examined > 1 && (*examined > examined_max || *bytes > bytes_max)) {
                 return Ok(ScanExtent::UpTo(user_key.into()));
             }
             let value = Value::decode(&stored).map_err(|_| corruption(&physical))?;

@@ -100,6 +100,7 @@ pub(crate) fn from_group(
         GroupError::Unknown(why) => with_shard(outcome_unknown(why), map, shard),
         GroupError::ClockOutOfBound => new(Reason::ClockOutOfBound).with_retry_after(CLOCK_RETRY),
         GroupError::TooStale => new(Reason::TooStale),
+        GroupError::Locked => new(Reason::KeyLocked),
         GroupError::DiskFull => new(Reason::DiskFull),
         GroupError::Storage(_) => new(Reason::Internal).with_outcome(Outcome::NotApplied),
     }

@@ -23,6 +23,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::commit::locked::locked;
 use super::context::{Origin, RequestContext};
 use super::error::ServeError;
 use super::fix_version::{FAN_OUT_MAX, retry_stale_routes};
@@ -185,6 +186,7 @@ pub(super) async fn serve(
         Outcome::Applied { .. } => Ok(()),
         Outcome::StaleRoute { descriptor } => Err(ServeError::StaleRoute(descriptor)),
         Outcome::ImportTooOld { oldest } => Err(ServeError::VersionGone { oldest }),
+        Outcome::Locked { entity } => Err(locked(group.shard(), entity).into()),
         Outcome::Invalid { why } => Err(Fault::invalid("records", why).into()),
         other => {
             let message = format!("unexpected reply to an import: {other:?}");

@@ -14,6 +14,7 @@
 //! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
 //! `put_batch` instead.
 //! [`scan`], [`delete_range`] and [`import`] span shards, and send each part through the router.
+//! `commit` serves batches over several entities.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
 
 pub mod context;
@@ -32,12 +33,14 @@ mod trace;
 mod write_tracker;
 mod refresh_pacer;
 pub mod router;
+mod batch_get;
 mod closed;
 mod local;
 mod forward;
 mod newer_owner;
 mod quota;
 pub mod authorize;
+mod commit;
 pub mod get_batch;
 pub mod put_batch;
 pub mod fix_version;

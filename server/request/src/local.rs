@@ -91,6 +91,10 @@ impl Router {
                 Box::pin(import::serve(group, part, deadline)).await.map_err(to_fault)?;
                 Ok(Answer::ImportArc(v1::ImportArcResponse {}))
             }
+            ShardOp::Commit(batch) => {
+                Box::pin(self.serve_commit(map, group, (batch, request.epoch), deadline)).await
+            }
+            ShardOp::Step(step) => Box::pin(self.serve_step(map, group, *step, deadline)).await,
             _ => Box::pin(self.serve_uncommon(map, group, request, ctx, trace)).await,
         }
     }
@@ -205,9 +209,6 @@ impl Router {
         };
         check_keyspace()?;
         match request.op {
-            ShardOp::Get(_) | ShardOp::BatchGet(_) | ShardOp::Write { .. } | ShardOp::Import(_) => {
-                unreachable!("handled by the caller")
-            }
             ShardOp::DeleteRange(spec) => {
                 check_fence_is_current(map, group, request.keyspace).map_err(to_fault)?;
                 self.parts.gate.check(request.shard, true)?;
@@ -263,6 +264,7 @@ impl Router {
                 let served = Some(self.served(group, Position::default(), true));
                 Ok(Answer::PinVersion(v1::PinVersionResponse { until_ms, served }))
             }
+            _ => unreachable!("handled by the caller"),
         }
     }
 
@@ -360,8 +362,10 @@ fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, fault: Fault) -> Faul
     Fault { message: fault.message, ..too_stale }
 }
 
-fn only_deletes(write: &command::Write) -> bool {
-    let deletes = |change: &Change| matches!(change, Change::Delete | Change::Check);
+/// Returns whether a write needs no disk space.
+pub(super) fn only_deletes(write: &command::Write) -> bool {
+    let deletes =
+        |change: &Change| matches!(change, Change::Delete | Change::Check | Change::CheckRange(_));
     write.operations.iter().all(|operation| deletes(&operation.change))
 }
 

@@ -24,12 +24,24 @@ pub(super) fn grows(operation: &Operation, keyspace: &str) -> bool {
             !is_marker && !names_version(put.condition.as_ref())
         }
         Operation::Put(_) => true,
-        Operation::Write(write) => {
-            let written = write.operations.iter().filter(|part| writes_value(part)).count();
-            written > if has_consumers { replaced_keys(&write.operations) } else { 0 }
+        Operation::Write(write) => batch_grows(write.operations.iter(), has_consumers),
+        Operation::Commit(commit) => {
+            let parts = commit.items.iter().filter_map(|item| match &item.kind {
+                Some(v1::commit_item::Kind::Operation(part)) => Some(part),
+                _ => None,
+            });
+            batch_grows(parts, has_consumers)
         }
         _ => false,
     }
+}
+
+fn batch_grows<'a>(
+    parts: impl Iterator<Item = &'a v1::Operation> + Clone,
+    has_consumers: bool,
+) -> bool {
+    let written = parts.clone().filter(|part| writes_value(part)).count();
+    written > if has_consumers { replaced_keys(parts) } else { 0 }
 }
 
 fn writes_value(part: &v1::Operation) -> bool {
@@ -37,12 +49,12 @@ fn writes_value(part: &v1::Operation) -> bool {
 }
 
 /// Counts the keys that exist if the batch is applied, and that it overwrites or deletes.
-fn replaced_keys(parts: &[v1::Operation]) -> usize {
+fn replaced_keys<'a>(parts: impl Iterator<Item = &'a v1::Operation>) -> usize {
     let replaces = |part: &&v1::Operation| {
         matches!(part.kind, Some(Kind::Put(_) | Kind::Delete(_)))
             && names_version(part.condition.as_ref())
     };
-    parts.iter().filter(replaces).map(|part| &part.key[..]).collect::<BTreeSet<_>>().len()
+    parts.filter(replaces).map(|part| &part.key[..]).collect::<BTreeSet<_>>().len()
 }
 
 fn names_version(condition: Option<&v1::Condition>) -> bool {

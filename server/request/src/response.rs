@@ -13,6 +13,7 @@ use coracle_raft::apply;
 use coracle_raft::clock::HybridTime;
 use coracle_storage::state::Versioned;
 
+use super::commit::locked::locked;
 use super::delete_step::{RangeSpec, range_too_large};
 use super::error;
 
@@ -35,7 +36,7 @@ pub(crate) fn entry(stored: Versioned) -> v1::Entry {
 
 /// Adds the log position at which a write was decided. `decided_before` marks a retry that got the
 /// stored result.
-fn served_at(reply: &apply::Reply, served: v1::Served) -> v1::Served {
+pub(crate) fn served_at(reply: &apply::Reply, served: v1::Served) -> v1::Served {
     let apply::Reply { term, index, or_earlier, duplicate: decided_before, .. } = *reply;
     v1::Served { term, index, decided_before, or_earlier, ..served }
 }
@@ -102,7 +103,6 @@ pub(crate) fn range_deleted(
                 served,
             ))
         }
-        apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => Err(reused_id()),
         rejected => Err(rejection(rejected, map, served)),
     }
 }
@@ -112,7 +112,7 @@ fn reused_id() -> Fault {
 }
 
 /// Adds the log position to an error that reveals state.
-fn with_position(fault: Fault, served: v1::Served) -> Fault {
+pub(crate) fn with_position(fault: Fault, served: v1::Served) -> Fault {
     fault
         .with(metadata::SHARD, served.shard)
         .with(metadata::EPOCH, served.shard_epoch)
@@ -120,7 +120,7 @@ fn with_position(fault: Fault, served: v1::Served) -> Fault {
 }
 
 /// Converts a rejection by `apply`. This entry applied no part of the write.
-fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault {
+pub(crate) fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fault {
     let (shard, now_ms) = (ShardId(served.shard), served.server_time_ms);
     match outcome {
         apply::Outcome::StaleRoute { descriptor } => {
@@ -153,10 +153,13 @@ fn rejection(outcome: apply::Outcome, map: &ShardMap, served: v1::Served) -> Fau
         apply::Outcome::Invalid { why } => {
             with_position(Fault::new(Reason::InvalidArgument, why), served)
         }
-        apply::Outcome::RangeDeleted { .. } | apply::Outcome::RangeTooLarge { .. } => reused_id(),
-        apply::Outcome::Applied { .. } | apply::Outcome::ConditionFailed { .. } => {
-            unreachable!("handled by the caller")
-        }
+        apply::Outcome::Locked { entity } => locked(shard, entity),
+        // The caller has handled the results of its own kind of request.
+        apply::Outcome::Applied { .. }
+        | apply::Outcome::ConditionFailed { .. }
+        | apply::Outcome::RangeDeleted { .. }
+        | apply::Outcome::RangeTooLarge { .. }
+        | apply::Outcome::Step(_) => reused_id(),
         apply::Outcome::Pinned(_)
         | apply::Outcome::Reshaped(_)
         | apply::Outcome::ImportTooOld { .. } => {
@@ -245,6 +248,8 @@ pub fn payload_bytes(response: &Answer) -> u64 {
         Answer::Scan(page) => page_bytes(page),
         Answer::FixVersion(response) => response.page.as_deref().map_or(0, page_bytes),
         Answer::DeleteRange(response) => response.resume_token.len(),
+        // A commit returns no values.
+        Answer::Commit(_) | Answer::Step(_) => 0,
         Answer::PinVersion(_) | Answer::ImportArc(_) | Answer::Error(_) => 0,
     };
     bytes as u64

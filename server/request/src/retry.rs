@@ -91,6 +91,8 @@ impl RetryState {
             Reason::NoQuorum if fault.number(coracle_proto::cluster::ROLE).is_some() => false,
             // Let the caller back off, which relieves the leader.
             Reason::Overloaded | Reason::WriteStalled | Reason::ClockOutOfBound => false,
+            // The request has had its wait for the lock.
+            Reason::KeyLocked => false,
             _ => matches!(
                 fault.reason.retry(),
                 Retry::Redirect | Retry::BackOff | Retry::SameRequestId
@@ -113,8 +115,8 @@ impl RetryState {
         // failed.
         let condition_failed = fault.reason == Reason::VersionGone;
         // So does a rejection that names the log entry which decided it.
-        let is_decided = matches!(fault.reason, Reason::TooLarge | Reason::InvalidArgument)
-            && fault.number(metadata::INDEX).is_some();
+        let is_decided =
+            fault.reason == Reason::TransactionAborted || fault.number(metadata::INDEX).is_some();
         if !self.is_write
             || condition_failed
             || is_decided
@@ -209,6 +211,21 @@ mod tests {
             panic!("final")
         };
         assert_eq!((error.reason, error.outcome), (Reason::TooLarge, Outcome::NotApplied));
+    }
+
+    #[test]
+    fn stored_abort_resolves_all_attempts_and_a_lock_does_not() {
+        for (reason, outcome) in [
+            (Reason::TransactionAborted, Outcome::NotApplied),
+            (Reason::KeyLocked, Outcome::Unknown),
+        ] {
+            let mut retry = RetryState::new(true, false, true, false);
+            retry.on_failure(fault(Reason::Unreachable), false, LONG);
+            let RetryAction::Fail(error) = retry.on_failure(fault(reason), false, LONG) else {
+                panic!("{reason} is final")
+            };
+            assert_eq!(error.outcome, outcome, "{reason}");
+        }
     }
 
     #[test]

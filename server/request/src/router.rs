@@ -5,7 +5,6 @@
 //! of times, within its deadline, and always with the same request id. The receiver never forwards
 //! it again, so stale shard maps cannot cause loops.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,15 +21,15 @@ use coracle_server_base::activity::Activity;
 use coracle_server_base::load::Loads;
 use coracle_server_base::metrics::{Metrics, ReadCounters, Stage, Stages};
 use coracle_server_base::shard_map::{MapCache, MapSource};
+use coracle_storage_env::Exec;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::{Admission, Permit};
-use super::consistency::required_consistency;
+use super::commit::Transactions;
 use super::context::{Origin, RequestContext};
-use super::error::{self, mismatched};
+use super::error;
 use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
@@ -44,10 +43,6 @@ use super::write_tracker::WriteTracker;
 
 /// Timeout for refreshing the shard map.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum shards that one `BatchGet` reads concurrently.
-const SHARD_CONCURRENCY: usize = 32;
-/// Maximum times that a `BatchGet` is partitioned by shard while ownership keeps changing.
-const PARTITIONINGS_MAX: usize = 3;
 
 /// Maximum lead of a read's version over this node's time. Two clocks differ by at most two bounds,
 /// and a reader can push a leader one bound further.
@@ -106,6 +101,10 @@ pub struct RouterParts {
     pub loads: Arc<Loads>,
     /// Requests that take longer are logged (`observability.slow_request`).
     pub slow_threshold: Duration,
+    /// Runs the tasks of batches over several entities.
+    pub exec: Arc<dyn Exec>,
+    /// The Raft lease, in which those batches count their timeouts.
+    pub lease: Duration,
 }
 
 /// Entry point of a node's data plane.
@@ -115,6 +114,7 @@ pub struct Router {
     pub(super) reads: ReadCounters,
     pub(super) writes: WriteTracker,
     pub(super) pacer: RefreshPacer,
+    pub(super) transactions: Transactions,
     activity: Arc<Activity>,
     slow_log: SlowLog,
     /// Serializes shard map refreshes; holds the start time of the last one.
@@ -235,11 +235,19 @@ impl Router {
         let mut history = AttemptHistory::default();
         loop {
             let (failed, attempt) = (failed.take(), retry.failures());
-            let fault =
+            let mut fault =
                 match self.attempt(failed, operation, ctx, &mut history, attempt, trace).await {
                     Ok(response) => return Ok(response),
                     Err(fault) => fault,
                 };
+            if fault.reason == Reason::KeyLocked {
+                let waited =
+                    Box::pin(self.outwait_locks(fault, operation, ctx, &mut history, trace));
+                fault = match waited.await {
+                    Ok(response) => return Ok(response),
+                    Err(fault) => fault,
+                };
+            }
             let shard = fault.number(metadata::SHARD).map(ShardId);
             let new_leader = self.update_hints(&fault, &mut history);
             // A leader without a quorum fails fast, so that a routing client tries another replica
@@ -268,7 +276,7 @@ impl Router {
 
     /// Tries the shard from the shard map, then the key's new owner if a local replica is ahead of
     /// the map. `failed` stands for the first of the two.
-    async fn attempt(
+    pub(super) async fn attempt(
         &self,
         failed: Option<Fault>,
         operation: &Operation,
@@ -487,76 +495,6 @@ impl Router {
     }
 }
 
-/// Fan-out of a `BatchGet` to its shards.
-impl Router {
-    /// Reads keys from any shards and returns them in request order.
-    async fn batch_get(
-        &self,
-        request: &v1::BatchGetRequest,
-        ctx: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        limits::check_batch_get(&request.keys)?;
-        // Invalid read options are invalid for every shard.
-        required_consistency(request.read.as_ref(), (META_SHARD, 0), None)?;
-        self.check_fence(&request.keyspace, ctx).await?;
-        for _ in 1..PARTITIONINGS_MAX {
-            match self.batch_get_once(request, ctx, trace).await {
-                Err(fault) if fault.reason == Reason::StaleRoute && ctx.origin != Origin::Peer => {
-                    self.refresh(ctx.deadline).await;
-                }
-                Err(fault) if fault.reason == Reason::UnknownKeyspace => {
-                    self.refresh(ctx.deadline).await;
-                }
-                result => return result,
-            }
-        }
-        self.batch_get_once(request, ctx, trace).await
-    }
-
-    async fn batch_get_once(
-        &self,
-        request: &v1::BatchGetRequest,
-        ctx: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let map = self.current_map()?;
-        let keyspace = shard_request::open_keyspace(&map, &request.keyspace, ctx.origin)?;
-        let mut parts: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-        for (index, key) in request.keys.iter().enumerate() {
-            parts.entry(map.locate_key(keyspace, key).id).or_default().push(index);
-        }
-        let parts: Vec<_> = parts.into_values().collect();
-        let read_part = |indexes: Vec<usize>| async move {
-            let keys = indexes.iter().map(|index| request.keys[*index].clone()).collect();
-            let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
-            let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
-            let mut trace = RequestTrace::default();
-            let response = self.execute_with_retries(&part, ctx, false, None, &mut trace).await;
-            response.map(|response| (indexes, response, trace))
-        };
-        let mut responses =
-            stream::iter(parts.into_iter().map(read_part)).buffer_unordered(SHARD_CONCURRENCY);
-        let mut items = vec![v1::BatchGetItem::default(); request.keys.len()];
-        let mut bytes = 0;
-        while let Some(part) = responses.next().await {
-            let (indexes, response, part_trace) = part?;
-            // Keep the trace of the slowest part.
-            *trace = part_trace;
-            bytes += payload_bytes(&response) as usize;
-            limits::check_batch_get_answer(bytes)?;
-            let Answer::BatchGet(found) = response else {
-                return Err(mismatched());
-            };
-            if found.items.len() != indexes.len() {
-                return Err(mismatched());
-            }
-            indexes.into_iter().zip(found.items).for_each(|(index, item)| items[index] = item);
-        }
-        Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
-    }
-}
-
 impl Router {
     /// Creates a router.
     pub fn new(parts: RouterParts) -> Arc<Router> {
@@ -564,7 +502,17 @@ impl Router {
         let (slow_log, refreshing) = (SlowLog::default(), tokio::sync::Mutex::default());
         let (writes, pacer) = (WriteTracker::default(), RefreshPacer::new());
         let activity = Activity::new(&parts.metrics, parts.loads.clone(), parts.map.clone());
-        Arc::new(Router { parts, stages, reads, writes, pacer, activity, slow_log, refreshing })
+        Arc::new_cyclic(|router| Router {
+            parts,
+            stages,
+            reads,
+            writes,
+            pacer,
+            transactions: Transactions::new(router.clone()),
+            activity,
+            slow_log,
+            refreshing,
+        })
     }
 
     /// Returns this node's id.

@@ -1,6 +1,8 @@
 //! Validates an operation and resolves its keyspace, entity, ring position and shard. A pure
 //! function of the operation and the shard map.
 
+mod fields;
+
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{
@@ -10,6 +12,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{formats, limits, v1};
 use coracle_raft::command::{self, Change, Condition};
 
+use super::commit::{batch, step};
 use super::consistency::{Lookup, ReadConsistency, required_consistency};
 use super::context::Origin;
 use super::delete_step::RangeSpec;
@@ -17,6 +20,11 @@ use super::error;
 use super::request_ids::required_id;
 use super::response::WriteKind;
 use super::scan_page::{FixSpec, PageSpec};
+
+pub use fields::is_write;
+pub(crate) use fields::{
+    first_key, has_route, name_of, request_id, requested_keyspace, shard_of_first_key, with_route,
+};
 
 /// A validated operation and its target shard.
 pub(crate) struct ShardRequest {
@@ -47,6 +55,10 @@ pub(crate) enum ShardOp {
     Pin { version: u64, until_ms: u64 },
     /// A standby's records.
     Import(command::Import),
+    /// A batch over any keys, whose home is on the shard.
+    Commit(batch::Batch),
+    /// A step of such a batch.
+    Step(Box<command::Step>),
 }
 
 /// A shard that owns a key according to its replica's descriptor.
@@ -60,8 +72,11 @@ impl ShardRequest {
     /// Returns whether any replica may serve this. A follower gets a read index or fixed version
     /// from the leader when needed.
     pub(crate) fn allows_follower(&self) -> bool {
-        use ShardOp::{DeleteRange, Import, Pin, Write};
-        !matches!(self.op, Write { .. } | DeleteRange(_) | Pin { .. } | Import(_))
+        use ShardOp::{Commit, DeleteRange, Import, Pin, Step, Write};
+        !matches!(
+            self.op,
+            Write { .. } | DeleteRange(_) | Pin { .. } | Import(_) | Commit(_) | Step(_)
+        )
     }
 
     /// Returns whether a follower could only relay this to the leader.
@@ -101,15 +116,17 @@ impl ShardRequest {
     pub(super) fn check_keyspace(&self, authorized: u32) -> Result<(), Fault> {
         let has_keyspace = !matches!(self.op, ShardOp::Fix(FixSpec { page: None, .. }));
         if has_keyspace && ![0, self.keyspace.0].contains(&authorized) {
-            let message = "the keyspace was deleted and created again";
-            return Err(Fault::new(Reason::StaleRoute, message));
+            return Err(recreated_keyspace());
         }
         Ok(())
     }
 
     /// Returns whether this addresses a single entity, so that it can follow a change of owner.
     pub(super) fn is_single_entity(&self) -> bool {
-        matches!(self.op, ShardOp::Get(_) | ShardOp::Write { .. })
+        matches!(
+            self.op,
+            ShardOp::Get(_) | ShardOp::Write { .. } | ShardOp::Commit(_) | ShardOp::Step(_)
+        )
     }
 
     /// Redirects the request to the key's new owner, if any.
@@ -197,7 +214,29 @@ pub(crate) fn resolve(
         Operation::DeleteRange(request) => delete_range(map, request, origin),
         Operation::PinVersion(request) => pin_version(map, request, origin),
         Operation::ImportArc(request) => super::import::resolve(map, request, origin),
+        Operation::Commit(request) => batch::resolve(map, request, origin),
+        Operation::Step(request) => step::resolve(map, request, origin),
     }
+}
+
+/// Addresses work to the shard in `route`, or else to the entity's.
+pub(crate) fn at_entity(
+    map: &ShardMap,
+    entity: command::Entity,
+    route: Option<v1::Route>,
+    op: ShardOp,
+) -> ShardRequest {
+    let (shard, epoch) = match route.filter(|route| route.shard != 0) {
+        Some(route) => (ShardId(route.shard), route.shard_epoch),
+        None => (map.locate(coracle_proto::ring::Position(entity.position)).id, 0),
+    };
+    let (position, keyspace) = (Some(entity.position), KeyspaceId(entity.keyspace));
+    ShardRequest { shard, epoch, position, keyspace, op }
+}
+
+/// Builds the error for a name that no longer stands for the keyspace that the sender meant.
+pub(crate) fn recreated_keyspace() -> Fault {
+    Fault::new(Reason::StaleRoute, "the keyspace was deleted and created again")
 }
 
 /// Looks up a keyspace to read or write, and checks the fence in `name`. The check ignores the
@@ -301,131 +340,6 @@ fn fix_version(
     Ok(ShardRequest { shard, epoch, position: None, keyspace, op })
 }
 
-/// Sets the route of an operation to forward, so that the receiver cannot choose another shard or
-/// epoch.
-pub(crate) fn with_route(operation: &Operation, resolved: &ShardRequest) -> Operation {
-    let route = Some(v1::Route { shard: resolved.shard.0, shard_epoch: resolved.epoch });
-    let mut operation = operation.clone();
-    match &mut operation {
-        Operation::Get(request) => request.route = route,
-        Operation::Put(request) => request.route = route,
-        Operation::Delete(request) => request.route = route,
-        Operation::Write(request) => request.route = route,
-        Operation::Scan(request) => request.only_shard = route,
-        Operation::FixVersion(request) => request.route = route,
-        Operation::PinVersion(request) => request.route = route,
-        Operation::DeleteRange(request) => request.only_shard = route,
-        // A batch has no route. Its keys belong to one shard here, and the receiver serves only
-        // keys that it owns. An import names its shard.
-        Operation::BatchGet(_) | Operation::ImportArc(_) => {}
-    }
-    operation
-}
-
-/// Returns whether the caller handles a stale route: it supplied the route, or partitions its keys
-/// by shard itself.
-pub(crate) fn has_route(operation: &Operation) -> bool {
-    let route = match operation {
-        Operation::Get(request) => &request.route,
-        Operation::Put(request) => &request.route,
-        Operation::Delete(request) => &request.route,
-        Operation::Write(request) => &request.route,
-        Operation::Scan(request) => &request.only_shard,
-        Operation::FixVersion(request) => &request.route,
-        Operation::DeleteRange(request) => &request.only_shard,
-        Operation::PinVersion(request) => &request.route,
-        Operation::BatchGet(_) | Operation::ImportArc(_) => return true,
-    };
-    route.is_some_and(|route| route.shard != 0)
-}
-
-/// Returns whether an operation may change data.
-pub fn is_write(operation: &Operation) -> bool {
-    match operation {
-        Operation::Put(_)
-        | Operation::Delete(_)
-        | Operation::Write(_)
-        | Operation::ImportArc(_)
-        | Operation::DeleteRange(_) => true,
-        Operation::Get(_)
-        | Operation::BatchGet(_)
-        | Operation::Scan(_)
-        | Operation::FixVersion(_)
-        // Pinning is idempotent.
-        | Operation::PinVersion(_) => false,
-    }
-}
-
-/// Returns the operation's name for logs.
-pub(crate) fn name_of(operation: &Operation) -> &'static str {
-    match operation {
-        Operation::Get(_) => "get",
-        Operation::Put(_) => "put",
-        Operation::Delete(_) => "delete",
-        Operation::Write(_) => "write",
-        Operation::BatchGet(_) => "batch_get",
-        Operation::Scan(_) => "scan",
-        Operation::FixVersion(_) => "fix_version",
-        Operation::DeleteRange(_) => "delete_range",
-        Operation::PinVersion(_) => "pin_version",
-        Operation::ImportArc(_) => "import",
-    }
-}
-
-/// Returns a write's request id field; `None` for a read.
-pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<v1::RequestId>> {
-    match operation {
-        Operation::Put(request) => Some(&mut request.request_id),
-        Operation::Delete(request) => Some(&mut request.request_id),
-        Operation::Write(request) => Some(&mut request.request_id),
-        Operation::DeleteRange(request) => Some(&mut request.request_id),
-        _ => None,
-    }
-}
-
-/// Returns an operation's keyspace and first key; for a range, the longer of start and prefix.
-/// Returns `None` if it has no keys.
-pub(crate) fn first_key(operation: &Operation) -> Option<(&str, &Bytes)> {
-    let longer = |a, b| std::cmp::max_by_key(a, b, |bound: &&Bytes| bound.len());
-    Some(match operation {
-        Operation::Get(request) => (&request.keyspace, &request.key),
-        Operation::Put(request) => (&request.keyspace, &request.key),
-        Operation::Delete(request) => (&request.keyspace, &request.key),
-        Operation::Write(request) => (&request.keyspace, &request.operations.first()?.key),
-        Operation::BatchGet(request) => (&request.keyspace, request.keys.first()?),
-        Operation::Scan(request) => (&request.keyspace, longer(&request.start, &request.prefix)),
-        Operation::DeleteRange(request) => {
-            (&request.keyspace, longer(&request.start, &request.prefix))
-        }
-        Operation::FixVersion(_) | Operation::PinVersion(_) | Operation::ImportArc(_) => {
-            return None;
-        }
-    })
-}
-
-/// Returns the keyspace that an operation reads or writes, as the request names it.
-pub(crate) fn requested_keyspace(operation: &Operation) -> Option<&str> {
-    let name = match operation {
-        Operation::Get(request) => &request.keyspace,
-        Operation::BatchGet(request) => &request.keyspace,
-        Operation::Put(request) => &request.keyspace,
-        Operation::Delete(request) => &request.keyspace,
-        Operation::Write(request) => &request.keyspace,
-        Operation::Scan(request) => &request.keyspace,
-        Operation::DeleteRange(request) => &request.keyspace,
-        Operation::FixVersion(request) => &request.page.as_ref()?.keyspace,
-        Operation::ImportArc(request) => &request.keyspace,
-        Operation::PinVersion(_) => return None,
-    };
-    Some(name)
-}
-
-/// Returns the shard of the operation's first key.
-pub(crate) fn shard_of_first_key(map: &ShardMap, operation: &Operation) -> Option<ShardId> {
-    let (keyspace, key) = first_key(operation)?;
-    Some(map.locate_key(map.requested_keyspace(keyspace)?.0, key).id)
-}
-
 /// Location of a key or entity.
 struct Location {
     shard: ShardId,
@@ -526,7 +440,10 @@ fn single_operation(
 
 /// Converts an operation of a batch. The node that proposes a write resolves it too, so nothing
 /// above the active version enters a log. That version never falls: an old map only refuses more.
-fn operation_of(map: &ShardMap, operation: &v1::Operation) -> Result<command::Operation, Fault> {
+pub(crate) fn operation_of(
+    map: &ShardMap,
+    operation: &v1::Operation,
+) -> Result<command::Operation, Fault> {
     use v1::operation::Kind;
     let change = match &operation.kind {
         Some(Kind::Put(put)) => Change::Put { value: put.value.clone(), ttl_ms: put.ttl_ms },

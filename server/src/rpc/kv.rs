@@ -108,6 +108,17 @@ impl KvService for Kv {
         .await
     }
 
+    async fn commit(
+        &self,
+        request: Request<v1::CommitRequest>,
+    ) -> Result<Response<v1::CommitResponse>, Status> {
+        self.unary(request, &self.metrics.commit, Operation::Commit, |response| match response {
+            Answer::Commit(response) => Some(response),
+            _ => None,
+        })
+        .await
+    }
+
     async fn delete_range(
         &self,
         request: Request<v1::DeleteRangeRequest>,

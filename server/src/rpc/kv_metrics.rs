@@ -15,6 +15,7 @@ pub(super) struct KvMetrics {
     pub(super) put: Arc<Method>,
     pub(super) delete: Arc<Method>,
     pub(super) write: Arc<Method>,
+    pub(super) commit: Arc<Method>,
     pub(super) delete_range: Arc<Method>,
     pub(super) scan: Arc<Method>,
 }
@@ -28,6 +29,7 @@ impl KvMetrics {
             put: method("Put"),
             delete: method("Delete"),
             write: method("Write"),
+            commit: method("Commit"),
             delete_range: method("DeleteRange"),
             scan: method("Scan"),
         }
@@ -41,6 +43,7 @@ impl KvMetrics {
             Operation::Put(_) => &self.put,
             Operation::Delete(_) => &self.delete,
             Operation::Write(_) | Operation::ImportArc(_) => &self.write,
+            Operation::Commit(_) | Operation::Step(_) => &self.commit,
             Operation::DeleteRange(_) => &self.delete_range,
             Operation::Scan(_) | Operation::FixVersion(_) | Operation::PinVersion(_) => &self.scan,
         };

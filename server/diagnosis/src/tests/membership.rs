@@ -100,3 +100,12 @@ fn a_failing_round_alerts_unless_another_problem_explains_it() {
     report(&mut snapshot, 1, "writes_refused").shards = vec![1];
     assert_eq!(found(&snapshot), ["writes_refused: round_failing n2"]);
 }
+
+#[test]
+fn old_locks_alert_unless_a_shard_that_cannot_write_explains_them() {
+    let mut snapshot = cluster(3);
+    status(&mut snapshot, 2).warnings.push(node_problem("keys_locked", "homes are on s1"));
+    assert_eq!(alerts(&local(&snapshot, 2)), ["keys_locked/n2=1"]);
+    report(&mut snapshot, 1, "writes_refused").shards = vec![1];
+    assert_eq!(found(&snapshot), ["writes_refused: keys_locked n2"]);
+}

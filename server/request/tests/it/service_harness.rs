@@ -114,6 +114,8 @@ pub(crate) struct TestNet {
     pub(crate) replica_pages: AtomicUsize,
     /// The client watermark of the last forwarded put.
     pub(crate) last_watermark: AtomicU64,
+    /// The next task of either node that reaches this failpoint takes it, and stops for good.
+    pub(crate) stop_at: Mutex<Option<Failpoint>>,
 }
 
 struct TestForwarder {
@@ -223,6 +225,7 @@ impl WriteGate for Gate {
 struct TestExec {
     real: RealExec,
     apply_delay_ms: Arc<AtomicU64>,
+    net: std::sync::Weak<TestNet>,
 }
 
 impl Exec for TestExec {
@@ -243,6 +246,10 @@ impl Exec for TestExec {
     }
 
     fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
+        let takes = |net: Arc<TestNet>| net.stop_at.lock().take_if(|it| *it == point).is_some();
+        if self.net.upgrade().is_some_and(takes) {
+            return FailAction::End;
+        }
         match (point, self.apply_delay_ms.load(Ordering::SeqCst)) {
             (Failpoint::Apply, delay_ms @ 1..) => FailAction::Wait(Duration::from_millis(delay_ms)),
             _ => FailAction::GoOn,
@@ -373,7 +380,11 @@ async fn start(
     let dir = dir.join(id.to_string());
     let real = RealExec::new(tokio::runtime::Handle::current(), 8);
     let apply_delay_ms = Arc::<AtomicU64>::default();
-    let exec: Arc<dyn Exec> = Arc::new(TestExec { real, apply_delay_ms: apply_delay_ms.clone() });
+    let exec: Arc<dyn Exec> = Arc::new(TestExec {
+        real,
+        apply_delay_ms: apply_delay_ms.clone(),
+        net: Arc::downgrade(net),
+    });
     let fs: Arc<dyn Fs> = Arc::new(RealFs);
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (log, recovery) =
@@ -417,6 +428,8 @@ async fn start(
         metrics: metrics.clone(),
         loads: Loads::new(),
         slow_threshold: Duration::from_secs(60),
+        exec: exec.clone(),
+        lease: Timing::default().lease(),
     });
     net.routers.lock().insert(node, router.clone());
     let feed = TestFeed::start(&router, exec, &stop);

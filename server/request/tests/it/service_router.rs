@@ -211,7 +211,7 @@ async fn every_hop_checks_required_features() {
         nodes.one.router.admit_and_execute(1, Some(Operation::Get(get(&key))), &newer).await;
     assert_eq!(entering.err().map(|fault| fault.reason), Some(Reason::Unsupported));
     let mut metadata = tonic::metadata::MetadataMap::new();
-    for (needs, reason) in [("1", Reason::Unsupported), ("all", Reason::InvalidArgument)] {
+    for (needs, reason) in [("1024", Reason::Unsupported), ("all", Reason::InvalidArgument)] {
         metadata.insert(features::HEADER, needs.parse().unwrap());
         assert_eq!(RequestContext::from_metadata(&metadata).unwrap_err().reason, reason);
     }

@@ -22,7 +22,7 @@ const PARENT: u64 = 2;
 const CHILD: u64 = 5;
 
 /// Splits the shard on node 1 without updating any map.
-async fn split(nodes: &Nodes) -> Split {
+pub(crate) async fn split(nodes: &Nodes) -> Split {
     let map = ShardMap::from_proto(&shard_map(1)).expect("a valid map");
     let arc = map.shard(ShardId(PARENT)).and_then(|shard| shard.arc).expect("an arc");
     let group = nodes.one.host.group(ShardId(PARENT)).expect("the replica exists");
@@ -59,7 +59,7 @@ fn newer(split: &Split) -> v1::ShardMap {
     map
 }
 
-fn publish_map(nodes: &Nodes, split: &Split) {
+pub(crate) fn publish_map(nodes: &Nodes, split: &Split) {
     for node in [&nodes.one, &nodes.two] {
         *node.source.newer.lock() = Some(newer(split));
     }

@@ -1,0 +1,81 @@
+//! Serves batches over any keys, by two-phase commit between shards.
+//!
+//! 1. `authorize` checks, charges and audits each keyspace on the node that the batch enters.
+//! 2. `batch` divides it by entity. The router sends it to the leader of the first, the *home*.
+//! 3. `coordinator` has the other entities prepare, and then proposes the commit at the home.
+//! 4. `recovery` resolves the participants of every record, and ends locks past their deadline.
+//!
+//! `step` carries the messages between leaders, and `decision` builds the response. `locked` lets
+//! other writes wait for a lock. The effects of the steps are in `coracle_raft::apply`.
+
+pub(crate) mod batch;
+mod decision;
+pub(crate) mod step;
+mod coordinator;
+mod recovery;
+pub(crate) mod locked;
+mod authorize;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use coracle_proto::limits::CLOCK_BOUND;
+use coracle_raft::command::{Entity, RequestId};
+use coracle_raft::group::Group;
+use coracle_storage_env::failpoint::Failpoint;
+use parking_lot::Mutex;
+
+use crate::router::Router;
+
+/// A batch's home, and the client, sequence and creation time of its id.
+type BatchName = (Entity, [u64; 3]);
+
+/// The tasks that a node runs for batches.
+pub(crate) struct Transactions {
+    /// Tasks outlive the request that borrows the router.
+    router: Weak<Router>,
+    /// The coordinators, which retries join. Each counts against the budget of bytes.
+    running: Mutex<BTreeMap<BatchName, coordinator::Pending>>,
+    /// The records and locks that have a task. The shards' limits on those bound it.
+    tended: Mutex<BTreeSet<recovery::Chore>>,
+}
+
+impl Transactions {
+    pub(crate) fn new(router: Weak<Router>) -> Transactions {
+        Transactions { router, running: Mutex::default(), tended: Mutex::default() }
+    }
+}
+
+impl Router {
+    /// Returns a number of leases, the unit of the protocol's timeouts. A shorter lease counts as
+    /// the clock bound, because deadlines are compared across clocks.
+    fn leases(&self, count: u32) -> Duration {
+        self.parts.lease.max(CLOCK_BOUND) * count
+    }
+
+    /// Runs a task until it ends or the node shuts down. Another leader then continues its work.
+    fn spawn<F>(&self, name: &'static str, task: impl FnOnce(Arc<Router>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let Some(router) = self.transactions.router.upgrade() else { return };
+        let (task, shutdown) = (task(router), self.admission().shutdown().clone());
+        let until_shutdown = async move {
+            tokio::select! {
+                biased;
+                () = shutdown.cancelled() => {}
+                () = task => {}
+            }
+        };
+        self.parts.exec.spawn(name, Box::pin(until_shutdown));
+    }
+
+    async fn failpoint(&self, point: Failpoint, group: &Group) {
+        self.parts.exec.failpoint(point, group.replica().0).await;
+    }
+}
+
+fn batch_name(home: Entity, id: &RequestId) -> BatchName {
+    (home, [id.client, id.sequence, id.created_ms])
+}

@@ -1,0 +1,122 @@
+//! Validates a `Commit` and divides its items by entity. A pure function of the request and the
+//! shard map.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::shard_map::{Keyspace, SYSTEM_KEYSPACE, ShardMap};
+use coracle_proto::v1::commit_item::Kind;
+use coracle_proto::{entity, formats, limits, v1};
+use coracle_raft::command::{Change, Entity, Operation, RangeCheck, RequestId, Write};
+
+use crate::context::Origin;
+use crate::request_ids::required_id;
+use crate::shard_request::{
+    ShardOp, ShardRequest, at_entity, open_keyspace, operation_of, recreated_keyspace,
+};
+
+/// A validated batch.
+pub(crate) struct Batch {
+    /// The home, then the participants. Never empty.
+    pub(super) parts: Vec<Part>,
+}
+
+/// One entity's share of a batch.
+pub(super) struct Part {
+    /// The keyspace as the request names it, with its fence.
+    pub(super) keyspace: String,
+    /// For any epoch: only the position must still belong to the shard.
+    pub(super) write: Write,
+    /// The index in the request of each operation.
+    pub(super) items: Vec<usize>,
+}
+
+impl Batch {
+    pub(super) fn home(&self) -> &Write {
+        &self.parts[0].write
+    }
+
+    pub(super) fn part(&self, entity: Entity) -> Option<&Part> {
+        self.parts.iter().find(|part| part.write.entity() == entity)
+    }
+}
+
+/// Validates a batch and finds the shard of its home.
+pub(crate) fn resolve(
+    map: &ShardMap,
+    request: &v1::CommitRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    limits::check_commit(&request.items)?;
+    check_active(map)?;
+    let id = required_id(request.request_id.as_ref())?;
+    let (mut parts, mut places) = (Vec::<Part>::new(), BTreeMap::new());
+    for (index, item) in request.items.iter().enumerate() {
+        let authorized = request.keyspace_ids.get(index).copied();
+        let keyspace = check_open(map, &item.keyspace, authorized, &id, origin)?;
+        let operation =
+            convert(map, keyspace, item).map_err(|it| it.with(metadata::ITEM, index))?;
+        let (keyspace, position) = (keyspace.id.0, map.position_of(keyspace, &operation.key).0);
+        let place = *places.entry(Entity { keyspace, position }).or_insert(parts.len());
+        if place == parts.len() {
+            let write = Write { id, keyspace, position, epoch: 0, operations: Vec::new() };
+            parts.push(Part { keyspace: item.keyspace.clone(), write, items: Vec::new() });
+        }
+        parts[place].write.operations.push(operation);
+        parts[place].items.push(index);
+    }
+    limits::check_commit_entities(parts.len())?;
+    let batch = Batch { parts };
+    Ok(at_entity(map, batch.home().entity(), request.route, ShardOp::Commit(batch)))
+}
+
+/// Keeps steps out of the logs until every node can apply them.
+pub(super) fn check_active(map: &ShardMap) -> Result<(), Fault> {
+    formats::require(map.active_version(), formats::FULLER_RECORDS, "a batch over several entities")
+}
+
+/// Looks up a keyspace in which the batch `id` may write. It must have the id `expected`, if any.
+pub(super) fn check_open<'a>(
+    map: &'a ShardMap,
+    name: &str,
+    expected: Option<u32>,
+    id: &RequestId,
+    origin: Origin,
+) -> Result<&'a Keyspace, Fault> {
+    let keyspace = open_keyspace(map, name, origin)?;
+    if keyspace.id == SYSTEM_KEYSPACE {
+        return Err(Fault::new(Reason::NotAllowed, "the keyspace system takes part in no commit"));
+    }
+    if keyspace.is_deleted() || expected.is_some_and(|expected| expected != keyspace.id.0) {
+        return Err(recreated_keyspace());
+    }
+    keyspace.check_request_id(id.created_ms)?;
+    Ok(keyspace)
+}
+
+fn convert(map: &ShardMap, keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Fault> {
+    let range = match &item.kind {
+        Some(Kind::Operation(operation)) => return operation_of(map, operation),
+        Some(Kind::RangeCheck(range)) => range,
+        None => {
+            let message = "the item's kind is missing or unknown to this version";
+            return Err(Fault::invalid("items.kind", message));
+        }
+    };
+    let Some((start, end)) = entity::bounds(&range.start, &range.end, &range.prefix) else {
+        return Err(Fault::invalid("range_check.end", "the range is empty: no key can be in it"));
+    };
+    let end = Bytes::from(end.unwrap_or_default());
+    if keyspace.rule.entity_of_range(&start, &end).is_none() {
+        let message = format!(
+            "a checked range spans several entities of keyspace {}: check each entity by itself",
+            keyspace.name
+        );
+        return Err(Fault::new(Reason::CrossEntity, message)
+            .with(metadata::KEYSPACE, &keyspace.name)
+            .with(metadata::FIELD, "range_check"));
+    }
+    let change = Change::CheckRange(RangeCheck { end, keys: range.keys, version: range.version });
+    Ok(Operation { key: start.into(), condition: None, change })
+}

@@ -1,0 +1,238 @@
+//! Coordinates a batch on its home's leader: prepares the participants, and proposes the commit.
+//!
+//! The coordinator decides nothing by itself. Only the result that the home stores under the
+//! request id counts, because another coordinator may be at work on the same batch. So an abort is
+//! reported, and provisional writes are discarded, only once that result is a failure. Every other
+//! case is left to a retry, which takes over the prepares, or to `recovery`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::apply::{Outcome, Reply};
+use coracle_raft::command::{Action, Cause, Entity, Refusal, Step, StepOutcome, Vote, Write};
+use coracle_raft::error::GroupError;
+use coracle_raft::group::Group;
+use coracle_raft::state_machine::ReadView;
+use coracle_raft::types::Position;
+use coracle_storage_env::Mutant;
+use coracle_storage_env::failpoint::Failpoint;
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::batch::{Batch, Part, check_open};
+use super::{batch_name, decision};
+use crate::context::Origin;
+use crate::error::{self, ServeError};
+use crate::local::only_deletes;
+use crate::router::Router;
+
+/// Leases in which all participants must prepare: enough for one election.
+const PREPARE_LEASES: u32 = 3;
+/// Leases from a prepare to its commit deadline. They cover the other prepares, the commit, and the
+/// difference of two clocks. If the coordinator dies, the entity stays locked this long.
+const LOCK_LEASES: u32 = 6;
+/// Leases for which discards are tried. Recovery ends the locks that they miss.
+const DISCARD_LEASES: u32 = 2;
+/// Pause before a prepare is sent again, after the router has given up on it.
+const PREPARE_PAUSE: Duration = Duration::from_millis(50);
+/// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
+const PART_BYTES: usize = 4 << 10;
+
+/// The reply to a commit, once its coordinator has one.
+pub(super) type Pending = watch::Receiver<Option<Result<Reply, Fault>>>;
+
+impl Router {
+    /// Serves a batch on the leader of its home. `epoch` is that of the caller's route, or 0.
+    pub(crate) async fn serve_commit(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        (batch, epoch): (Batch, u64),
+        deadline: Instant,
+    ) -> Result<Answer, Fault> {
+        let batch = Arc::new(batch);
+        // A home that can decide nothing must lock nothing.
+        let confirmed = confirm_leadership(group, batch.home().entity(), epoch, deadline).await;
+        confirmed.map_err(|error| self.to_api_error(map, group.shard(), group, error))?;
+        let reply = match group.stored_decision(batch.home(), deadline).await {
+            Some(reply) => reply,
+            None => {
+                self.admit_part(map, group, batch.home(), deadline).await?;
+                let shard = group.shard();
+                let own = self.parts.host.group(shard);
+                let own = own.ok_or_else(|| error::not_leader(Some(map), shard, None))?;
+                let mut pending = self.join_coordinator(own, batch.clone());
+                // After a timeout or a shutdown there is no reply.
+                let _ = timeout_at(deadline, pending.changed()).await;
+                let reply = pending.borrow().clone();
+                reply.ok_or_else(|| error::outcome_unknown("the batch is not decided yet"))??
+            }
+        };
+        decision::response(&batch, reply, self.served(group, Position::default(), true), map)
+    }
+
+    /// Joins the batch's coordinator, or starts one. It outlives the caller, whose locks would
+    /// otherwise last until their deadline.
+    fn join_coordinator(&self, group: Arc<Group>, batch: Arc<Batch>) -> Pending {
+        let name = batch_name(batch.home().entity(), &batch.home().id);
+        let (sender, pending) = watch::channel(None);
+        {
+            let mut running = self.transactions.running.lock();
+            if let Some(earlier) = running.get(&name) {
+                return earlier.clone();
+            }
+            running.insert(name, pending.clone());
+        }
+        let bytes: usize = batch.parts.iter().map(|part| part.write.size() + PART_BYTES).sum();
+        let reserved = self.admission().force_reserve(bytes as u64);
+        self.spawn("coordinator", move |router| async move {
+            let (reply, discards) = router.coordinate(&group, &batch).await;
+            router.transactions.running.lock().remove(&name);
+            sender.send_replace(Some(reply));
+            router.discard(&discards).await;
+            drop(reserved);
+        });
+        pending
+    }
+
+    /// Runs both phases. Returns the reply to the commit, and the discards that it allows.
+    async fn coordinate(
+        &self,
+        group: &Arc<Group>,
+        batch: &Batch,
+    ) -> (Result<Reply, Fault>, Vec<Step>) {
+        self.failpoint(Failpoint::BatchBegun, group).await;
+        let (home, until) = (batch.home(), Instant::now() + self.leases(PREPARE_LEASES));
+        let mut prepares = Vec::new();
+        for part in &batch.parts[1..] {
+            prepares.push(self.prepare(part, home.entity(), until));
+        }
+        let mut votes = join_all(prepares).await;
+        self.failpoint(Failpoint::BatchPrepared, group).await;
+        if Mutant::CommitsUnprepared.enabled() {
+            votes.retain(|vote| !matches!(vote, Err(Refusal { cause: Cause::Unanswered, .. })));
+        }
+        let mut discards = discards_of(home, &votes);
+        let reply = self.commit(group, batch, votes).await;
+        self.failpoint(Failpoint::BatchDecided, group).await;
+        let decision = match &reply {
+            Ok(Reply { outcome: Outcome::Step(StepOutcome::Decided(it)), .. }) => Some(it),
+            _ => None,
+        };
+        let outcome = match decision {
+            Some(Ok(_)) => "committed",
+            Some(Err(Refusal { cause: Cause::Conditions(_), .. })) => "condition_failed",
+            Some(Err(_)) => "aborted",
+            None => "undecided",
+        };
+        if !reply.as_ref().is_ok_and(|reply| reply.duplicate) {
+            self.parts.metrics.transactions.with([outcome]).inc();
+        }
+        if !decision.map_or(Mutant::DiscardsUndecided.enabled(), Result::is_err) {
+            discards.clear();
+        }
+        if let Some(record) = group.locks().record(home.entity(), &home.id) {
+            self.tend_record(group, record);
+        }
+        (reply, discards)
+    }
+
+    /// Asks a participant to prepare, until it has voted or the time is up.
+    async fn prepare(&self, part: &Part, home: Entity, until: Instant) -> Vote {
+        let span_ms = self.leases(LOCK_LEASES).as_millis() as u64;
+        let step = Step { write: part.write.clone(), action: Action::Prepare { home, span_ms } };
+        loop {
+            let fault = match self.send_step(&step, &part.keyspace, until).await {
+                Ok(StepOutcome::Voted(vote)) => return vote,
+                Ok(_) => error::mismatched(),
+                Err(fault) => fault,
+            };
+            let is_final = decision::is_lasting(&fault) || fault.reason == Reason::Overloaded;
+            if is_final || Instant::now() + PREPARE_PAUSE >= until {
+                return Err(decision::refusal(part.write.entity(), &fault));
+            }
+            sleep(PREPARE_PAUSE).await;
+        }
+    }
+
+    /// Proposes the commit, which stores a failure if any of `votes` is a refusal.
+    async fn commit(
+        &self,
+        group: &Group,
+        batch: &Batch,
+        mut votes: Vec<Vote>,
+    ) -> Result<Reply, Fault> {
+        // Before the map is read: see `await_older_requests`.
+        let _tracked = self.writes.begin();
+        let map = self.current_map()?;
+        votes.extend(self.check_still_open(&map, group, batch).err().map(Err));
+        if Mutant::ReportsUnstoredAbort.enabled()
+            && let Some(Err(refusal)) = votes.iter().find(|vote| vote.is_err())
+        {
+            let outcome = Outcome::Step(StepOutcome::Decided(Err(refusal.clone())));
+            return Ok(Reply { outcome, term: 0, index: 0, or_earlier: false, duplicate: false });
+        }
+        let step = Step { write: batch.home().clone(), action: Action::Commit { votes } };
+        let deadline = Instant::now() + self.leases(LOCK_LEASES);
+        match group.step(step, deadline).await {
+            Ok(written) => Ok(written.reply),
+            // The deadline is this task's, so the caller's may allow another attempt.
+            Err(GroupError::Expired) => Err(error::no_quorum(Some(&*map), group.shard())),
+            Err(error) => Err(self.to_api_error(&map, group.shard(), group, error.into())),
+        }
+    }
+
+    /// Checks all keyspaces again. The commit version is that of the participants' writes too, and
+    /// must not exceed the version at which one of their keyspaces closes.
+    fn check_still_open(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        batch: &Batch,
+    ) -> Result<(), Refusal> {
+        for Part { keyspace, write, .. } in &batch.parts {
+            check_open(map, keyspace, Some(write.keyspace), &write.id, Origin::Node)
+                .map_err(|fault| decision::refusal(write.entity(), &fault))?;
+        }
+        let home = batch.home();
+        self.check_writable(map, group, KeyspaceId(home.keyspace), only_deletes(home))
+            .map_err(|fault| decision::refusal(home.entity(), &fault))
+    }
+
+    async fn discard(&self, steps: &[Step]) {
+        let (deadline, mut sent) = (Instant::now() + self.leases(DISCARD_LEASES), Vec::new());
+        for step in steps {
+            sent.push(self.send_step(step, "", deadline));
+        }
+        join_all(sent).await;
+    }
+}
+
+/// Checks that the replica leads with a quorum, and holds the home.
+async fn confirm_leadership(
+    group: &Group,
+    home: Entity,
+    epoch: u64,
+    deadline: Instant,
+) -> Result<(), ServeError> {
+    let read_fn = |view: &ReadView| view.descriptor.clone();
+    let descriptor = group.read_cached_first(deadline, read_fn).await?;
+    if !group.leads() {
+        return Err(GroupError::NotLeader { leader: None }.into());
+    }
+    match descriptor {
+        Some(descriptor) if descriptor.serves(home.keyspace, home.position, epoch) => Ok(()),
+        descriptor => Err(ServeError::StaleRoute(descriptor)),
+    }
+}
+
+/// Returns the steps that undo the prepares among `votes`.
+fn discards_of(home: &Write, votes: &[Vote]) -> Vec<Step> {
+    let prepared = votes.iter().flatten();
+    let discard = |version| Action::Discard { prepared: version };
+    prepared.map(|it| Step::at(it.entity, home.id, discard(it.version))).collect()
+}

@@ -1,0 +1,121 @@
+//! Converts the stored result of a batch into its response, and errors into refusals that can be
+//! stored. Pure.
+
+use bytes::Bytes;
+use coracle_proto::reason::{AbortCause, Fault, Outcome, Reason, metadata};
+use coracle_proto::ring::Position;
+use coracle_proto::shard_map::ShardMap;
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::apply::{self, Reply};
+use coracle_raft::clock::HybridTime;
+use coracle_raft::command::{Cause, Committed, Entity, Refusal, StepOutcome};
+use prost::Message;
+
+use super::batch::Batch;
+use crate::response::{rejection, served_at, with_position};
+
+/// Returns whether an error would meet the batch under a new id too. Any other must become an
+/// abort: stored under its own reason, it would have clients retry the same id for ever.
+pub(super) fn is_lasting(fault: &Fault) -> bool {
+    use Reason::{DiskFull, InvalidArgument, KeyspaceClosed, TooLarge, UnknownKeyspace};
+    matches!(fault.reason, DiskFull | InvalidArgument | KeyspaceClosed | TooLarge | UnknownKeyspace)
+}
+
+/// Returns the vote of an entity at which the batch has met an error.
+pub(super) fn refusal(entity: Entity, fault: &Fault) -> Refusal {
+    let cause = match fault.reason {
+        _ if is_lasting(fault) => Cause::Other(fault.to_pipeline().encode_to_vec().into()),
+        Reason::Overloaded | Reason::WriteStalled => Cause::Overloaded,
+        _ => Cause::Unanswered,
+    };
+    Refusal { entity, version: 0, cause }
+}
+
+/// Builds the response from the reply to a commit, and completes `served` with its log position.
+pub(super) fn response(
+    batch: &Batch,
+    reply: Reply,
+    served: v1::Served,
+    map: &ShardMap,
+) -> Result<Answer, Fault> {
+    let served = served_at(&reply, served);
+    let decision = match reply.outcome {
+        apply::Outcome::Step(StepOutcome::Decided(decision)) => decision,
+        rejected => return Err(rejection(rejected, map, served)),
+    };
+    let items: usize = batch.parts.iter().map(|part| part.items.len()).sum();
+    let results = vec![v1::OperationResult::default(); items];
+    let mut response = v1::CommitResponse { results, served: vec![served], ..Default::default() };
+    match decision {
+        Ok(committed) => add_commit(&mut response, batch, &committed, served.server_time_ms),
+        Err(Refusal { entity, version, cause: Cause::Conditions(failures) }) => {
+            response.failed_at = version;
+            for failed in failures {
+                let Some(item) = item_of(batch, entity, failed.operation) else { continue };
+                let current = failed.found.map(|(version, expires_at)| v1::Entry {
+                    value: Bytes::new(),
+                    version,
+                    expires_at_ms: HybridTime(expires_at).ms(),
+                });
+                let result = &mut response.results[item];
+                (result.condition_failed, result.value_left_out) = (true, current.is_some());
+                result.current = current;
+            }
+        }
+        Err(refusal) => return Err(error_of(batch, refusal, served, map)),
+    }
+    Ok(Answer::Commit(response))
+}
+
+fn add_commit(response: &mut v1::CommitResponse, batch: &Batch, done: &Committed, now_ms: u64) {
+    (response.applied, response.version) = (true, done.version);
+    let others = done.participants.iter().map(|prepared| (prepared.entity, &prepared.counters));
+    for (entity, counters) in others.chain([(batch.home().entity(), &done.counters)]) {
+        for &(operation, value) in counters {
+            if let Some(item) = item_of(batch, entity, operation) {
+                response.results[item].counter = value;
+            }
+        }
+    }
+    response.served.extend(done.participants.iter().map(|prepared| v1::Served {
+        shard: prepared.shard,
+        shard_epoch: prepared.epoch,
+        term: prepared.term,
+        index: prepared.index,
+        server_time_ms: now_ms,
+        ..Default::default()
+    }));
+}
+
+/// Returns an operation's index in the request. It has none if the id was used for another batch.
+fn item_of(batch: &Batch, entity: Entity, operation: u32) -> Option<usize> {
+    batch.part(entity)?.items.get(operation as usize).copied()
+}
+
+fn error_of(batch: &Batch, refusal: Refusal, served: v1::Served, map: &ShardMap) -> Fault {
+    let decided = |fault: Fault| with_position(fault, served).with_outcome(Outcome::NotApplied);
+    let invalid = |message: &str| decided(Fault::new(Reason::InvalidArgument, message));
+    let shard = map.locate(Position(refusal.entity.position)).id;
+    let abort = |cause: AbortCause, what: &str| {
+        let message = format!("shard {shard} {what}: send the batch again under a new request id");
+        Fault::aborted(cause, message).with(metadata::SHARD, shard)
+    };
+    let fault = match refusal.cause {
+        Cause::NotANumber => invalid("a value to increment is not a 64-bit decimal number"),
+        Cause::Overflow => invalid("an increment overflows"),
+        Cause::Other(bytes) => match v1::PipelineError::decode(bytes) {
+            Ok(error) => decided(Fault::from_pipeline(&error)),
+            Err(_) => abort(AbortCause::Unavailable, "has refused the batch"),
+        },
+        Cause::Locked => abort(AbortCause::Locked, "has locked one of the entities for another"),
+        Cause::Late => abort(AbortCause::Unavailable, "could not wait for the commit any longer"),
+        Cause::Overloaded => abort(AbortCause::Unavailable, "is overloaded"),
+        Cause::Unanswered => abort(AbortCause::Unavailable, "did not prepare in time"),
+        Cause::Conditions(_) => unreachable!("handled by the caller"),
+    };
+    let Some(part) = batch.part(refusal.entity) else { return fault };
+    let name = map.requested_keyspace(&part.keyspace).map_or("", |(it, _)| it.name.as_str());
+    let fault = fault.with(metadata::ITEM, part.items[0]).with(metadata::KEYSPACE, name);
+    fault.with_key(&part.write.operations[0].key)
+}

@@ -1,0 +1,173 @@
+//! Ends the locks and records of the shards that this node leads, and reports locks that last.
+//!
+//! It works only from replicated state, so a new leader continues where the last one stopped. A
+//! record has its participants resolved, and is then deleted. A lock past its deadline asks the
+//! home, whose answer is final.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_proto::ring::Position;
+use coracle_proto::v1;
+use coracle_raft::clock::HybridTime;
+use coracle_raft::command::{Action, Entity, Step, StepOutcome, TransactionRecord};
+use coracle_raft::group::Group;
+use coracle_raft::locks::{Lock, Locks};
+use coracle_storage_env::Mutant;
+use coracle_storage_env::failpoint::Failpoint;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::{BatchName, batch_name};
+use crate::router::Router;
+
+/// Leases for one try of a step. An inquiry may first wait for a clock that is two bounds behind.
+const STEP_LEASES: u32 = 4;
+/// Age in leases from which a lock is a problem. Recovery after one death takes at most twelve.
+const OLD_LOCK_LEASES: u32 = 20;
+
+/// What a task looks after.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Chore {
+    Record(BatchName),
+    /// The entity, and the version of its prepare.
+    Lock(Entity, u64),
+}
+
+impl Router {
+    /// Starts a task for each record and overdue lock of `groups`, which this node leads, unless it
+    /// has one. Call it several times a lease.
+    pub(crate) fn tend_locks(&self, groups: &[Arc<Group>]) {
+        let mut provisional_writes = 0;
+        for group in groups {
+            let Some(locks) = locks_to_tend(group) else { continue };
+            locks.records().for_each(|record| self.tend_record(group, record));
+            let now_ms = self.now_ms();
+            for lock in locks.iter() {
+                provisional_writes += i64::from(lock.is_write());
+                if HybridTime(lock.deadline).ms() < now_ms {
+                    self.tend_lock(group, lock);
+                }
+            }
+        }
+        self.parts.metrics.provisional_writes.set(provisional_writes);
+    }
+
+    pub(super) fn tend_record(&self, group: &Arc<Group>, record: &Arc<TransactionRecord>) {
+        let chore = Chore::Record(batch_name(record.home, &record.id));
+        if self.transactions.tended.lock().insert(chore) {
+            let (group, record) = (group.clone(), record.clone());
+            self.spawn("resolve", move |router| async move {
+                router.resolve_record(&group, &record).await;
+                router.transactions.tended.lock().remove(&chore);
+            });
+        }
+    }
+
+    fn tend_lock(&self, group: &Arc<Group>, lock: &Arc<Lock>) {
+        let chore = Chore::Lock(lock.entity, lock.version);
+        if self.transactions.tended.lock().insert(chore) {
+            let (group, lock) = (group.clone(), lock.clone());
+            self.spawn("recover a lock", move |router| async move {
+                router.recover_lock(&group, &lock).await;
+                router.transactions.tended.lock().remove(&chore);
+            });
+        }
+    }
+
+    /// Resolves all participants, and only then deletes the record: an inquiry that finds none
+    /// discards.
+    async fn resolve_record(&self, group: &Group, record: &TransactionRecord) {
+        let exists = |locks: &Locks| locks.record(record.home, &record.id).is_some();
+        let forget = Step::at(record.home, record.id, Action::Forget);
+        if Mutant::ForgetsRecordEarly.enabled() {
+            self.insist(group, &forget, &exists).await;
+        }
+        self.failpoint(Failpoint::ResolveBegun, group).await;
+        let exists = |locks: &Locks| Mutant::ForgetsRecordEarly.enabled() || exists(locks);
+        let (steps, mut resolves) = (record.resolves().collect::<Vec<Step>>(), Vec::new());
+        for step in &steps {
+            resolves.push(self.insist(group, step, &exists));
+        }
+        let outcomes = join_all(resolves).await;
+        if outcomes.iter().all(Option::is_some) {
+            self.failpoint(Failpoint::BatchResolved, group).await;
+            self.insist(group, &forget, &exists).await;
+        }
+    }
+
+    async fn recover_lock(&self, group: &Group, lock: &Lock) {
+        let exists = |locks: &Locks| locks.get(lock.entity, lock.version).is_some();
+        self.failpoint(Failpoint::InquiryBegun, group).await;
+        let answer = match Mutant::DiscardsWithoutInquiry.enabled() {
+            true => Some(StepOutcome::Found(None)),
+            false => self.insist(group, &lock.inquiry(), &exists).await,
+        };
+        let Some(StepOutcome::Found(record)) = answer else { return };
+        self.failpoint(Failpoint::InquiryAnswered, group).await;
+        let ending = lock.ending(record.as_ref());
+        self.insist(group, &ending, &exists).await;
+    }
+
+    /// Sends a step until it is applied. Returns `None` once the replica no longer leads, or what
+    /// the step is for no longer `exists` there.
+    async fn insist(
+        &self,
+        group: &Group,
+        step: &Step,
+        exists: &(dyn Fn(&Locks) -> bool + Sync),
+    ) -> Option<StepOutcome> {
+        while locks_to_tend(group).is_some_and(|locks| exists(&locks)) {
+            match self.send_step(step, "", Instant::now() + self.leases(STEP_LEASES)).await {
+                Ok(outcome) => return Some(outcome),
+                Err(fault) => tracing::debug!(shard = group.shard().0, %fault, "a step has failed"),
+            }
+            sleep(self.leases(1) / 4).await;
+        }
+        None
+    }
+
+    /// Counts the locked entities of the shards that this node leads.
+    pub fn locked_entities(&self) -> u64 {
+        let tables = self.parts.host.groups().into_iter().filter_map(|it| locks_to_tend(&it));
+        let count = |locks: Locks| locks.iter().map(|it| it.entity).collect::<BTreeSet<_>>().len();
+        tables.map(count).sum::<usize>() as u64
+    }
+
+    /// Returns the warning `keys_locked`, if shards that this node leads have old locks.
+    pub fn locks_warning(&self) -> Option<v1::NodeProblem> {
+        let (map, now_ms) = (self.parts.map.current()?, self.now_ms());
+        let age_max_ms = self.leases(OLD_LOCK_LEASES).as_millis() as u64;
+        let (mut shards, mut homes, mut oldest_ms) = (BTreeSet::new(), BTreeSet::new(), 0);
+        for group in self.parts.host.groups() {
+            let Some(locks) = locks_to_tend(&group) else { continue };
+            for lock in locks.iter() {
+                let age_ms = now_ms.saturating_sub(HybridTime(lock.version).ms());
+                if age_ms > age_max_ms {
+                    shards.insert(group.shard().0);
+                    homes.insert(map.locate(Position(lock.home.position)).id.0);
+                    oldest_ms = oldest_ms.max(age_ms);
+                }
+            }
+        }
+        let homes: Vec<String> = homes.iter().map(|shard| format!("s{shard}")).collect();
+        (!homes.is_empty()).then(|| v1::NodeProblem {
+            name: "keys_locked".to_owned(),
+            detail: format!(
+                "entities have been locked for up to {} s, by batches whose homes are on {}",
+                oldest_ms / 1_000,
+                homes.join(", ")
+            ),
+            next: "coracle doctor --explain keys_locked".to_owned(),
+            shards: shards.into_iter().collect(),
+        })
+    }
+}
+
+/// Returns a replica's locks and records, if it has any and answers for them. Those of a frozen
+/// shard pass to the one that absorbs it.
+fn locks_to_tend(group: &Group) -> Option<Locks> {
+    let locks = group.locks();
+    let has_any = !locks.is_empty() || locks.records().next().is_some();
+    (has_any && group.leads() && group.merge_status().frozen.is_none()).then_some(locks)
+}

@@ -1,0 +1,115 @@
+//! Sends a step to the leader of its entity, and serves it there.
+//!
+//! A step passes through the router like a write, so it follows elections, splits and merges. Every
+//! step may be repeated.
+
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::apply::Outcome;
+use coracle_raft::command::{Action, Step, StepOutcome, Write};
+use coracle_raft::group::Group;
+use coracle_raft::types::Position;
+use coracle_storage_env::failpoint::Failpoint;
+use tokio::time::Instant;
+
+use super::batch::{check_active, check_open};
+use crate::context::{Origin, RequestContext};
+use crate::delete_step::check_ranges;
+use crate::error::{ServeError, mismatched};
+use crate::local::only_deletes;
+use crate::response::rejection;
+use crate::router::Router;
+use crate::shard_request::{ShardOp, ShardRequest, at_entity};
+
+/// Validates a step and finds its shard. Only a prepare needs an open keyspace: the other steps end
+/// locks, which nothing may prevent.
+pub(crate) fn resolve(
+    map: &ShardMap,
+    request: &v1::StepRequest,
+    origin: Origin,
+) -> Result<ShardRequest, Fault> {
+    if origin == Origin::Client {
+        return Err(Fault::new(Reason::NotAllowed, "only nodes send steps: call Commit"));
+    }
+    check_active(map)?;
+    let step = Step::decode(request.step.clone());
+    let step = step.map_err(|error| Fault::invalid("step", error.to_string()))?;
+    if matches!(step.action, Action::Prepare { .. }) {
+        check_open(map, &request.keyspace, Some(step.write.keyspace), &step.write.id, origin)?;
+    } else if !step.action.is_cleanup() {
+        return Err(Fault::invalid("step", "only the home's own leader proposes a commit"));
+    }
+    Ok(at_entity(map, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
+}
+
+impl Router {
+    /// Has a step applied by `deadline`. Only a prepare needs the name of its `keyspace`.
+    pub(super) async fn send_step(
+        &self,
+        step: &Step,
+        keyspace: &str,
+        deadline: Instant,
+    ) -> Result<StepOutcome, Fault> {
+        let (step, keyspace) = (step.encode(), keyspace.to_owned());
+        let operation = Operation::Step(v1::StepRequest { step, keyspace, route: None });
+        let ctx = RequestContext::internal(deadline.saturating_duration_since(Instant::now()));
+        match Box::pin(self.execute(operation, &ctx)).await? {
+            Answer::Step(answer) => StepOutcome::decode(answer.outcome).map_err(|_| mismatched()),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Proposes a step to a local replica.
+    pub(crate) async fn serve_step(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<Answer, Fault> {
+        if !step.action.is_cleanup() {
+            self.admit_part(map, group, &step.write, deadline).await?;
+        }
+        let failpoint = match step.action {
+            Action::Prepare { .. } => Some(Failpoint::PrepareApplied),
+            Action::Resolve { .. } | Action::Discard { .. } => Some(Failpoint::LockEnded),
+            Action::Inquire { .. } | Action::Forget | Action::Write | Action::Commit { .. } => None,
+        };
+        let written = group.step(step, deadline).await;
+        let written = written.map_err(|it| self.to_api_error(map, group.shard(), group, it.into()));
+        let outcome = match written?.reply.outcome {
+            Outcome::Step(outcome) => outcome.encode(),
+            rejected => {
+                return Err(rejection(
+                    rejected,
+                    map,
+                    self.served(group, Position::default(), true),
+                ));
+            }
+        };
+        if let Some(failpoint) = failpoint {
+            self.failpoint(failpoint, group).await;
+        }
+        Ok(Answer::Step(v1::StepResponse { outcome }))
+    }
+
+    /// Checks that a local replica accepts an entity's share of a batch, and counts its load.
+    pub(super) async fn admit_part(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        let (shard, keyspace) = (group.shard(), KeyspaceId(write.keyspace));
+        self.check_writable(map, group, keyspace, only_deletes(write))?;
+        let checked = check_ranges(group, write, deadline).await;
+        checked.map_err(|error: ServeError| self.to_api_error(map, shard, group, error))?;
+        self.sample_writes(shard, keyspace, std::slice::from_ref(write), Instant::now());
+        self.parts.loads.count(shard, 0, write.operations.len() as u64);
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! Tests batches over several entities on two nodes: their results, their refusals, and the end of
+//! their locks when a coordinator stops.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coracle_proto::formats::CHANGE_LOG;
+use coracle_proto::limits::COMMIT_ENTITIES_MAX;
+use coracle_proto::reason::{AbortCause, Fault, Outcome, Reason, metadata};
+use coracle_proto::v1;
+use coracle_proto::v1::commit_item::Kind as ItemKind;
+use coracle_proto::v1::operation::Kind;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_storage_env::failpoint::Failpoint;
+
+use crate::service_harness::{Node, Nodes, fenced, key_on, put, shard_map, shard_of, until};
+use crate::service_split::{publish_map, split};
+
+/// More than the time from a prepare to its deadline.
+const PAST_DEADLINE: Duration = Duration::from_secs(4);
+
+fn item(key: &str, kind: Kind, condition: Option<v1::condition::Kind>) -> v1::CommitItem {
+    let condition = condition.map(|kind| v1::Condition { kind: Some(kind) });
+    let operation = v1::Operation { key: key.to_owned().into(), condition, kind: Some(kind) };
+    v1::CommitItem { keyspace: String::new(), kind: Some(ItemKind::Operation(operation)) }
+}
+
+fn add(key: &str, by: i64) -> v1::CommitItem {
+    item(key, Kind::Increment(v1::IncrementOperation { by }), None)
+}
+
+fn range(prefix: &'static str, keys: u32, version: u64) -> v1::CommitItem {
+    let check = v1::RangeCheck { prefix: prefix.into(), keys, version, ..Default::default() };
+    v1::CommitItem { keyspace: "rows".to_owned(), kind: Some(ItemKind::RangeCheck(check)) }
+}
+
+fn batch(items: Vec<v1::CommitItem>) -> v1::CommitRequest {
+    v1::CommitRequest { items, ..Default::default() }
+}
+
+/// Moves 5 from a key on node 1, the home, to one on node 2.
+fn transfer() -> v1::CommitRequest {
+    batch(vec![add(&key_on(1), -5), add(&key_on(3), 5)])
+}
+
+fn with_id(nodes: &Nodes, request: v1::CommitRequest) -> v1::CommitRequest {
+    let birth = nodes.one.router.now_ms();
+    let request_id = Some(v1::RequestId { client: 7, sequence: 1, birth, lowest_unanswered: 1 });
+    v1::CommitRequest { request_id, ..request }
+}
+
+async fn commit(node: &Node, request: v1::CommitRequest) -> Result<v1::CommitResponse, Fault> {
+    match node.execute(Operation::Commit(request)).await? {
+        Answer::Commit(answer) => Ok(answer),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Sends a batch, and leaves it once one of its tasks has stopped at `point`.
+async fn stop_at(nodes: &Nodes, point: Failpoint, request: v1::CommitRequest) {
+    *nodes.net.stop_at.lock() = Some(point);
+    let sent = async {
+        let _ = commit(&nodes.one, request).await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! { () = sent => {}, () = until(|| nodes.net.stop_at.lock().is_none()) => {} }
+}
+
+async fn unlocked(nodes: &Nodes) {
+    until(|| nodes.one.router.locked_entities() + nodes.two.router.locked_entities() == 0).await;
+}
+
+async fn balances(nodes: &Nodes) -> [Option<i64>; 2] {
+    let values = [nodes.two.value(&key_on(1)).await, nodes.one.value(&key_on(3)).await];
+    values.map(|value| value.map(|text| text.parse().unwrap()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_is_applied_once_although_a_response_is_lost() {
+    let nodes = Nodes::start().await;
+    let request = with_id(&nodes, transfer());
+    nodes.net.lose.store(1, Ordering::SeqCst);
+    let first = commit(&nodes.two, request.clone()).await.unwrap();
+    let counters: Vec<i64> = first.results.iter().map(|result| result.counter).collect();
+    let shards: Vec<u64> = first.served.iter().map(|served| served.shard).collect();
+    assert_eq!((first.applied, counters, shards), (true, vec![-5, 5], vec![1, 3]));
+    let again = commit(&nodes.one, request).await.unwrap();
+    assert_eq!((again.version, &again.results), (first.version, &first.results));
+    assert!(again.served[0].decided_before);
+    assert_eq!(balances(&nodes).await, [Some(-5), Some(5)]);
+    unlocked(&nodes).await;
+    until(|| nodes.one.host.groups().iter().all(|it| it.locks().records().next().is_none())).await;
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_false_condition_or_range_check_changes_nothing() {
+    let nodes = Nodes::start().await;
+    let row = v1::PutRequest { keyspace: "rows".to_owned(), ..put("a/1", "x") };
+    let version = nodes.one.put(row).await.unwrap().version;
+    let absent = Some(v1::condition::Kind::IfVersion(1));
+    let check = item(&key_on(4), Kind::Check(v1::CheckOperation {}), absent);
+    for (last, applies) in [
+        (check, false),
+        (range("a/", 0, version), false),
+        (range("a/", 1, version - 1), false),
+        (range("a/", 1, version), true),
+    ] {
+        let mut request = transfer();
+        request.items.push(last);
+        let answer = commit(&nodes.one, request).await.unwrap();
+        let failed: Vec<bool> = answer.results.iter().map(|it| it.condition_failed).collect();
+        assert_eq!((answer.applied, failed), (applies, vec![false, false, !applies]));
+        assert_eq!(answer.failed_at == 0, applies);
+        unlocked(&nodes).await;
+        assert_eq!(balances(&nodes).await, [applies.then_some(-5), applies.then_some(5)]);
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_end_wherever_the_coordinator_stops() {
+    for (point, applies) in [
+        (Failpoint::BatchBegun, false),
+        (Failpoint::BatchPrepared, false),
+        (Failpoint::BatchDecided, true),
+        (Failpoint::ResolveBegun, true),
+        (Failpoint::LockEnded, true),
+        (Failpoint::BatchResolved, true),
+    ] {
+        let nodes = Nodes::start().await;
+        stop_at(&nodes, point, transfer()).await;
+        nodes.clock.advance(PAST_DEADLINE);
+        unlocked(&nodes).await;
+        let expected = [applies.then_some(-5), applies.then_some(5)];
+        assert_eq!(balances(&nodes).await, expected, "{point:?}");
+        nodes.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_aborts_batches_delays_writes_and_is_reported_when_old() {
+    let nodes = Nodes::start().await;
+    stop_at(&nodes, Failpoint::BatchPrepared, transfer()).await;
+    let other = with_id(&nodes, batch(vec![add(&key_on(4), 1), add(&key_on(3), 1)]));
+    let fault = commit(&nodes.one, other.clone()).await.unwrap_err();
+    assert_eq!(fault.abort_cause(), Some(AbortCause::Locked), "{fault}");
+    assert_eq!((fault.number(metadata::SHARD), fault.number(metadata::ITEM)), (Some(3), Some(1)));
+    nodes.net.cut.store(true, Ordering::SeqCst);
+    let fault = nodes.two.put(put(&key_on(3), "1")).await.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::KeyLocked, Outcome::NotApplied));
+    assert_eq!(nodes.two.router.locks_warning(), None);
+    nodes.clock.advance(Duration::from_secs(11));
+    let warning = nodes.two.router.locks_warning().unwrap();
+    assert!(warning.shards == [3] && warning.detail.ends_with("s1"), "{warning:?}");
+    nodes.net.cut.store(false, Ordering::SeqCst);
+    unlocked(&nodes).await;
+    let stored = commit(&nodes.one, other).await.unwrap_err();
+    assert_eq!(stored.reason, Reason::TransactionAborted, "{stored}");
+    nodes.two.put(put(&key_on(3), "1")).await.unwrap();
+    assert_eq!(balances(&nodes).await, [None, Some(1)]);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_and_records_are_found_after_a_split() {
+    let nodes = Nodes::start().await;
+    // So many that both halves of shard 2 have some.
+    let keys = (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) == 2);
+    let keys: Vec<String> = keys.take(12).collect();
+    let items = keys.iter().map(|key| add(key, 1)).collect();
+    stop_at(&nodes, Failpoint::ResolveBegun, batch(items)).await;
+    publish_map(&nodes, &split(&nodes).await);
+    nodes.clock.advance(PAST_DEADLINE);
+    unlocked(&nodes).await;
+    for key in &keys {
+        assert_eq!(nodes.two.value(key).await.as_deref(), Some("1"), "{key}");
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_or_a_closed_keyspace_at_any_entity_refuses_the_batch() {
+    let nodes = Nodes::start().await;
+    for node in [&nodes.one, &nodes.two] {
+        node.gate.0.store(true, Ordering::SeqCst);
+        let fault = commit(&nodes.one, transfer()).await.unwrap_err();
+        assert_eq!((fault.reason, fault.outcome), (Reason::DiskFull, Outcome::NotApplied));
+        node.gate.0.store(false, Ordering::SeqCst);
+    }
+    nodes.two.map.update_from_proto(&fenced(2, 9)).unwrap();
+    let fault = commit(&nodes.one, transfer()).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::KeyspaceClosed, "only the participant knows: {fault}");
+    nodes.two.map.update_from_proto(&shard_map(3)).unwrap();
+    assert_eq!(balances(&nodes).await, [None, None]);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_must_not_reach_a_log_are_refused() {
+    let nodes = Nodes::start().await;
+    let many = (0..=COMMIT_ENTITIES_MAX).map(|n| add(&format!("k{n}"), 1)).collect();
+    let system = v1::CommitItem { keyspace: "system".to_owned(), ..add("k", 1) };
+    for (request, reason) in [
+        (batch(Vec::new()), Reason::InvalidArgument),
+        (batch(many), Reason::TooLarge),
+        (batch(vec![range("a", 0, 1)]), Reason::CrossEntity),
+        (batch(vec![add("k", 1), system]), Reason::NotAllowed),
+    ] {
+        assert_eq!(commit(&nodes.one, request).await.unwrap_err().reason, reason);
+    }
+    let step = nodes.one.execute(Operation::Step(v1::StepRequest::default())).await;
+    assert_eq!(step.unwrap_err().reason, Reason::NotAllowed);
+    nodes.stop().await;
+    let older = Nodes::start_at(CHANGE_LOG).await;
+    assert_eq!(commit(&older.one, transfer()).await.unwrap_err().reason, Reason::Unsupported);
+    older.stop().await;
+}
