@@ -27,7 +27,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::{Admission, Permit};
-use super::commit::Transactions;
+use super::commit::{Transactions, step};
 use super::context::{Origin, RequestContext};
 use super::error;
 use super::refresh_pacer::RefreshPacer;
@@ -137,8 +137,16 @@ impl Router {
                 request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
             let ctx = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
             let ctx = RequestContext { keyspace_id: request.keyspace_id, ..ctx };
-            let served = router.admit_and_execute(size, request.operation, &ctx).await;
-            let result = served.map(|(response, _permit)| response);
+            let result = match request.operation {
+                // The requests that fill this node may all be waiting for the lock that it ends.
+                Some(operation) if step::is_cleanup(&operation) => {
+                    Box::pin(router.execute(operation, &ctx)).await
+                }
+                operation => {
+                    let served = router.admit_and_execute(size, operation, &ctx).await;
+                    served.map(|(response, _permit)| response)
+                }
+            };
             Ok(response::to_pipeline(request.id, result).encode_to_vec().into())
         })
     }

@@ -45,6 +45,13 @@ pub(crate) fn resolve(
     Ok(at_entity(map, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
 }
 
+/// Returns whether an operation is a step that only helps a lock or a record to end. It needs no
+/// admission: it is small, and each lock or record has one at a time.
+pub(crate) fn is_cleanup(operation: &Operation) -> bool {
+    let Operation::Step(request) = operation else { return false };
+    Step::decode(request.step.clone()).is_ok_and(|step| step.action.is_cleanup())
+}
+
 impl Router {
     /// Has a step applied by `deadline`. Only a prepare needs the name of its `keyspace`.
     pub(super) async fn send_step(
