@@ -7,12 +7,17 @@ use std::time::Duration;
 use coracle_proto::formats::CHANGE_LOG;
 use coracle_proto::limits::COMMIT_ENTITIES_MAX;
 use coracle_proto::reason::{AbortCause, Fault, Outcome, Reason, metadata};
+use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::commit_item::Kind as ItemKind;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::command::entity_rules::EntityRules;
+use coracle_raft::group::{MergePlan, PrepareMerge};
+use coracle_storage::ReplicaId;
 use coracle_storage_env::failpoint::Failpoint;
+use tokio::time::{Instant, sleep};
 
 use crate::service_harness::{Node, Nodes, fenced, key_on, put, shard_map, shard_of, until};
 use crate::service_split::{publish_map, split};
@@ -176,6 +181,46 @@ async fn locks_and_records_are_found_after_a_split() {
     unlocked(&nodes).await;
     for key in &keys {
         assert_eq!(nodes.two.value(key).await.as_deref(), Some("1"), "{key}");
+    }
+    nodes.stop().await;
+}
+
+/// Merges shard 2 into shard 1 without updating any map.
+async fn merge(node: &Node) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    let rules = EntityRules::of(&node.map.current().unwrap());
+    let [left, right] = [1, 2].map(|shard| node.host.group(ShardId(shard)).unwrap());
+    for (group, other, absorbs) in [(&left, 2, true), (&right, 1, false)] {
+        let (other, replicas, rules) = (ShardId(other), [group.replica()].into(), rules.clone());
+        let plan = PrepareMerge { merge: 1, epoch: 1, other, absorbs, replicas, rules };
+        group.prepare_merge(plan, deadline).await.unwrap();
+    }
+    // A freeze is refused until the replica has looked for keys outside its arc.
+    let frozen_at = loop {
+        match right.freeze(1, 1, deadline).await {
+            Ok(frozen) => break frozen.index,
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
+        }
+        sleep(Duration::from_millis(10)).await;
+    };
+    let (other, replicas) =
+        (right.descriptor().unwrap(), [(ReplicaId(101), ReplicaId(102))].into());
+    let plan = MergePlan { merge: 1, epoch: 1, other, frozen_at, replicas, rules };
+    left.absorb(plan, deadline).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_and_records_are_found_after_a_merge() {
+    let nodes = Nodes::start().await;
+    let keys = (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) == 2);
+    let keys: Vec<String> = keys.take(2).chain([key_on(3)]).collect();
+    let items = keys.iter().map(|key| add(key, 1)).collect();
+    stop_at(&nodes, Failpoint::ResolveBegun, batch(items)).await;
+    merge(&nodes.one).await;
+    nodes.clock.advance(PAST_DEADLINE);
+    unlocked(&nodes).await;
+    for key in &keys {
+        assert_eq!(nodes.one.value(key).await.as_deref(), Some("1"), "{key}");
     }
     nodes.stop().await;
 }
