@@ -108,8 +108,8 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// The cause of a `TRANSACTION_ABORTED`. Every cause can pass, so the batch is worth repeating under
-/// a new request id. A lasting obstacle is reported under its own reason, such as `DISK_FULL`.
+/// The cause of a `TRANSACTION_ABORTED`. Every cause can pass, so the batch is worth repeating
+/// under a new request id. A lasting obstacle keeps its own reason, such as `DISK_FULL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AbortCause {
     /// Another batch had locked one of the entities.
@@ -236,7 +236,7 @@ reasons! {
     /// The leader's clock is too far from its peers', or the request id's creation time is too far
     /// ahead of it.
     ClockOutOfBound = "CLOCK_OUT_OF_BOUND", Unavailable, BackOff, NotApplied, Failure;
-    /// A batch over several entities has locked the key's entity for longer than the request waited.
+    /// A batch over several entities has locked the key for longer than the request waited.
     KeyLocked = "KEY_LOCKED", ResourceExhausted, BackOff, NotApplied, Refusal;
 
     // --- unknown outcome ---
