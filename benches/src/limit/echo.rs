@@ -58,6 +58,10 @@ impl KvService for EchoService {
         unsupported()
     }
 
+    async fn commit(&self, _: Request<v1::CommitRequest>) -> Answer<v1::CommitResponse> {
+        unsupported()
+    }
+
     async fn delete_range(
         &self,
         _: Request<v1::DeleteRangeRequest>,

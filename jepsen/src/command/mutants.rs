@@ -119,11 +119,13 @@ impl RunKind {
 }
 
 fn selected(cmd: &Mutants) -> Vec<Mutant> {
+    // These need sequences that the raft crate's model reaches far sooner.
+    let all = Mutant::ALL.iter().copied().filter(|mutant| !Mutant::OF_STEPS.contains(mutant));
     if cmd.quick {
         let days = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 86_400;
-        return Mutant::ALL.iter().copied().skip(days as usize % 7).step_by(7).collect();
+        return all.skip(days as usize % 7).step_by(7).collect();
     }
-    if cmd.only.is_empty() { Mutant::ALL.to_vec() } else { cmd.only.clone() }
+    if cmd.only.is_empty() { all.collect() } else { cmd.only.clone() }
 }
 
 pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {

@@ -290,6 +290,8 @@ fn new_router(
         metrics: ctx.metrics.clone(),
         loads: controller.loads.clone(),
         slow_threshold: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
+        exec: ctx.parts.exec.clone(),
+        lease: timing(&ctx.parts).lease(),
     })
 }
 

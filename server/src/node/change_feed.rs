@@ -130,6 +130,7 @@ fn changed_keyspaces(
     answer: Option<&PolledShard>,
     all: &[u32],
 ) -> BTreeSet<u32> {
+    let answer = answer.filter(|it| !it.unconfirmed);
     match answer.filter(|it| it.error.is_empty() && !it.skipped && it.end == cursor.end) {
         Some(answer) => answer.keys.iter().map(|key| key.keyspace).collect(),
         None => all.iter().copied().collect(),
@@ -174,6 +175,7 @@ mod tests {
             None,
             Some(PolledShard { end: 4, ..full.clone() }),
             Some(PolledShard { skipped: true, ..full.clone() }),
+            Some(PolledShard { unconfirmed: true, ..full.clone() }),
             Some(PolledShard { error: "no leader".into(), ..full }),
         ] {
             assert_eq!(changed_keyspaces(&cursor, answer.as_ref(), &[1, 2]).len(), 2, "{answer:?}");

@@ -140,6 +140,7 @@ impl Operator for NodeContext {
                 let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
                 let own = own.chain(differences);
                 let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
+                let own = own.chain(member.as_ref().and_then(|it| it.router.locks_warning()));
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
@@ -158,6 +159,7 @@ impl NodeContext {
             disk_reserve_bytes: self.gossip.reserve_bytes(),
             cpu_limit_millicores: config.node.available_millicores(&*self.parts.fs),
             hot_shards: self.member().as_deref().map(hot_shards).unwrap_or_default(),
+            locked_entities: self.member().map_or(0, |member| member.router.locked_entities()),
             shared_settings: config.shared().map(setting).collect(),
             ..self.vitals.report()
         }

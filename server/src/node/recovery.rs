@@ -331,7 +331,7 @@ async fn describe(
     group: &Group,
     lost: &[u64],
 ) -> Result<v1::SurveyedReplica, Fault> {
-    let (clock, descriptor) = (group.clock(), group.descriptor());
+    let (clock, locks, descriptor) = (group.clock(), group.locks(), group.descriptor());
     let survey = member.host.survey(group).await;
     let survey = survey.map_err(|error| unreadable(member, group, &error))?;
     let voters = group.status().members.into_values().filter(|it| it.role == Role::Voter);
@@ -342,7 +342,8 @@ async fn describe(
         last_term: survey.last.term,
         last_index: survey.last.index,
         clock_ms: HybridTime(clock).ms(),
-        clock,
+        clock: locks.oldest_write().map_or(clock, |lock| clock.min(lock - 1)),
+        pending_batch_parts: (locks.len() + locks.records().len()) as u64,
         voter_nodes: voters.map(|voter| voter.node.0).collect(),
         keeps_majority: group.has_majority_without(lost),
         reshaping: survey.reshaping,

@@ -125,6 +125,25 @@ points! {
     NeighbourAbsorbed,
     /// The merge is durable.
     NeighbourFlushed,
+    // Steps of a batch over several entities, on the leaders of its shards.
+    /// The home's leader coordinates a batch; no participant is asked yet.
+    BatchBegun,
+    /// A participant has applied a prepare, but has not answered.
+    PrepareApplied,
+    /// All participants have voted or timed out; the commit is not proposed.
+    BatchPrepared,
+    /// The commit has ended; the caller is not answered, and no participant is told.
+    BatchDecided,
+    /// The home's leader is about to resolve the participants of a record.
+    ResolveBegun,
+    /// A participant has applied a resolve or a discard, but has not answered.
+    LockEnded,
+    /// All participants have resolved; the record still exists.
+    BatchResolved,
+    /// A lock is past its deadline; the home is not asked yet.
+    InquiryBegun,
+    /// The home has answered an inquiry; the lock still exists.
+    InquiryAnswered,
     // Controller steps.
     /// An operation is recorded but not started.
     OperationRecorded,

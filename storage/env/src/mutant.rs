@@ -123,6 +123,34 @@ mutants! {
     LosesPermits = "loses-permits",
     /// A full delete-range step skips its first key.
     LeavesFirstKeys = "leaves-first-keys",
+    /// A write ignores the lock on its entity.
+    WritesPastLocks = "writes-past-locks",
+    /// A delete-range ignores locks.
+    DeletesPastLocks = "deletes-past-locks",
+    /// A prepare ignores the locks of other batches.
+    PreparesPastLocks = "prepares-past-locks",
+    /// A commit ignores the lock on its home.
+    CommitsPastLocks = "commits-past-locks",
+    /// An entity that a batch only checks can be written before the batch ends.
+    ChecksDoNotLock = "checks-do-not-lock",
+    /// A check lock admits other checks after one of its keys has expired.
+    SharesExpiredChecks = "shares-expired-checks",
+    /// A batch may commit after a key that it checked has expired.
+    DeadlineIgnoresExpiry = "deadline-ignores-expiry",
+    /// A batch may commit after a participant's deadline.
+    CommitsLate = "commits-late",
+    /// The failure of a batch is not stored under its id.
+    ForgetsAborts = "forgets-aborts",
+    /// A resolve also applies a later prepare of its batch.
+    ResolvesAnyPrepare = "resolves-any-prepare",
+    /// A shard answers an inquiry about a home outside its arc.
+    InquiresAnywhere = "inquires-anywhere",
+    /// Both sides of a split keep all locks and transaction records.
+    SplitKeepsLocks = "split-keeps-locks",
+    /// A merge loses the absorbed shard's transaction records.
+    AbsorbsNoRecords = "absorbs-no-records",
+    /// A range check ignores the versions of its keys.
+    OnlyCountsRanges = "only-counts-ranges",
     /// Conditions and increments see expired values.
     SeesExpiredValues = "sees-expired-values",
     /// The first write after a store is copied is missing from the copy.
@@ -163,6 +191,16 @@ mutants! {
     DropsChangesEarly = "drops-changes-early",
     /// A near cache keeps an answer although its key changed during the read.
     KeepsChanged = "keeps-changed",
+    /// A coordinator commits although a participant has not answered.
+    CommitsUnprepared = "commits-unprepared",
+    /// A coordinator reports an abort without storing it.
+    ReportsUnstoredAbort = "reports-unstored-abort",
+    /// A coordinator discards the provisional writes when its commit has no stored result.
+    DiscardsUndecided = "discards-undecided",
+    /// A transaction record is deleted before its participants have resolved.
+    ForgetsRecordEarly = "forgets-record-early",
+    /// A lock past its deadline is discarded without asking the home.
+    DiscardsWithoutInquiry = "discards-without-inquiry",
     /// A continuous backup records its cursor before it has put the delta.
     RecordsCursorEarly = "records-cursor-early",
     /// Shards do not hold the changes that a continuous backup still needs.
@@ -172,6 +210,25 @@ mutants! {
 }
 
 impl Mutant {
+    /// The mutants in the apply of batches over several entities. The raft crate's model detects
+    /// them, in `transaction_rules`.
+    pub const OF_STEPS: &'static [Mutant] = &[
+        Mutant::WritesPastLocks,
+        Mutant::DeletesPastLocks,
+        Mutant::PreparesPastLocks,
+        Mutant::CommitsPastLocks,
+        Mutant::ChecksDoNotLock,
+        Mutant::SharesExpiredChecks,
+        Mutant::DeadlineIgnoresExpiry,
+        Mutant::CommitsLate,
+        Mutant::ForgetsAborts,
+        Mutant::ResolvesAnyPrepare,
+        Mutant::InquiresAnywhere,
+        Mutant::SplitKeepsLocks,
+        Mutant::AbsorbsNoRecords,
+        Mutant::OnlyCountsRanges,
+    ];
+
     /// Returns whether this mutant is enabled.
     #[inline]
     pub fn enabled(self) -> bool {

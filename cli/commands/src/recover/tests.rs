@@ -268,12 +268,14 @@ fn a_replica_that_differs_survives_only_with_the_newest_log_and_a_warning() {
 fn the_plan_shows_each_arc_with_the_time_of_its_last_write() {
     let mut reports = reports();
     reports[0].replicas[2].clock_ms = 1_000;
+    reports[0].replicas[1].pending_batch_parts = 3;
     let survey = survey(reports).unwrap();
     let view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
     let text = view.plan();
     for part in ["Without n4,n5", "[8000000000000000, 2^64)  n1", "00:00:01", "1 other shard"] {
         assert!(text.contains(part), "{part} is not in:\n{text}");
     }
+    assert!(text.contains("unfinished batches on shard 1: 3."), "{text}");
     let json = serde_json::to_value(&view).unwrap();
     assert_eq!(json["state"].as_str(), Some("planned"));
     assert_eq!(json["groups"][0]["lastWriteMs"].as_u64(), Some(1_000));

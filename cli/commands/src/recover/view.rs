@@ -1,5 +1,7 @@
 //! Formats a recovery's plan and its outcome, as text and as JSON.
 
+use std::collections::BTreeMap;
+
 use coracle_proto::ring::Arc;
 use coracle_proto::v1;
 use coracle_server_diagnosis::shards_with_verb;
@@ -47,6 +49,9 @@ pub(super) struct RecoveryView {
     pub(super) shards_intact: usize,
     /// The arcs that begin empty, as `restore --arc` takes them.
     pub(super) emptied: Vec<String>,
+    /// For each shard that has any, the locks and records of unfinished batches.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) pending_batch_parts: BTreeMap<u64, u64>,
 }
 
 /// A group without a majority, and its survivor.
@@ -101,6 +106,7 @@ impl RecoveryView {
             groups: plan.survivors.iter().map(group).collect(),
             shards_intact: map.shards.iter().filter(|it| it.id != 0 && !is_planned(it.id)).count(),
             emptied: empty.map(|it| format!("{:x}-{:x}", it.start, it.end)).collect(),
+            pending_batch_parts: pending_batch_parts(survey),
         }
     }
 
@@ -118,6 +124,10 @@ impl RecoveryView {
                  VERSION_GONE,\nand subscriptions and continuous backups may get a gap."
                     .to_owned(),
             );
+            lines.push("A recent batch over several shards may keep only some writes.".to_owned());
+            for (shard, count) in &self.pending_batch_parts {
+                lines.push(format!("Parts of unfinished batches on shard {shard}: {count}."));
+            }
         }
         if self.groups.iter().any(|group| group.shard == 0) {
             let loss = "The latest changes of keyspaces, access rules and backups may be lost.";
@@ -181,4 +191,17 @@ impl RecoveryView {
         shards.dedup();
         shards
     }
+}
+
+/// Counts the parts of unfinished batches on each shard's newest replica. A shard that keeps its
+/// majority counts too, because the home of its locks may have lost their record.
+fn pending_batch_parts(survey: &Survey) -> BTreeMap<u64, u64> {
+    let mut replicas: Vec<_> = survey.nodes.values().flat_map(|it| &it.report.replicas).collect();
+    replicas.sort_by_key(|it| (it.last_term, it.last_index));
+    let mut counts = BTreeMap::new();
+    for replica in replicas {
+        counts.insert(replica.shard, replica.pending_batch_parts);
+    }
+    counts.retain(|_, count| *count > 0);
+    counts
 }

@@ -16,7 +16,7 @@ use crate::output::{Column, bytes, count, latency, timestamp};
 
 /// Methods whose latency is shown. Scans and delete-ranges take as long as their range is.
 const READS: &[&str] = &["Get", "BatchGet"];
-const WRITES: &[&str] = &["Put", "Delete", "Write"];
+const WRITES: &[&str] = &["Put", "Delete", "Write", "Commit"];
 
 /// A node. A figure is `None` if the node did not report it, or served no such request.
 #[derive(Serialize)]

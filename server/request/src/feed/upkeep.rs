@@ -1,5 +1,6 @@
 //! Starts the change logs of the shards that this node leads, once the active version allows it,
-//! and fixes the versions that polls ask for.
+//! and fixes the versions that polls ask for. The same round finds locks and transaction records
+//! that need a task, so that those cost an idle node no timer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +29,10 @@ pub async fn run(peers: Arc<FeedPeers>, stop: CancellationToken) {
 
 async fn start_logs(leader: &Leader) {
     loop {
+        let groups = leader.led_groups();
+        leader.router.tend_locks(&groups);
         if leader.check_enabled().is_ok() {
-            let (groups, deadline) = (leader.led_groups(), Instant::now() + START_TIMEOUT);
+            let deadline = Instant::now() + START_TIMEOUT;
             let mut starts = Vec::new();
             for group in &groups {
                 if group.change_log_from().is_none() {
@@ -41,6 +44,8 @@ async fn start_logs(leader: &Leader) {
             let started = all_started.then_some(()).ok_or("a shard that it leads commits nothing");
             leader.router.metrics().rounds.record("start a change log", &started);
         }
+        // A removed replica closes its store only once nothing refers to it.
+        drop(groups);
         sleep(INTERVAL).await;
     }
 }

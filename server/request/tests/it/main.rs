@@ -7,11 +7,13 @@ mod feed_changes;
 mod feed_retention;
 mod feed_watch;
 mod service_closed;
+mod service_commit;
 mod service_counters;
 mod service_delete;
 mod service_forward;
 #[allow(dead_code, reason = "the tests of `server` use the rest")]
 mod service_harness;
+mod service_locked_reads;
 mod service_router;
 mod service_scan;
 mod service_scan_readers;

@@ -190,6 +190,9 @@ fn data_cases() -> Vec<Case> {
         condition: None,
         kind: Some(v1::operation::Kind::Put(Default::default())),
     };
+    let kind = Some(v1::commit_item::Kind::Operation(part.clone()));
+    let items = vec![v1::CommitItem { keyspace: "shop".into(), kind }];
+    let commit = v1::CommitRequest { items, ..Default::default() };
     let write =
         v1::WriteRequest { keyspace: "shop".into(), operations: vec![part], ..Default::default() };
     let (get, batch_get) = (wire::get("order/1"), wire::batch_get(&["order/1"]));
@@ -202,6 +205,7 @@ fn data_cases() -> Vec<Case> {
         case("KvService/Put", &put, WRITE),
         case("KvService/Delete", &delete, WRITE),
         case("KvService/Write", &write, WRITE),
+        case("KvService/Commit", &commit, WRITE),
         case("KvService/DeleteRange", &range, WRITE),
         case("FeedService/Watch", &wire::watch("order/"), SCAN),
     ];
@@ -214,20 +218,22 @@ fn data_cases() -> Vec<Case> {
         Operation::Put(put),
         Operation::Delete(delete),
         Operation::Write(write),
+        Operation::Commit(commit),
         Operation::DeleteRange(range),
         Operation::FixVersion(Default::default()),
         Operation::FixVersion(with_page),
         Operation::PinVersion(Default::default()),
         Operation::ImportArc(Default::default()),
+        Operation::Step(Default::default()),
     ] {
         // A new operation makes this match incomplete.
         let allowed = match operation {
             Operation::Get(_) | Operation::BatchGet(_) => READ,
             Operation::Scan(_) => SCAN,
             Operation::Put(_) | Operation::Delete(_) => WRITE,
-            Operation::Write(_) | Operation::DeleteRange(_) => WRITE,
+            Operation::Write(_) | Operation::Commit(_) | Operation::DeleteRange(_) => WRITE,
             Operation::FixVersion(_) | Operation::PinVersion(_) => ADMIN,
-            Operation::ImportArc(_) => ADMIN,
+            Operation::ImportArc(_) | Operation::Step(_) => ADMIN,
         };
         cases.push(case(PIPELINE, &wire::pipelined(&[operation]), allowed));
     }

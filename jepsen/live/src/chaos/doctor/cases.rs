@@ -23,6 +23,7 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::ReplicaStalled, "./x jepsen slow provokes it, in the case hung-store"),
     (Problem::AddressUnreachable, "the tests of the transport provoke its evidence"),
     (Problem::RoundFailing, "a round fails by itself only through a defect"),
+    (Problem::KeysLocked, "it needs a quorum that is lost between two steps of a batch"),
     (Problem::ReplicasDiffer, "the simulation provokes it, by editing a store"),
     (Problem::ZoneToleranceLost, "it follows the remedy of the case disk-full"),
     (Problem::NodeUnused, "its only remedy is to stop the node"),
