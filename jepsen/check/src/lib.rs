@@ -7,5 +7,7 @@ pub mod trace;
 pub mod checker;
 pub mod timeline;
 pub mod replay;
+pub mod export;
+pub mod agreement;
 pub mod situation;
 pub mod workload;

@@ -15,6 +15,9 @@ pub mod snapshot;
 pub mod cached;
 pub mod queue;
 pub mod subscription;
+pub mod append;
+pub mod transfer;
+pub mod ticket;
 
 use std::time::Duration;
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_client::scan::Scan;
 use coracle_client::{Client, Error, Queue, Task};
 use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::v1::TaskRecord;
@@ -91,8 +92,13 @@ pub(super) async fn stored_tasks(
     client: &Client,
     queue: &str,
 ) -> Result<Vec<(Bytes, TaskRecord)>, String> {
+    tasks_in(client.keyspace(QUEUES).scan(..), queue).await
+}
+
+/// Reads them likewise with a scan of the keyspace of queues.
+pub(super) async fn tasks_in(scan: Scan, queue: &str) -> Result<Vec<(Bytes, TaskRecord)>, String> {
     let prefixes = [format!("{queue}/due/"), format!("{queue}/dead/")];
-    let mut scanned = client.keyspace(QUEUES).scan(..).prefix(format!("{queue}/")).stream();
+    let mut scanned = scan.prefix(format!("{queue}/")).stream();
     let mut tasks = Vec::new();
     while let Some(entry) = scanned.try_next().await.map_err(|error| error.to_string())? {
         if prefixes.iter().any(|prefix| entry.key.starts_with(prefix.as_bytes())) {
