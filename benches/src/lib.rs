@@ -36,4 +36,5 @@ pub mod aims;
 pub mod page;
 pub mod report_run;
 pub mod watch;
+pub mod transactions;
 pub mod baseline;

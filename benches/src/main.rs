@@ -1,6 +1,6 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients` or `watch`
-//! missed an aim.
+//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients`, `watch`
+//! or `transactions` missed an aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -37,6 +37,7 @@ use coracle_benches::stages;
 use coracle_benches::suite::{Suite, Timing};
 use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
 use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
+use coracle_benches::transactions::{self, TransactionsOptions};
 use coracle_benches::versus::{self, VersusOptions};
 use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
@@ -100,6 +101,8 @@ enum Command {
     Clients(RoundsOptions),
     /// Compares watches with etcd's, and measures what they and the change log cost
     Watch(WatchOptions),
+    /// Compares batches over two shards with puts, and transfers with etcd's
+    Transactions(TransactionsOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -324,6 +327,7 @@ fn main() -> ExitCode {
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
+        Command::Transactions(opts) => runtime.block_on(transactions::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

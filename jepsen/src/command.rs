@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use coracle_jepsen_check::replay;
+use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
-    recover, restart, saturation, scan, scan_reader, security, slow, standby, steps, upgrade,
+    recover, restart, saturation, scan, scan_reader, security, slow, standby, steps, transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -51,6 +51,7 @@ pub enum Command {
         coracle-jepsen sim --seeds 1000\n  \
         coracle-jepsen sim --slow --seeds 100\n  \
         coracle-jepsen sim --disaster backup --seeds 100\n  \
+        coracle-jepsen sim --transactions --seconds 8 --seeds 1000\n  \
         coracle-jepsen sim --seed 17 --trace")]
     Sim(Sim),
     /// Simulates with one deliberate bug at a time; each must be detected
@@ -66,6 +67,18 @@ pub enum Command {
     /// Rechecks a history file, or all histories in the directory of a run
     #[command(visible_alias = "replay")]
     Check(Check),
+    /// Prints the append.jsonl of `transactions --dir` as EDN, for Elle's model list-append
+    Export {
+        /// The history
+        #[arg(value_name = "FILE")]
+        history: PathBuf,
+    },
+    /// Compares the checker of transactions with Porcupine, which it builds with cargo
+    Agreement {
+        /// Number of short histories
+        #[arg(long, value_name = "N", default_value_t = 20_000)]
+        count: u64,
+    },
     /// Real processes: all workloads under every fault this machine supports; requires root
     #[command(after_help = "Examples:\n  \
          coracle-jepsen run                        # 25 minutes; --quick: about 5\n  \
@@ -140,6 +153,8 @@ pub enum Command {
     Everything(everything::Options),
     /// Real processes: the Python and Node.js clients conform, and stay exact while leaders die
     Clients(clients::Options),
+    /// Real processes: transactions from Rust, Python and Node.js while nodes are killed
+    Transactions(transactions::Options),
     /// The change feed: a reader that stops, and near caches while nodes fail
     #[command(subcommand)]
     Feed(crate::feed::Test),
@@ -195,6 +210,10 @@ pub fn run(args: Args) -> ExitCode {
         Command::Soak(cmd) => cmd.run(),
         Command::Check(cmd) if cmd.history.is_dir() => chaos::replay(&cmd.history),
         Command::Check(cmd) => replay::check(&cmd.history, cmd.html.as_deref()),
+        Command::Export { history } => export::print(&history).map(|()| true),
+        Command::Agreement { count } => tempfile::tempfile()
+            .map_err(|error| format!("create a scratch file: {error}"))
+            .and_then(|scratch| agreement::run(count, scratch)),
         Command::Run(cmd) => chaos::run(cmd),
         Command::Disk(cmd) => chaos::run_cases(Suite::Disk, cmd),
         Command::Clocks(cmd) => chaos::run_cases(Suite::Clocks, cmd),
@@ -226,6 +245,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Rot(cmd) => backup::run_rot(cmd),
         Command::Everything(cmd) => everything::run(&cmd),
         Command::Clients(cmd) => clients::run(&cmd),
+        Command::Transactions(cmd) => transactions::run(&cmd),
         Command::Feed(test) => crate::feed::run(&test),
         Command::Upgrade(cmd) => upgrade::run(&cmd),
     };

@@ -12,6 +12,7 @@
 //!
 //! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
+//! One with `--transactions` has a workload of transactions, and a single register client.
 
 mod params;
 mod draw;
@@ -39,7 +40,7 @@ use crate::disaster::backup::ContinuousBackup;
 use crate::disaster::{Disaster, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
-pub use params::{FeedWorkload, Options, RunParams};
+pub use params::{FeedWorkload, Options, RunParams, TransactionWorkload};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.

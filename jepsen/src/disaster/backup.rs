@@ -1,5 +1,6 @@
 //! Runs a continuous backup to a faulty bucket during a run's faults. Afterwards it must have no
-//! gap, and a base with its deltas must equal the ledger at random versions.
+//! gap, and a base with its deltas must equal the ledger at random versions. If transfers run
+//! too, their balances must sum to zero there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,8 @@ use coracle_client::Client;
 use coracle_client::admin::{Backup, BackupSettings};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
+use coracle_jepsen_check::workload::Workload;
+use coracle_jepsen_check::workload::transfer::{Transfers, balance_in};
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -174,24 +177,30 @@ async fn check_moments(
         moments.push((&bases[rng.below(usable as u64) as usize], at));
     }
     for (base, at) in moments {
-        let found = restore(bucket, &series, base, at).await.map_err(unreadable)?;
+        let found = restore(bucket, &series, base, KEYSPACE, at).await.map_err(unreadable)?;
         if let Some(why) = ledger::difference(writes, &found, at) {
             return Err(format!("the backup equals the ledger: {why}, from {}", base.folder));
+        }
+        let accounts = restore(bucket, &series, base, Transfers::NAME, at).await.map_err(unreadable)?;
+        if accounts.values().map(|(_, value)| balance_in(value)).sum::<i64>() != 0 {
+            return Err(format!("restored balances sum to zero: {accounts:?} at {at}, from {}", base.folder));
         }
     }
     Ok(())
 }
 
-/// Returns the ledger's keyspace at the version `at`, from a base and the deltas after it.
+/// Returns a keyspace at the version `at`, from a base and the deltas after it. It is empty if the
+/// base lacks it.
 async fn restore(
     bucket: &Arc<dyn Bucket>,
     series: &Series,
     name: &BaseName,
+    keyspace: &str,
     at: u64,
 ) -> Result<Contents, Error> {
     let base = Base::open(bucket.clone(), &name.folder, Keys::default()).await?;
-    let keyspace = base.manifest().keyspaces.iter().find(|it| it.name == KEYSPACE);
-    let id = keyspace.ok_or_else(|| Error::Invalid("a base lacks the ledger".to_owned()))?.id;
+    let keyspace = base.manifest().keyspaces.iter().find(|it| it.name == keyspace);
+    let Some(id) = keyspace.map(|it| it.id) else { return Ok(Contents::new()) };
     let mut contents = Contents::new();
     for arc in &base.manifest().arcs {
         for file in base.files(arc).await? {

@@ -15,9 +15,10 @@ const RAFT_MS: [[u64; 3]; 2] = [DEFAULT_RAFT_MS, [200, 500, 1_000]];
 
 pub(super) fn settings(seed: u64, params: &RunParams) -> Settings {
     let draw = |aspect, choices| one_of(seed, aspect, choices);
+    let shards = if params.transactions.is_some() { [2, 3, 4] } else { [1, 2, 4] };
     Settings {
         nodes: params.nodes.unwrap_or(draw("nodes", [3, 3, 5]) as usize),
-        shards: params.shards.unwrap_or(draw("shards", [1, 2, 4]) as u32),
+        shards: params.shards.unwrap_or(draw("shards", shards) as u32),
         raft_ms: match params.slow {
             // Progress is promised for the defaults.
             Some(_) => DEFAULT_RAFT_MS,
@@ -39,6 +40,10 @@ pub(super) fn settings(seed: u64, params: &RunParams) -> Settings {
 }
 
 pub(super) fn load(seed: u64, params: &RunParams) -> Load {
+    if params.transactions.is_some() {
+        // The registers only show that single writes go on beside the transactions.
+        return Load { keys: params.keys.unwrap_or(3), value_bytes: 0, pause_ms_max: 400, open_max: 1 };
+    }
     Load {
         keys: params.keys.unwrap_or(one_of(seed, "keys", [3, 8, 24])),
         // The largest size makes the log flush, purge and clean.
@@ -61,7 +66,8 @@ pub(super) fn reads_on_followers(seed: u64) -> bool {
 }
 
 pub(super) fn clients(seed: u64, params: &RunParams) -> u32 {
-    params.clients.unwrap_or(one_of(seed, "clients", [2, 3, 4, 5]) as u32)
+    let choices = if params.transactions.is_some() { [1; 4] } else { [2, 3, 4, 5] };
+    params.clients.unwrap_or(one_of(seed, "clients", choices) as u32)
 }
 
 fn one_of<const N: usize>(seed: u64, aspect: &str, choices: [u64; N]) -> u64 {

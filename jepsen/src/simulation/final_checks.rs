@@ -34,6 +34,10 @@ const RESPONSES_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for lagging followers to catch up, by snapshot if necessary.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Timeout for locks to end: twelve of the longest leases. A clock that was ahead may have set a
+/// deadline later still.
+const LOCKS_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Timeout for all shards to serve while one node stays broken.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -63,6 +67,10 @@ pub(super) async fn check(run: &mut Run) {
         run.violations.push(format!("every group has all its voters again: {problems}"));
         return;
     }
+    if !wait_until(LOCKS_TIMEOUT, || with_locks(&run.cluster).is_empty()).await {
+        let problems = with_locks(&run.cluster).join("; ");
+        run.violations.push(format!("all locks and transaction records end: {problems}"));
+    }
     check_degraded(run).await;
     check_serving(run, RESPONSES_TIMEOUT, "when all faults have ended").await;
     let revision = u64::from(run.retention_ms.is_some());
@@ -77,8 +85,10 @@ pub(super) async fn check(run: &mut Run) {
     }
     run.violations.extend(replicas_agree::check(&run.cluster, AGREEMENT_TIMEOUT).await);
     run.violations.extend(leaks::check(&run.cluster).await);
-    let delays = write_delays::check(run).await;
-    run.violations.extend(delays);
+    if run.options.params.transactions.is_none() {
+        let delays = write_delays::check(run).await;
+        run.violations.extend(delays);
+    }
     for at in 0..run.cluster.len() {
         if let Some(why) = run.cluster.stop_reason(at) {
             run.violations.push(format!("n{} stopped after all faults ended: {why}", at + 1));
@@ -240,6 +250,22 @@ fn without_voters(cluster: &SimCluster) -> Vec<String> {
                     "shard {shard}: {} voters are caught up, joint {joint}",
                     caught_up + 1
                 ));
+            }
+        }
+    }
+    problems
+}
+
+/// Returns the replicas that hold locks or transaction records.
+fn with_locks(cluster: &SimCluster) -> Vec<String> {
+    let mut problems = Vec::new();
+    for at in 0..cluster.len() {
+        let host = cluster.node(at).and_then(|node| node.host());
+        for group in host.iter().flat_map(|host| host.groups()) {
+            let (shard, locks) = (group.shard().0, group.locks());
+            let (held, records) = (locks.len(), locks.records().count());
+            if held + records > 0 {
+                problems.push(format!("shard {shard} on n{} has {held} and {records}", at + 1));
             }
         }
     }

@@ -45,6 +45,9 @@ pub struct RunParams {
     /// Run this workload of the change feed; with a mutant, only its violations count
     #[arg(long, value_name = "NAME")]
     pub feed: Option<FeedWorkload>,
+    /// Run a workload of transactions (default: drawn from the seed) and little other load
+    #[arg(long, value_name = "NAME", conflicts_with = "feed")]
+    pub transactions: Option<Option<TransactionWorkload>>,
     /// Instead of breaking nodes, keep them slow (default: a kind drawn from the seed); every
     /// operation must succeed
     #[arg(long, value_name = "KIND")]
@@ -86,6 +89,17 @@ impl FeedWorkload {
     }
 }
 
+/// A workload of transactions over several entities.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, ValueEnum)]
+pub enum TransactionWorkload {
+    /// Appends to lists, checked for cycles
+    Append,
+    /// Transfers that push a task each
+    Transfer,
+    /// Counted insertions, and a counter under a named lock
+    Ticket,
+}
+
 impl RunParams {
     /// Sets only the duration.
     pub fn seconds(seconds: u64) -> RunParams {
@@ -100,6 +114,7 @@ impl RunParams {
             keys,
             without,
             feed,
+            transactions: None,
             slow,
             disaster,
             mixed_timeouts,
@@ -126,6 +141,12 @@ impl RunParams {
         args.extend(self.slow.map(|kind| match kind {
             Some(kind) => format!("--slow={}", kind.name()),
             None => "--slow".to_owned(),
+        }));
+        args.extend(self.transactions.map(|named| {
+            match named.and_then(|workload| workload.to_possible_value()) {
+                Some(workload) => format!("--transactions={}", workload.get_name()),
+                None => "--transactions".to_owned(),
+            }
         }));
         args.extend(self.mixed_timeouts.then(|| "--mixed-timeouts".to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));

@@ -8,19 +8,21 @@ use coracle_client::{Builder, Client, Error};
 use coracle_jepsen_check::history::calls::Calls;
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::workload::{
-    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
-    subscription,
+    Actor, Workload, append, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
+    subscription, ticket, transfer,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::params::FeedWorkload;
+use super::params::{FeedWorkload, TransactionWorkload};
 use crate::cluster::SimCluster;
 
 /// Number of clients; fewer than with real processes, to bound the cost of a run.
 const CLIENTS: u32 = 2;
+/// Number of clients with transactions, which must contend and go on while one waits for a lock.
+const TRANSACTION_CLIENTS: u32 = 4;
 /// Mean pause between a client's operations.
 const PAUSE: Duration = Duration::from_millis(60);
 
@@ -59,6 +61,23 @@ pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> 
     vec![of_feed.unwrap_or_else(|| draw_basic(seed))]
 }
 
+/// Returns a workload of transactions. Unless one is `named`, they take turns.
+pub(super) fn of_transactions(seed: u64, named: Option<TransactionWorkload>) -> SideWorkload {
+    use TransactionWorkload::{Append, Ticket, Transfer};
+    let drawn = [Append, Transfer, Append, Transfer, Ticket][(seed % 5) as usize];
+    let mut side = match named.unwrap_or(drawn) {
+        Append => of::<append::Append>(),
+        Transfer => of::<transfer::Transfers>(),
+        Ticket => of::<ticket::Tickets>(),
+    };
+    side.clients = client_names(side.name, TRANSACTION_CLIENTS);
+    side
+}
+
+fn client_names(workload: &str, count: u32) -> Vec<String> {
+    (1..=count).map(|number| format!("{workload}-{number}")).collect()
+}
+
 /// Draws a workload that needs no feed. Counters have double weight, because they best expose
 /// writes applied twice.
 fn draw_basic(seed: u64) -> SideWorkload {
@@ -80,7 +99,7 @@ fn of<W: Workload>() -> SideWorkload {
     let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls);
     SideWorkload {
         name: W::NAME,
-        clients: (1..=CLIENTS).map(|number| format!("{}-{number}", W::NAME)).collect(),
+        clients: client_names(W::NAME, CLIENTS),
         set_up: |client| Box::pin(W::set_up(client)),
         configure: W::configure,
         work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),

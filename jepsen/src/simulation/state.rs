@@ -69,6 +69,9 @@ impl Run {
             // Their short timeouts would let them do little.
             sides.retain(|_| options.params.feed.is_some());
         }
+        if let Some(named) = options.params.transactions {
+            sides = vec![side_workload::of_transactions(seed, named)];
+        }
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {retention_ms:?}, {}",
             sides.iter().map(|side| side.name).collect::<Vec<_>>().join(", ")

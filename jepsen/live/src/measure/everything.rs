@@ -13,6 +13,7 @@ mod load;
 mod refusals;
 mod mailer;
 mod steps;
+mod switchover;
 mod recovery;
 
 use std::path::PathBuf;
@@ -49,6 +50,7 @@ async fn all_steps(testbed: &mut Testbed) -> Result<(), String> {
     step(testbed, "delete a keyspace and create it again", steps::create_again).await?;
     step(testbed, "decommission a node", steps::decommission).await?;
     step(testbed, "restart the nodes one by one", steps::restart).await?;
+    step(testbed, "switch over to a standby", switchover::run).await?;
     load::stop(testbed).await?;
     step(testbed, "lose the cluster and restore it", recovery::run).await
 }

@@ -65,6 +65,7 @@ pub(super) const PARTS: &[Part] = &[
     real("rot", "rot --quick"),
     real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
+    real("transactions", "transactions --kills 3 --dir DIR"),
     real("near-cache", "feed near-cache --faults 2"),
     real("slow-reader", "feed slow-reader --pause 150"),
     real("upgrade", "upgrade --old OLD"),
@@ -75,6 +76,10 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
     simulated("sim-backup", "sim --disaster backup --seeds 6"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
+    simulated("sim-transactions", "sim --transactions --seconds 8 --seeds 20"),
+    simulated("sim-transfers", "sim --transactions=transfer --disaster backup --seconds 8 --seeds 3"),
+    simulated("sim-slow-commits", "sim --transactions --slow --seconds 8 --seeds 7"),
+    simulated("agreement", "agreement"),
     simulated("mutants", "mutants --quick"),
 ];
 
@@ -86,7 +91,7 @@ mod tests {
     use crate::command::Args;
 
     /// Commands that test nothing by themselves.
-    const TOOLS: &[&str] = &["check", "table", "scan-reader", "soak"];
+    const TOOLS: &[&str] = &["check", "export", "table", "scan-reader", "soak"];
 
     #[test]
     fn every_part_is_a_valid_command() {

@@ -10,12 +10,14 @@ use tokio::time::{Instant, timeout};
 use super::testbed::{APP, REQUEST_TIMEOUT, Testbed};
 use crate::chaos::workloads::{self, DynWorkload, StartContext};
 use crate::measure::checked_load::{CheckedLoad, LoadShape};
-use crate::measure::testbed::until;
 
 /// The workloads, each with the scopes of its grants.
 const WORKLOADS: &[(&str, &[&str])] = &[
     ("set", &["set"]),
     ("feed", &["feed", "feed-long"]),
+    ("append", &["append", "append-other"]),
+    ("transfer", &["transfer", "queues --prefix transfer/"]),
+    ("ticket", &["ticket"]),
     ("queue", &["queues --prefix queue/"]),
     (
         "subscription",
@@ -36,7 +38,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running load.
 pub(super) struct Load {
-    requests: CheckedLoad,
+    /// `None` once they have been stopped.
+    requests: Option<CheckedLoad>,
     workloads: Vec<Box<dyn DynWorkload>>,
     tasks: JoinSet<()>,
     stop: watch::Sender<bool>,
@@ -45,13 +48,15 @@ pub(super) struct Load {
 impl Load {
     /// Counts the following requests for the step of this name.
     pub(super) fn enter(&self, name: &str) {
-        self.requests.enter(name);
+        if let Some(requests) = &self.requests {
+            requests.enter(name);
+        }
     }
 }
 
 /// Creates the keyspaces and grants of the load, and starts it.
 pub(super) async fn start(testbed: &mut Testbed) -> Result<(), String> {
-    let mut workloads = workloads::all(Instant::now());
+    let mut workloads = workloads::with_transactions(Instant::now());
     workloads.retain(|workload| WORKLOADS.iter().any(|(name, _)| *name == workload.name()));
     assert_eq!(workloads.len(), WORKLOADS.len(), "each name is that of a workload");
     for workload in &workloads {
@@ -63,7 +68,9 @@ pub(super) async fn start(testbed: &mut Testbed) -> Result<(), String> {
         testbed.grant(APP, scope).await?;
     }
 
-    let (seed, builder) = (testbed.extras.seed, testbed.builder(APP));
+    let mut seeds = testbed.operator.endpoints.clone();
+    seeds.extend(testbed.extras.standby.iter().flat_map(|standby| standby.addresses()));
+    let (seed, builder) = (testbed.extras.seed, testbed.builder_for(APP, seeds));
     let requests = CheckedLoad::start(&testbed.client(APP)?, LoadShape { seed, ..SHAPE }).await?;
     requests.enter("start the load");
     let (stop, stopped) = watch::channel(false);
@@ -77,30 +84,26 @@ pub(super) async fn start(testbed: &mut Testbed) -> Result<(), String> {
             tasks: &mut tasks,
         })?;
     }
-    testbed.extras.load = Some(Load { requests, workloads, tasks, stop });
+    testbed.extras.load = Some(Load { requests: Some(requests), workloads, tasks, stop });
     Ok(())
+}
+
+/// Stops the checked requests, and checks them. The workloads go on.
+pub(super) async fn stop_requests(testbed: &mut Testbed) {
+    if let Some(requests) = testbed.extras.load.as_mut().and_then(|load| load.requests.take()) {
+        testbed.stop_load(requests).await;
+    }
 }
 
 /// Stops the load, reads the final state, writes the histories, and checks them.
 pub(super) async fn stop(testbed: &mut Testbed) -> Result<(), String> {
     testbed.say("stop the load and check its histories");
+    stop_requests(testbed).await;
     let load = testbed.extras.load.take().ok_or("the load does not run")?;
-    let Load { requests, workloads, tasks, stop } = load;
+    let Load { workloads, tasks, stop, .. } = load;
     stop.send_replace(true);
-    testbed.stop_load(requests).await;
     let stopped = timeout(END_TIMEOUT, tasks.join_all()).await;
     stopped.map_err(|_| format!("calls are still in flight after {END_TIMEOUT:?}"))?;
     let client = testbed.client(APP)?;
-    for workload in &workloads {
-        let name = workload.name();
-        let read = until(&format!("the final state of {name} is read"), END_TIMEOUT, async || {
-            let read = timeout(END_TIMEOUT, workload.final_read(client.clone())).await;
-            read.unwrap_or_else(|_| Err("no response".to_owned()))
-        })
-        .await;
-        let mut problems: Vec<String> = read.err().into_iter().collect();
-        problems.extend(workload.check().into_iter().map(|finding| finding.text));
-        testbed.check(&format!("the {} calls of {name} are right", workload.count()), &problems);
-    }
-    workloads::write(&workloads, &testbed.operator.root)
+    workloads::judge(&workloads, testbed, &client, END_TIMEOUT).await
 }

@@ -8,8 +8,9 @@ use coracle_client::{Builder, Client, Credentials, Version};
 
 use super::load::Load;
 use super::refusals::Refusal;
+use super::switchover;
 use crate::cluster::operator::Operator;
-use crate::cluster::process::Setup;
+use crate::cluster::process::{Cluster, Setup};
 use crate::measure::testbed::{self, until};
 
 /// Nodes that stay, each in a zone of its own. The cluster starts with one more.
@@ -35,6 +36,8 @@ pub(super) struct Extras {
     pub(super) bucket: String,
     /// `None` unless it runs.
     pub(super) load: Option<Load>,
+    /// The nodes of the standby; `None` once it is promoted.
+    pub(super) standby: Option<Cluster>,
     pub(super) refusals: Vec<Refusal>,
 }
 
@@ -59,15 +62,22 @@ pub(super) async fn start(mut operator: Operator, seed: u64) -> Result<Testbed, 
         ..Setup::default()
     };
     operator.credentials = Some(node_pem);
-    Testbed::start(operator, setup, Extras { seed, bucket, load: None, refusals: Vec::new() }).await
+    let standby = Some(switchover::start_nodes(&operator, setup.clone()).await?);
+    let extras = Extras { seed, bucket, load: None, standby, refusals: Vec::new() };
+    Testbed::start(operator, setup, extras).await
 }
 
 impl Testbed {
     /// Returns a builder of clients with the certificate of this name.
     pub(super) fn builder(&self, certificate: &str) -> Builder {
+        self.builder_for(certificate, self.operator.endpoints.clone())
+    }
+
+    /// Returns such a builder with other seeds than the cluster's nodes.
+    pub(super) fn builder_for(&self, certificate: &str, seeds: Vec<String>) -> Builder {
         let credentials = Credentials::file(self.operator.file(&format!("{certificate}.pem")));
         let builder =
-            Client::builder().seeds(self.operator.endpoints.clone()).name("coracle-jepsen");
+            Client::builder().seeds(seeds).name("coracle-jepsen");
         builder.credentials(credentials).operation_timeout(REQUEST_TIMEOUT)
     }
 
@@ -90,7 +100,8 @@ impl Testbed {
     /// Schedules the backup `main`, so often that bases meet every step.
     pub(super) async fn schedule_backup(&self) -> Result<(), String> {
         let bucket = &self.extras.bucket;
-        self.operator.run(&format!("backup create main --to {bucket} --every 10s --keep 1m")).await
+        let schedule = "--every 10s --keep 1m --continuous";
+        self.operator.run(&format!("backup create main --to {bucket} {schedule}")).await
     }
 
     /// Waits until the schedule has made a base with every write that is acknowledged by now.
