@@ -1,6 +1,6 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients`, `watch`
-//! or `transactions` missed an aim.
+//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients` or `watch`
+//! missed an aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -101,7 +101,7 @@ enum Command {
     Clients(RoundsOptions),
     /// Compares watches with etcd's, and measures what they and the change log cost
     Watch(WatchOptions),
-    /// Compares batches over two shards with puts, and transfers with etcd's
+    /// Compares batches with puts, and transfers with etcd's; fails if an aim is missed
     Transactions(TransactionsOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]

@@ -13,7 +13,8 @@ use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
-    recover, restart, saturation, scan, scan_reader, security, slow, standby, steps, transactions, upgrade,
+    recover, restart, saturation, scan, scan_reader, security, slow, standby, steps, transactions,
+    upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use coracle_client::Error;
 use coracle_jepsen_check::checker::{Violation, search, witness};
+use coracle_jepsen_check::history::calls::CallEnd;
 use coracle_jepsen_check::history::{Action, EventKind, History, Outcome, Response, SeenValue};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::situation::Situation;
@@ -289,8 +290,11 @@ impl Run {
         let half_open = self.cluster.net.stats().half_open;
         coverage.record_times(Situation::HalfOpenConnection, half_open);
         let hit_counts = self.cluster.failpoints.hit_counts();
-        let count_of = |kind: EventKind| {
-            history.events.iter().filter(|event| event.kind == kind).count() as u64
+        // With transactions, the side workload is the main load.
+        let main = self.sides.first().filter(|_| self.options.params.transactions.is_some());
+        let count_of = |kind: EventKind, end: CallEnd| match main {
+            Some(side) => (side.count)(end),
+            None => history.events.iter().filter(|event| event.kind == kind).count() as u64,
         };
         let mut draws: Vec<String> =
             self.sides.iter().map(|side| format!("workload {}", side.name)).collect();
@@ -303,9 +307,9 @@ impl Run {
             trace_hash: format!("{:016x}", self.trace.hash()),
             messages: self.trace.messages(),
             virtual_ms: self.trace.elapsed().as_millis() as u64,
-            ok: count_of(EventKind::Ok),
-            failed: count_of(EventKind::Fail),
-            unknown: count_of(EventKind::Info),
+            ok: count_of(EventKind::Ok, CallEnd::Ok),
+            failed: count_of(EventKind::Fail, CallEnd::Fail),
+            unknown: count_of(EventKind::Info, CallEnd::Unknown),
             acknowledged: final_checks::acknowledged(&history).count() as u64,
             elections: self.monitor.borrow().elections(),
             faults: self.faults,

@@ -181,9 +181,13 @@ async fn check_moments(
         if let Some(why) = ledger::difference(writes, &found, at) {
             return Err(format!("the backup equals the ledger: {why}, from {}", base.folder));
         }
-        let accounts = restore(bucket, &series, base, Transfers::NAME, at).await.map_err(unreadable)?;
+        let accounts =
+            restore(bucket, &series, base, Transfers::NAME, at).await.map_err(unreadable)?;
         if accounts.values().map(|(_, value)| balance_in(value)).sum::<i64>() != 0 {
-            return Err(format!("restored balances sum to zero: {accounts:?} at {at}, from {}", base.folder));
+            return Err(format!(
+                "restored balances sum to zero: {accounts:?} at {at}, from {}",
+                base.folder
+            ));
         }
     }
     Ok(())

@@ -42,7 +42,12 @@ pub(super) fn settings(seed: u64, params: &RunParams) -> Settings {
 pub(super) fn load(seed: u64, params: &RunParams) -> Load {
     if params.transactions.is_some() {
         // The registers only show that single writes go on beside the transactions.
-        return Load { keys: params.keys.unwrap_or(3), value_bytes: 0, pause_ms_max: 400, open_max: 1 };
+        return Load {
+            keys: params.keys.unwrap_or(3),
+            value_bytes: 0,
+            pause_ms_max: 400,
+            open_max: 1,
+        };
     }
     Load {
         keys: params.keys.unwrap_or(one_of(seed, "keys", [3, 8, 24])),

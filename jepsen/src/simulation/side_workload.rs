@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use coracle_client::{Builder, Client, Error};
-use coracle_jepsen_check::history::calls::Calls;
+use coracle_jepsen_check::history::calls::{CallEnd, Calls};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::workload::{
-    Actor, Workload, append, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
-    subscription, ticket, transfer,
+    Actor, Workload, append, bank, cached, counter, expiry, feed, list, queue, range, scan, set,
+    snapshot, subscription, ticket, transfer,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -37,6 +37,8 @@ pub(super) struct SideWorkload {
     work: Box<dyn Fn(Actor) -> BoxFuture<'static, ()>>,
     read_final: Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>>>,
     check: Box<dyn Fn() -> Vec<String>>,
+    /// Counts the calls that have ended in a given way.
+    pub(super) count: Box<dyn Fn(CallEnd) -> u64>,
 }
 
 /// Draws a seed's workload, unless one is `named`.
@@ -96,7 +98,7 @@ fn draw_basic(seed: u64) -> SideWorkload {
 
 fn of<W: Workload>() -> SideWorkload {
     let calls = Calls::since(Instant::now());
-    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls);
+    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls.clone());
     SideWorkload {
         name: W::NAME,
         clients: client_names(W::NAME, CLIENTS),
@@ -107,6 +109,9 @@ fn of<W: Workload>() -> SideWorkload {
         check: Box::new(move || {
             let violations = W::check(&for_check.all());
             violations.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
+        }),
+        count: Box::new(move |end| {
+            calls.all().iter().filter(|call| call.end == end).count() as u64
         }),
     }
 }

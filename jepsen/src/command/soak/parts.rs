@@ -72,14 +72,17 @@ pub(super) const PARTS: &[Part] = &[
     simulated("log-histories", "log-histories --count 1000"),
     control(simulated("lost-vote", "log-histories --sabotage lost-vote")),
     simulated("sim", "sim --seeds 20 --from 51"),
+    simulated("sim-transactions", "sim --transactions --seconds 8 --seeds 20"),
+    simulated(
+        "sim-transfers",
+        "sim --transactions=transfer --disaster backup --seconds 8 --seeds 3",
+    ),
+    simulated("sim-distant", "sim --transactions --slow=late-answers --seconds 8 --seeds 5"),
+    simulated("agreement", "agreement"),
     simulated("sim-slow", "sim --slow --seeds 14"),
     simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
     simulated("sim-backup", "sim --disaster backup --seeds 6"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
-    simulated("sim-transactions", "sim --transactions --seconds 8 --seeds 20"),
-    simulated("sim-transfers", "sim --transactions=transfer --disaster backup --seconds 8 --seeds 3"),
-    simulated("sim-slow-commits", "sim --transactions --slow --seconds 8 --seeds 7"),
-    simulated("agreement", "agreement"),
     simulated("mutants", "mutants --quick"),
 ];
 

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use crate::measure::clients::Mode;
+use crate::measure::clients::driver::Mode;
 
 /// The drivers, with client numbers above those of the workload's own clients.
 pub(super) const LANGUAGES: [(u32, Mode); 3] =
@@ -34,7 +34,7 @@ pub(super) async fn drive(
     calls: Calls<Vec<Step>>,
 ) -> Result<(), String> {
     let failed = |why: String| format!("the driver {} failed: {why}", mode.name());
-    let mut command = mode.command("append");
+    let mut command = mode.script("append");
     command.arg(seeds).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
     let mut input = child.stdin.take().expect("the input is piped");
