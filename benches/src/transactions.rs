@@ -22,7 +22,8 @@ const ACCOUNTS: usize = 100_000;
 /// Accounts of the contended loads.
 const FEW_ACCOUNTS: usize = 10;
 /// The transfers' accounts and callers: without contention, with it, and one caller alone.
-const LOADS: [(usize, usize); 3] = [(ACCOUNTS, CALLERS), (FEW_ACCOUNTS, CALLERS), (FEW_ACCOUNTS, 1)];
+const LOADS: [(usize, usize); 3] =
+    [(ACCOUNTS, CALLERS), (FEW_ACCOUNTS, CALLERS), (FEW_ACCOUNTS, 1)];
 /// Accounts that one call opens; below the limits of a batch and of etcd's `Txn`.
 const OPENED_TOGETHER: usize = 100;
 /// Connections of the callers to either system.

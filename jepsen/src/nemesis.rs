@@ -8,6 +8,7 @@ mod timing;
 mod slow_nodes;
 mod slowness;
 mod crashes;
+mod commits;
 mod failpoints;
 mod transfers;
 mod replicas;
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::cluster::SimCluster;
 use crate::invariant::Monitor;
+pub use commits::COMMIT_FAILPOINTS;
 pub use slowness::Slowness;
 pub use timing::skew_initial_clock;
 

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use coracle_jepsen_check::situation::Situation;
 use coracle_storage_env::Failpoint;
 
+use crate::nemesis::COMMIT_FAILPOINTS;
 use crate::simulation::{Report, RunParams};
 
 /// Real-time limit after which a run counts as hung; a normal run takes seconds.
@@ -189,11 +190,15 @@ impl Summary {
         times.fold([0, 0], |sum, times| [sum[0] + times[0], sum[1] + times[1]])
     }
 
-    /// Returns the situations and failpoints that no run reached.
-    pub fn missing(&self) -> Vec<String> {
-        let situations = Situation::ALL.iter().filter(|it| self.reached(**it).0 == 0);
-        let failpoints =
-            Failpoint::ALL.iter().filter(|failpoint| self.hit_counts(**failpoint)[0] == 0);
+    /// Returns the situations and failpoints that no run reached. Runs with transactions must reach
+    /// just the failpoints of commits, and other runs all the rest.
+    pub fn missing(&self, with_transactions: bool) -> Vec<String> {
+        let situations =
+            Situation::ALL.iter().filter(|it| !with_transactions && self.reached(**it).0 == 0);
+        let failpoints = Failpoint::ALL.iter().filter(|failpoint| {
+            COMMIT_FAILPOINTS.contains(failpoint) == with_transactions
+                && self.hit_counts(**failpoint)[0] == 0
+        });
         let situations = situations.map(|it| it.name().to_owned());
         situations.chain(failpoints.map(|failpoint| failpoint.name())).collect()
     }

@@ -28,8 +28,8 @@
 //! second, the workload resolves a future version and then transfers a leadership.
 //!
 //! Mutants that take slow for dead need `sim --slow`, and those of the lease need
-//! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`. `RunKind` gives
-//! each mutant the runs that it needs.
+//! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`, and those of
+//! transactions `sim --transactions`. `RunKind` gives each mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -50,7 +50,7 @@ use coracle_storage_env::Mutant;
 use super::sim::cores;
 use crate::disaster::Disaster;
 use crate::nemesis::Slowness;
-use crate::simulation::{FeedWorkload, RunParams};
+use crate::simulation::{FeedWorkload, RunParams, TransactionWorkload};
 use crate::sweep::{Summary, Sweep, reproduction};
 
 /// See [`Command::Mutants`](super::Command::Mutants).
@@ -92,6 +92,7 @@ struct Detection {
 #[derive(Clone, Copy, Default, Eq, Ord, PartialEq, PartialOrd)]
 struct RunKind {
     feed: Option<FeedWorkload>,
+    transactions: Option<TransactionWorkload>,
     slow: Option<Slowness>,
     disaster: Option<Disaster>,
     mixed_timeouts: bool,
@@ -113,6 +114,18 @@ impl RunKind {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
             }
             Mutant::SkipsSurvivorTail => RunKind { disaster: Some(Disaster::Majority), ..ordinary },
+            Mutant::CommitsUnprepared
+            | Mutant::ReportsUnstoredAbort
+            | Mutant::DiscardsUndecided
+            | Mutant::ForgetsRecordEarly
+            | Mutant::DiscardsWithoutInquiry
+            | Mutant::FixedReadsIgnoreLocks
+            | Mutant::FeedIgnoresLocks => {
+                RunKind { transactions: Some(TransactionWorkload::Transfer), ..ordinary }
+            }
+            Mutant::GetsIgnoreLocks | Mutant::ValidatesNothing => {
+                RunKind { transactions: Some(TransactionWorkload::Append), ..ordinary }
+            }
             _ => ordinary,
         }
     }
@@ -188,7 +201,9 @@ fn sweep(
     let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
-    let params = RunParams { mutant, feed, slow, disaster, mixed_timeouts, ..ordinary };
+    let transactions = kind.transactions.map(Some);
+    let params =
+        RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })
 }
 

@@ -165,15 +165,19 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     }
     // Most situations need faults, which slow runs lack.
     let is_large = sim.seeds >= COVERAGE_SEEDS && sim.params.slow.is_none();
-    let is_covered = !(sim.all_situations || is_large) || has_coverage(&summary);
+    let is_covered = !(sim.all_situations || is_large)
+        || has_coverage(&summary, sim.params.transactions.is_some());
     Ok(failed.is_none() && is_covered)
 }
 
 /// Returns whether a large sweep reached the required coverage.
-fn has_coverage(summary: &Summary) -> bool {
-    let missing = summary.missing();
+fn has_coverage(summary: &Summary, with_transactions: bool) -> bool {
+    let missing = summary.missing(with_transactions);
     if !missing.is_empty() {
         println!("never reached: {}", missing.join(", "));
+    }
+    if with_transactions {
+        return missing.is_empty();
     }
     let median = summary.median_acknowledged();
     if median < ACKNOWLEDGED_MIN {

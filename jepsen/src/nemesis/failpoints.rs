@@ -8,7 +8,7 @@ use coracle_storage_env::Failpoint;
 use coracle_storage_env::failpoint::FailAction;
 use tokio::time::Instant;
 
-use super::{Fault, Injector};
+use super::{COMMIT_FAILPOINTS, Fault, Injector};
 use crate::cluster::failpoints::Trigger;
 
 /// Time after which a trigger that has not fired is disarmed.
@@ -50,6 +50,9 @@ impl Injector<'_> {
         }
         while self.pause(100, 1_500, end).await {
             let (trigger, timeout) = match self.one_in(6) {
+                _ if self.has_commits() && !self.one_in(3) => {
+                    (self.draw_commit_trigger(), TRIGGER_TIMEOUT)
+                }
                 true => (self.draw_rare_trigger(), RARE_TRIGGER_TIMEOUT),
                 false => (self.draw_trigger(), TRIGGER_TIMEOUT),
             };
@@ -64,6 +67,11 @@ impl Injector<'_> {
                 let name = failpoint.name();
                 self.trace.event(format_args!("n{} hits failpoint {name}: {action:?}", at + 1));
                 self.count("failpoint triggered");
+                let is_undecided =
+                    matches!(failpoint, Failpoint::BatchBegun | Failpoint::BatchPrepared);
+                if is_undecided && action != FailAction::End && self.mix.has(Fault::Handovers) {
+                    self.overtake_coordinator(at).await;
+                }
             }
         }
     }
@@ -82,7 +90,8 @@ impl Injector<'_> {
         } else {
             let others =
                 Failpoint::ALL.iter().copied().filter(|failpoint| !COMMON.contains(failpoint));
-            let others: Vec<Failpoint> = others.collect();
+            let others: Vec<Failpoint> =
+                others.filter(|it| !COMMIT_FAILPOINTS.contains(it)).collect();
             ((0..others.len() / 2).map(|_| pick(&others)).collect(), self.below(3))
         };
         let action = match self.below(5) {

@@ -72,7 +72,7 @@ pub(super) const PARTS: &[Part] = &[
     simulated("log-histories", "log-histories --count 1000"),
     control(simulated("lost-vote", "log-histories --sabotage lost-vote")),
     simulated("sim", "sim --seeds 20 --from 51"),
-    simulated("sim-transactions", "sim --transactions --seconds 8 --seeds 20"),
+    simulated("sim-commits", "sim --transactions --seconds 8 --seeds 20"),
     simulated(
         "sim-transfers",
         "sim --transactions=transfer --disaster backup --seconds 8 --seeds 3",

@@ -13,7 +13,16 @@ use crate::measure::backup::reading::scan;
 /// Shards of the new cluster; the lost one has more.
 const SHARDS: u32 = 3;
 /// Prefixes below which the workloads leave keys. Their checkers would pass if all writes failed.
-const WRITTEN: [&str; 8] = ["set:", "feed-long:", "queues:queue/d", "subscription:", "append-other:", "queues:transfer/d", "transfer:", "ticket:series0"];
+const WRITTEN: [&str; 8] = [
+    "set:",
+    "feed-long:",
+    "queues:queue/d",
+    "subscription:",
+    "append-other:",
+    "queues:transfer/d",
+    "transfer:",
+    "ticket:series0",
+];
 
 /// Loses the cluster, restores it, and schedules its backup again.
 pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {

@@ -76,8 +76,7 @@ impl Testbed {
     /// Returns such a builder with other seeds than the cluster's nodes.
     pub(super) fn builder_for(&self, certificate: &str, seeds: Vec<String>) -> Builder {
         let credentials = Credentials::file(self.operator.file(&format!("{certificate}.pem")));
-        let builder =
-            Client::builder().seeds(seeds).name("coracle-jepsen");
+        let builder = Client::builder().seeds(seeds).name("coracle-jepsen");
         builder.credentials(credentials).operation_timeout(REQUEST_TIMEOUT)
     }
 

@@ -1,0 +1,88 @@
+//! Kills and delays nodes between the steps of a batch over several entities, and lets a second
+//! coordinator overtake a delayed one.
+
+use std::time::Duration;
+
+use coracle_raft::raft_status::RaftRole;
+use coracle_raft::types::NodeId;
+use coracle_storage_env::Failpoint;
+use coracle_storage_env::failpoint::FailAction;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Injector;
+use crate::cluster::failpoints::Trigger;
+
+/// The failpoints of such a batch. Only runs with transactions reach them.
+pub const COMMIT_FAILPOINTS: [Failpoint; 9] = [
+    Failpoint::BatchBegun,
+    Failpoint::PrepareApplied,
+    Failpoint::BatchPrepared,
+    Failpoint::BatchDecided,
+    Failpoint::ResolveBegun,
+    Failpoint::LockEnded,
+    Failpoint::BatchResolved,
+    Failpoint::InquiryBegun,
+    Failpoint::InquiryAnswered,
+];
+
+/// Longest delay; it outlasts a lock's deadline under the slower timeouts.
+const DELAY_MS_MAX: u64 = 7_500;
+/// Time for which others lead in place of a delayed coordinator. The client retries after a second.
+const OVERTAKE: Duration = Duration::from_millis(1_400);
+/// Timeout of each of the two rounds of transfers.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Injector<'_> {
+    /// Returns whether any node has coordinated a batch.
+    pub(super) fn has_commits(&self) -> bool {
+        self.cluster.failpoints.last_hit(Failpoint::BatchBegun).is_some()
+    }
+
+    /// Draws a trigger for one of the steps that every batch takes. The last two steps need an
+    /// earlier fault, so half of the triggers also include one of them.
+    pub(super) fn draw_commit_trigger(&self) -> Trigger {
+        let (usual, of_recovery) = COMMIT_FAILPOINTS.split_at(COMMIT_FAILPOINTS.len() - 2);
+        let step = usual[self.below(usual.len() as u64) as usize];
+        let recovery = of_recovery.get(self.below(4) as usize).copied();
+        let action = match self.one_in(3) {
+            true => FailAction::End,
+            false => FailAction::Wait(Duration::from_millis(1 + self.below(DELAY_MS_MAX))),
+        };
+        let failpoints = [step].into_iter().chain(recovery).collect();
+        Trigger { failpoints, node: None, skips: 0, action }
+    }
+
+    /// Moves all leaderships away from a machine and back, so that a retry reaches another
+    /// coordinator, and the delayed one can still propose afterwards.
+    pub(super) async fn overtake_coordinator(&self, at: usize) {
+        let id = self.cluster.node(at).and_then(|node| node.status().node).map(|it| NodeId(it.id));
+        self.trace.event(format_args!("the coordinator on n{} is overtaken", at + 1));
+        let shards = self.transfer_all(&[at], None, None).await;
+        sleep(OVERTAKE).await;
+        let others: Vec<usize> = (0..self.cluster.len()).filter(|other| *other != at).collect();
+        self.transfer_all(&others, Some(&shards[..]), id).await;
+        self.count("coordinator overtaken");
+    }
+
+    /// Transfers the leaderships of these machines, or `only` those of some shards. Returns the
+    /// shards.
+    async fn transfer_all(
+        &self,
+        from: &[usize],
+        only: Option<&[u64]>,
+        to: Option<NodeId>,
+    ) -> Vec<u64> {
+        let hosts = from.iter().filter_map(|at| self.cluster.node(*at)?.host());
+        let mut groups: Vec<_> = hosts.flat_map(|host| host.groups()).collect();
+        groups.retain(|group| {
+            let is_chosen = only.is_none_or(|shards| shards.contains(&group.shard().0));
+            is_chosen && group.status().state == RaftRole::Leader
+        });
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        let transfers = groups.iter().map(|group| group.transfer_leadership(to, deadline));
+        // Other faults may prevent a transfer.
+        let _ = timeout_at(deadline, join_all(transfers)).await;
+        groups.iter().map(|group| group.shard().0).collect()
+    }
+}
