@@ -38,6 +38,7 @@ use coracle_benches::stages;
 use coracle_benches::suite::{Suite, Timing};
 use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
 use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
+use coracle_benches::transactions::{self, TransactionsOptions};
 use coracle_benches::versus::{self, VersusOptions};
 use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
@@ -103,6 +104,8 @@ enum Command {
     Clients(RoundsOptions),
     /// Compares watches with etcd's, and measures what they and the change log cost
     Watch(WatchOptions),
+    /// Compares batches with puts, and transfers with etcd's; fails if an aim is missed
+    Transactions(TransactionsOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -328,6 +331,7 @@ fn main() -> ExitCode {
         Command::Standby(opts) => runtime.block_on(standby::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
+        Command::Transactions(opts) => runtime.block_on(transactions::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

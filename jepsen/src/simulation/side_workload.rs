@@ -5,22 +5,24 @@
 use std::time::Duration;
 
 use coracle_client::{Builder, Client, Error};
-use coracle_jepsen_check::history::calls::Calls;
+use coracle_jepsen_check::history::calls::{CallEnd, Calls};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::workload::{
-    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, range, scan, set, snapshot,
-    subscription,
+    Actor, Workload, append, bank, cached, counter, expiry, feed, list, queue, range, scan, set,
+    snapshot, subscription, ticket, transfer,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::params::FeedWorkload;
+use super::params::{FeedWorkload, TransactionWorkload};
 use crate::cluster::SimCluster;
 
 /// Number of clients; fewer than with real processes, to bound the cost of a run.
 const CLIENTS: u32 = 2;
+/// Number of clients with transactions, which must contend and go on while one waits for a lock.
+const TRANSACTION_CLIENTS: u32 = 4;
 /// Mean pause between a client's operations.
 const PAUSE: Duration = Duration::from_millis(60);
 
@@ -35,6 +37,8 @@ pub(super) struct SideWorkload {
     work: Box<dyn Fn(Actor) -> BoxFuture<'static, ()>>,
     read_final: Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>>>,
     check: Box<dyn Fn() -> Vec<String>>,
+    /// Counts the calls that have ended in a given way.
+    pub(super) count: Box<dyn Fn(CallEnd) -> u64>,
 }
 
 /// Draws a seed's workload, unless one is `named`.
@@ -59,6 +63,23 @@ pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> 
     vec![of_feed.unwrap_or_else(|| draw_basic(seed))]
 }
 
+/// Returns a workload of transactions. Unless one is `named`, they take turns.
+pub(super) fn of_transactions(seed: u64, named: Option<TransactionWorkload>) -> SideWorkload {
+    use TransactionWorkload::{Append, Ticket, Transfer};
+    let drawn = [Append, Transfer, Append, Transfer, Ticket][(seed % 5) as usize];
+    let mut side = match named.unwrap_or(drawn) {
+        Append => of::<append::Append>(),
+        Transfer => of::<transfer::Transfers>(),
+        Ticket => of::<ticket::Tickets>(),
+    };
+    side.clients = client_names(side.name, TRANSACTION_CLIENTS);
+    side
+}
+
+fn client_names(workload: &str, count: u32) -> Vec<String> {
+    (1..=count).map(|number| format!("{workload}-{number}")).collect()
+}
+
 /// Draws a workload that needs no feed. Counters have double weight, because they best expose
 /// writes applied twice.
 fn draw_basic(seed: u64) -> SideWorkload {
@@ -77,10 +98,10 @@ fn draw_basic(seed: u64) -> SideWorkload {
 
 fn of<W: Workload>() -> SideWorkload {
     let calls = Calls::since(Instant::now());
-    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls);
+    let (for_work, for_read, for_check) = (calls.clone(), calls.clone(), calls.clone());
     SideWorkload {
         name: W::NAME,
-        clients: (1..=CLIENTS).map(|number| format!("{}-{number}", W::NAME)).collect(),
+        clients: client_names(W::NAME, CLIENTS),
         set_up: |client| Box::pin(W::set_up(client)),
         configure: W::configure,
         work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),
@@ -88,6 +109,9 @@ fn of<W: Workload>() -> SideWorkload {
         check: Box::new(move || {
             let violations = W::check(&for_check.all());
             violations.iter().map(|violation| format!("{}: {violation}", W::NAME)).collect()
+        }),
+        count: Box::new(move |end| {
+            calls.all().iter().filter(|call| call.end == end).count() as u64
         }),
     }
 }
