@@ -254,7 +254,7 @@ case "$command" in
   jepsen)
     setup
     build --bin coracle --bin coracle-jepsen
-    if [[ ${1:-} =~ ^(clients|standby)$ ]]; then
+    if [[ ${1:-} =~ ^(clients|standby|transactions)$ ]]; then
       build --quiet --lib
       develop "$CARGO_TARGET_DIR/debug"
     fi
@@ -288,7 +288,7 @@ case "$command" in
     setup
     case "${1:-}" in
       # These are Debian's stock packages. The benchmark starts them only while it measures.
-      setup | report | compare | watch) install_packages "${peers[@]}" ;;
+      setup | report | compare | watch | transactions) install_packages "${peers[@]}" ;;
       clients)
         install_packages redis-server
         env -u RUSTC_WORKSPACE_WRAPPER python3 -B deploy/package build --only wheel,npm

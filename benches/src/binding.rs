@@ -141,7 +141,8 @@ impl Binding {
             Binding::Etcd(kv) => {
                 let range = |key| RangeRequest { key, range_end: Bytes::new(), limit: 0 };
                 let op = |key| RequestOp { op: Some(Op::Range(range(key))) };
-                let request = TxnRequest { success: keys.into_iter().map(op).collect() };
+                let success = keys.into_iter().map(op).collect();
+                let request = TxnRequest { compare: Vec::new(), success };
                 let answer = kv.txn(request).await.map_err(status_kind)?;
                 let found = answer.responses.into_iter().map(|response| {
                     let entry = response.range.and_then(|range| range.kvs.into_iter().next());
@@ -164,7 +165,8 @@ impl Binding {
         match self {
             Binding::Etcd(kv) => {
                 let put = |(key, value)| RequestOp { op: Some(Op::Put(PutRequest { key, value })) };
-                let request = TxnRequest { success: entries.into_iter().map(put).collect() };
+                let success = entries.into_iter().map(put).collect();
+                let request = TxnRequest { compare: Vec::new(), success };
                 kv.txn(request).await.map(|_| ()).map_err(status_kind)
             }
             Binding::Redis(binding) => binding.put(entries).await,

@@ -238,7 +238,8 @@ fn settled_upto(view: &ReadView) -> u64 {
 }
 
 fn below_locks(view: &ReadView) -> u64 {
-    view.locks.oldest_write().map_or(u64::MAX, |version| version - 1)
+    let oldest = view.locks.oldest_write().filter(|_| !Mutant::FeedIgnoresLocks.enabled());
+    oldest.map_or(u64::MAX, |version| version - 1)
 }
 
 /// Returns the part of `asked` that the view holds and logs.

@@ -30,7 +30,11 @@ pub struct Etcd {
 impl Etcd {
     /// Starts a cluster and waits until it accepts writes.
     pub async fn start(dir: &Path) -> Result<Etcd, Failure> {
-        let program = find("etcd")?;
+        Etcd::start_program(&find("etcd")?, dir).await
+    }
+
+    /// Starts a cluster of this binary instead of the installed one.
+    pub async fn start_program(program: &Path, dir: &Path) -> Result<Etcd, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-etcd-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
         let ports = (1..=NODES).map(|node| {
@@ -55,7 +59,7 @@ impl Etcd {
                 "--logger=zap".to_owned(),
                 "--log-level=error".to_owned(),
             ];
-            Process::start(&program, &args, dir.path().join(format!("n{at}.log")))
+            Process::start(program, &args, dir.path().join(format!("n{at}.log")))
         };
         let mut nodes = ports.iter().enumerate().map(start).collect::<Result<Vec<_>, _>>()?;
         let addresses: Vec<SocketAddr> = ports.iter().map(|(client, _)| *client).collect();

@@ -15,6 +15,9 @@ pub struct KeyValue {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
+    /// The revision of its last write.
+    #[prost(int64, tag = "3")]
+    pub mod_revision: i64,
     /// The value.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: Bytes,
@@ -76,9 +79,31 @@ pub enum Op {
     Put(PutRequest),
 }
 
-/// A transaction without conditions.
+/// The condition that a key's last write has a revision.
+#[derive(Clone, PartialEq, Message)]
+pub struct Compare {
+    #[prost(int32, tag = "2")]
+    target: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    key: Bytes,
+    #[prost(int64, tag = "6")]
+    mod_revision: i64,
+}
+
+impl Compare {
+    /// Requires that a key is as it was read.
+    pub fn unchanged(read: KeyValue) -> Compare {
+        // The target `MOD`. The default relation is equality.
+        Compare { target: 2, key: read.key, mod_revision: read.mod_revision }
+    }
+}
+
+/// A transaction.
 #[derive(Clone, PartialEq, Message)]
 pub struct TxnRequest {
+    /// The conditions.
+    #[prost(message, repeated, tag = "1")]
+    pub compare: Vec<Compare>,
     /// The operations to run.
     #[prost(message, repeated, tag = "2")]
     pub success: Vec<RequestOp>,
@@ -211,7 +236,7 @@ mod tests {
         assert_eq!(request.encode_to_vec(), b"\x0a\x07\x0a\x01k\x12\x02k\xff");
         // Header, then one event whose key has a revision.
         let answer = b"\x0a\x02\x08\x01\x5a\x0a\x12\x08\x0a\x01k\x18\x02\x2a\x01v";
-        let kv = Some(KeyValue { key: "k".into(), value: "v".into() });
+        let kv = Some(KeyValue { key: "k".into(), mod_revision: 2, value: "v".into() });
         assert_eq!(WatchResponse::decode(&answer[..]).unwrap().events, [Event { kv }]);
     }
 
@@ -219,7 +244,8 @@ mod tests {
     fn encoding_matches_etcd() {
         let put = PutRequest { key: "k".into(), value: "v".into() };
         assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v");
-        let txn = TxnRequest { success: vec![RequestOp { op: Some(Op::Put(put)) }] };
+        let txn =
+            TxnRequest { compare: vec![], success: vec![RequestOp { op: Some(Op::Put(put)) }] };
         // success = 2, request_put = 2.
         assert_eq!(txn.encode_to_vec(), b"\x12\x08\x12\x06\x0a\x01k\x12\x01v");
         let range = RangeRequest { key: "k".into(), range_end: Bytes::new(), limit: 3 };
@@ -230,6 +256,6 @@ mod tests {
         // The inner message's length: key, three numbers, value.
         answer[5] = 12;
         let answer = RangeResponse::decode(answer.as_slice()).unwrap();
-        assert_eq!(answer.kvs, [KeyValue { key: "k".into(), value: "v".into() }]);
+        assert_eq!(answer.kvs, [KeyValue { key: "k".into(), mod_revision: 2, value: "v".into() }]);
     }
 }

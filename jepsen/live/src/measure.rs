@@ -39,6 +39,7 @@ pub mod restart;
 pub mod security;
 pub mod backup;
 pub mod clients;
+pub mod transactions;
 pub mod near_cache;
 pub mod upgrade;
 pub mod slow;

@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use coracle_storage_env::Mutant;
 use tokio::time::{Instant, timeout_at};
 
 use super::{FixedVersion, Group};
@@ -52,6 +53,8 @@ impl LockScope {
     /// Returns whether the scope has an awaited lock.
     pub fn has(&self, locks: &Locks, awaited: Awaited) -> bool {
         let is_awaited = |lock: &Arc<Lock>| match awaited {
+            Awaited::Writes(_) if Mutant::GetsIgnoreLocks.enabled() => false,
+            Awaited::Blocking(_) if Mutant::FixedReadsIgnoreLocks.enabled() => false,
             Awaited::Writes(version) => lock.is_write() && lock.version <= version,
             Awaited::Blocking(version) => lock.blocks(version),
         };

@@ -7,6 +7,7 @@ use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, ShardId, ShardMap};
 use coracle_proto::token::{Need, SessionToken, TokenError};
 use coracle_proto::{limits, v1};
+use coracle_storage_env::Mutant;
 
 /// Keys to read.
 #[derive(Clone, Debug)]
@@ -146,7 +147,7 @@ pub(crate) fn check_unchanged(
     now: u64,
 ) -> Result<(), Fault> {
     let changed_at = if expiry <= now { version.max(expiry) } else { version };
-    if changed_at <= since {
+    if changed_at <= since || Mutant::ValidatesNothing.enabled() {
         return Ok(());
     }
     let message = format!("a key has changed since version {since}: read again");

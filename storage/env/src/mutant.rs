@@ -55,6 +55,14 @@ mutants! {
     DropsHistory = "drops-history",
     /// A leader serves reads without confirming its leadership.
     SkipsReadIndex = "skips-read-index",
+    /// A get, or a choice of a version, does not wait for the locks of acknowledged batches.
+    GetsIgnoreLocks = "gets-ignore-locks",
+    /// A read at a fixed version does not wait for the locks that block it.
+    FixedReadsIgnoreLocks = "fixed-reads-ignore-locks",
+    /// The feed resolves versions at which a locked entity may still change.
+    FeedIgnoresLocks = "feed-ignores-locks",
+    /// `unchanged_since` reports no change.
+    ValidatesNothing = "validates-nothing",
     /// A leader trusts its last check for twenty leases.
     LeaseTooLong = "lease-too-long",
     /// A leader reads under its own lease, although its followers' leases are shorter.

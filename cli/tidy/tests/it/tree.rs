@@ -102,9 +102,10 @@ pub(super) fn find<'a>(files: &'a [File], path: &str) -> Option<&'a File> {
     files.iter().find(|file| file.path == path)
 }
 
-/// Returns the directories that contain a crate's manifest.
+/// Returns the directories that contain a crate's manifest, except for separate workspaces.
 pub(super) fn crates(files: &[File]) -> Vec<&str> {
-    files.iter().filter_map(|file| file.path.strip_suffix("/Cargo.toml")).collect()
+    let members = files.iter().filter(|file| !file.text.contains("\n[workspace]\n"));
+    members.filter_map(|file| file.path.strip_suffix("/Cargo.toml")).collect()
 }
 
 /// Returns whether a character can be part of an identifier.

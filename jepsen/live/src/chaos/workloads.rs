@@ -9,9 +9,11 @@
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
 use std::path::Path;
+use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::{Builder, Client, Error};
+use coracle_jepsen_check::checker::cycles::Step;
 use coracle_jepsen_check::checker::{LOST, Violation, search, witness};
 use coracle_jepsen_check::history::calls::{self, Call, Calls};
 use coracle_jepsen_check::history::{History, Recorder};
@@ -19,14 +21,16 @@ use coracle_jepsen_check::situation::Coverage;
 use coracle_jepsen_check::trace::{Detail, Trace};
 use coracle_jepsen_check::workload::register::{Caller, Load, Worker};
 use coracle_jepsen_check::workload::{
-    Actor, Workload, bank, cached, counter, expiry, feed, list, queue, scan, session, set,
-    snapshot, subscription,
+    Actor, Workload, append, bank, cached, counter, expiry, feed, list, queue, scan, session, set,
+    snapshot, subscription, ticket, transfer,
 };
 use coracle_storage_env::fs::faulty::SeededRng;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+use crate::measure::testbed::{Testbed, until};
 
 /// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;
@@ -79,7 +83,7 @@ pub(crate) trait DynWorkload {
     fn check_file(&self, file: File) -> Result<Vec<Finding>, String>;
 }
 
-/// Creates all workloads with empty histories.
+/// Creates all workloads except those of transactions, with empty histories.
 pub(crate) fn all(began: Instant) -> Vec<Box<dyn DynWorkload>> {
     vec![
         Box::new(Registers { recorder: Recorder::default(), trace: Trace::begin(Detail::Silent) }),
@@ -96,6 +100,45 @@ pub(crate) fn all(began: Instant) -> Vec<Box<dyn DynWorkload>> {
         Box::new(CallWorkload::<queue::Queues>(Calls::since(began))),
         Box::new(CallWorkload::<subscription::Subscriptions>(Calls::since(began))),
     ]
+}
+
+/// Creates the workloads of transactions over several entities.
+pub(crate) fn of_transactions(
+    began: Instant,
+    appends: Calls<Vec<Step>>,
+) -> Vec<Box<dyn DynWorkload>> {
+    vec![
+        Box::new(CallWorkload::<append::Append>(appends)),
+        Box::new(CallWorkload::<transfer::Transfers>(Calls::since(began))),
+        Box::new(CallWorkload::<ticket::Tickets>(Calls::since(began))),
+    ]
+}
+
+/// Creates the workloads of both kinds.
+pub(crate) fn with_transactions(began: Instant) -> Vec<Box<dyn DynWorkload>> {
+    all(began).into_iter().chain(of_transactions(began, Calls::since(began))).collect()
+}
+
+/// Reads the final state of stopped workloads, each `within` a time. Then checks their histories,
+/// and writes them into the scenario's directory.
+pub(crate) async fn judge<Extras>(
+    workloads: &[Box<dyn DynWorkload>],
+    testbed: &mut Testbed<Extras>,
+    client: &Client,
+    within: Duration,
+) -> Result<(), String> {
+    for workload in workloads {
+        let name = workload.name();
+        let read = until(&format!("the final state of {name} is read"), within, async || {
+            let read = timeout(within, workload.final_read(client.clone())).await;
+            read.unwrap_or_else(|_| Err("no response".to_owned()))
+        })
+        .await;
+        let mut problems: Vec<String> = read.err().into_iter().collect();
+        problems.extend(workload.check().into_iter().map(|finding| finding.text));
+        testbed.check(&format!("the {} calls of {name} are right", workload.count()), &problems);
+    }
+    write(workloads, &testbed.operator.root)
 }
 
 /// Creates the keyspaces of the workloads and probes.
@@ -269,7 +312,7 @@ pub fn replay(dir: &Path) -> Result<bool, String> {
     folders.sort();
     let (mut checked, mut wrong) = (0, 0);
     for folder in folders {
-        for workload in all(Instant::now()) {
+        for workload in with_transactions(Instant::now()) {
             let path = folder.join(workload.name()).with_extension("jsonl");
             let Ok(file) = File::open(&path) else { continue };
             checked += 1;

@@ -243,7 +243,7 @@ impl Testbed<West> {
 
 /// Makes a standby of the operator's empty nodes, and lets it follow for a while. Returns its id
 /// and its follower.
-async fn begin_standby(
+pub(super) async fn begin_standby(
     operator: &Operator,
     url: &str,
     shards: u32,

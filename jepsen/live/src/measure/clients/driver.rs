@@ -91,11 +91,16 @@ impl Mode {
     }
 
     fn command(self) -> Command {
+        self.script("driver")
+    }
+
+    /// Returns the command that runs a script among the tests of the language's package.
+    pub(in crate::measure) fn script(self, name: &str) -> Command {
         let python = |mode: &str| {
             let package = Path::new(CLIENTS).join("python");
             let venv = package.join(".venv/bin/python");
             let mut command = Command::new(if venv.exists() { venv } else { "python3".into() });
-            command.arg("-B").arg(package.join("tests/driver.py")).arg(mode);
+            command.arg("-B").arg(package.join(format!("tests/{name}.py"))).arg(mode);
             command.env("PYTHONPATH", package);
             command
         };
@@ -104,7 +109,7 @@ impl Mode {
             Mode::PythonThreads => python("threads"),
             Mode::Node => {
                 let mut command = Command::new("node");
-                command.arg(Path::new(CLIENTS).join("node/test/driver.js"));
+                command.arg(Path::new(CLIENTS).join(format!("node/test/{name}.js")));
                 command
             }
         }
