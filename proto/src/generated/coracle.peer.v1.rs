@@ -1474,6 +1474,9 @@ pub struct PolledShard {
     /// may have changed.
     #[prost(bool, tag = "5")]
     pub skipped: bool,
+    /// The poll asked to confirm, but a lock lasted, so `upto` may lie below an acknowledged batch.
+    #[prost(bool, tag = "6")]
+    pub unconfirmed: bool,
 }
 /// A key in a PolledShard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

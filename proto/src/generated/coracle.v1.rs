@@ -63,6 +63,12 @@ pub struct ReadOptions {
     /// Reads the state at this version instead of the newest; 0 reads the newest.
     #[prost(uint64, tag = "4")]
     pub at_version: u64,
+    /// If not 0, the read is linearizable, and fails if a key that it covers was written, was deleted
+    /// or has expired after this version. The error is TRANSACTION_ABORTED with the cause "changed",
+    /// the "key", and in "version" a version that includes the change. It takes no locks. For gets,
+    /// batch gets and scans within one entity; not with at_version. Send the feature 1 with it.
+    #[prost(uint64, tag = "5")]
+    pub unchanged_since: u64,
 }
 /// The client's cached route. Servers return STALE_ROUTE if it is out of date.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -376,6 +382,87 @@ pub struct WriteResponse {
     #[prost(message, optional, tag = "4")]
     pub served: ::core::option::Option<Served>,
 }
+/// Checks that a range of one entity is as it was read. Bounds are keys; the range is \[start, end).
+/// It needs the role scan, and has the limits of an atomic delete-range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeCheck {
+    /// Inclusive; empty means from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty means to the last key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// Only keys with this prefix; combines with start and end.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The range must hold exactly this many keys that have not expired.
+    #[prost(uint32, tag = "4")]
+    pub keys: u32,
+    /// None of them may have a higher version.
+    #[prost(uint64, tag = "5")]
+    pub version: u64,
+}
+/// One part of a batch over any keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitItem {
+    /// Empty means "default".
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    #[prost(oneof = "commit_item::Kind", tags = "2, 3")]
+    pub kind: ::core::option::Option<commit_item::Kind>,
+}
+/// Nested message and enum types in `CommitItem`.
+pub mod commit_item {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// As in WriteRequest.
+        #[prost(message, tag = "2")]
+        Operation(super::Operation),
+        /// Sees the state before the batch.
+        #[prost(message, tag = "3")]
+        RangeCheck(super::RangeCheck),
+    }
+}
+/// See KvService.Commit.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitRequest {
+    /// 1 to 1,000 items of at most 128 entities and 4 MiB. The first item's entity is the home, whose
+    /// leader coordinates the batch. All others are locked meanwhile, so name the busiest one first.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<CommitItem>,
+    /// Makes retries safe. Use the client id of the home's shard.
+    #[prost(message, optional, tag = "2")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// Optional route check, for the home.
+    #[prost(message, optional, tag = "3")]
+    pub route: ::core::option::Option<Route>,
+    /// Between nodes: if not empty, the id of the keyspace for which each item was authorized. Ignored
+    /// in a client's request.
+    #[prost(uint32, repeated, tag = "4")]
+    pub keyspace_ids: ::prost::alloc::vec::Vec<u32>,
+}
+/// See KvService.Commit.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitResponse {
+    /// False when a condition or a range check failed: nothing was changed.
+    #[prost(bool, tag = "1")]
+    pub applied: bool,
+    /// The version of all writes of the batch; 0 if it was not applied.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// One result per item, in request order. A refusal marks at least one failed condition, but
+    /// perhaps not all. Current entries may come without their values; see value_left_out.
+    #[prost(message, repeated, tag = "3")]
+    pub results: ::prost::alloc::vec::Vec<OperationResult>,
+    /// Log positions: the home's first, then those of the other entities that answered. Merge them all
+    /// into the session.
+    #[prost(message, repeated, tag = "4")]
+    pub served: ::prost::alloc::vec::Vec<Served>,
+    /// If applied is false: the highest version at which a condition failed. A read at this version
+    /// sees the cause.
+    #[prost(uint64, tag = "5")]
+    pub failed_at: u64,
+}
 /// See KvService.Scan. Bounds are keys; the range is \[start, end).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
@@ -532,9 +619,9 @@ pub struct PipelineRequest {
     #[prost(uint64, tag = "2")]
     pub timeout_ms: u64,
     /// Bit mask of features required of every node that handles the operation. A node that lacks one
-    /// returns UNSUPPORTED and does nothing; other unknown fields may be dropped silently. No feature
-    /// is defined yet. Outside pipelines, send the mask as a decimal number in the header
-    /// "coracle-needs".
+    /// returns UNSUPPORTED and does nothing; other unknown fields may be dropped silently. Feature 1
+    /// is ReadOptions.unchanged_since. Outside pipelines, send the mask as a decimal number in the
+    /// header "coracle-needs".
     #[prost(uint64, tag = "12")]
     pub needs: u64,
     /// Between nodes: if not 0, the id of the keyspace for which the caller was authorized. Ignored in
@@ -543,7 +630,7 @@ pub struct PipelineRequest {
     pub keyspace_id: u32,
     #[prost(
         oneof = "pipeline_request::Operation",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 14"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 14, 15, 16"
     )]
     pub operation: ::core::option::Option<pipeline_request::Operation>,
 }
@@ -583,6 +670,12 @@ pub mod pipeline_request {
         /// See ImportArcRequest.
         #[prost(message, tag = "14")]
         ImportArc(super::ImportArcRequest),
+        /// See KvService.
+        #[prost(message, tag = "15")]
+        Commit(super::CommitRequest),
+        /// See StepRequest.
+        #[prost(message, tag = "16")]
+        Step(super::StepRequest),
     }
 }
 /// Fixes a version on one shard, so that all later writes get higher versions. A multi-shard scan
@@ -684,6 +777,26 @@ pub struct ImportArcRequest {
 /// See ImportArcRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportArcResponse {}
+/// A step of the two-phase commit behind KvService.Commit. For nodes only; clients get NOT_ALLOWED.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepRequest {
+    /// The step with its entity, encoded as in the log.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub step: ::prost::bytes::Bytes,
+    /// For a prepare: the keyspace's name with its fence.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Optional route check.
+    #[prost(message, optional, tag = "3")]
+    pub route: ::core::option::Option<Route>,
+}
+/// See StepRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepResponse {
+    /// The step's outcome, encoded as in the store.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub outcome: ::prost::bytes::Bytes,
+}
 /// A put or a deletion that another cluster has applied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportRecord {
@@ -711,7 +824,7 @@ pub struct PipelineResponse {
     pub id: u64,
     #[prost(
         oneof = "pipeline_response::Result",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
     )]
     pub result: ::core::option::Option<pipeline_response::Result>,
 }
@@ -752,6 +865,12 @@ pub mod pipeline_response {
         /// See ImportArcRequest.
         #[prost(message, tag = "12")]
         ImportArc(super::ImportArcResponse),
+        /// See KvService.
+        #[prost(message, tag = "13")]
+        Commit(super::CommitResponse),
+        /// See StepRequest.
+        #[prost(message, tag = "14")]
+        Step(super::StepResponse),
     }
 }
 /// Error of a pipelined operation, equivalent to a gRPC status with ErrorInfo.
@@ -1238,6 +1357,32 @@ pub mod kv_service_client {
                 .insert(GrpcMethod::new("coracle.v1.KvService", "Write"));
             self.inner.unary(req, path, codec).await
         }
+        /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
+        /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper.
+        ///
+        /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
+        /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
+        pub async fn commit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CommitRequest>,
+        ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KvService/Commit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KvService", "Commit"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes a range: atomically within one entity, up to DELETE_RANGE_KEYS_MAX keys, or in steps
         /// across all shards, with a progress report after each round.
         ///
@@ -1366,6 +1511,15 @@ pub mod kv_service_server {
             &self,
             request: tonic::Request<super::WriteRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
+        /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper.
+        ///
+        /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
+        /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
+        async fn commit(
+            &self,
+            request: tonic::Request<super::CommitRequest>,
+        ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status>;
         /// Server streaming response type for the DeleteRange method.
         type DeleteRangeStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::DeleteRangeResponse, tonic::Status>,
@@ -1698,6 +1852,49 @@ pub mod kv_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WriteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.KvService/Commit" => {
+                    #[allow(non_camel_case_types)]
+                    struct CommitSvc<T: KvService>(pub Arc<T>);
+                    impl<T: KvService> tonic::server::UnaryService<super::CommitRequest>
+                    for CommitSvc<T> {
+                        type Response = super::CommitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CommitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KvService>::commit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CommitSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4159,6 +4356,9 @@ pub struct NodeVitals {
     /// Links on which its entries or snapshots have queued for 10 s or more.
     #[prost(message, repeated, tag = "16")]
     pub slow_links: ::prost::alloc::vec::Vec<SlowLink>,
+    /// Entities that batches have locked on the shards that the node leads.
+    #[prost(uint64, tag = "17")]
+    pub locked_entities: u64,
 }
 /// A link that moves fewer bytes than wait for it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10237,6 +10437,101 @@ pub struct SlowStage {
     #[prost(uint64, tag = "3")]
     pub took_us: u64,
 }
+/// See DiagnosisService.NodeHistory.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeHistoryRequest {
+    /// Whether to return a day in samples of 5 minutes, instead of an hour in samples of 10 seconds.
+    #[prost(bool, tag = "1")]
+    pub day: bool,
+}
+/// See DiagnosisService.NodeHistory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeHistoryResponse {
+    /// Upper bounds of the latency buckets in microseconds, ascending; empty before any request.
+    #[prost(uint64, repeated, tag = "1")]
+    pub latency_bounds_us: ::prost::alloc::vec::Vec<u64>,
+    /// The samples, oldest first. Each begins where the previous one ended.
+    #[prost(message, repeated, tag = "2")]
+    pub samples: ::prost::alloc::vec::Vec<HistorySample>,
+    /// The last 1,024 new leaders that this node's replicas have seen, oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub leader_changes: ::prost::alloc::vec::Vec<LeaderChange>,
+}
+/// What one node did during one period.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistorySample {
+    /// The period's end, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub ended_ms: u64,
+    /// Its length in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub lasted_ms: u64,
+    /// Completed client requests that entered the cluster at this node.
+    #[prost(uint64, tag = "3")]
+    pub requests: u64,
+    /// Those among them that failed, apart from redirects and the caller's mistakes.
+    #[prost(uint64, tag = "4")]
+    pub errors: u64,
+    /// Gets by latency: one count per bound, then one for the slower ones. Empty before any get.
+    #[prost(uint64, repeated, tag = "5")]
+    pub read_latency_buckets: ::prost::alloc::vec::Vec<u64>,
+    /// The same for writes.
+    #[prost(uint64, repeated, tag = "6")]
+    pub write_latency_buckets: ::prost::alloc::vec::Vec<u64>,
+    /// The highest processor use, in thousandths of a core.
+    #[prost(uint64, tag = "7")]
+    pub cpu_millicores: u64,
+    /// The highest memory use.
+    #[prost(uint64, tag = "8")]
+    pub memory_bytes: u64,
+    /// Free disk space at the period's end.
+    #[prost(uint64, tag = "9")]
+    pub disk_free_bytes: u64,
+    /// Names of the problems that this node found, its own or the cluster's.
+    #[prost(string, repeated, tag = "10")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The 32 replicas that served most keys.
+    #[prost(message, repeated, tag = "11")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaLoad>,
+}
+/// Keys that one replica served during one period.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaLoad {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// First ring position of its arc at the period's end.
+    #[prost(fixed64, tag = "2")]
+    pub start: u64,
+    /// The position after its arc; 0 for the end of the ring.
+    #[prost(fixed64, tag = "3")]
+    pub end: u64,
+    /// Keys read.
+    #[prost(uint64, tag = "4")]
+    pub reads: u64,
+    /// Keys written or deleted.
+    #[prost(uint64, tag = "5")]
+    pub writes: u64,
+}
+/// A shard's leader in a new term. Nodes look every 5 seconds, and so miss a shorter leadership.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderChange {
+    /// When this node noticed it, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub noticed_ms: u64,
+    /// The shard.
+    #[prost(uint64, tag = "2")]
+    pub shard: u64,
+    /// The new term.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    /// The node that leads in it.
+    #[prost(uint64, tag = "4")]
+    pub leader_node: u64,
+    /// The node that led before, which may be the same.
+    #[prost(uint64, tag = "5")]
+    pub previous_node: u64,
+}
 /// See DiagnosisService.SetLogLevel.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLogLevelRequest {
@@ -10451,6 +10746,32 @@ pub mod diagnosis_service_client {
                 .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "NodeActivity"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns this node's figures of the last hour or day. It keeps them in memory, so they begin at
+        /// its start. They contain no key, value, principal or error message. Needs MONITOR.
+        pub async fn node_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NodeHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.DiagnosisService/NodeHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "NodeHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Changes this node's log level for a limited time. Needs OPERATE.
         pub async fn set_log_level(
             &mut self,
@@ -10531,6 +10852,15 @@ pub mod diagnosis_service_server {
             request: tonic::Request<super::NodeActivityRequest>,
         ) -> std::result::Result<
             tonic::Response<super::NodeActivityResponse>,
+            tonic::Status,
+        >;
+        /// Returns this node's figures of the last hour or day. It keeps them in memory, so they begin at
+        /// its start. They contain no key, value, principal or error message. Needs MONITOR.
+        async fn node_history(
+            &self,
+            request: tonic::Request<super::NodeHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeHistoryResponse>,
             tonic::Status,
         >;
         /// Changes this node's log level for a limited time. Needs OPERATE.
@@ -10718,6 +11048,51 @@ pub mod diagnosis_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/coracle.v1.DiagnosisService/NodeHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct NodeHistorySvc<T: DiagnosisService>(pub Arc<T>);
+                    impl<
+                        T: DiagnosisService,
+                    > tonic::server::UnaryService<super::NodeHistoryRequest>
+                    for NodeHistorySvc<T> {
+                        type Response = super::NodeHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NodeHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DiagnosisService>::node_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NodeHistorySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/coracle.v1.DiagnosisService/SetLogLevel" => {
                     #[allow(non_camel_case_types)]
                     struct SetLogLevelSvc<T: DiagnosisService>(pub Arc<T>);
@@ -10874,15 +11249,15 @@ pub struct SurveyNodeResponse {
     /// The nodes that it has heard in the last 5 s.
     #[prost(uint64, repeated, tag = "5")]
     pub hears: ::prost::alloc::vec::Vec<u64>,
-    /// Its running replicas. Those that are damaged or rolled back are left out, and cannot be
-    /// survivors. So are those that an unfinished plan has stopped.
+    /// Its running replicas, and those that an unfinished plan has stopped. Those that are damaged or
+    /// rolled back are left out, and cannot be survivors.
     #[prost(message, repeated, tag = "6")]
     pub replicas: ::prost::alloc::vec::Vec<SurveyedReplica>,
     /// The plan that it has stored and not finished, if any.
     #[prost(message, optional, tag = "7")]
     pub unfinished: ::core::option::Option<RecoveryPlan>,
 }
-/// One running replica.
+/// One intact replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SurveyedReplica {
     /// Its shard; 0 is the meta group.
@@ -10907,12 +11282,30 @@ pub struct SurveyedReplica {
     /// sets. Trust the replica with the highest last_term and last_index.
     #[prost(bool, tag = "7")]
     pub keeps_majority: bool,
-    /// Whether it takes part in an unfinished split or merge. RECOVERY_PHASE_CHECK then refuses.
+    /// Whether it takes part in an unfinished split or merge. RECOVERY_PHASE_CHECK then refuses,
+    /// unless the plan rebuilds its arc.
     #[prost(bool, tag = "8")]
     pub reshaping: bool,
-    /// Its group clock. It has applied every committed write up to this version.
+    /// Its group clock, or the version below its oldest write lock. It has applied every committed
+    /// write up to this version.
     #[prost(uint64, tag = "9")]
     pub clock: u64,
+    /// The start of the arc that it has applied. It may differ from the map's.
+    #[prost(uint64, tag = "10")]
+    pub start: u64,
+    /// The end of that arc; 0 is the end of the ring.
+    #[prost(uint64, tag = "11")]
+    pub end: u64,
+    /// Its shard's epoch. Of two shards that hold a position, that with the higher epoch is newer.
+    #[prost(uint64, tag = "12")]
+    pub epoch: u64,
+    /// The positions of the splits that it has logged and not applied.
+    #[prost(uint64, repeated, tag = "13")]
+    pub splits_at: ::prost::alloc::vec::Vec<u64>,
+    /// Its locks and transaction records. Each is a part of a batch over several entities that has
+    /// not ended.
+    #[prost(uint64, tag = "14")]
+    pub pending_batch_parts: u64,
 }
 /// What a recovery does. The nodes derive the new shard and replica ids from it, so all of them must
 /// get the same plan.
@@ -10934,12 +11327,16 @@ pub struct RecoveryPlan {
     /// data shard is recovered, reads and watches of earlier versions get VERSION_GONE.
     #[prost(uint64, tag = "5")]
     pub time_ms: u64,
-    /// One for each shard of the map that has no majority, the meta group included.
+    /// For each shard of the map that has no majority, the meta group included: one, or several whose
+    /// arcs follow each other and make up the shard's.
     #[prost(message, repeated, tag = "6")]
     pub survivors: ::prost::alloc::vec::Vec<Survivor>,
     /// The lowest surveyed clock of the data shards' survivors. See Losses.kept_upto.
     #[prost(uint64, tag = "7")]
     pub kept_upto: u64,
+    /// Higher than that of every unfinished plan, which this one then replaces; at most 100.
+    #[prost(uint32, tag = "8")]
+    pub generation: u32,
 }
 /// The replica from which a group is rebuilt: that with the highest last_term, then last_index. A
 /// data shard gets a new id; the meta group keeps 0.
@@ -10951,9 +11348,16 @@ pub struct Survivor {
     /// The replica's node.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The replica.
+    /// The replica, which may belong to another shard whose arc covers this one. With 0, the group
+    /// begins empty on that node.
     #[prost(uint64, tag = "3")]
     pub replica: u64,
+    /// The start of the new group's arc. If it and the end are 0, that is the shard's arc.
+    #[prost(uint64, tag = "4")]
+    pub start: u64,
+    /// The end of that arc.
+    #[prost(uint64, tag = "5")]
+    pub end: u64,
 }
 /// See RecoveryService.AdvanceRecovery.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10992,7 +11396,7 @@ pub struct StoredRecovery {
     pub stopped: ::prost::alloc::vec::Vec<StoppedReplica>,
 }
 /// See StoredRecovery.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoppedReplica {
     /// Its shard.
     #[prost(uint64, tag = "1")]
@@ -11000,6 +11404,9 @@ pub struct StoppedReplica {
     /// Its id.
     #[prost(uint64, tag = "2")]
     pub replica: u64,
+    /// What it held when it was stopped, if it was intact. A later plan may take it as a survivor.
+    #[prost(message, optional, tag = "3")]
+    pub surveyed: ::core::option::Option<SurveyedReplica>,
 }
 /// The phases of a recovery, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -11066,7 +11473,8 @@ pub mod recovery_service_client {
     ///
     /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
     ///   nor decommissioned. Give up if one is silent, or hears a lost node.
-    /// 1. If any node reports an unfinished plan, take that plan unchanged. Otherwise make one.
+    /// 1. If nodes report unfinished plans, take that of the highest generation unchanged. If there is
+    ///   none, or if a further node is lost, make one.
     /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
     ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
     ///   previous one. Every round of a phase must call all nodes that are not done, because one may
@@ -11246,7 +11654,8 @@ pub mod recovery_service_server {
     ///
     /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
     ///   nor decommissioned. Give up if one is silent, or hears a lost node.
-    /// 1. If any node reports an unfinished plan, take that plan unchanged. Otherwise make one.
+    /// 1. If nodes report unfinished plans, take that of the highest generation unchanged. If there is
+    ///   none, or if a further node is lost, make one.
     /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
     ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
     ///   previous one. Every round of a phase must call all nodes that are not done, because one may
