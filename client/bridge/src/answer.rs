@@ -1,7 +1,7 @@
 //! Defines the results of calls as plain data.
 
 use bytes::Bytes;
-use coracle_client::{BatchOutcome, DeleteProgress, Entry, Page, Read, Served, Stats, Version};
+use coracle_client::{BatchOutcome, DeleteProgress, Entry, KeyValue, Page, Read, Served, Stats, Version};
 
 use crate::failure::Failure;
 
@@ -17,6 +17,8 @@ pub enum Answer {
     Read(Read),
     /// One entry per key, in request order; `None` for an absent key.
     Entries(Vec<Option<Entry>>),
+    /// All keys of a scan within a transaction.
+    Items(Vec<KeyValue>),
     /// The result of a single write.
     Write(WriteResult),
     /// The result of a batch, and its mark if it was applied.

@@ -32,7 +32,7 @@ pub enum Kind {
     MultiGet(Vec<Bytes>, ReadOptions),
     /// Runs one put, delete, increment or check. Answers `Write`.
     Write(Operation),
-    /// Runs operations on one entity atomically. Answers `Batch`.
+    /// Runs operations on any keys atomically. Answers `Batch`.
     Batch(Vec<Operation>),
     /// Reads one page; no scan stays open. Answers `Page`.
     ScanPage(Scan),
@@ -53,8 +53,10 @@ pub enum Kind {
     /// Starts a transaction, which the handle keeps until this call is cancelled. The timeout
     /// covers all its runs. Answers `Begun`.
     Begin,
-    /// Reads keys in the current run of a transaction. Answers `Entries`.
+    /// Reads keys of the call's keyspace in the current run of a transaction. Answers `Entries`.
     ReadIn(Step, Vec<Bytes>),
+    /// Reads a range likewise, with only its `limit` and `reverse`. Answers `Items`.
+    ScanIn(Step, Scan),
     /// Ends the current run of a transaction. Answers `Again`.
     Finish {
         /// The transaction, and the run's last writes.
@@ -97,7 +99,7 @@ pub struct Step {
     /// The number of the run's writes before `writes`. A caller repeats writes until a call with
     /// them is answered, because a cancelled call may never have started.
     pub skipped: usize,
-    /// Puts and deletes without a condition, and checks.
+    /// Puts and deletes without a condition, checks and pushes.
     pub writes: Vec<Operation>,
 }
 
@@ -118,7 +120,9 @@ pub struct ReadOptions {
 /// A write of one key, alone or in a batch.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// The key.
+    /// `None` for the keyspace of the call, or of the transaction.
+    pub keyspace: Option<String>,
+    /// The key, or the queue's name for a push.
     pub key: Bytes,
     /// The change.
     pub action: Action,
@@ -149,6 +153,8 @@ pub enum Action {
     },
     /// Only checks the condition, which it needs.
     Check,
+    /// Adds a task with this body to a queue.
+    Push(Bytes),
 }
 
 /// A requirement on a key's current state.
@@ -248,7 +254,7 @@ impl Call {
             Kind::Write(operation) => operation.check(),
             Kind::Batch(operations) => operations.iter().try_for_each(Operation::check),
             Kind::DeleteRange(delete) => delete.check(),
-            Kind::ReadIn(step, _) | Kind::Finish { step, .. } => {
+            Kind::ReadIn(step, _) | Kind::ScanIn(step, _) | Kind::Finish { step, .. } => {
                 step.writes.iter().try_for_each(Operation::check)
             }
             _ => Ok(()),

@@ -84,7 +84,8 @@ pub(crate) async fn execute(
         Kind::Leader(name) => Box::pin(locks::leader(keyspace, name, deadline)).await,
         Kind::NextLeader(name, known) => Box::pin(locks::next_leader(keyspace, name, known)).await,
         Kind::Begin => transaction::begin(caller, &keyspace, deadline),
-        Kind::ReadIn(step, keys) => Box::pin(transaction::read(caller, step, keys)).await,
+        Kind::ReadIn(step, keys) => Box::pin(transaction::read(caller, keyspace, step, keys)).await,
+        Kind::ScanIn(step, scan) => Box::pin(transaction::scan(caller, keyspace, step, scan)).await,
         Kind::Finish { step, has_failed } => {
             Box::pin(transaction::finish(caller, step, has_failed)).await
         }
@@ -149,12 +150,12 @@ fn multi_get(keyspace: &Keyspace, keys: Vec<Bytes>, options: ReadOptions) -> Mul
 /// Sends puts and deletes as such, and all else as a batch of one.
 async fn write(
     keyspace: &Keyspace,
-    Operation { key, action, condition }: Operation,
+    Operation { keyspace: other, key, action, condition }: Operation,
     timeout: Duration,
 ) -> Result<WriteResult, Failure> {
     let delete = |key: Bytes| -> Delete { keyspace.delete(key).timeout(timeout) };
-    let result = match (action, condition) {
-        (Action::Put { value, ttl }, condition) => {
+    let result = match (action, condition, other) {
+        (Action::Put { value, ttl }, condition, None) => {
             let put = set(keyspace.put(key, value), ttl, Put::ttl).timeout(timeout);
             match condition {
                 None => Cas::Applied(put.await?),
@@ -163,14 +164,14 @@ async fn write(
                 Some(Condition::Value(value)) => put.if_value(value).await?,
             }
         }
-        (Action::Delete, None) => Cas::Applied(delete(key).await?),
-        (Action::Delete, Some(Condition::Version(version))) => {
+        (Action::Delete, None, None) => Cas::Applied(delete(key).await?),
+        (Action::Delete, Some(Condition::Version(version)), None) => {
             delete(key).if_version(version).await?
         }
-        (Action::Delete, Some(Condition::Value(value))) => delete(key).if_value(value).await?,
-        (action, condition) => {
+        (Action::Delete, Some(Condition::Value(value)), None) => delete(key).if_value(value).await?,
+        (action, condition, other) => {
             let is_increment = matches!(action, Action::Increment { .. });
-            let operation = batch_operation(Operation { key, action, condition });
+            let operation = batch_operation(Operation { keyspace: other, key, action, condition });
             let mut outcome = keyspace.batch([operation]).timeout(timeout).await?;
             let (version, mark, served) = (outcome.applied, outcome.mark(), outcome.served);
             let result = outcome.results.pop().ok_or_else(no_result)?;
@@ -187,7 +188,7 @@ async fn write(
 }
 
 pub(crate) fn batch_operation(
-    Operation { key, action, condition }: Operation,
+    Operation { keyspace, key, action, condition }: Operation,
 ) -> coracle_client::Operation {
     use coracle_client::Operation;
     let operation = match action {
@@ -198,7 +199,9 @@ pub(crate) fn batch_operation(
             set(Operation::increment(key, by).keep_ttl(), ttl, Operation::ttl)
         }
         Action::Check => Operation::check(key),
+        Action::Push(body) => Operation::push(String::from_utf8_lossy(&key), body),
     };
+    let operation = set(operation, keyspace, Operation::keyspace);
     match condition {
         None => operation,
         Some(Condition::Absent) => operation.if_absent(),

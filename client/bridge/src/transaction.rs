@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use coracle_client::transaction::{Ending, Finished};
+use coracle_client::transaction::{Ending, Finished, RangeRead};
 use coracle_client::{Keyspace, Transact, Transaction};
 
 use crate::answer::Answer;
-use crate::call::Step;
+use crate::call::{Scan, Step};
 use crate::execute::{Caller, Deadline, batch_operation};
 use crate::failure::Failure;
 use crate::pending::Holding;
@@ -40,12 +40,27 @@ pub(crate) fn begin(
 /// Runs [`Kind::ReadIn`](crate::Kind::ReadIn).
 pub(crate) async fn read(
     caller: Caller<'_>,
+    keyspace: Keyspace,
     step: Step,
     keys: Vec<Bytes>,
 ) -> Result<Answer, Failure> {
     let kept = caller.calls.kept_transaction(step.number).ok_or_else(ended)?;
-    let tx = kept.deliver(step)?;
+    let tx = kept.deliver(step)?.keyspace(keyspace.name());
     Ok(Answer::Entries(tx.multi_get(keys).await?))
+}
+
+/// Runs [`Kind::ScanIn`](crate::Kind::ScanIn).
+pub(crate) async fn scan(
+    caller: Caller<'_>,
+    keyspace: Keyspace,
+    step: Step,
+    Scan { range, limit, reverse, .. }: Scan,
+) -> Result<Answer, Failure> {
+    let kept = caller.calls.kept_transaction(step.number).ok_or_else(ended)?;
+    let tx = kept.deliver(step)?.keyspace(keyspace.name());
+    let read = set(tx.scan(&range).prefix(range.prefix.clone()), limit, RangeRead::limit);
+    let read = if reverse { read.reverse() } else { read };
+    Ok(Answer::Items(read.await?))
 }
 
 /// Runs [`Kind::Finish`](crate::Kind::Finish).

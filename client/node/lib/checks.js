@@ -193,9 +193,10 @@ const RULES = {
   put: rules({ ...CALL, ttlMs: positiveDuration }, CONDITION),
   delete: rules(CALL, IF_PRESENT),
   increment: rules({ ...CALL, ...COUNTER }),
-  putOperation: rules({ ttlMs: positiveDuration }, CONDITION),
-  incrementOperation: rules(COUNTER, CONDITION),
-  condition: rules({}, CONDITION),
+  putOperation: rules({ ttlMs: positiveDuration, keyspace: text }, CONDITION),
+  incrementOperation: rules({ ...COUNTER, keyspace: text }, CONDITION),
+  condition: rules({ keyspace: text }, CONDITION),
+  scanIn: rules({ limit: SCAN.limit, reverse: flag, prefix: bound, start: bound, end: bound }),
   scan: rules({ ...CALL, ...SCAN, at: version, prefix: bound, start: bound, end: bound }),
   deleteRange: rules(
     { ...CALL, ...STEPS },

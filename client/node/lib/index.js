@@ -5,7 +5,7 @@ const { Client } = require("./client.js");
 const { CoracleError } = require("./errors.js");
 const { Keyspace } = require("./keyspace.js");
 const { Election, Lock } = require("./locks.js");
-const { Check, Delete, Increment, Put } = require("./operations.js");
+const { Check, Delete, Increment, Push, Put } = require("./operations.js");
 const { Entry, KeyValue } = require("./results.js");
 const { Transaction } = require("./transaction.js");
 
@@ -45,6 +45,7 @@ module.exports = {
   KeyValue,
   Keyspace,
   Lock,
+  Push,
   Put,
   Transaction,
 };

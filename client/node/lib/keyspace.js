@@ -127,8 +127,8 @@ class Keyspace {
   }
 
   /**
-   * Applies up to 1,000 operations on keys of one entity atomically: all, or none if a condition
-   * fails. The keyspace's entity rule says which keys belong together.
+   * Applies up to 1,000 operations on any keys and keyspaces atomically: all, or none if a
+   * condition fails. A batch within one entity is the fastest. Otherwise, name the busiest first.
    * @example
    * await orders.batch([new Put("7/state", "paid", { ifValue: "open" }), new Increment("7/n")]);
    * @param {Iterable<Operation>} operations
@@ -145,7 +145,7 @@ class Keyspace {
   }
 
   /**
-   * Runs a function as a transaction on keys of one entity, and returns its result. The function
+   * Runs a function as a transaction on any keys, and returns its result. The function
    * runs again if a key that it read has changed, so it must have no other effects. At most one run
    * commits. If the function throws, nothing is written. Rejects with "TransactionConflict" after
    * 32 runs, or if the timeout passes between runs.

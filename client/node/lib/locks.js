@@ -14,14 +14,17 @@ const { Check } = require("./operations.js");
 class Lock {
   #handle;
   #grant;
+  #keyspace;
   #ended = new AbortController();
 
   /**
    * Not for applications: use `lock()` or `campaign()`.
    * @param {Handle} handle
    * @param {{ number: number, token: string, key: Buffer, value: Buffer }} grant
+   * @param {string} keyspace
    */
-  constructor(handle, grant) {
+  constructor(handle, grant, keyspace) {
+    this.#keyspace = keyspace;
     this.#handle = handle;
     this.#grant = grant;
     // This call also keeps the garbage collector from closing the client.
@@ -56,12 +59,11 @@ class Lock {
   }
 
   /**
-   * Returns a check that fails once the lock has passed on, for a batch or a transaction. The
-   * lock's name must belong to the same entity as the other keys.
+   * Returns a check that fails once the lock has passed on, for a batch or a transaction.
    * @returns {Check}
    */
   guard() {
-    return new Check(this.#grant.key, { ifValue: this.#grant.value });
+    return new Check(this.#grant.key, { ifValue: this.#grant.value, keyspace: this.#keyspace });
   }
 
   /**

@@ -1,16 +1,17 @@
 // Defines the operations of an atomic batch.
 "use strict";
 
-const { RULES, amount, bytes, own, storable, withOptions } = require("./checks.js");
+const { RULES, amount, bytes, own, storable, text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 
-/** @import { Condition, CounterExpiry, Expiry, Key, Value } from "./options.js" */
+/** @import { Condition, CounterExpiry, Expiry, Key, Place, Value } from "./options.js" */
 
 /** @type {(operation: unknown) => Record<string, unknown> | undefined} */
 let readFields;
 
-/** One operation of a batch: a {@link Put}, {@link Delete}, {@link Increment} or {@link Check}. */
+/** One operation of a batch, such as a {@link Put} or a {@link Delete}. */
 class Operation {
+  /** @type {Record<string, unknown>} */
   #fields;
 
   /**
@@ -18,8 +19,9 @@ class Operation {
    * @param {Record<string, unknown>} fields
    */
   constructor(key, fields) {
-    fields.key = own(bytes(key, "the key"));
-    this.#fields = fields;
+    const { keyspace, ...rest } = fields;
+    this.#fields = { ...rest, key: own(bytes(key, "the key")) };
+    if (keyspace !== undefined) this.#fields.inKeyspace = keyspace;
   }
 
   static {
@@ -32,7 +34,7 @@ class Put extends Operation {
   /**
    * @param {Key} key
    * @param {Value} value
-   * @param {Condition & Expiry} [options]
+   * @param {Condition & Expiry & Place} [options]
    */
   constructor(key, value, options) {
     const fields = { kind: "put", value: own(storable(value, "the value")) };
@@ -44,7 +46,7 @@ class Put extends Operation {
 class Delete extends Operation {
   /**
    * @param {Key} key
-   * @param {Condition} [options]
+   * @param {Condition & Place} [options]
    */
   constructor(key, options) {
     super(key, withOptions({ kind: "delete" }, options, RULES.condition));
@@ -55,8 +57,9 @@ class Delete extends Operation {
 class Increment extends Operation {
   /**
    * @param {Key} key
-   * @param {number | bigint | (Condition & CounterExpiry)} [by] The amount (default 1), or options.
-   * @param {Condition & CounterExpiry} [options]
+   * @param {number | bigint | (Condition & CounterExpiry & Place)} [by] The amount (default 1), or
+   *   options.
+   * @param {Condition & CounterExpiry & Place} [options]
    */
   constructor(key, by = 1, options) {
     super(key, incrementFields(by, options, RULES.incrementOperation));
@@ -67,14 +70,25 @@ class Increment extends Operation {
 class Check extends Operation {
   /**
    * @param {Key} key
-   * @param {Condition} condition
+   * @param {Condition & Place} condition
    */
   constructor(key, condition) {
     const fields = withOptions({ kind: "check" }, condition, RULES.condition);
-    if (Object.keys(fields).length === 1) {
+    if (!("ifAbsent" in fields || "ifVersion" in fields || "ifValue" in fields)) {
       throw invalid("a Check needs a condition: give ifAbsent, ifVersion or ifValue");
     }
     super(key, fields);
+  }
+}
+
+/** Adds a task to a queue in a batch. `coracle queue create` must have made the queue. */
+class Push extends Operation {
+  /**
+   * @param {string} queue
+   * @param {Value} body
+   */
+  constructor(queue, body) {
+    super(text(queue, "the queue"), { kind: "push", value: own(storable(body, "the body")) });
   }
 }
 
@@ -96,4 +110,13 @@ function operationFields(operation) {
   throw invalid("a batch takes operations such as new Put(key, value) and new Delete(key)");
 }
 
-module.exports = { Check, Delete, Increment, Operation, Put, incrementFields, operationFields };
+module.exports = {
+  Check,
+  Delete,
+  Increment,
+  Operation,
+  Push,
+  Put,
+  incrementFields,
+  operationFields,
+};

@@ -65,6 +65,12 @@
  */
 
 /**
+ * The place of an operation's key.
+ * @typedef {object} Place
+ * @property {string | undefined} [keyspace] Default: the keyspace that runs the batch.
+ */
+
+/**
  * A range of keys in byte order.
  * @typedef {object} Range
  * @property {Key} [prefix] Only keys with this prefix.

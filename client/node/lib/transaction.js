@@ -2,16 +2,16 @@
 // another run follows.
 "use strict";
 
-const { RULES, bytes, list, withOptions } = require("./checks.js");
+const { RULES, bytes, list, text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 const { mailbox, unwrap } = require("./mailbox.js");
-const { Check, Delete, Put, operationFields } = require("./operations.js");
+const { Check, Delete, Push, Put, operationFields } = require("./operations.js");
 
 /** @import { Fields } from "./checks.js" */
 /** @import { Handle } from "./native.js" */
 /** @import { Operation } from "./operations.js" */
-/** @import { Expiry, Key, Value } from "./options.js" */
-/** @import { Entry } from "./results.js" */
+/** @import { Expiry, Key, Range, ScanShape, Value } from "./options.js" */
+/** @import { Entry, KeyValue } from "./results.js" */
 
 /** One run of a function. Its writes travel with its next call. */
 class Run {
@@ -32,20 +32,23 @@ class Run {
     this.#shared = shared;
   }
 
-  /** @param {Operation} operation */
-  add(operation) {
+  /**
+   * @param {string} keyspace Applies unless the operation names one.
+   * @param {Operation} operation
+   */
+  add(keyspace, operation) {
     this.#checkRunning();
-    this.#writes.push(operationFields(operation));
+    this.#writes.push({ inKeyspace: keyspace, ...operationFields(operation) });
   }
 
   /**
-   * @param {Key[]} keys
+   * @param {Fields} fields
    * @returns {Promise<any>}
    */
-  async read(keys) {
+  async read(fields) {
     this.#checkRunning();
     const delivered = this.#writes.length;
-    const entries = unwrap(await this.#send({ kind: "readIn", keys }, false));
+    const entries = unwrap(await this.#send(fields, false));
     this.#delivered = delivered;
     return entries;
   }
@@ -77,13 +80,25 @@ class Run {
 /** The reads and writes of one run. Reads see one version, and the run's own writes. */
 class Transaction {
   #run;
+  #keyspace;
 
   /**
    * Not for applications: use `transact()`.
    * @param {Run} run
+   * @param {string} keyspace
    */
-  constructor(run) {
+  constructor(run, keyspace) {
     this.#run = run;
+    this.#keyspace = keyspace;
+  }
+
+  /**
+   * Returns the same run for the keys of another keyspace.
+   * @param {string} name
+   * @returns {Transaction}
+   */
+  keyspace(name) {
+    return new Transaction(this.#run, text(name, "the keyspace"));
   }
 
   /**
@@ -92,7 +107,7 @@ class Transaction {
    * @returns {Promise<Entry | null>} Null if the key is absent or expired.
    */
   async get(key) {
-    return (await this.#run.read([bytes(key, "the key")]))[0];
+    return (await this.multiGet([bytes(key, "the key")]))[0];
   }
 
   /**
@@ -101,7 +116,18 @@ class Transaction {
    * @returns {Promise<(Entry | null)[]>} One result for each key, in order.
    */
   async multiGet(keys) {
-    return this.#run.read(list(keys, "the keys").map((key) => bytes(key, "a key")));
+    const checked = list(keys, "the keys").map((key) => bytes(key, "a key"));
+    return this.#run.read({ kind: "readIn", keyspace: this.#keyspace, keys: checked });
+  }
+
+  /**
+   * Reads a range within one entity. A key that appears in it starts another run.
+   * @param {Range & Pick<ScanShape, "limit" | "reverse">} options
+   * @returns {Promise<KeyValue[]>}
+   */
+  async scan(options) {
+    const fields = { kind: "scanIn", keyspace: this.#keyspace };
+    return this.#run.read(withOptions(fields, options, RULES.scanIn));
   }
 
   /**
@@ -112,7 +138,7 @@ class Transaction {
    * @returns {void}
    */
   put(key, value, options) {
-    this.#run.add(new Put(key, value, withOptions({}, options, RULES.expiry)));
+    this.#run.add(this.#keyspace, new Put(key, value, withOptions({}, options, RULES.expiry)));
   }
 
   /**
@@ -121,7 +147,17 @@ class Transaction {
    * @returns {void}
    */
   delete(key) {
-    this.#run.add(new Delete(key));
+    this.#run.add(this.#keyspace, new Delete(key));
+  }
+
+  /**
+   * Adds a task to a queue at the commit.
+   * @param {string} queue
+   * @param {Value} body
+   * @returns {void}
+   */
+  push(queue, body) {
+    this.#run.add(this.#keyspace, new Push(queue, body));
   }
 
   /**
@@ -131,7 +167,7 @@ class Transaction {
    */
   check(condition) {
     if (!(condition instanceof Check)) throw invalid("check takes a Check, such as lock.guard()");
-    this.#run.add(condition);
+    this.#run.add(this.#keyspace, condition);
   }
 }
 
@@ -152,7 +188,7 @@ async function transact(handle, begin, body) {
       const run = new Run(handle, shared);
       let result;
       try {
-        result = await body(new Transaction(run));
+        result = await body(new Transaction(run, begin.keyspace));
       } catch (error) {
         if (await run.finish(true)) continue;
         throw error;

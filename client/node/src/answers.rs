@@ -20,6 +20,7 @@ impl Encode for Answer {
             Answer::Done => out.null(),
             Answer::Read(read) => read.entry.encode(out),
             Answer::Entries(entries) => entries.encode(out),
+            Answer::Items(items) => items.encode(out),
             // Only an increment has a counter, and outside a batch it has no condition.
             Answer::Write(WriteResult { counter: Some(counter), .. }) => counter.encode(out),
             Answer::Write(write) => out.record(&[

@@ -29,6 +29,7 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
         }
         b"begin" => Kind::Begin,
         b"readIn" => Kind::ReadIn(step(fields)?, keys(fields)?),
+        b"scanIn" => Kind::ScanIn(step(fields)?, scan(fields)?),
         b"finish" => {
             let has_failed = fields.flag("hasFailed").unwrap_or_default();
             Kind::Finish { step: step(fields)?, has_failed }
@@ -129,6 +130,7 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
             keep_ttl: fields.flag("keepTtl").unwrap_or(true),
         },
         b"check" => Action::Check,
+        b"push" => Action::Push(fields.bytes("value").unwrap_or_default()),
         _ => return Err(malformed("the kind of an operation")),
     };
     let condition = Condition::one_of(
@@ -136,7 +138,9 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
         fields.decimal("ifVersion")?.map(Version),
         fields.bytes("ifValue"),
     )?;
-    Ok(Operation { key: fields.bytes("key").unwrap_or_default(), action, condition })
+    // A single write has no keyspace of its own, beside that of its call.
+    let keyspace = fields.text("inKeyspace");
+    Ok(Operation { keyspace, key: fields.bytes("key").unwrap_or_default(), action, condition })
 }
 
 fn scan(fields: &Record) -> Result<Scan, Failure> {

@@ -157,9 +157,8 @@ test("a batch applies all operations or none", async (t) => {
   );
   assert.equal((await orders.get("7/n", { afterWrite: first.mark })).text, "2");
   assert.equal(await kv.get("7/n"), null);
-  await assert.rejects(orders.batch([new Delete("7/a"), new Delete("8/a")]), {
-    kind: "CrossEntity",
-  });
+  await orders.batch([new Put("8/a", "x"), new Put("8/a", "y", { keyspace: "default" })]);
+  assert.equal((await kv.get("8/a")).text, "y");
   assert.equal((await orders.deleteRange({ prefix: "7/", atomic: true })).deleted, 2);
 });
 

@@ -38,7 +38,7 @@ test("a transaction that fails or is aborted writes nothing", async (t) => {
   const own = new Error("sold out");
   const fail = () => Promise.reject(own);
   await assert.rejects(after(fail), (error) => error === own);
-  const stray = (tx) => tx.get("8/a");
+  const stray = (tx) => tx.scan({ prefix: "8" });
   await assert.rejects(after(stray), { kind: "CrossEntity" });
   const contend = (tx) => tx.get("7/busy").then(() => kv.increment("7/busy"));
   await assert.rejects(after(contend), { kind: "TransactionConflict", message: /7\/busy/ });
@@ -46,6 +46,23 @@ test("a transaction that fails or is aborted writes nothing", async (t) => {
   const aborted = after(() => controller.abort(), { signal: controller.signal });
   await assert.rejects(aborted, { kind: "Aborted", outcome: "not_applied" });
   assert.equal(await kv.get("7/a"), null);
+});
+
+test("a transaction spans keyspaces, scans and pushes", async (t) => {
+  const { cluster, kv } = inMemory(t);
+  for (const name of ["orders", "queues"]) cluster.createKeyspace(name, { entity: "delimiter:/" });
+  await kv.keyspace("orders").put("7/a", 1);
+  const texts = await kv.transact(async (tx) => {
+    const shop = tx.keyspace("orders");
+    shop.put("7/b", 2);
+    const items = await shop.scan({ prefix: "7/", reverse: true });
+    tx.put("count", items.length);
+    tx.push("mails", "counted");
+    return items.map((item) => item.text);
+  });
+  assert.deepEqual([texts, (await kv.get("count")).text], [["2", "1"], "2"]);
+  const task = await kv.keyspace("queues").scan({ prefix: "mails/due/" }).next();
+  assert.equal(task.done, false);
 });
 
 test("a lock excludes others, and its guard ends with it", async (t) => {

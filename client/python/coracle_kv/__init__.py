@@ -32,7 +32,7 @@ from ._errors import (
 from ._locks import AsyncElection, AsyncLock, Election, Lock, PendingLock
 from ._native import Entry, Item
 from ._native import __version__ as __version__
-from ._operations import Check, Delete, Increment, Operation, Put
+from ._operations import Check, Delete, Increment, Operation, Push, Put
 from ._results import (
     BatchResult,
     DeletedRange,
@@ -77,6 +77,7 @@ __all__ = [
     "OverloadedError",
     "Page",
     "PendingLock",
+    "Push",
     "Put",
     "QuotaExceededError",
     "RateLimitedError",

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar
 
 from ._errors import CoracleError, InvalidArgumentError
 from ._native import Call, Calls, Handle
-from ._operations import Check, Delete, Increment, Operation, Put, condition_of
+from ._operations import Check, Delete, Increment, Operation, Push, Put, condition_of
 from ._results import BatchResult, OperationResult, Written
 from ._types import Consistency, Data, Duration
 
@@ -23,7 +23,7 @@ _INSTEAD = {
     "setex": "use put(key, value, ttl=seconds)",
     "psetex": "use put(key, value, ttl=seconds)",
     "setnx": "use put(key, value, if_absent=True)",
-    "mset": "use pipeline([Put(key, value), ...]), or batch to write one entity atomically",
+    "mset": "use pipeline([Put(key, value), ...]), or batch to write atomically",
     "mget": "use multi_get(keys)",
     "incr": "use increment(key)",
     "incrby": "use increment(key, by)",
@@ -236,22 +236,25 @@ def batch_call(calls: Calls, operations: Iterable[Operation], timeout: object) -
     return calls.batch([batch_part(operation) for operation in operations], timeout)
 
 
-def batch_part(operation: object) -> tuple[Any, ...]:
-    """Returns an operation as the native module takes it."""
+def batch_part(operation: object, keyspace: str | None = None) -> tuple[Any, ...]:
+    """Returns an operation as the native module takes it, in `keyspace` unless it names one."""
+    change: tuple[Any, ...]
     match operation:
         case Put():
-            when = condition_of(operation)
-            return ("put", operation.key, operation.value, operation.ttl, False, when)
+            change = ("put", operation.key, operation.value, operation.ttl, False)
         case Increment():
-            rest = (operation.by, operation.ttl, operation.keep_ttl, condition_of(operation))
-            return ("increment", operation.key, *rest)
+            change = ("increment", operation.key, operation.by, operation.ttl, operation.keep_ttl)
         case Delete():
-            return ("delete", operation.key, None, None, False, condition_of(operation))
+            change = ("delete", operation.key, None, None, False)
         case Check():
-            return ("check", operation.key, None, None, False, condition_of(operation))
+            change = ("check", operation.key, None, None, False)
+        case Push():
+            return ("push", operation.queue, operation.body, None, False, None, None)
         case _:
             found = type(operation).__name__
-            raise TypeError(f"a batch takes Put, Delete, Increment and Check, not {found}")
+            raise TypeError(f"a batch takes Put, Delete, Increment, Check and Push, not {found}")
+    own = operation.keyspace
+    return (*change, condition_of(operation), keyspace if own is None else own)
 
 
 def batch_result(version: int | None, mark: str | None, parts: list[Any]) -> BatchResult:
@@ -271,6 +274,8 @@ def pipeline_calls(
 
 
 def _single_call(calls: Calls, operation: object, timeout: object) -> Call[Any]:
+    if isinstance(operation, Put | Delete | Increment) and operation.keyspace is not None:
+        calls = calls.in_keyspace(operation.keyspace)
     match operation:
         case Put():
             when = condition_of(operation)

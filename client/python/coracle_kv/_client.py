@@ -132,8 +132,8 @@ class Client(BaseClient):
     ) -> BatchResult:
         """Applies all operations atomically, or none if a condition fails.
 
-        The keys must belong to one entity. In a keyspace created with `--entity delimiter:/`,
-        `7/state` and `7/events` do. In the default keyspace, each key is an entity.
+        The keys may be of any entities and keyspaces: `Put("17", "paid", keyspace="orders")`. A
+        batch within one entity is the fastest. Otherwise, name the busiest entity first.
         """
         return batch_result(*wait(batch_call(self._calls, operations, timeout)))
 
@@ -142,9 +142,9 @@ class Client(BaseClient):
     ) -> T:
         """Runs a function as a transaction, and returns its result.
 
-        The function reads and writes through its argument. Its keys must belong to one entity; see
-        `batch`. It runs again if a key that it read has changed, so it must have no other effects.
-        At most one run commits. If the function raises, nothing is written.
+        The function reads and writes through its argument. It may use any keys and keyspaces. It
+        runs again if a key that it read has changed, so it must have no other effects. At most one
+        run commits. If the function raises, nothing is written.
 
         Raises `TransactionConflictError` after 32 runs, or if the timeout passes between runs.
 

@@ -37,11 +37,8 @@ class _BaseLock:
         return self._call.is_held()
 
     def guard(self) -> Check:
-        """Returns a check that fails once the lock has passed on, for a batch or a transaction.
-
-        The lock's name must belong to the same entity as the other keys.
-        """
-        return Check(self._key, if_value=self._value)
+        """Returns a check that fails once the lock has passed on, for a batch or a transaction."""
+        return Check(self._key, if_value=self._value, keyspace=self._calls.name)
 
     def __repr__(self) -> str:
         state = "held" if self.is_held() else "not held"

@@ -83,6 +83,9 @@ class Calls:
     def increment(
         self, key: object, by: object, ttl: object, keep_ttl: object, timeout: object
     ) -> Call[int]: ...
+    @property
+    def name(self) -> str: ...
+    def in_keyspace(self, name: object) -> Calls: ...
     def batch(
         self, parts: list[_Arguments], timeout: object
     ) -> Call[tuple[int | None, str | None, list[Any]]]: ...
@@ -105,6 +108,14 @@ class Calls:
     def read_in(
         self, number: int, skipped: int, parts: list[_Arguments], keys: list[Any]
     ) -> Call[list[Entry | None]]: ...
+    def scan_in(
+        self,
+        number: int,
+        skipped: int,
+        parts: list[_Arguments],
+        bounds: _Arguments,
+        options: _Arguments,
+    ) -> Call[list[Item]]: ...
     def finish(
         self, number: int, skipped: int, parts: list[_Arguments], has_failed: bool
     ) -> Call[bool]: ...

@@ -44,6 +44,7 @@ class Put:
     if_absent: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
+    keyspace: str | None = None
 
     def __post_init__(self) -> None:
         condition_of(self)
@@ -57,6 +58,7 @@ class Delete:
     _: KW_ONLY
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
+    keyspace: str | None = None
 
     def __post_init__(self) -> None:
         condition_of(self)
@@ -74,6 +76,7 @@ class Increment:
     if_absent: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
+    keyspace: str | None = None
 
     def __post_init__(self) -> None:
         condition_of(self)
@@ -88,17 +91,26 @@ class Check:
     if_absent: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
+    keyspace: str | None = None
 
     def __post_init__(self) -> None:
         if condition_of(self) is None:
             raise TypeError("Check needs a condition: pass if_absent, if_version or if_value")
 
 
-Operation: TypeAlias = Put | Delete | Increment | Check
-"""One operation of a batch."""
+@dataclass(frozen=True, slots=True)
+class Push:
+    """Adds a task to a queue in a batch. `coracle queue create` must have made the queue."""
+
+    queue: str
+    body: Data
 
 
-def condition_of(operation: Operation) -> Condition:
+Operation: TypeAlias = Put | Delete | Increment | Check | Push
+"""One operation of a batch. Without `keyspace`, its key is in the keyspace of the client."""
+
+
+def condition_of(operation: Put | Delete | Increment | Check) -> Condition:
     """Returns an operation's condition, if any."""
     if_absent = False if isinstance(operation, Delete) else operation.if_absent
     return condition(if_absent, operation.if_version, operation.if_value)

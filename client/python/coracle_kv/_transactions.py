@@ -3,13 +3,13 @@ another run follows."""
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
 
 from ._base import batch_part, key_list
 from ._errors import InvalidArgumentError
 from ._mailboxes import answer, wait
-from ._native import Call, Calls, Entry
-from ._operations import Check, Delete, Operation, Put
+from ._native import Call, Calls, Entry, Item
+from ._operations import Check, Delete, Operation, Push, Put
 from ._types import Data, Duration
 
 T = TypeVar("T")
@@ -25,18 +25,26 @@ class _Run:
         self.delivered = 0
         self.has_ended = False
 
-    def add(self, operation: Operation) -> None:
+    def add(self, calls: Calls, operation: Operation) -> None:
         self._check_running()
-        part = batch_part(operation)
+        part = batch_part(operation, calls.name)
         # Preparing a call checks the arguments, so that a mistake raises on its own line.
         self._calls.batch([part], None)
         self._writes.append(_copied(part))
 
-    def read(self, keys: list[Data]) -> tuple[Call[list[Entry | None]], int]:
+    def read(self, calls: Calls, keys: list[Data]) -> tuple[Call[list[Entry | None]], int]:
         """Prepares a read. Also returns the value of `delivered` after its answer."""
         self._check_running()
         skipped, writes = self._undelivered()
-        return self._calls.read_in(self._number, skipped, writes, keys), skipped + len(writes)
+        return calls.read_in(self._number, skipped, writes, keys), skipped + len(writes)
+
+    def scan(
+        self, calls: Calls, bounds: tuple[object, ...], options: tuple[object, ...]
+    ) -> tuple[Call[list[Item]], int]:
+        """Prepares a scan as `read` prepares a read."""
+        self._check_running()
+        skipped, writes = self._undelivered()
+        return calls.scan_in(self._number, skipped, writes, bounds, options), skipped + len(writes)
 
     def finish(self, *, has_failed: bool) -> Call[bool]:
         """Prepares the call that ends the run, and answers whether another follows."""
@@ -59,16 +67,24 @@ class _Run:
 class _BaseTransaction:
     """The part of `Transaction` and `AsyncTransaction` that makes no calls."""
 
-    def __init__(self, run: _Run) -> None:
-        self._run = run
+    def __init__(self, run: _Run, calls: Calls) -> None:
+        self._run, self._calls = run, calls
+
+    def keyspace(self, name: str) -> Self:
+        """Returns the same run for the keys of another keyspace."""
+        return type(self)(self._run, self._calls.in_keyspace(name))
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
         """Writes a value at the commit. Without `ttl`, the key no longer expires."""
-        self._run.add(Put(key, value, ttl=ttl))
+        self._run.add(self._calls, Put(key, value, ttl=ttl))
 
     def delete(self, key: Data) -> None:
         """Deletes a key at the commit."""
-        self._run.add(Delete(key))
+        self._run.add(self._calls, Delete(key))
+
+    def push(self, queue: str, body: Data) -> None:
+        """Adds a task to a queue at the commit."""
+        self._run.add(self._calls, Push(queue, body))
 
     def check(self, condition: Check) -> None:
         """Commits only if the condition, such as a lock's `guard()`, holds.
@@ -78,7 +94,7 @@ class _BaseTransaction:
         if not isinstance(condition, Check):  # pyright: ignore[reportUnnecessaryIsInstance]
             found = type(condition).__name__
             raise TypeError(f"check takes a Check, such as lock.guard(), not {found}")
-        self._run.add(condition)
+        self._run.add(self._calls, condition)
 
 
 class Transaction(_BaseTransaction):
@@ -90,10 +106,25 @@ class Transaction(_BaseTransaction):
 
     def multi_get(self, keys: Iterable[Data]) -> list[Entry | None]:
         """Reads many keys concurrently, and returns their entries in the same order."""
-        call, delivered = self._run.read(key_list(keys))
+        call, delivered = self._run.read(self._calls, key_list(keys))
         entries = wait(call)
         self._run.delivered = delivered
         return entries
+
+    def scan(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[Item]:
+        """Reads a range within one entity. A key that appears in it starts another run."""
+        call, delivered = self._run.scan(self._calls, (start, end, prefix), (limit, reverse))
+        items = wait(call)
+        self._run.delivered = delivered
+        return items
 
 
 class AsyncTransaction(_BaseTransaction):
@@ -105,10 +136,25 @@ class AsyncTransaction(_BaseTransaction):
 
     async def multi_get(self, keys: Iterable[Data]) -> list[Entry | None]:
         """Reads many keys concurrently, and returns their entries in the same order."""
-        call, delivered = self._run.read(key_list(keys))
+        call, delivered = self._run.read(self._calls, key_list(keys))
         entries = await answer(call)
         self._run.delivered = delivered
         return entries
+
+    async def scan(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[Item]:
+        """Reads a range within one entity. A key that appears in it starts another run."""
+        call, delivered = self._run.scan(self._calls, (start, end, prefix), (limit, reverse))
+        items = await answer(call)
+        self._run.delivered = delivered
+        return items
 
 
 def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object) -> T:
@@ -119,7 +165,7 @@ def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object
         while True:
             run = _Run(calls, begin.id)
             try:
-                result = function(Transaction(run))
+                result = function(Transaction(run, calls))
             except Exception:
                 if not wait(run.finish(has_failed=True)):
                     raise
@@ -143,7 +189,7 @@ async def transact_async(
         while True:
             run = _Run(calls, begin.id)
             try:
-                result = await function(AsyncTransaction(run))
+                result = await function(AsyncTransaction(run, calls))
             except Exception:
                 if not await answer(run.finish(has_failed=True)):
                     raise

@@ -21,6 +21,10 @@ pub(crate) fn convert(
         Ok(Answer::Entries(entries)) => {
             PyList::new(py, entries.into_iter().map(entry))?.into_py_any(py)
         }
+        Ok(Answer::Items(items)) => {
+            let items = items.into_iter().map(|pair| Item::of(py, pair));
+            items.collect::<PyResult<Vec<_>>>()?.into_py_any(py)
+        }
         Ok(Answer::Write(WriteResult { counter: Some(counter), .. })) => counter.into_py_any(py),
         Ok(Answer::Write(WriteResult { version, mark, current, .. })) => {
             let version = version.map(|version| version.0);

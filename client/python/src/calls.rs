@@ -27,9 +27,9 @@ type Read<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 /// The `limit`, `reverse`, `keys_only`, `at` and `page_bytes` of a scan.
 type ScanOptions<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 
-/// The kind, key, value or amount, `ttl`, `keep_ttl` and condition of a batch's operation.
+/// The kind, key, value or amount, `ttl`, `keep_ttl`, condition and keyspace of an operation.
 type Part<'py> =
-    (Bound<'py, PyString>, Object<'py>, Object<'py>, Object<'py>, Object<'py>, When<'py>);
+    (Bound<'py, PyString>, Object<'py>, Object<'py>, Object<'py>, Object<'py>, When<'py>, Object<'py>);
 
 /// A prepared call. It has its number before it is submitted, so that an exception at any point
 /// can cancel it.
@@ -88,6 +88,21 @@ impl Calls {
             keyspace: text("keyspace", keyspace)?.into(),
             consistency: arguments::consistency(consistency, max_staleness)?,
             any_replica: flag("any_replica", any_replica)?,
+        })
+    }
+
+    #[getter]
+    fn name(&self) -> String {
+        self.keyspace.to_string()
+    }
+
+    /// Returns the same calls on another keyspace.
+    fn in_keyspace(&self, name: &Object<'_>) -> PyResult<Calls> {
+        Ok(Calls {
+            handle: self.handle.clone(),
+            keyspace: text("keyspace", name)?.into(),
+            consistency: self.consistency,
+            any_replica: self.any_replica,
         })
     }
 
@@ -238,6 +253,24 @@ impl Calls {
         Ok(self.untimed(Kind::ReadIn(step, keys)))
     }
 
+    fn scan_in(
+        &self,
+        number: u64,
+        skipped: usize,
+        parts: Vec<Part<'_>>,
+        bounds: Bounds<'_>,
+        options: (Object<'_>, Object<'_>),
+    ) -> PyResult<Call> {
+        let scan = Scan {
+            range: range(&bounds)?,
+            limit: optional("limit", &options.0, integer)?,
+            reverse: flag("reverse", &options.1)?,
+            ..Scan::default()
+        };
+        let step = Step { number, skipped, writes: operations(parts)? };
+        Ok(self.untimed(Kind::ScanIn(step, scan)))
+    }
+
     fn finish(
         &self,
         number: u64,
@@ -312,14 +345,16 @@ impl Calls {
 }
 
 fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
-    let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when)| {
+    let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when, keyspace)| {
         let action = match kind.to_str()? {
             "put" => put(&argument, &ttl)?,
             "increment" => increment(&argument, &ttl, &keep_ttl)?,
             "delete" => Action::Delete,
+            "push" => Action::Push(data("body", &argument)?),
             _ => Action::Check,
         };
-        operation(&key, action, when)
+        let keyspace = optional("keyspace", &keyspace, text)?;
+        Ok(Operation { keyspace, ..operation(&key, action, when)? })
     });
     operations.collect()
 }
@@ -330,7 +365,7 @@ fn acquire(name: &Object<'_>, ttl: &Object<'_>, waits: bool) -> PyResult<Acquire
 }
 
 fn operation(key: &Object<'_>, action: Action, when: When<'_>) -> PyResult<Operation> {
-    Ok(Operation { key: data("key", key)?, action, condition: condition(when)? })
+    Ok(Operation { keyspace: None, key: data("key", key)?, action, condition: condition(when)? })
 }
 
 fn put(value: &Object<'_>, ttl: &Object<'_>) -> PyResult<Action> {

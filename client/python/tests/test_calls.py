@@ -147,9 +147,9 @@ def test_a_batch_applies_all_or_nothing(kv):
     assert not again and again.current.text == "paid"
     assert [result.condition_failed for result in again.results] == [False, True, False]
     assert int(orders.get("7/events")) == 3 and kv.get("7/events") is None
-    with pytest.raises(ValueError) as raised:
-        orders.batch([Put("7/a", ""), Put("8/a", "")])
-    assert raised.value.kind == "CrossEntity"
+    assert orders.batch([Put("7/a", "x"), Put("8/a", "y", keyspace="default")])
+    orders.pipeline([Put("9/a", "z", keyspace="default")])
+    assert [entry.text for entry in kv.multi_get(["8/a", "9/a"])] == ["y", "z"]
 
 
 def test_a_pipeline_reports_each_write(kv, monkeypatch):

@@ -66,10 +66,30 @@ def test_mistakes_in_a_transaction_are_named(kv):
     with pytest.raises(TypeError, match="value must be str or bytes"):
         kv.transact(lambda tx: tx.put("7/a", 1))
     with pytest.raises(InvalidArgumentError, match="entit"):
-        kv.transact(lambda tx: (tx.get("7/a"), tx.put("8/a", "x")))
+        kv.transact(lambda tx: (tx.put("8/a", "x"), tx.scan()))
     with pytest.raises(TransactionConflictError, match="7/busy"):
         kv.transact(lambda tx: (tx.get("7/busy"), kv.increment("7/busy"), tx.put("7/a", "x")))
     assert kv.multi_get(["7/a", "8/a"]) == [None, None]
+
+
+def test_a_transaction_spans_keyspaces_scans_and_pushes(coracle, kv):
+    coracle.create_keyspace("queues", "delimiter:/")
+    kv.put("7/a", "1")
+
+    def move(tx):
+        tx.put("7/b", "2")
+        keys = [item.key for item in tx.scan(prefix="7/", reverse=True)]
+        tx.keyspace("default").put("count", str(len(keys)))
+        tx.push("mails", "counted")
+        return keys, tx.keyspace("default").get("count").text
+
+    async def first(tx):
+        return [item.key for item in await tx.keyspace("orders").scan(prefix="7/", limit=1)]
+
+    assert kv.transact(move) == ([b"7/b", b"7/a"], "2")
+    assert kv.keyspace("default").get("count").text == "2"
+    assert len(list(kv.keyspace("queues").scan(prefix="mails/due/"))) == 1
+    assert asyncio.run(coracle.async_client().transact(first)) == [b"7/a"]
 
 
 def test_a_lock_excludes_others_and_its_guard_ends_with_it(kv):

@@ -98,17 +98,20 @@ fn ttls_follow_the_clock_of_the_cluster() {
 }
 
 #[test]
-fn a_batch_is_atomic_in_its_keyspace() {
+fn a_batch_is_atomic_in_any_keyspaces() {
     let (_engine, cluster, kv) = start(Settings::default());
     cluster.create_keyspace("orders", "delimiter:/").unwrap();
     let orders = |kind| kv.try_call(Call { keyspace: Some("orders".into()), ..Call::new(kind) });
     let batch = Kind::Batch(vec![when(Condition::Absent, put("7/a", "v")), increment("7/b")]);
     let Ok(Answer::Batch(first, Some(_))) = orders(batch.clone()) else { panic!("no mark") };
     assert_eq!(first.results[1].counter, 1);
-    let Ok(Answer::Batch(second, None)) = orders(batch.clone()) else { panic!("a mark") };
+    let Ok(Answer::Batch(second, None)) = orders(batch) else { panic!("a mark") };
     assert!(second.results[0].condition_failed);
     assert_eq!(kv.value("7/a"), None);
-    assert_eq!(failure_of(&kv.try_call(Call::new(batch))), ("CrossEntity", "not_applied"));
+    let elsewhere = Operation { keyspace: Some("default".into()), ..put("7/a", "w") };
+    let both = orders(Kind::Batch(vec![increment("8/b"), elsewhere]));
+    assert!(matches!(both, Ok(Answer::Batch(_, Some(_)))), "{both:?}");
+    assert_eq!(kv.value("7/a"), Some(bytes("w")));
 }
 
 #[test]
