@@ -1,8 +1,8 @@
 //! Uses a named lock: it renews itself, passes to a waiter, and fences off a former holder.
 //!
-//! A holder can pause at any moment, even just after `is_held`. So it guards its writes: the lock's
-//! key and the data share an entity, and one atomic batch checks the one and writes the other. A
-//! resource outside Coracle must instead refuse tokens below the highest that it has seen.
+//! A holder can pause at any moment, even just after `is_held`. So it guards its writes: one atomic
+//! batch checks the lock's key and writes the data. A resource outside Coracle must instead refuse
+//! tokens below the highest that it has seen.
 //!
 //! ```sh
 //! cargo run -p coracle-client --example lock                      # in memory

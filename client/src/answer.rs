@@ -121,9 +121,10 @@ impl Cas {
 pub struct BatchOutcome {
     /// The version of all its writes; `None` when a condition failed and nothing was changed.
     pub applied: Option<Version>,
-    /// One result per operation, in request order.
+    /// One result per operation, in request order. A batch over several entities reports at least
+    /// one failed condition, but perhaps not all.
     pub results: Vec<OperationOutcome>,
-    /// Position in the shard's log.
+    /// Position in the log of the first operation's shard.
     pub served: Served,
 }
 

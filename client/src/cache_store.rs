@@ -44,6 +44,8 @@ pub(crate) struct PendingWrite<'a> {
 
 enum WrittenKeys {
     Listed(Vec<Bytes>),
+    /// Keys with keyspaces of their own.
+    Anywhere(Vec<(String, Bytes)>),
     /// Start, end and prefix.
     Range([Bytes; 3]),
 }
@@ -74,6 +76,15 @@ impl CacheStore {
             Operation::Delete(delete) => WrittenKeys::Listed(vec![delete.key.clone()]),
             Operation::Write(write) => {
                 WrittenKeys::Listed(write.operations.iter().map(|part| part.key.clone()).collect())
+            }
+            Operation::Commit(commit) => {
+                let keys = commit.items.iter().filter_map(|item| match &item.kind {
+                    Some(v1::commit_item::Kind::Operation(part)) => {
+                        Some((item.keyspace.clone(), part.key.clone()))
+                    }
+                    _ => None,
+                });
+                WrittenKeys::Anywhere(keys.collect())
             }
             Operation::DeleteRange(range) => return Some(self.begin_delete(keyspace, range)),
             _ => return None,
@@ -139,6 +150,10 @@ impl PendingWrite<'_> {
             WrittenKeys::Listed(keys) => {
                 let (mut table, keyspace) = (self.store.table(), plain_name(&self.keyspace));
                 keys.iter().for_each(|key| table.remove(keyspace, key));
+            }
+            WrittenKeys::Anywhere(keys) => {
+                let mut table = self.store.table();
+                keys.iter().for_each(|(keyspace, key)| table.remove(plain_name(keyspace), key));
             }
             WrittenKeys::Range(bounds) => {
                 self.store.remove_range(&self.keyspace, bounds.each_ref())

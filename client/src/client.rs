@@ -304,7 +304,8 @@ impl Keyspace {
         Increment::new(self.context.clone(), key.into(), by)
     }
 
-    /// Writes keys of one entity atomically. Yields [`BatchOutcome`](crate::BatchOutcome).
+    /// Applies operations on any keys and keyspaces atomically, or none if a condition fails.
+    /// Yields [`BatchOutcome`](crate::BatchOutcome). See [`Batch`] for the costs.
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
         Batch::new(self.context.clone(), operations)
     }

@@ -16,36 +16,35 @@ use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::answer::value_may_be_missing;
 use crate::cache_store::{CacheSettings, CacheStore};
-use crate::error::{Error, ErrorInner, ErrorKind};
+use crate::error::{Error, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
 use crate::mark::WriteMark;
 use crate::pipeline::{Tasks, WhenFull};
-use crate::refusals::{AfterRefusal, Refusals};
+use crate::refusals::Refusals;
 use crate::replica_selector::ReplicaSelector;
-use crate::retry::{AttemptInfo, Decision, Failure, RetryStep, decide, is_stored_rejection};
+use crate::retry::Failure;
 use crate::retry_budget::RetryBudget;
-use crate::route::{Leader, NoRoute, Route};
+use crate::route::{Leader, Route};
 use crate::session::{Consistency, OpenWrite};
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
 mod after_write;
 mod exchange;
+mod failure;
+mod keyspaces;
 mod nearest;
 mod response;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
 /// finishes its fastest request well within it.
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_millis(500);
-
-/// Size up to which a late write is retried through another replica: half a second at 1 Mbit/s.
-const DETOUR_BYTES_MAX: usize = 64 << 10;
 
 /// Cap on timeouts. Callers pass `Duration::MAX` for "no timeout", which overflows an `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -258,6 +257,7 @@ impl<'a> RetryLoop<'a> {
             Operation::Put(_)
                 | Operation::Delete(_)
                 | Operation::Write(_)
+                | Operation::Commit(_)
                 | Operation::DeleteRange(_)
         );
         let timeout = call.timeout.unwrap_or(driver.settings.operation_timeout);
@@ -307,36 +307,12 @@ impl<'a> RetryLoop<'a> {
     }
 
     async fn route(&mut self) -> Result<Route, Error> {
-        loop {
-            let table = self.driver.watcher.routes.table();
-            match table.route(&self.call.keyspace, &self.call.key) {
-                Ok(route) => return Ok(route),
-                Err(NoRoute::NoMap) => Box::pin(self.driver.ready(self.deadline)).await?,
-                Err(NoRoute::UnknownKeyspace) if !self.map_refetched => {
-                    self.map_refetched = true;
-                    let (watcher, keyspace) = (&self.driver.watcher, &self.call.keyspace);
-                    let lookup = Box::pin(watcher.look_up_keyspace(keyspace, self.deadline));
-                    if let Err(fault) = lookup.await {
-                        let message =
-                            format!("cannot look up keyspace {keyspace:?}: {}", fault.message);
-                        return Err(self.give_up(ErrorKind::of(fault.reason), message));
-                    }
-                }
-                Err(NoRoute::UnsupportedKeyspace) => {
-                    let message = format!(
-                        "keyspace {:?} is of a kind unknown to this client: update the client",
-                        self.call.keyspace
-                    );
-                    return Err(self.give_up(ErrorKind::Unsupported, message));
-                }
-                Err(NoRoute::UnknownKeyspace) => {
-                    let message = format!("no keyspace {:?}", self.call.keyspace);
-                    let missing = Fault::new(Reason::UnknownKeyspace, message);
-                    let fault = table.closed_if_awaited(missing);
-                    return Err(self.give_up(ErrorKind::of(fault.reason), fault.message));
-                }
-            }
-        }
+        let Call { keyspace, key, .. } = &self.call;
+        let mut refetched = self.map_refetched;
+        let give_up = |kind: ErrorKind, message: String| self.give_up(kind, message);
+        let route = self.driver.route(keyspace, key, self.deadline, &mut refetched, give_up).await;
+        self.map_refetched = refetched;
+        route
     }
 
     /// Sends one attempt: to the nearest replica if any may serve it, otherwise to the leader.
@@ -450,10 +426,11 @@ impl<'a> RetryLoop<'a> {
                 get.read = get.read.take().or_else(|| self.read_options(None));
             }
             Operation::Scan(_) | Operation::FixVersion(_) | Operation::PinVersion(_) => {}
-            Operation::ImportArc(_) => {}
+            Operation::ImportArc(_) | Operation::Step(_) => {}
             Operation::Put(put) => (put.route, put.request_id) = (wire_route, id),
             Operation::Delete(delete) => (delete.route, delete.request_id) = (wire_route, id),
             Operation::Write(write) => (write.route, write.request_id) = (wire_route, id),
+            Operation::Commit(commit) => (commit.route, commit.request_id) = (wire_route, id),
             Operation::DeleteRange(delete) => {
                 (delete.only_shard, delete.request_id) = (wire_route, id)
             }
@@ -483,180 +460,5 @@ impl<'a> RetryLoop<'a> {
         };
         let consistency = consistency.into();
         Some(v1::ReadOptions { consistency, session, max_staleness_ms, ..Default::default() })
-    }
-
-    /// Decides how to retry a failed attempt, waits if needed, and prepares the retry.
-    async fn handle_failure(&mut self, route: &Route, failed: AttemptError) -> Result<(), Error> {
-        // An expired request id rejects this attempt. Only earlier attempts remain in doubt.
-        let id_expired = failed.failure == Failure::RetryWindowPassed;
-        if self.is_write && !id_expired && failed.fault.outcome == Outcome::Unknown {
-            self.unresolved = true;
-        }
-        if failed.failure == Failure::ComparedValueGone || is_stored_rejection(&failed.fault) {
-            // The write was evaluated once for all attempts with this id.
-            self.unresolved = false;
-        }
-        if failed.failure == Failure::Unauthenticated && !self.survives_refusal(&failed).await {
-            return Err(self.error(route, failed));
-        }
-        let now = Instant::now();
-        let retry_after_ms = failed.fault.retry_after_ms;
-        let mut step = decide(&AttemptInfo {
-            failure: failed.failure,
-            backoffs: self.backoffs,
-            fast_retries: self.fast_retries,
-            unresolved: self.unresolved,
-            has_token: self.driver.budget.has_token(now),
-            retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
-            remaining: self.deadline.saturating_duration_since(now),
-            jitter: self.driver.watcher.random(),
-        });
-        if step.decision == Decision::OtherReplica && self.stays_with_leader(route, &failed) {
-            step.decision = Decision::KnownLeader;
-        }
-        tracing::debug!(
-            shard = route.shard.0,
-            node = failed.node.map(|node| node.0),
-            attempt = self.attempts,
-            failure = %failed.fault,
-            ?step,
-            "attempt failed"
-        );
-        if step.decision == Decision::Stop {
-            let last_error = match failed.cut_short {
-                true => self.last_error.take().unwrap_or(failed),
-                false => failed,
-            };
-            return Err(self.error(route, last_error));
-        }
-        if step.costs_token {
-            self.driver.budget.spend(now);
-        }
-        self.back_off(route, &failed, step).await;
-        self.prepare_retry(route, &failed, step.decision).await;
-        self.last_error = Some(failed);
-        Ok(())
-    }
-
-    /// Returns whether a large write has merely outlasted an attempt on the leader. Another replica
-    /// would forward all of it again, over the links that the first attempt is waiting for. A leader
-    /// that has fallen silent is avoided anyway.
-    fn stays_with_leader(&self, route: &Route, failed: &AttemptError) -> bool {
-        let is_late =
-            failed.failure == Failure::TimedOut || failed.fault.reason == Reason::OutcomeUnknown;
-        is_late
-            && failed.node == route.leader.node
-            && self.is_write
-            && self.call.operation.encoded_len() > DETOUR_BYTES_MAX
-    }
-
-    /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That
-    /// node needs no replica of the shard, because it forwards the request.
-    async fn survives_refusal(&mut self, failed: &AttemptError) -> bool {
-        let watcher = &self.driver.watcher;
-        let table = watcher.routes.table();
-        let address = failed.node.and_then(|node| table.address(node)).unwrap_or_default();
-        self.next_node = match self.refusals.record(watcher, address, self.deadline).await {
-            AfterRefusal::Renewed => failed.node,
-            AfterRefusal::OtherNode(address) => table.node_at(&address),
-            AfterRefusal::Stop => return false,
-        };
-        true
-    }
-
-    /// Backs off. A call that found no leader wakes early when one becomes known.
-    async fn back_off(&mut self, route: &Route, failed: &AttemptError, step: RetryStep) {
-        if step.wait.is_zero() {
-            self.fast_retries = self.fast_retries.saturating_add(1);
-            return;
-        }
-        self.fast_retries = 0;
-        self.backoffs = self.backoffs.saturating_add(1);
-        let leader_known =
-            self.driver.watcher.routes.wait_for_new_leader(route.shard, route.leader, None);
-        match failed.failure {
-            Failure::Unavailable | Failure::NotLeader { .. } => tokio::select! {
-                biased;
-                () = leader_known => {}
-                () = sleep(step.wait) => {}
-            },
-            _ => sleep(step.wait).await,
-        }
-    }
-
-    async fn prepare_retry(&mut self, route: &Route, failed: &AttemptError, decision: Decision) {
-        // A cut-off node keeps its old map, and would refuse every retry.
-        let map_epoch = failed.fault.number(metadata::MAP_EPOCH);
-        let has_old_map = failed.fault.reason == Reason::UnknownKeyspace
-            || map_epoch.is_some_and(|epoch| epoch < route.map.epoch().0);
-        self.avoid = None;
-        if decision == Decision::OtherReplica || (decision == Decision::RefreshRoute && has_old_map)
-        {
-            self.avoid = failed.node.map(|node| (node, route.leader));
-            self.rotation = self.rotation.wrapping_add(1);
-        }
-        match decision {
-            // An overloaded follower must not hold a call that the leader can serve.
-            Decision::KnownLeader if route.leader.node.is_some() => {}
-            Decision::KnownLeader => self.next_node = failed.node,
-            Decision::Redirect(node) => self.next_node = Some(node),
-            Decision::RefreshRoute => {
-                let watcher = &self.driver.watcher;
-                let table = watcher.routes.table();
-                // A node that refuses again without a newer map may be cut off, so ask any node.
-                let is_repeat =
-                    self.last_error.as_ref().is_some_and(|last| last.node == failed.node);
-                let has_new_map = map_epoch.is_some_and(|epoch| epoch > route.map.epoch().0);
-                let source = failed.node.filter(|_| has_new_map || !is_repeat);
-                let preferred = source.and_then(|node| table.address(node));
-                let until = self.deadline;
-                watcher.refresh(table.maps_received(), preferred, until).await;
-            }
-            Decision::FreshRequestId => {
-                assert!(!self.unresolved, "an unresolved write keeps its request id");
-                // Close the old id first: it is never sent again.
-                self.write = None;
-            }
-            Decision::OtherReplica | Decision::Stop => {}
-        }
-    }
-
-    fn error(&self, route: &Route, failed: AttemptError) -> Error {
-        Error::new(ErrorInner {
-            kind: ErrorKind::of(failed.fault.reason),
-            outcome: self.outcome(failed.fault.outcome),
-            message: failed.fault.message.clone(),
-            is_write: self.is_write,
-            shard: Some(route.shard),
-            node: failed.node,
-            attempts: self.attempts,
-            request_id: self.write.as_ref().map(OpenWrite::id),
-            fault: Some(failed.fault),
-        })
-    }
-
-    /// Builds the error of a call that ends without another attempt.
-    fn give_up(&self, kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error::new(ErrorInner {
-            kind,
-            outcome: self.outcome(Outcome::NotApplied),
-            message: message.into(),
-            is_write: self.is_write,
-            shard: None,
-            node: None,
-            attempts: self.attempts,
-            request_id: self.write.as_ref().map(OpenWrite::id),
-            fault: None,
-        })
-    }
-
-    /// Returns the outcome of the whole call, given that of its last attempt.
-    fn outcome(&self, last: Outcome) -> Outcome {
-        match last {
-            _ if !self.is_write => Outcome::NotApplied,
-            Outcome::Applied => Outcome::Applied,
-            _ if self.unresolved => Outcome::Unknown,
-            _ => Outcome::NotApplied,
-        }
     }
 }

@@ -26,7 +26,7 @@ pub enum ErrorKind {
     InvalidArgument,
     /// The request exceeds a limit, which the message names.
     TooLarge,
-    /// The keys of an atomic batch or a transaction belong to several entities.
+    /// The range of an atomic delete, or of a scan in a transaction, spans several entities.
     CrossEntity,
     /// No such keyspace, shard or node.
     NotFound,
@@ -42,7 +42,7 @@ pub enum ErrorKind {
     NotInitialized,
     /// No quorum, no leader, or no reachable node.
     Unavailable,
-    /// The cluster is overloaded, or this client's pipeline is full.
+    /// The cluster is overloaded, this client's pipeline is full, or a batch kept the key locked.
     Overloaded,
     /// A disk is full: only reads and deletes are served.
     DiskFull,
@@ -67,8 +67,8 @@ pub enum ErrorKind {
     KeyspaceClosed,
     /// A node cannot use a backup's bucket; the message names the node and the cause.
     BucketUnusable,
-    /// Others changed keys that a transaction had read, which the message names. Nothing was
-    /// written.
+    /// Others changed keys that a transaction had read, or every attempt of a batch over several
+    /// entities was aborted. The message names the keys or the shard. Nothing was written.
     TransactionConflict,
     /// A condition that the caller gave to a transaction, such as a lock's guard, is false. The
     /// message names its key. Nothing was written.
@@ -131,6 +131,10 @@ impl Error {
     pub(crate) fn wrong_response(is_write: bool) -> Error {
         let fault = Fault::new(Reason::Internal, "the response does not match the request");
         Error::from_fault(fault, 1, is_write)
+    }
+
+    pub(crate) fn fault(&self) -> Option<&Fault> {
+        self.0.fault.as_ref()
     }
 
     /// Returns the error's category.
@@ -230,7 +234,8 @@ impl ErrorKind {
             | Reason::NoQuorum
             | Reason::ClockOutOfBound
             | Reason::Unreachable => ErrorKind::Unavailable,
-            Reason::Overloaded | Reason::WriteStalled => ErrorKind::Overloaded,
+            Reason::Overloaded | Reason::WriteStalled | Reason::KeyLocked => ErrorKind::Overloaded,
+            Reason::TransactionAborted => ErrorKind::TransactionConflict,
             Reason::Unauthenticated => ErrorKind::Unauthenticated,
             Reason::RateLimited => ErrorKind::RateLimited,
             Reason::QuotaExceeded => ErrorKind::QuotaExceeded,

@@ -29,6 +29,7 @@ mod refusals;
 mod cache_store;
 mod driver;
 pub mod admin;
+mod queue_layout;
 pub mod request;
 mod resume;
 pub mod scan;

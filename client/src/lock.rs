@@ -128,10 +128,11 @@ impl Lock {
         self.token
     }
 
-    /// Returns a check for a batch or transaction in the lock's entity. It fails once the lock has
+    /// Returns a check for a batch or transaction in any keyspace. It fails once the lock has
     /// expired, been released or changed hands, whatever the clocks show.
     pub fn guard(&self) -> Operation {
-        Operation::check(self.claim.key.clone()).if_value(self.claim.value.clone())
+        let check = Operation::check(self.claim.key.clone()).if_value(self.claim.value.clone());
+        check.keyspace(&*self.claim.context.keyspace)
     }
 
     /// Returns whether the lock is still held, without asking the cluster. It turns false for good

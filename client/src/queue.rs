@@ -11,30 +11,22 @@ use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
-use prost::Message;
 
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
+use crate::queue_layout::{self as layout, NAME_MAX, QueueKey};
 
-mod layout;
 pub(crate) mod retries;
 pub(crate) mod store;
 mod task;
 mod worker;
 
-pub use layout::TaskId;
+pub use crate::queue_layout::{BODY_BYTES_MAX, TaskId};
 pub use retries::Retries;
 pub use task::Task;
 
-use layout::QueueKey;
 use task::Tasks;
 use worker::Worker;
-
-/// Size of a task's body, which every take writes again. A larger push fails.
-pub const BODY_BYTES_MAX: usize = 64 << 10;
-
-/// Length of a queue's name, as of a keyspace's.
-const NAME_MAX: usize = 64;
 
 /// Default time for which a taken task is hidden from other workers.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -137,14 +129,7 @@ impl Queue {
         delay: Duration,
     ) -> Result<TaskId, Error> {
         let body = body.into();
-        if body.len() > BODY_BYTES_MAX {
-            let message = format!(
-                "task is {} bytes, must be at most {BODY_BYTES_MAX}: store the data under a key, \
-                 and push that key",
-                body.len()
-            );
-            return Err(Error::unsent(ErrorKind::TooLarge, message));
-        }
+        layout::check_body(&body)?;
         self.push_of_any_size(body, delay).await
     }
 
@@ -159,7 +144,7 @@ impl Queue {
         let id =
             TaskId(u128::from(tasks.client.random()) << 64 | u128::from(tasks.client.random()));
         let key = QueueKey::Due(created_ms.saturating_add(store::millis(delay)), id);
-        let value = v1::TaskRecord { body, attempts: 0, created_ms }.encode_to_vec();
+        let value = layout::new_record(body, created_ms);
         tasks.keyspace.put(key.encode(&tasks.queue), value).await.map_err(explain)?;
         Ok(id)
     }

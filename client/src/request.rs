@@ -12,11 +12,17 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
 use futures_util::future::join_all;
 
-use crate::answer::{BatchOutcome, Cas, Counter, Entry, Read, Served, Version, Written};
+use crate::answer::{Cas, Counter, Entry, Read, Served, Version, Written};
 use crate::driver::{Call, Driver};
 use crate::error::{Error, ErrorKind};
 use crate::mark::WriteMark;
 use crate::session::Consistency;
+
+mod batch;
+mod operation;
+
+pub use batch::Batch;
+pub use operation::Operation;
 
 /// The future of an awaited builder.
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
@@ -323,136 +329,6 @@ impl IntoFuture for Delete<When> {
     }
 }
 
-/// One operation of an atomic batch.
-#[derive(Clone, Debug)]
-#[must_use = "an operation does nothing by itself"]
-pub struct Operation(pub(crate) v1::Operation);
-
-impl Operation {
-    /// Writes a value.
-    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-        let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
-        Operation::of(key, v1::operation::Kind::Put(put))
-    }
-
-    /// Deletes a key.
-    pub fn delete(key: impl Into<Bytes>) -> Operation {
-        Operation::of(key, v1::operation::Kind::Delete(v1::DeleteOperation {}))
-    }
-
-    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL, unless
-    /// [`Operation::keep_ttl`] or [`Operation::ttl`] follows.
-    pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
-        let increment = v1::IncrementOperation { by };
-        Operation::of(key, v1::operation::Kind::Increment(increment))
-    }
-
-    /// Checks a condition without writing.
-    pub fn check(key: impl Into<Bytes>) -> Operation {
-        Operation::of(key, v1::operation::Kind::Check(v1::CheckOperation {}))
-    }
-
-    /// Sets the TTL of a put. For an increment see [`Increment::ttl`]. Other operations ignore it.
-    pub fn ttl(self, ttl: Duration) -> Operation {
-        // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
-        // the limit check when the batch is sent.
-        let ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
-        let mut operation = self.keep_ttl();
-        match &mut operation.0.kind {
-            Some(v1::operation::Kind::Put(put)) => put.ttl_ms = ttl_ms,
-            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => increment.ttl_ms = ttl_ms,
-            _ => {}
-        }
-        operation
-    }
-
-    /// See [`Increment::keep_ttl`]. Other operations ignore it.
-    pub fn keep_ttl(mut self) -> Operation {
-        if let Some(v1::operation::Kind::Increment(v1::IncrementOperation { by })) = self.0.kind {
-            let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
-            self.0.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
-        }
-        self
-    }
-
-    /// Requires the key to be absent or expired.
-    pub fn if_absent(self) -> Operation {
-        self.when(v1::condition::Kind::IfAbsent(true))
-    }
-
-    /// Requires the key to have this version.
-    pub fn if_version(self, version: Version) -> Operation {
-        self.when(v1::condition::Kind::IfVersion(version.0))
-    }
-
-    /// Requires the key to have this value.
-    pub fn if_value(self, value: impl Into<Bytes>) -> Operation {
-        self.when(v1::condition::Kind::IfValue(value.into()))
-    }
-
-    /// Returns the value that [`Operation::if_value`] has set, as in a lock's guard.
-    pub fn required_value(&self) -> Option<&Bytes> {
-        match self.0.condition.as_ref()?.kind.as_ref()? {
-            v1::condition::Kind::IfValue(value) => Some(value),
-            _ => None,
-        }
-    }
-
-    fn of(key: impl Into<Bytes>, kind: v1::operation::Kind) -> Operation {
-        Operation(v1::Operation { key: key.into(), condition: None, kind: Some(kind) })
-    }
-
-    fn when(mut self, condition: v1::condition::Kind) -> Operation {
-        self.0.condition = Some(v1::Condition { kind: Some(condition) });
-        self
-    }
-}
-
-/// Builder of an atomic batch within one entity. Awaiting it yields [`BatchOutcome`].
-#[must_use = "a call does nothing unless awaited"]
-pub struct Batch {
-    context: CallContext,
-    operations: Vec<v1::Operation>,
-}
-
-impl Batch {
-    pub(crate) fn new(
-        context: CallContext,
-        operations: impl IntoIterator<Item = Operation>,
-    ) -> Batch {
-        Batch { context, operations: operations.into_iter().map(|operation| operation.0).collect() }
-    }
-
-    /// Sets the call's timeout, retries included.
-    pub fn timeout(mut self, timeout: Duration) -> Batch {
-        self.context.timeout = Some(timeout);
-        self
-    }
-
-    async fn send(self) -> Result<BatchOutcome, Error> {
-        limits::check_batch(&self.operations)?;
-        let key = self.operations[0].key.clone();
-        let request = v1::WriteRequest {
-            keyspace: self.context.keyspace_name(),
-            operations: self.operations,
-            ..Default::default()
-        };
-        match self.context.call(key, WireOperation::Write(request)).await? {
-            Answer::Write(response) => Ok(BatchOutcome::from_wire(response)),
-            _ => Err(Error::wrong_response(true)),
-        }
-    }
-}
-
-impl IntoFuture for Batch {
-    type Output = Result<BatchOutcome, Error>;
-    type IntoFuture = Pending<BatchOutcome>;
-
-    fn into_future(self) -> Pending<BatchOutcome> {
-        Box::pin(self.send())
-    }
-}
-
 /// Builder of a counter increment. Awaiting it yields [`Counter`].
 #[must_use = "a call does nothing unless awaited"]
 pub struct Increment {
@@ -546,10 +422,17 @@ impl MultiGet {
 
     /// Reads the keys and returns a separate result for each, in request order.
     pub async fn each(mut self) -> Vec<Result<Option<Entry>, Error>> {
-        let read = match self.context.read_options_at(self.at) {
-            Ok(read) => read,
-            Err(error) => return vec![Err(error); self.keys.len()],
-        };
+        match self.context.read_options_at(self.at) {
+            Ok(read) => self.each_with(read).await,
+            Err(error) => vec![Err(error); self.keys.len()],
+        }
+    }
+
+    /// Like [`MultiGet::each`], with these options in each request.
+    pub(crate) async fn each_with(
+        self,
+        read: Option<v1::ReadOptions>,
+    ) -> Vec<Result<Option<Entry>, Error>> {
         let mut results: Vec<Option<Result<Option<Entry>, Error>>> = vec![None; self.keys.len()];
         let mut parts: BTreeMap<_, Vec<(usize, Bytes)>> = BTreeMap::new();
         for (index, key) in self.keys.into_iter().enumerate() {
@@ -608,7 +491,8 @@ async fn read_chunk(
     keys.into_iter().map(|(index, _)| (index, Err(error.clone()))).collect()
 }
 
-async fn batch_get(
+/// Reads keys in one request. Their indexes are ignored.
+pub(crate) async fn batch_get(
     context: CallContext,
     keys: &[(usize, Bytes)],
     read: Option<v1::ReadOptions>,

@@ -35,7 +35,8 @@ pub(crate) enum Failure {
     ReplicaFailed,
     /// The node is shedding load.
     Overloaded,
-    /// The caller or the keyspace is over its rate limit.
+    /// The caller or the keyspace is over its rate limit, or the key is locked. Either passes
+    /// with time, and the node is not overloaded.
     RateLimited,
     /// The node refused the credentials. `refusals` limits the retries.
     Unauthenticated,
@@ -68,7 +69,7 @@ impl Failure {
             // The client has a map, so the cluster exists; this node has not received the map yet.
             Reason::NotInitialized => Failure::Unavailable,
             Reason::Overloaded | Reason::WriteStalled => Failure::Overloaded,
-            Reason::RateLimited => Failure::RateLimited,
+            Reason::RateLimited | Reason::KeyLocked => Failure::RateLimited,
             Reason::Unauthenticated => Failure::Unauthenticated,
             Reason::ClockOutOfBound => Failure::ClockOutOfBound,
             // The attempt's deadline passed, not necessarily the call's.
@@ -83,6 +84,7 @@ impl Failure {
             | Reason::UnknownNode
             | Reason::VersionGone
             | Reason::Conflict
+            | Reason::TransactionAborted
             | Reason::NotAllowed
             | Reason::Unsupported
             | Reason::AlreadyInitialized
@@ -99,8 +101,11 @@ impl Failure {
 /// Returns whether an error is the result of the write's log entry, as for a range with too many
 /// keys or a counter that overflows. Every attempt with its request id has that result.
 pub(crate) fn is_stored_rejection(fault: &Fault) -> bool {
-    matches!(fault.reason, Reason::TooLarge | Reason::InvalidArgument)
-        && fault.number(metadata::INDEX).is_some()
+    match fault.reason {
+        Reason::TransactionAborted => true,
+        Reason::TooLarge | Reason::InvalidArgument => fault.number(metadata::INDEX).is_some(),
+        _ => false,
+    }
 }
 
 /// State of a call after a failed attempt.

@@ -88,6 +88,11 @@ impl Scan {
         Scan { context, request, is_empty }
     }
 
+    /// Scans with a complete request.
+    pub(crate) fn of(context: CallContext, request: v1::ScanRequest) -> Scan {
+        Scan { context, request, is_empty: false }
+    }
+
     /// Restricts the range to keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> Scan {
         self.request.prefix = prefix.into();
@@ -213,7 +218,9 @@ impl Pager {
         if !self.checked {
             limits::check_scan(&self.pages.request)?;
             // On the wire 0 would mean the newest.
-            if self.pages.request.read.as_ref().is_some_and(|read| read.at_version == 0) {
+            let is_zero =
+                |read: &v1::ReadOptions| read.at_version == 0 && read.unchanged_since == 0;
+            if self.pages.request.read.as_ref().is_some_and(is_zero) {
                 return Err(version_zero_error());
             }
             self.checked = true;

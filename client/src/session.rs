@@ -137,6 +137,11 @@ impl Session {
         self.token.lock().encode()
     }
 
+    /// Returns the highest version that this client has written or read.
+    pub(crate) fn highest_version(&self) -> u64 {
+        self.token.lock().version()
+    }
+
     /// Returns the mark for all shards.
     pub(crate) fn mark(&self) -> SessionMark {
         let cluster_id = self.cluster_id.lock();

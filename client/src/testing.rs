@@ -50,7 +50,8 @@
 //! # }
 //! ```
 //!
-//! Splits, merges and moves complete instantly. Full disks, clock skew and the limit on versions
+//! Splits, merges, moves and batches over several entities complete instantly, so no key is ever
+//! locked. Such a batch is aborted while one of its shards has no leader. Full disks, clock skew and the limit on versions
 //! that an atomic delete-range examines are not modelled. To test those, use a real cluster:
 //! `coracle demo`.
 //!
@@ -84,6 +85,7 @@ mod model;
 mod read;
 mod write;
 mod scan;
+mod commit;
 mod range;
 mod admin;
 mod operations;
@@ -403,6 +405,13 @@ impl FakeCluster {
         self.state.lock().faults.script(node, acts);
     }
 
+    /// Sets the cluster's active version. Clients then refuse transactions that need a higher one.
+    pub fn set_active_version(&self, version: u32) {
+        self.change(|model| {
+            model.change_map(|map| (map.epoch, map.active_version) = (map.epoch + 1, version));
+        });
+    }
+
     // --- observations ---
 
     /// Returns the request counters.
@@ -545,6 +554,7 @@ impl FakeState {
             Operation::Put(_)
                 | Operation::Delete(_)
                 | Operation::Write(_)
+                | Operation::Commit(_)
                 | Operation::DeleteRange(_)
         );
         self.faults.next_action(node, is_write)
@@ -558,6 +568,7 @@ impl Model {
             Operation::Get(get) => return self.get(node, &get),
             Operation::BatchGet(batch) => return self.batch_get(node, &batch),
             Operation::DeleteRange(range) => return Ok(self.delete_range(node, &range)?),
+            Operation::Commit(commit) => return Ok(self.commit(node, &commit)?),
             Operation::Put(put) => Write::put(put)?,
             Operation::Delete(delete) => Write::delete(delete)?,
             Operation::Write(write) => Write::batch(write)?,

@@ -1,10 +1,10 @@
-//! Runs a closure as a transaction within one entity: begins its runs, commits one of them as an
-//! atomic batch, and decides when to run again. `run` holds what one run has read and written.
+//! Runs a closure as a transaction: begins its runs, commits one of them as an atomic batch, and
+//! decides when to run again. `run` is a run's handle, `footprint` what it has read and written,
+//! and `reader` sends its reads.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use crate::answer::Version;
@@ -13,10 +13,15 @@ use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
 use crate::request::{Batch, CallContext};
 
+mod footprint;
+mod range_read;
+mod reader;
 mod run;
 
+use footprint::{Footprint, Spoiled, listed};
+pub use range_read::RangeRead;
+use reader::Reader;
 pub use run::Transaction;
-use run::{Commit, Spoiled, quoted};
 
 /// Runs after which a transaction fails with [`ErrorKind::TransactionConflict`]. More would only
 /// add to the load on keys that are this contended.
@@ -41,8 +46,10 @@ pub struct Transact {
     deadline: Option<Instant>,
     phase: Phase,
     runs: u32,
-    /// The keys whose changes have ended runs.
-    contended: BTreeSet<Bytes>,
+    /// The lowest version at which the next run may read. 0 until a run has needed a version.
+    version_min: u64,
+    /// The keys, ranges and shards that have ended runs, as messages name them.
+    contended: BTreeSet<String>,
 }
 
 /// How the caller ends a run.
@@ -60,8 +67,8 @@ pub enum Ending {
 pub enum Finished {
     /// The run's result or error stands. Holds the version of its writes, if it committed any.
     Done(Option<Version>),
-    /// A key that the run read has changed. Nothing was written: discard the run's result or error,
-    /// and begin another.
+    /// What the run read has changed, or its commit was aborted. Nothing was written: discard the
+    /// run's result or error, and begin another.
     Again,
 }
 
@@ -91,7 +98,7 @@ impl Client {
 }
 
 impl Keyspace {
-    /// Runs `body` as a strictly serializable transaction on keys of **one entity**, and returns
+    /// Runs `body` as a strictly serializable transaction on any keys and keyspaces, and returns
     /// its result. If `body` fails, nothing is written.
     ///
     /// `body` runs again if a key that it has read changes, so it must have no other effects. At
@@ -108,8 +115,8 @@ impl Keyspace {
     pub fn transaction(&self) -> Transact {
         let context = self.linearizable_context();
         let timeout = context.driver.settings.operation_timeout.saturating_mul(TIMEOUT_OPERATIONS);
-        let contended = BTreeSet::new();
-        Transact { context, timeout, deadline: None, phase: Phase::Ready, runs: 0, contended }
+        let (phase, contended) = (Phase::Ready, BTreeSet::new());
+        Transact { context, timeout, deadline: None, phase, runs: 0, version_min: 0, contended }
     }
 }
 
@@ -145,7 +152,9 @@ impl Transact {
         }
         let now = Instant::now();
         let deadline = *self.deadline.get_or_insert(now + self.timeout.min(TIMEOUT_MAX));
-        let transaction = Transaction::new(self.context.clone(), deadline);
+        let reader =
+            Reader { context: self.context.clone(), deadline, version_min: self.version_min };
+        let transaction = Transaction::new(reader);
         self.phase = Phase::Running(transaction.clone(), now);
         self.runs += 1;
         Ok(transaction)
@@ -157,7 +166,7 @@ impl Transact {
     /// - [`ErrorKind::TransactionConflict`] after [`RUNS_MAX`] runs, or when no time is left for
     ///   another;
     /// - [`ErrorKind::ConditionFailed`] if a condition given to [`Transaction::apply`] is false;
-    /// - the first error of a call on the handle, such as [`ErrorKind::CrossEntity`];
+    /// - the first error of a call on the handle, such as [`ErrorKind::TooLarge`];
     /// - the commit's error. It is sent again under one request id until the timeout, and only this
     ///   error can have an unknown [outcome](Error::outcome). So has a dropped future.
     pub async fn finish(&mut self, ending: Ending) -> Result<Finished, Error> {
@@ -165,32 +174,24 @@ impl Transact {
         else {
             return Err(Error::invalid("the transaction has no open run"));
         };
+        let reader = transaction.reader();
         let committed = match transaction.end() {
             Err(spoiled) => Err(spoiled),
-            // What the run has read was current at its last read, so it needs no validation.
-            Ok(commit) if ending == Ending::Abort || commit.is_read_only() => Ok(None),
-            Ok(commit) => self.commit(commit).await,
+            Ok(footprint) if ending == Ending::Abort || footprint.is_read_only() => {
+                reader.validate(&footprint).await.map(|()| None)
+            }
+            Ok(footprint) => commit(reader, &footprint).await,
         };
         match committed {
             Ok(version) => Ok(Finished::Done(version)),
             Err(Spoiled::Failed(error)) => Err(error),
-            Err(Spoiled::Changed(keys)) => {
-                self.contended.extend(keys);
+            Err(Spoiled::Changed { names, version }) => {
+                self.contended.extend(names);
+                self.version_min = self.version_min.max(version);
                 sleep(self.pause_after(began.elapsed())?).await;
                 self.phase = Phase::Ready;
                 Ok(Finished::Again)
             }
-        }
-    }
-
-    /// Sends the writes with a condition for each read. All conditions hold at the batch's version,
-    /// so it does not matter if a key that was read as absent has come and gone meanwhile.
-    async fn commit(&self, commit: Commit) -> Result<Option<Version>, Spoiled> {
-        let batch = Batch::new(self.context.clone(), commit.operations());
-        let outcome = batch.timeout(self.remaining()).await.map_err(Spoiled::Failed)?;
-        match outcome.applied {
-            Some(version) => Ok(commit.has_writes().then_some(version)),
-            None => Err(commit.refusal(&outcome.results)),
         }
     }
 
@@ -201,10 +202,10 @@ impl Transact {
         let spare = self.remaining().saturating_sub(run_time * 2);
         if self.runs >= RUNS_MAX || spare.is_zero() {
             let message = format!(
-                "others changed {} during each of the transaction's {} runs, and nothing was \
-                 written: try again later, or read fewer busy keys",
-                quoted(&self.contended),
-                self.runs
+                "each of the transaction's {} runs met a change, a lock or a delay at {}, and \
+                 nothing was written: try again later, or use fewer busy keys",
+                self.runs,
+                listed(&self.contended)
             );
             return Err(Error::unsent(ErrorKind::TransactionConflict, message));
         }
@@ -223,4 +224,27 @@ impl Drop for Transact {
             drop(transaction.end());
         }
     }
+}
+
+/// Sends the writes with a condition for each read. All conditions hold at the batch's version, so
+/// it does not matter if a key that was read as absent has come and gone meanwhile.
+async fn commit(reader: &Reader, footprint: &Footprint) -> Result<Option<Version>, Spoiled> {
+    let mut batch = Batch::new(reader.context.clone(), footprint.operations());
+    batch.ranges = footprint.range_checks();
+    let (outcome, failed_at) = batch.send_once(reader.deadline).await?;
+    if let Some(version) = outcome.applied {
+        return Ok(footprint.has_writes().then_some(version));
+    }
+    let refusal = footprint.refusal(&outcome.results, failed_at);
+    match (&refusal, footprint.version) {
+        // A refusal need not name every failed condition, and the caller's may rest on a stale read.
+        (Spoiled::Failed(_), None) => reader.compare(&footprint.reads, 0).await?,
+        (Spoiled::Failed(_), Some(_)) => reader.validate(footprint).await?,
+        // A `Write` does not tell the version of a deletion, which the next run must reach.
+        (Spoiled::Changed { version, .. }, Some(read_at)) if *version <= read_at => {
+            reader.validate(footprint).await?;
+        }
+        (Spoiled::Changed { .. }, _) => {}
+    }
+    Err(refusal)
 }

@@ -1,7 +1,9 @@
 //! Defines the results of calls as plain data.
 
 use bytes::Bytes;
-use coracle_client::{BatchOutcome, DeleteProgress, Entry, KeyValue, Page, Read, Served, Stats, Version};
+use coracle_client::{
+    BatchOutcome, DeleteProgress, Entry, KeyValue, Page, Read, Served, Stats, Version,
+};
 
 use crate::failure::Failure;
 

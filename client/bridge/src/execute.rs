@@ -168,7 +168,9 @@ async fn write(
         (Action::Delete, Some(Condition::Version(version)), None) => {
             delete(key).if_version(version).await?
         }
-        (Action::Delete, Some(Condition::Value(value)), None) => delete(key).if_value(value).await?,
+        (Action::Delete, Some(Condition::Value(value)), None) => {
+            delete(key).if_value(value).await?
+        }
         (action, condition, other) => {
             let is_increment = matches!(action, Action::Increment { .. });
             let operation = batch_operation(Operation { keyspace: other, key, action, condition });

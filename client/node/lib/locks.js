@@ -170,7 +170,7 @@ async function acquire(handle, fields) {
   mailbox().releaseLocksAtExit();
   // An abort gives the lock up, so it leaves no unknown outcome.
   const grant = unwrap(await mailbox().send(handle, fields, false));
-  return grant && new Lock(handle, grant);
+  return grant && new Lock(handle, grant, fields.keyspace);
 }
 
 module.exports = { Election, Lock, acquire };

@@ -138,8 +138,8 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
         fields.decimal("ifVersion")?.map(Version),
         fields.bytes("ifValue"),
     )?;
-    // A single write has no keyspace of its own, beside that of its call.
-    let keyspace = fields.text("inKeyspace");
+    // A transaction's handle gives its keyspace to all operations, but a queue has its own.
+    let keyspace = fields.text("inKeyspace").filter(|_| !matches!(action, Action::Push(_)));
     Ok(Operation { keyspace, key: fields.bytes("key").unwrap_or_default(), action, condition })
 }
 

@@ -28,8 +28,15 @@ type Read<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 type ScanOptions<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 
 /// The kind, key, value or amount, `ttl`, `keep_ttl`, condition and keyspace of an operation.
-type Part<'py> =
-    (Bound<'py, PyString>, Object<'py>, Object<'py>, Object<'py>, Object<'py>, When<'py>, Object<'py>);
+type Part<'py> = (
+    Bound<'py, PyString>,
+    Object<'py>,
+    Object<'py>,
+    Object<'py>,
+    Object<'py>,
+    When<'py>,
+    Object<'py>,
+);
 
 /// A prepared call. It has its number before it is submitted, so that an exception at any point
 /// can cancel it.
@@ -345,17 +352,18 @@ impl Calls {
 }
 
 fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
-    let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when, keyspace)| {
-        let action = match kind.to_str()? {
-            "put" => put(&argument, &ttl)?,
-            "increment" => increment(&argument, &ttl, &keep_ttl)?,
-            "delete" => Action::Delete,
-            "push" => Action::Push(data("body", &argument)?),
-            _ => Action::Check,
-        };
-        let keyspace = optional("keyspace", &keyspace, text)?;
-        Ok(Operation { keyspace, ..operation(&key, action, when)? })
-    });
+    let operations =
+        parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when, keyspace)| {
+            let action = match kind.to_str()? {
+                "put" => put(&argument, &ttl)?,
+                "increment" => increment(&argument, &ttl, &keep_ttl)?,
+                "delete" => Action::Delete,
+                "push" => Action::Push(data("body", &argument)?),
+                _ => Action::Check,
+            };
+            let keyspace = optional("keyspace", &keyspace, text)?;
+            Ok(Operation { keyspace, ..operation(&key, action, when)? })
+        });
     operations.collect()
 }
 

@@ -2,9 +2,11 @@
 
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::v1;
+use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
 use super::{AttemptError, RetryLoop};
+use crate::cache_store::plain_name;
 use crate::cluster_header::Era;
 use crate::retry::Failure;
 use crate::route::Route;
@@ -32,7 +34,13 @@ impl RetryLoop<'_> {
                 }
                 (response.items.first().and_then(|item| item.served.as_ref()), 0)
             }
-            Answer::ImportArc(_) => return,
+            Answer::Commit(response) => {
+                for served in &response.served {
+                    self.driver.watcher.session.observe(served, response.version);
+                }
+                (response.served.first(), 0)
+            }
+            Answer::ImportArc(_) | Answer::Step(_) => return,
             Answer::Scan(_) | Answer::FixVersion(_) | Answer::PinVersion(_) | Answer::Error(_) => {
                 return;
             }
@@ -68,9 +76,17 @@ impl RetryLoop<'_> {
         let failure = match fault.reason {
             // For a write, this reason has no other meaning.
             Reason::VersionGone if self.is_write => Failure::ComparedValueGone,
-            _ => self.driver.failure_of(&fault, &self.call.keyspace, leader),
+            _ => self.driver.failure_of(&fault, self.keyspace_of(&fault), leader),
         };
         AttemptError { failure, fault, node: Some(responder), cut_short: false }
+    }
+
+    /// Returns the keyspace that an error concerns, which in a `Commit` need not be the home's.
+    fn keyspace_of(&self, fault: &Fault) -> &str {
+        let Operation::Commit(commit) = &self.call.operation else { return &self.call.keyspace };
+        let named = fault.text(metadata::KEYSPACE).map(plain_name);
+        let mut keyspaces = commit.items.iter().map(|item| item.keyspace.as_str());
+        keyspaces.find(|name| Some(plain_name(name)) == named).unwrap_or(&*self.call.keyspace)
     }
 
     fn observe_error(&self, route: &Route, responder: NodeId, fault: &Fault) {

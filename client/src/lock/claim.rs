@@ -34,7 +34,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// - No other attempt has the same value, so a delayed write of an earlier one revives no guard.
 /// - `ended` is cancelled before a release is sent, and before the key can expire.
 pub(super) struct Claim {
-    context: CallContext,
+    pub(super) context: CallContext,
     pub(super) key: Bytes,
     pub(super) value: Bytes,
     ttl: Duration,

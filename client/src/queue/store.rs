@@ -8,6 +8,7 @@ use crate::admin::NewKeyspace;
 use crate::answer::{KeyValue, Version};
 use crate::client::{Client, Keyspace};
 use crate::error::{Error, ErrorKind};
+pub(crate) use crate::queue_layout::check_name;
 use crate::scan::Scan;
 use crate::session::Consistency;
 use crate::topology::EntityRule;
@@ -48,15 +49,6 @@ pub(crate) fn explain(error: Error, noun: &str) -> Error {
         return error;
     }
     Error::unsent(ErrorKind::NotFound, format!("{error}: run `coracle {noun} create` first"))
-}
-
-/// Checks that a name is `[a-z0-9_-]{1,len_max}`.
-pub(crate) fn check_name(noun: &str, name: &str, len_max: usize) -> Result<(), Error> {
-    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
-    if (1..=len_max).contains(&name.len()) && name.bytes().all(is_allowed) {
-        return Ok(());
-    }
-    Err(Error::invalid(format!("{noun} name {name:?} must be 1 to {len_max} of a-z, 0-9, _ and -")))
 }
 
 /// Returns all entries of a scan, and the version at which it read.

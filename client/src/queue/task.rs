@@ -9,12 +9,12 @@ use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::v1;
 use prost::Message;
 
-use super::layout::{QueueKey, TaskId};
 use super::retries::Retries;
 use super::store;
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
 use crate::error::Error;
+use crate::queue_layout::{QueueKey, TaskId};
 use crate::request::Operation;
 
 /// A task that this worker has taken. Dropping it leaves it hidden until its visibility timeout.

@@ -13,11 +13,11 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::layout::{QueueKey, TaskId, parse_due};
 use super::store::{millis, read_all, time_ms};
 use super::task::{self, Task, Tasks};
 use crate::answer::{Cas, Version};
 use crate::error::Error;
+use crate::queue_layout::{QueueKey, TaskId, parse_due};
 use crate::scan::Scan;
 use crate::watch::{Event, WatchStream};
 

@@ -79,8 +79,8 @@ async fn run_checks(testbed: &Testbed, mut started: impl FnMut(&str)) {
     conditional_writes(testbed).await;
     started("a batch is atomic");
     batches_are_atomic(testbed).await;
-    started("a cross-entity batch is rejected, naming both keys");
-    entities_are_not_crossed(testbed).await;
+    started("a batch over several entities is atomic too");
+    batches_span_entities(testbed).await;
     started("counters are decimal and reject other values");
     decimal_counters(testbed).await;
     started("a counter keeps its TTL, and gets one when it is created");
@@ -203,14 +203,17 @@ async fn batches_are_atomic(testbed: &Testbed) {
     assert_eq!(value(kv, "b/3").await, None);
 }
 
-async fn entities_are_not_crossed(testbed: &Testbed) {
-    let crossing = || [Operation::put("e1/a", "1"), Operation::put("e2/b", "1")];
+async fn batches_span_entities(testbed: &Testbed) {
     for kv in [&testbed.entities, &testbed.plain] {
-        let error = refused(kv.batch(crossing()).await, ErrorKind::CrossEntity);
-        assert_eq!(error.reason.as_deref(), Some("CROSS_ENTITY"));
-        let text = error.to_string();
-        assert!(text.contains("e1/a") && text.contains("e2/b"), "both keys are named: {text}");
-        assert_eq!(value(kv, "e1/a").await, None, "nothing was written");
+        let done = ok(kv.batch([Operation::put("e1/a", "1"), Operation::put("e2/b", "1")]).await);
+        let stale = [Operation::put("e1/a", "2"), Operation::put("e2/b", "2").if_absent()];
+        let failed = ok(kv.batch(stale).await);
+        assert!(failed.applied.is_none() && failed.results[1].condition_failed, "{failed:?}");
+        for key in ["e1/a", "e2/b"] {
+            let entry = ok(kv.get(key).await).expect("the key was written");
+            assert_eq!(Some(entry.version), done.applied, "{key}: one version for all");
+        }
+        ok(kv.batch([Operation::delete("e1/a"), Operation::delete("e2/b")]).await);
     }
 }
 

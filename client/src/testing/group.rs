@@ -10,6 +10,8 @@ use coracle_proto::ring::Arc;
 use coracle_proto::v1;
 use tokio::time::Instant;
 
+use crate::topology::ShardId;
+
 /// Log positions retained per shard, and so the most that a replica can lag.
 const POSITIONS_MAX: usize = 10_000;
 
@@ -68,6 +70,8 @@ pub(super) enum Verdict {
     Applied(Vec<v1::OperationResult>),
     ConditionFailed(Vec<v1::OperationResult>),
     Invalid(&'static str),
+    /// A batch over several entities could not reach this shard.
+    Aborted(ShardId),
     /// A delete-range step was applied.
     RangeDeleted(Deleted),
     /// An atomic delete-range exceeded the key limit.

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use coracle_proto::limits;
-use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::token::{Need, SessionToken};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -92,6 +92,7 @@ impl Model {
     ) -> Result<(Option<v1::Entry>, v1::Served), ReadMiss> {
         let level = read_level(read, location.shard, self.map.cluster_id())?;
         let view = self.view(receiver, location, level)?;
+        self.check_unchanged(location, std::iter::once(key), read)?;
         let stored = self.lookup(location.keyspace, key, view.version).cloned();
         let can_expire = stored.as_ref().is_some_and(|stored| stored.expires_at != 0);
         let mut served = view.served;
@@ -175,6 +176,29 @@ impl Model {
             served.staleness_ms = self.lag(node, location.shard).as_millis() as u64;
         }
         Ok(ReplicaView { node, version, expiry_version, served })
+    }
+
+    /// Fails if the read has `unchanged_since`, and a key was written or has expired since then.
+    pub(super) fn check_unchanged<'a>(
+        &self,
+        location: KeyLocation,
+        mut keys: impl Iterator<Item = &'a Bytes>,
+        read: Option<&v1::ReadOptions>,
+    ) -> Result<(), Fault> {
+        let since = read.map_or(0, |read| read.unchanged_since);
+        if since == 0 {
+            return Ok(());
+        }
+        self.check_readable(location, since)?;
+        let now = self.now_version().max(self.groups[&location.shard].clock);
+        let changed = keys.find(|key| {
+            self.lookup(location.keyspace, key, u64::MAX).is_some_and(|newest| {
+                newest.version > since || (newest.is_absent_at(now) && !newest.is_absent_at(since))
+            })
+        });
+        let Some(key) = changed else { return Ok(()) };
+        let fault = Fault::aborted(AbortCause::Changed, "the key has changed since that version");
+        Err(fault.with_key(key).with(metadata::VERSION, now))
     }
 
     /// Checks that a version is neither below the GC threshold nor in the future.

@@ -19,7 +19,7 @@ const REQUESTS_MAX: usize = 100_000;
 pub struct Request {
     /// The receiving node.
     pub node: NodeId,
-    /// `get`, `batch_get`, `put`, `delete`, `write`, `scan` or `delete_range`.
+    /// `get`, `batch_get`, `put`, `delete`, `write`, `commit`, `scan` or `delete_range`.
     pub method: &'static str,
     /// The keyspace's name.
     pub keyspace: String,
@@ -115,6 +115,10 @@ pub(super) fn describe(node: NodeId, operation: &Operation) -> Request {
             let id = (write.request_id, write.route);
             ("write", &write.keyspace, first.unwrap_or_default(), id)
         }
+        Operation::Commit(commit) if !commit.items.is_empty() => {
+            let (home, id) = (&commit.items[0], (commit.request_id, commit.route));
+            ("commit", &home.keyspace, first_key(home), id)
+        }
         Operation::Scan(scan) => {
             let first = scan.start.clone().max(scan.prefix.clone());
             ("scan", &scan.keyspace, first, none)
@@ -140,6 +144,17 @@ pub(super) fn describe(node: NodeId, operation: &Operation) -> Request {
         lowest_unanswered: id.map_or(0, |id| id.lowest_unanswered),
         shard_epoch: route.map_or(0, |route| route.shard_epoch),
         ..Request::of(keyspace.clone(), key)
+    }
+}
+
+/// Returns an item's key, or the first key of its range.
+pub(super) fn first_key(item: &v1::CommitItem) -> Bytes {
+    match &item.kind {
+        Some(v1::commit_item::Kind::Operation(operation)) => operation.key.clone(),
+        Some(v1::commit_item::Kind::RangeCheck(range)) => {
+            range.start.clone().max(range.prefix.clone())
+        }
+        None => Bytes::new(),
     }
 }
 

@@ -77,6 +77,9 @@ impl Model {
             let group = self.groups.get_mut(shard).expect("the shard is in the map");
             group.clock = group.clock.max(token.version);
         }
+        let location = KeyLocation { keyspace: keyspace.id, shard: shards[0] };
+        let keys = self.keys_after(&request, keyspace.id, &Bytes::new());
+        self.check_unchanged(location, keys, request.read.as_ref())?;
         Ok(ScanCursor { request, keyspace: keyspace.id, shards, token, done: false })
     }
 
@@ -134,7 +137,7 @@ impl Model {
     }
 
     /// Returns the scan's remaining keys in order, including invisible ones.
-    fn keys_after<'a>(
+    pub(super) fn keys_after<'a>(
         &'a self,
         request: &v1::ScanRequest,
         keyspace: KeyspaceId,

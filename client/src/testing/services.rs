@@ -250,6 +250,17 @@ impl KvService for FakeNode {
         .await
     }
 
+    async fn commit(
+        &self,
+        request: Request<v1::CommitRequest>,
+    ) -> Result<Response<v1::CommitResponse>, Status> {
+        self.unary(Operation::Commit(request.into_inner()), |answer| match answer {
+            Answer::Commit(answer) => Some(answer),
+            _ => None,
+        })
+        .await
+    }
+
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,

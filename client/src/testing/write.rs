@@ -88,7 +88,9 @@ impl Model {
         let location = self.locate(&write.keyspace, first, write.route.as_ref())?;
         let node = self.reach_leader(receiver, location.shard)?;
         let stored = self.apply_once(location, write.id.as_ref(), |model, version| {
-            model.evaluate(location.keyspace, &write.operations, version)
+            let parts = write.operations.iter().map(|operation| (location.keyspace, operation));
+            let results = vec![v1::OperationResult::default(); write.operations.len()];
+            model.evaluate(&parts.collect::<Vec<_>>(), results, version)
         })?;
         self.write_response(location, node, write.answer, &stored)
     }
@@ -133,19 +135,19 @@ impl Model {
     }
 
     /// Evaluates all conditions against the prior state and applies the write if they hold.
-    fn evaluate(
+    /// `results` has one entry per operation, which may have failed already.
+    pub(super) fn evaluate(
         &mut self,
-        keyspace: KeyspaceId,
-        operations: &[v1::Operation],
+        operations: &[(KeyspaceId, &v1::Operation)],
+        mut results: Vec<v1::OperationResult>,
         version: u64,
     ) -> Verdict {
-        let present = |model: &Model, key: &Bytes| -> Option<KeyVersion> {
+        let present = |model: &Model, keyspace: KeyspaceId, key: &Bytes| -> Option<KeyVersion> {
             let stored = model.lookup(keyspace, key, version)?;
             (!stored.is_absent_at(version)).then(|| stored.clone())
         };
-        let mut results = vec![v1::OperationResult::default(); operations.len()];
-        for (operation, result) in operations.iter().zip(&mut results) {
-            let current = present(self, &operation.key);
+        for (&(keyspace, operation), result) in operations.iter().zip(&mut results) {
+            let current = present(self, keyspace, &operation.key);
             if !condition_holds(operation.condition.as_ref(), current.as_ref()) {
                 result.condition_failed = true;
                 result.current = current.map(|stored| stored.entry());
@@ -155,11 +157,12 @@ impl Model {
             omit_values(&mut results);
             return Verdict::ConditionFailed(results);
         }
-        let mut writes: BTreeMap<Bytes, KeyVersion> = BTreeMap::new();
-        for (operation, result) in operations.iter().zip(&mut results) {
+        let mut all: BTreeMap<KeyspaceId, BTreeMap<Bytes, KeyVersion>> = BTreeMap::new();
+        for (&(keyspace, operation), result) in operations.iter().zip(&mut results) {
+            let writes = all.entry(keyspace).or_default();
             let before = || match writes.get(&operation.key) {
                 Some(stored) => stored.value.is_some().then(|| stored.clone()),
-                None => present(self, &operation.key),
+                None => present(self, keyspace, &operation.key),
             };
             let mut count = |before: Option<&KeyVersion>, by, expires_at| {
                 result.counter = add(before.and_then(|stored| stored.value.as_deref()), by)?;
@@ -188,7 +191,7 @@ impl Model {
             };
             writes.insert(operation.key.clone(), stored);
         }
-        self.put_all(keyspace, writes);
+        all.into_iter().for_each(|(keyspace, writes)| self.put_all(keyspace, writes));
         Verdict::Applied(results)
     }
 
@@ -206,7 +209,9 @@ impl Model {
             Verdict::Applied(results) => (true, stored.version, results.clone()),
             Verdict::ConditionFailed(results) => (false, 0, results.clone()),
             Verdict::Invalid(why) => return Err(Fault::new(Reason::InvalidArgument, *why)),
-            Verdict::RangeDeleted(_) | Verdict::RangeTooLarge => return Err(reused_id_fault()),
+            Verdict::RangeDeleted(_) | Verdict::RangeTooLarge | Verdict::Aborted(_) => {
+                return Err(reused_id_fault());
+            }
         };
         let first = || results.first().and_then(|result| result.current.clone());
         Ok(match answer {
@@ -224,7 +229,7 @@ impl Model {
 }
 
 /// Rejects a malformed operation.
-fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
+pub(super) fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
     use condition::Kind::IfAbsent;
     if operation.kind.is_none() {
         let message = "the operation kind is missing or unknown to this version";

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use coracle_client::testing::FakeCluster;
 use coracle_client::{EntityRule, Error, ErrorKind, Keyspace, Lock, Transaction};
-use futures_util::TryStreamExt;
 use tokio::time::{sleep, timeout};
 
 use crate::harness::{number, start};
 
 /// Adds to a balance. Returns false, and writes nothing, if it would fall below zero.
-async fn add(tx: &Transaction, key: String, amount: i64) -> Result<bool, Error> {
+async fn add(tx: &Transaction, customer: &str, amount: i64) -> Result<bool, Error> {
+    let key = format!("{customer}/balance");
     let balance = tx.get(key.clone()).await?.map_or(0, |entry| number(&entry.value)) + amount;
     if balance >= 0 {
         tx.put(key, balance.to_string())?;
@@ -18,24 +18,77 @@ async fn add(tx: &Transaction, key: String, amount: i64) -> Result<bool, Error> 
     Ok(balance >= 0)
 }
 
-/// Moves money between two accounts of one customer.
-async fn save(bank: &Keyspace, customer: &str, amount: u32) -> Result<bool, Error> {
+/// Moves money from one customer to another.
+async fn transfer(bank: &Keyspace, from: &str, to: &str, amount: u32) -> Result<bool, Error> {
     let amount = i64::from(amount);
     bank.transact(|tx| async move {
-        if !add(&tx, format!("{customer}/checking"), -amount).await? {
-            return Ok(false);
+        let is_covered = add(&tx, from, -amount).await?;
+        Ok(is_covered && add(&tx, to, amount).await?)
+    })
+    .await
+}
+
+/// Gives a customer an address, and frees the old one. Returns false if it is taken.
+async fn set_email(bank: &Keyspace, customer: &str, email: &str) -> Result<bool, Error> {
+    bank.transact(|tx| async move {
+        let (emails, key) = (tx.keyspace("emails"), format!("{customer}/email"));
+        if let Some(owner) = emails.get(email.to_owned()).await? {
+            return Ok(owner.value == customer);
         }
-        add(&tx, format!("{customer}/savings"), amount).await
+        if let Some(old) = tx.get(key.clone()).await? {
+            emails.delete(old.value)?;
+        }
+        emails.put(email.to_owned(), customer.to_owned())?;
+        tx.put(key, email.to_owned())?;
+        Ok(true)
+    })
+    .await
+}
+
+/// Sets a customer's city, and moves the customer's key in the index.
+async fn set_city(bank: &Keyspace, customer: &str, city: &str) -> Result<(), Error> {
+    bank.transact(|tx| async move {
+        let (cities, key) = (tx.keyspace("cities"), format!("{customer}/city"));
+        if let Some(old) = tx.get(key.clone()).await? {
+            cities.delete([&old.value[..], b"/", customer.as_bytes()].concat())?;
+        }
+        cities.put(format!("{city}/{customer}"), customer.to_owned())?;
+        tx.put(key, city.to_owned())
+    })
+    .await
+}
+
+/// Adds up the balances of a city's customers, at one moment.
+async fn wealth(bank: &Keyspace, city: &str) -> Result<i64, Error> {
+    bank.transact(|tx| async move {
+        let mut keys = Vec::new();
+        for customer in tx.keyspace("cities").scan(..).prefix(format!("{city}/")).await? {
+            keys.push([&customer.value[..], b"/balance"].concat());
+        }
+        let balances = tx.multi_get(keys).await?;
+        Ok(balances.iter().flatten().map(|entry| number(&entry.value)).sum::<i64>())
+    })
+    .await
+}
+
+/// Takes money out, and has a worker of the queue `payouts` send it to another bank.
+async fn pay_out(bank: &Keyspace, customer: &str, amount: u32) -> Result<bool, Error> {
+    bank.transact(|tx| async move {
+        let is_covered = add(&tx, customer, -i64::from(amount)).await?;
+        if is_covered {
+            tx.push("payouts", format!("{customer} {amount}"))?;
+        }
+        Ok(is_covered)
     })
     .await
 }
 
 /// Pays money in once, however often it is called with this id.
-async fn deposit(bank: &Keyspace, customer: &str, id: &str, amount: i64) -> Result<(), Error> {
+async fn deposit(bank: &Keyspace, customer: &str, id: &str, amount: u32) -> Result<(), Error> {
     bank.transact(|tx| async move {
         let marker = format!("{customer}/received/{id}");
         if tx.get(marker.clone()).await?.is_none() {
-            add(&tx, format!("{customer}/checking"), amount).await?;
+            add(&tx, customer, i64::from(amount)).await?;
             tx.put(marker, "")?;
         }
         Ok(())
@@ -43,37 +96,11 @@ async fn deposit(bank: &Keyspace, customer: &str, id: &str, amount: i64) -> Resu
     .await
 }
 
-/// Takes money from one customer, and records that another is to get it.
-async fn send(bank: &Keyspace, from: &str, to: &str, id: &str, amount: u32) -> Result<bool, Error> {
-    let amount = i64::from(amount);
-    bank.transact(|tx| async move {
-        let is_covered = add(&tx, format!("{from}/checking"), -amount).await?;
-        if is_covered {
-            tx.put(format!("{from}/outbox/{to}/{id}"), amount.to_string())?;
-        }
-        Ok(is_covered)
-    })
-    .await
-}
-
-/// Delivers a customer's outbox. It may crash at any point, or run twice at once.
-async fn relay(bank: &Keyspace, from: &str) -> Result<(), Error> {
-    let prefix = format!("{from}/outbox/");
-    let mut outbox = bank.scan(..).prefix(prefix.clone()).stream();
-    while let Some(item) = outbox.try_next().await? {
-        let name = String::from_utf8_lossy(&item.key[prefix.len()..]).into_owned();
-        let (to, id) = name.split_once('/').expect("written by send");
-        deposit(bank, to, id, number(&item.value)).await?;
-        bank.delete(item.key).await?;
-    }
-    Ok(())
-}
-
-/// Pays interest. Fails with `ConditionFailed` if the customer's lock has changed hands.
+/// Pays interest. Fails with `ConditionFailed` if the lock has changed hands.
 async fn pay_interest(bank: &Keyspace, customer: &str, lock: &Lock) -> Result<bool, Error> {
     bank.transact(|tx| async move {
         tx.apply(lock.guard())?;
-        add(&tx, format!("{customer}/savings"), 1).await
+        add(&tx, customer, 1).await
     })
     .await
 }
@@ -95,8 +122,10 @@ async fn lead(kv: &Keyspace, address: &str, work: impl Future<Output = ()>) -> R
 async fn setup() -> (FakeCluster, Keyspace) {
     let fake = start(3, 4);
     fake.create_keyspace("bank", EntityRule::Delimiter(b'/'));
+    fake.create_keyspace("cities", EntityRule::Delimiter(b'/'));
+    fake.create_keyspace("emails", EntityRule::Whole);
     let bank = fake.client().await.keyspace("bank");
-    bank.put("ada/checking", "100").await.expect("a healthy cluster");
+    bank.put("ada/balance", "100").await.expect("a healthy cluster");
     fake.delay(Duration::from_millis(1));
     (fake, bank)
 }
@@ -109,7 +138,7 @@ async fn balance(bank: &Keyspace, key: &'static str) -> i64 {
 fn the_page_shows_this_code() {
     let (page, code) = (include_str!("../../../docs/transactions.md"), include_str!("recipes.rs"));
     let blocks: Vec<&str> = page.split("```rust\n").skip(1).collect();
-    assert_eq!(blocks.len(), 5);
+    assert_eq!(blocks.len(), 7);
     for block in blocks {
         let (recipe, _) = block.split_once("```").unwrap();
         assert!(code.contains(recipe), "this recipe differs from its test:\n{recipe}");
@@ -119,10 +148,32 @@ fn the_page_shows_this_code() {
 #[tokio::test(start_paused = true)]
 async fn rival_transfers_do_not_overdraw() {
     let (_fake, bank) = setup().await;
-    let (first, second) = tokio::join!(save(&bank, "ada", 60), save(&bank, "ada", 60));
+    let pay = |to: &'static str| transfer(&bank, "ada", to, 60);
+    let (first, second) = tokio::join!(pay("grace"), pay("joan"));
     assert_ne!(first.unwrap(), second.unwrap());
-    assert_eq!(balance(&bank, "ada/checking").await, 40);
-    assert_eq!(balance(&bank, "ada/savings").await, 60);
+    assert_eq!(balance(&bank, "ada/balance").await, 40);
+    assert_eq!(balance(&bank, "grace/balance").await + balance(&bank, "joan/balance").await, 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_has_one_owner() {
+    let (_fake, bank) = setup().await;
+    let claim = |customer: &'static str| set_email(&bank, customer, "a@example.com");
+    let (ada, grace) = tokio::try_join!(claim("ada"), claim("grace")).unwrap();
+    assert_ne!(ada, grace);
+    let (winner, loser) = if ada { ("ada", "grace") } else { ("grace", "ada") };
+    assert!(set_email(&bank, winner, "b@example.com").await.unwrap());
+    assert!(claim(loser).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_index_follows_its_records() {
+    let (_fake, bank) = setup().await;
+    set_city(&bank, "ada", "paris").await.unwrap();
+    tokio::try_join!(set_city(&bank, "ada", "london"), set_city(&bank, "grace", "london")).unwrap();
+    let during = tokio::try_join!(transfer(&bank, "ada", "grace", 30), wealth(&bank, "london"));
+    assert_eq!(during.unwrap(), (true, 100));
+    assert_eq!(wealth(&bank, "paris").await.unwrap(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,27 +183,28 @@ async fn a_repeated_deposit_is_paid_once() {
     let pay = || deposit(&bank, "ada", "p1", 5);
     tokio::try_join!(pay(), pay()).unwrap();
     pay().await.unwrap();
-    assert_eq!(balance(&bank, "ada/checking").await, 105);
+    assert_eq!(balance(&bank, "ada/balance").await, 105);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outbox_delivers_once() {
-    let (_fake, bank) = setup().await;
-    assert!(send(&bank, "ada", "grace", "t1", 30).await.unwrap());
-    assert!(send(&bank, "ada", "grace", "t2", 20).await.unwrap());
-    assert!(!send(&bank, "ada", "grace", "t3", 51).await.unwrap());
-    // A relay has crashed after its first deposit.
-    deposit(&bank, "grace", "t1", 30).await.unwrap();
-    tokio::try_join!(relay(&bank, "ada"), relay(&bank, "ada")).unwrap();
-    assert_eq!(balance(&bank, "ada/checking").await, 50);
-    assert_eq!(balance(&bank, "grace/checking").await, 50);
-    assert_eq!(bank.get("ada/outbox/grace/t1").await.unwrap(), None);
+async fn each_payout_has_one_task() {
+    let (fake, bank) = setup().await;
+    let error = pay_out(&bank, "ada", 60).await.unwrap_err();
+    assert!(error.to_string().contains("coracle queue create payouts"), "{error}");
+    let queue = fake.client().await.queue("payouts");
+    queue.create().await.unwrap();
+    fake.lose_answers(1);
+    let (first, second) = tokio::join!(pay_out(&bank, "ada", 60), pay_out(&bank, "ada", 60));
+    assert_ne!(first.unwrap(), second.unwrap());
+    let tasks = queue.try_take(9).await.unwrap();
+    assert!(tasks.len() == 1 && tasks[0].body() == "ada 60");
+    assert_eq!(balance(&bank, "ada/balance").await, 40);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_former_holder_is_fenced_off() {
     let (fake, bank) = setup().await;
-    let named = bank.lock("ada/lock", Duration::from_secs(30));
+    let named = fake.client().await.lock("interest", Duration::from_secs(30));
     let old = named.acquire().await.unwrap();
     assert!(pay_interest(&bank, "ada", &old).await.unwrap());
     fake.advance(Duration::from_secs(31));
@@ -160,7 +212,7 @@ async fn a_former_holder_is_fenced_off() {
     let error = pay_interest(&bank, "ada", &old).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConditionFailed, "{error}");
     assert!(pay_interest(&bank, "ada", &new).await.unwrap());
-    assert_eq!(balance(&bank, "ada/savings").await, 2);
+    assert_eq!(balance(&bank, "ada/balance").await, 102);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,16 +1,17 @@
-//! Tests transactions within one entity: what a run sees, conflicts, conditions and lost answers.
+//! Tests transactions and batches over any keys: what a run sees, conflicts, conditions, aborts and
+//! lost answers.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use coracle_client::testing::FakeCluster;
+use coracle_client::testing::{FakeCluster, Refusal};
 use coracle_client::transaction::{Ending, Finished, RUNS_MAX};
 use coracle_client::{
-    EntityRule, Error, ErrorKind, Keyspace, Operation, Outcome, Transaction, Version,
+    Consistency, EntityRule, Error, ErrorKind, Keyspace, Operation, Outcome, Transaction, Version,
 };
 use futures_util::future::join_all;
 
-use crate::harness::{number, start};
+use crate::harness::{N2, N3, number, start};
 
 async fn setup() -> (FakeCluster, Keyspace) {
     let fake = start(3, 4);
@@ -104,17 +105,17 @@ async fn a_key_that_appears_or_expires_before_the_commit_starts_another_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_entity_fails_at_once_even_if_the_error_is_ignored() {
+async fn a_scan_of_several_entities_fails_at_once_even_if_the_error_is_ignored() {
     let (fake, shop) = setup().await;
     let requests = fake.requests_seen();
     let ended = shop.transact(|tx| async move {
         tx.put("7/a", "x")?;
-        assert!(tx.get("8/b").await.is_err());
+        assert!(tx.scan("7/".."9/").await.is_err());
         Ok::<(), Error>(())
     });
     let error = ended.await.unwrap_err();
     assert_eq!((error.kind(), error.reason()), (ErrorKind::CrossEntity, Some("CROSS_ENTITY")));
-    assert!(error.to_string().contains("\"7/a\" and \"8/b\""), "{error}");
+    assert!(error.to_string().contains("snapshot()"), "{error}");
     assert_eq!(fake.requests_seen(), requests);
 }
 
@@ -177,4 +178,120 @@ async fn transactions_and_locks_can_be_spawned() {
         lock.release().await
     });
     assert!(task.await.unwrap().unwrap());
+}
+
+/// Puts `value` in eight entities of `shop`, and in the default keyspace.
+fn everywhere(value: &'static str) -> Vec<Operation> {
+    let puts = (0..8).map(|entity| Operation::put(format!("{entity}/a"), value).keyspace("shop"));
+    puts.chain([Operation::put("a", value).keyspace("default")]).collect()
+}
+
+fn methods(fake: &FakeCluster) -> Vec<&'static str> {
+    fake.take_requests().iter().map(|request| request.method).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_batch_over_several_entities_needs_a_commit_and_the_upgrade() {
+    let (fake, shop) = setup().await;
+    let within = || shop.batch([Operation::put("7/a", "x"), Operation::put("7/b", "x")]);
+    assert!(within().await.unwrap().applied.is_some());
+    assert!(shop.batch(everywhere("x")).await.unwrap().applied.is_some());
+    shop.transact(count_up).await.unwrap();
+    assert_eq!(methods(&fake), ["write", "commit", "batch_get", "write"]);
+
+    fake.set_active_version(3);
+    let shop = fake.client().await.keyspace("shop");
+    assert_eq!(shop.transact(count_up).await.unwrap(), 2);
+    let batch = shop.batch(everywhere("y")).await.unwrap_err();
+    let reads = shop.transact(|tx| async move { tx.multi_get(["7/a", "8/a"]).await }).await;
+    for error in [batch, reads.unwrap_err()] {
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied));
+        assert!(error.to_string().contains("coracle upgrade finalize"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_keeps_the_request_id_and_an_abort_ends_it() {
+    let (fake, shop) = setup().await;
+    for (reason, keeps_id) in [("KEY_LOCKED", true), ("TRANSACTION_ABORTED", false)] {
+        fake.refuse(1, Refusal::new(reason));
+        assert!(shop.batch(everywhere("x")).await.unwrap().applied.is_some());
+        let requests = fake.take_requests();
+        assert_eq!(requests[0].request_id == requests[1].request_id, keeps_id, "{reason}");
+    }
+    // The stored abort also settles an attempt that got no answer.
+    fake.lose_requests(1);
+    fake.refuse(u64::MAX, Refusal::new("TRANSACTION_ABORTED").fact("key", "3/a"));
+    let error = shop.batch(everywhere("y")).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::TransactionConflict && error.is_retryable(), "{error}");
+    let error = shop.transact(|tx| async move { tx.put("3/a", "y") }).await.unwrap_err();
+    assert!(error.to_string().contains("32 runs") && error.to_string().contains("\"3/a\""));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_commit_is_applied_once_and_reaches_the_session_and_the_cache() {
+    let (fake, shop) = setup().await;
+    let client = fake.client_builder().near_cache(1 << 20).connect().await.unwrap();
+    assert_eq!(client.get("a").cached(Duration::from_secs(60)).await.unwrap(), None);
+    fake.hold_back(N2, Duration::from_secs(60));
+    fake.hold_back(N3, Duration::from_secs(60));
+    let version = client.batch(everywhere("x")).await.unwrap().applied;
+    let cached = client.get("a").cached(Duration::from_secs(60)).await.unwrap();
+    assert_eq!(cached.map(|entry| entry.version), version);
+    let session = client.keyspace("shop").with_consistency(Consistency::Session);
+    for entity in 0..8 {
+        assert!(session.get(format!("{entity}/a")).await.unwrap().is_some(), "{entity}");
+    }
+
+    fake.hold_back(N2, Duration::ZERO);
+    fake.hold_back(N3, Duration::ZERO);
+    fake.lose_answers(1);
+    let both = shop.batch([Operation::increment("7/count", 1), Operation::increment("8/count", 1)]);
+    assert!(both.await.unwrap().served.decided_before);
+    assert_eq!(stored_count(&shop).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_without_writes_stands_only_if_nothing_has_changed_since_its_version() {
+    let (fake, shop) = setup().await;
+    let other = fake.client().await;
+    let mut transact = shop.transaction();
+    let tx = transact.begin().unwrap();
+    assert_eq!(tx.multi_get(["1/a", "2/a"]).await.unwrap(), [None, None]);
+    assert!(other.batch(everywhere("x")).await.unwrap().applied.is_some());
+    assert_eq!(tx.keyspace("default").get("a").await.unwrap(), None);
+    // All that the run has read is absent again.
+    other.keyspace("shop").delete_range(..).await.unwrap();
+    other.delete("a").await.unwrap();
+    assert_eq!(transact.finish(Ending::Abort).await.unwrap(), Finished::Again);
+
+    // The client's time is older than the history, and its first read is a scan.
+    fake.advance(Duration::from_secs(24 * 3_600));
+    other.keyspace("shop").put("1/a", "new").await.unwrap();
+    let seen = shop.transact(|tx| async move { tx.scan(..).prefix("1/").await }).await.unwrap();
+    assert_eq!(seen[0].value, "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_shows_own_writes_and_depends_only_on_the_part_that_it_read() {
+    let (_fake, shop) = setup().await;
+    // Each scan returns two keys. Forwards they are c and d, backwards g and e.
+    let cases =
+        [(false, "7/a", true), (false, "7/dd", false), (true, "7/f", true), (true, "7/dd", false)];
+    for (reverse, rival, conflicts) in cases {
+        shop.delete_range(..).await.unwrap();
+        let stored = ["7/b", "7/d", "7/e", "7/g"].map(|key| Operation::put(key, ""));
+        assert!(shop.batch(stored).await.unwrap().applied.is_some());
+        let mut transact = shop.transaction();
+        let tx = transact.begin().unwrap();
+        tx.delete("7/b").unwrap();
+        tx.put("7/c", "").unwrap();
+        let scan = tx.scan(..).prefix("7/").limit(2);
+        let scan = if reverse { scan.reverse() } else { scan };
+        let keys: Vec<_> = scan.await.unwrap().into_iter().map(|pair| pair.key).collect();
+        assert_eq!(keys, if reverse { ["7/g", "7/e"] } else { ["7/c", "7/d"] });
+        shop.put(rival, "").await.unwrap();
+        let finished = transact.finish(Ending::Commit).await.unwrap();
+        assert_eq!(finished == Finished::Again, conflicts, "{rival}, reverse: {reverse}");
+    }
 }

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{BatchOutcome, ErrorKind, Operation, Version};
+use coracle_client::{BatchOutcome, Operation, Version};
 use coracle_proto::units::parse_duration;
 use serde::Serialize;
 
@@ -19,7 +19,7 @@ use crate::output::Output;
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Syntax of an operation, for messages.
-const SYNTAX: &str = "put KEY VALUE, delete KEY, increment KEY [BY] or check KEY";
+const SYNTAX: &str = "put KEY VALUE, delete KEY, increment KEY [BY], check KEY or push QUEUE BODY";
 
 #[derive(Serialize)]
 struct BatchView {
@@ -67,17 +67,7 @@ pub async fn batch(batch: Batch, global: &Global, output: &Output) -> Result<(),
     let operations = ops.iter().map(|op| op.operation.clone());
     let outcome = kv.keyspace.batch(operations).await;
     kv.save_session()?;
-    let outcome = outcome.map_err(|error| {
-        let failure = Failure::call("apply the batch", &error);
-        match error.kind() {
-            ErrorKind::CrossEntity => failure.next(
-                "all keys of a batch must have the same entity; with the rule `whole` no two \
-                 keys do. coracle keyspace ls shows the rule. For another rule: coracle \
-                 keyspace create NAME --entity delimiter:/",
-            ),
-            _ => failure,
-        }
-    })?;
+    let outcome = outcome.map_err(|error| Failure::call("apply the batch", &error))?;
     let Some(version) = outcome.applied else { return Err(condition_failure(&ops, &outcome)) };
     let view = view(&ops, &outcome, version);
     output.item("Batch", &view, || text(&ops, &outcome, version))
@@ -154,6 +144,7 @@ fn tokenize(text: &str) -> Result<Vec<Token<'_>>, String> {
 struct Flags<'a> {
     ttl: Option<Duration>,
     keep_ttl: bool,
+    keyspace: Option<&'a str>,
     condition: Option<Condition<'a>>,
 }
 
@@ -191,6 +182,10 @@ impl<'a> Flags<'a> {
                 self.keep_ttl = true;
                 return Ok(());
             }
+            "-k" | "--keyspace" => {
+                self.keyspace = Some(value()?);
+                return Ok(());
+            }
             "--if-absent" if inline_value.is_none() => Condition::Absent,
             "--if-version" => {
                 let text = value()?;
@@ -200,7 +195,7 @@ impl<'a> Flags<'a> {
             "--if-value" => Condition::Value(value()?),
             _ => {
                 return Err(format!(
-                    "unknown flag {flag:?}: expected --ttl, --keep-ttl, --if-absent, \
+                    "unknown flag {flag:?}: expected -k, --ttl, --keep-ttl, --if-absent, \
                      --if-version or --if-value; quote keys and values that start with --"
                 ));
             }
@@ -216,15 +211,18 @@ impl<'a> Flags<'a> {
 fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     let mut tokens = tokenize(text)?.into_iter();
     let verb = tokens.next().map_or("", |token| token.text);
-    let (mut positional, mut flags) = (Vec::new(), Flags::default());
+    let (mut positional, mut flags) = (Vec::<&str>::new(), Flags::default());
     while let Some(token) = tokens.next() {
-        match !token.is_quoted && token.text.starts_with("--") {
+        // Where a key or value is due, `-k` is that key or value.
+        let arguments = if matches!(verb, "put" | "set" | "push") { 2 } else { 1 };
+        let is_keyspace = token.text == "-k" && positional.len() >= arguments;
+        match !token.is_quoted && (token.text.starts_with("--") || is_keyspace) {
             true => flags.consume(token.text, &mut tokens)?,
             false => positional.push(token.text),
         }
     }
     let bytes = |text: &str| encoding::decode(encoding, text).map(Bytes::from);
-    let (verb, key, mut operation) = match (verb, &*positional) {
+    let (verb, key, operation) = match (verb, &*positional) {
         ("put" | "set", [key, value]) => {
             let key = bytes(key)?;
             ("put", key.clone(), Operation::put(key, bytes(value)?))
@@ -242,6 +240,11 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
             let key = bytes(key)?;
             ("check", key.clone(), Operation::check(key))
         }
+        ("push", [queue, body]) => (
+            "push",
+            Bytes::copy_from_slice(queue.as_bytes()),
+            Operation::push(*queue, bytes(body)?),
+        ),
         ("check", [_]) => {
             return Err("check needs --if-absent, --if-version or --if-value".to_owned());
         }
@@ -252,6 +255,22 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
             ));
         }
     };
+    Ok(ParsedOp { verb, key, operation: with_flags(operation, verb, flags, encoding)? })
+}
+
+/// Applies the flags to an operation, and refuses those that do not fit its verb.
+fn with_flags(
+    mut operation: Operation,
+    verb: &str,
+    flags: Flags<'_>,
+    encoding: Encoding,
+) -> Result<Operation, String> {
+    if verb == "push" && (flags.keyspace.is_some() || flags.condition.is_some()) {
+        return Err("push takes no keyspace or condition".to_owned());
+    }
+    if let Some(keyspace) = flags.keyspace {
+        operation = operation.keyspace(keyspace);
+    }
     if let Some(ttl) = flags.ttl {
         if !matches!(verb, "put" | "increment") {
             return Err("--ttl only applies to put and increment".to_owned());
@@ -264,13 +283,12 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
         }
         operation = operation.keep_ttl();
     }
-    let operation = match flags.condition {
+    Ok(match flags.condition {
         None => operation,
         Some(Condition::Absent) => operation.if_absent(),
         Some(Condition::Version(version)) => operation.if_version(version),
-        Some(Condition::Value(value)) => operation.if_value(bytes(value)?),
-    };
-    Ok(ParsedOp { verb, key, operation })
+        Some(Condition::Value(value)) => operation.if_value(encoding::decode(encoding, value)?),
+    })
 }
 
 fn view(ops: &[ParsedOp], outcome: &BatchOutcome, version: Version) -> BatchView {
@@ -356,6 +374,8 @@ mod tests {
             ("put a b --keep-ttl", "--keep-ttl only applies to increment"),
             ("increment a 1.5", "64-bit integer"),
             ("check a", "--if-version"),
+            ("delete a -k", "needs a value"),
+            ("push mails a --if-absent", "no keyspace or condition"),
         ] {
             let failure = from_lines(&format!("put a b\r\n\n{line}\n"), Encoding::Utf8);
             let failure = failure.expect_err(line);
@@ -398,5 +418,12 @@ mod tests {
         assert_eq!(failure.exit, Exit::Precondition);
         let events = orders.get("7/events").await.expect("get succeeds").expect("the key exists");
         assert_eq!(events.value, "42");
+
+        cluster.create_keyspace("queues", EntityRule::Delimiter(b'/'));
+        let anywhere = "del 7/events\nput -k paid -k default --if-absent\npush mails 7";
+        assert!(apply(anywhere).await.1.applied.is_some());
+        let client = cluster.client().await;
+        assert!(client.get("-k").await.expect("get succeeds").is_some());
+        assert_eq!(client.queue("mails").peek(9).await.expect("peek succeeds")[0].body, "7");
     }
 }

@@ -1,11 +1,19 @@
-//! Defines task ids and the keys of a queue.
+//! Defines task ids, the keys of a queue and the limits of a task. Queues and batches both push.
 
 use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use coracle_proto::v1;
+use prost::Message;
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
+
+/// Size of a task's body, which every take writes again. A larger push fails.
+pub const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// Length of a queue's name, as of a keyspace's.
+pub(crate) const NAME_MAX: usize = 64;
 
 /// The latest due time that fits the 16 digits of a key. Longer delays end there.
 const DUE_MS_MAX: u64 = 9_999_999_999_999_999;
@@ -16,7 +24,7 @@ pub struct TaskId(pub u128);
 
 /// The part of a key after the queue's name.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum QueueKey {
+pub(crate) enum QueueKey {
     /// `NAME/due/TIME/ID`: a task that workers may take from that time on.
     Due(u64, TaskId),
     /// `NAME/dead/ID`: a task that has used up its attempts.
@@ -45,7 +53,7 @@ impl FromStr for TaskId {
 }
 
 impl QueueKey {
-    pub(super) fn encode(self, queue: &str) -> Bytes {
+    pub(crate) fn encode(self, queue: &str) -> Bytes {
         Bytes::from(match self {
             QueueKey::Due(due_ms, id) => format!("{queue}/due/{:016}/{id}", due_ms.min(DUE_MS_MAX)),
             QueueKey::Dead(id) => format!("{queue}/dead/{id}"),
@@ -55,7 +63,7 @@ impl QueueKey {
     }
 
     /// Splits a key into the queue's name and the rest. `None` for any other key.
-    pub(super) fn parse(key: &[u8]) -> Option<(&str, QueueKey)> {
+    pub(crate) fn parse(key: &[u8]) -> Option<(&str, QueueKey)> {
         let (queue, rest) = std::str::from_utf8(key).ok()?.split_once('/')?;
         let rest = match rest.split_once('/') {
             Some(("due", task)) => {
@@ -72,11 +80,38 @@ impl QueueKey {
 }
 
 /// Returns the due time and id in the key of a waiting task.
-pub(super) fn parse_due(key: &[u8]) -> Option<(u64, TaskId)> {
+pub(crate) fn parse_due(key: &[u8]) -> Option<(u64, TaskId)> {
     match QueueKey::parse(key)? {
         (_, QueueKey::Due(due_ms, id)) => Some((due_ms, id)),
         _ => None,
     }
+}
+
+/// Checks that a name is `[a-z0-9_-]{1,len_max}`.
+pub(crate) fn check_name(noun: &str, name: &str, len_max: usize) -> Result<(), Error> {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
+    if (1..=len_max).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("{noun} name {name:?} must be 1 to {len_max} of a-z, 0-9, _ and -")))
+}
+
+/// Checks the size of a task's body.
+pub(crate) fn check_body(body: &[u8]) -> Result<(), Error> {
+    if body.len() <= BODY_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!(
+        "task is {} bytes, must be at most {BODY_BYTES_MAX}: store the data under a key, and push \
+         that key",
+        body.len()
+    );
+    Err(Error::unsent(ErrorKind::TooLarge, message))
+}
+
+/// Returns the value of a task that nobody has taken.
+pub(crate) fn new_record(body: Bytes, created_ms: u64) -> Bytes {
+    v1::TaskRecord { body, attempts: 0, created_ms }.encode_to_vec().into()
 }
 
 #[cfg(test)]

@@ -1,0 +1,82 @@
+//! Finds a call's keyspace in the shard map, and waits for a map that has it.
+
+use coracle_proto::entity::EntityRule;
+use coracle_proto::formats;
+use coracle_proto::reason::{Fault, Reason};
+use tokio::time::Instant;
+
+use super::Driver;
+use crate::error::{Error, ErrorKind};
+use crate::route::{NoRoute, Route};
+
+impl Driver {
+    /// Returns a keyspace's entity rule.
+    pub(crate) async fn entity_rule(
+        &self,
+        keyspace: &str,
+        deadline: Instant,
+    ) -> Result<EntityRule, Error> {
+        let route = self.any_route(keyspace, deadline).await?;
+        let found = route.map.requested_keyspace(keyspace);
+        Ok(found.expect("the map has routed a key of this keyspace").0.rule)
+    }
+
+    /// Refuses `what` unless all nodes know `Commit` and `unchanged_since`. An older node would
+    /// ignore the latter.
+    pub(crate) async fn require_transactions(
+        &self,
+        what: &str,
+        keyspace: &str,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let active = self.any_route(keyspace, deadline).await?.map.active_version();
+        let required = formats::require(active, formats::FULLER_RECORDS, what);
+        required.map_err(|fault| Error::from_fault(fault, 0, false))
+    }
+
+    async fn any_route(&self, keyspace: &str, deadline: Instant) -> Result<Route, Error> {
+        let give_up = |kind: ErrorKind, message: String| Error::unsent(kind, message);
+        let mut refetched = false;
+        self.route(keyspace, b"", deadline, &mut refetched, give_up).await
+    }
+
+    /// Routes a key. Refetches the map for an unknown keyspace, unless the call has `refetched` it.
+    pub(super) async fn route(
+        &self,
+        keyspace: &str,
+        key: &[u8],
+        deadline: Instant,
+        refetched: &mut bool,
+        give_up: impl FnOnce(ErrorKind, String) -> Error,
+    ) -> Result<Route, Error> {
+        loop {
+            let table = self.watcher.routes.table();
+            match table.route(keyspace, key) {
+                Ok(route) => return Ok(route),
+                Err(NoRoute::NoMap) => Box::pin(self.ready(deadline)).await?,
+                Err(NoRoute::UnknownKeyspace) if !*refetched => {
+                    *refetched = true;
+                    let lookup = Box::pin(self.watcher.look_up_keyspace(keyspace, deadline));
+                    if let Err(fault) = lookup.await {
+                        let message =
+                            format!("cannot look up keyspace {keyspace:?}: {}", fault.message);
+                        return Err(give_up(ErrorKind::of(fault.reason), message));
+                    }
+                }
+                Err(NoRoute::UnsupportedKeyspace) => {
+                    let message = format!(
+                        "keyspace {keyspace:?} is of a kind unknown to this client: update the \
+                         client"
+                    );
+                    return Err(give_up(ErrorKind::Unsupported, message));
+                }
+                Err(NoRoute::UnknownKeyspace) => {
+                    let message = format!("no keyspace {keyspace:?}");
+                    let missing = Fault::new(Reason::UnknownKeyspace, message);
+                    let fault = table.closed_if_awaited(missing);
+                    return Err(give_up(ErrorKind::of(fault.reason), fault.message));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Sends an atomic batch: as a `Write` if it stays within one entity, otherwise as a `Commit`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::entity::EntityRule;
+use coracle_proto::feed_keys::QUEUES;
+use coracle_proto::v1::commit_item::Kind as ItemKind;
+use coracle_proto::v1::operation::Kind;
+use coracle_proto::v1::pipeline_request::Operation as WireOperation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{limits, v1};
+use tokio::time::{Instant, sleep};
+
+use super::{CallContext, Operation, Pending};
+use crate::answer::BatchOutcome;
+use crate::driver::TIMEOUT_MAX;
+use crate::error::{Error, ErrorKind};
+use crate::queue_layout::{self, NAME_MAX, QueueKey, TaskId};
+
+/// The longest pause after a first abort: about as long as a rival keeps its locks within a zone.
+const PAUSE_FIRST: Duration = Duration::from_millis(10);
+
+/// That pause doubles up to this, which is about one election.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Builder of an atomic batch. Awaiting it yields [`BatchOutcome`].
+///
+/// Within one entity it costs one write. Otherwise it takes about three times as long, and locks
+/// all entities but the first meanwhile, so name the busiest one first. If rivals or failures abort
+/// it, it is repeated until the timeout, and then fails with [`ErrorKind::TransactionConflict`].
+/// Before an upgrade from 0.2.0 is finalized, it fails with [`ErrorKind::Unsupported`].
+#[must_use = "a call does nothing unless awaited"]
+pub struct Batch {
+    context: CallContext,
+    operations: Vec<Operation>,
+    /// A transaction's range checks. Their results follow those of the operations.
+    pub(crate) ranges: Vec<v1::CommitItem>,
+}
+
+impl Batch {
+    pub(crate) fn new(
+        context: CallContext,
+        operations: impl IntoIterator<Item = Operation>,
+    ) -> Batch {
+        Batch { context, operations: operations.into_iter().collect(), ranges: Vec::new() }
+    }
+
+    /// Sets the call's timeout, retries included.
+    pub fn timeout(mut self, timeout: Duration) -> Batch {
+        self.context.timeout = Some(timeout);
+        self
+    }
+
+    pub(super) async fn send(self) -> Result<BatchOutcome, Error> {
+        let driver = &self.context.driver;
+        let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
+        let (deadline, mut pause) = (Instant::now() + timeout.min(TIMEOUT_MAX), PAUSE_FIRST);
+        loop {
+            let began = Instant::now();
+            let aborted = match self.send_once(deadline).await {
+                Err(error) if error.kind() == ErrorKind::TransactionConflict => error,
+                result => return result.map(|(outcome, _)| outcome),
+            };
+            // An attempt that the timeout cuts short has an unknown outcome, so leave it room.
+            if Instant::now() + pause + began.elapsed() * 2 >= deadline {
+                return Err(aborted);
+            }
+            sleep(pause.mul_f64(driver.watcher.random())).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Sends the batch under one request id. Also returns the version at which a condition failed,
+    /// or 0 if the node does not tell.
+    pub(crate) async fn send_once(&self, deadline: Instant) -> Result<(BatchOutcome, u64), Error> {
+        let mut items = Vec::with_capacity(self.operations.len() + self.ranges.len());
+        for operation in &self.operations {
+            let (keyspace, wire) = match operation.is_push {
+                true => (QUEUES, self.task(operation, deadline).await?),
+                false => {
+                    let keyspace = operation.keyspace.as_ref().unwrap_or(&self.context.keyspace);
+                    (&**keyspace, operation.wire.clone())
+                }
+            };
+            let kind = Some(ItemKind::Operation(wire));
+            items.push(v1::CommitItem { keyspace: keyspace.to_owned(), kind });
+        }
+        items.extend_from_slice(&self.ranges);
+        limits::check_commit(&items)?;
+        let keyspace: Arc<str> = Arc::from(items[0].keyspace.as_str());
+        let key = first_key(&items[0]).clone();
+        let operation = self.request(items, deadline).await?;
+        let timeout = Some(deadline.saturating_duration_since(Instant::now()));
+        let context = CallContext { keyspace, timeout, ..self.context.clone() };
+        match context.call(key, operation).await? {
+            Answer::Write(response) => Ok((BatchOutcome::from_wire(response), 0)),
+            Answer::Commit(v1::CommitResponse { applied, version, results, served, failed_at }) => {
+                let served = served.first().copied();
+                let response = v1::WriteResponse { applied, version, results, served };
+                Ok((BatchOutcome::from_wire(response), failed_at))
+            }
+            _ => Err(Error::wrong_response(true)),
+        }
+    }
+
+    /// Returns the cheapest request that applies the items.
+    async fn request(
+        &self,
+        items: Vec<v1::CommitItem>,
+        deadline: Instant,
+    ) -> Result<WireOperation, Error> {
+        let (driver, keyspace) = (&self.context.driver, items[0].keyspace.clone());
+        let entities = match items.len() {
+            1 => 1,
+            _ => self.count_entities(&items, deadline).await?,
+        };
+        if entities > 1 || !self.ranges.is_empty() {
+            limits::check_commit_entities(entities)?;
+            let what = "a batch over several entities";
+            driver.require_transactions(what, &keyspace, deadline).await?;
+            return Ok(WireOperation::Commit(v1::CommitRequest { items, ..Default::default() }));
+        }
+        let operations = items.into_iter().filter_map(|item| match item.kind {
+            Some(ItemKind::Operation(operation)) => Some(operation),
+            _ => None,
+        });
+        let operations = operations.collect();
+        Ok(WireOperation::Write(v1::WriteRequest { keyspace, operations, ..Default::default() }))
+    }
+
+    async fn count_entities(
+        &self,
+        items: &[v1::CommitItem],
+        deadline: Instant,
+    ) -> Result<usize, Error> {
+        let mut entities = BTreeSet::new();
+        let mut rules: BTreeMap<&str, EntityRule> = BTreeMap::new();
+        for item in items {
+            let keyspace = item.keyspace.as_str();
+            let rule = match rules.get(keyspace).copied() {
+                Some(rule) => rule,
+                None => self.context.driver.entity_rule(keyspace, deadline).await?,
+            };
+            rules.insert(keyspace, rule);
+            entities.insert((keyspace, rule.entity(first_key(item))));
+        }
+        Ok(entities.len())
+    }
+
+    /// Turns a push into the put of a task that is due now.
+    async fn task(&self, push: &Operation, deadline: Instant) -> Result<v1::Operation, Error> {
+        let body = match (&push.wire.kind, &push.wire.condition, &push.keyspace) {
+            (Some(Kind::Put(put)), None, None) if put.ttl_ms == 0 => put.value.clone(),
+            _ => return Err(Error::invalid("a push takes no condition, ttl or keyspace")),
+        };
+        let queue = String::from_utf8_lossy(&push.wire.key);
+        queue_layout::check_name("queue", &queue, NAME_MAX)?;
+        queue_layout::check_body(&body)?;
+        let driver = &self.context.driver;
+        // The map also brings the cluster time.
+        driver.entity_rule(QUEUES, deadline).await.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => {
+                let message = format!("{error}: run `coracle queue create {queue}` first");
+                Error::unsent(ErrorKind::NotFound, message)
+            }
+            _ => error,
+        })?;
+        let (high, low) = (driver.watcher.random_bits(), driver.watcher.random_bits());
+        let id = TaskId(u128::from(high) << 64 | u128::from(low));
+        let now_ms = driver.watcher.session.cluster_time_ms();
+        let key = QueueKey::Due(now_ms, id).encode(&queue);
+        Ok(Operation::put(key, queue_layout::new_record(body, now_ms)).wire)
+    }
+}
+
+impl IntoFuture for Batch {
+    type Output = Result<BatchOutcome, Error>;
+    type IntoFuture = Pending<BatchOutcome>;
+
+    fn into_future(self) -> Pending<BatchOutcome> {
+        Box::pin(self.send())
+    }
+}
+
+/// Returns a key of the item's entity.
+fn first_key(item: &v1::CommitItem) -> &Bytes {
+    match item.kind.as_ref().expect("a batch gives each item a kind") {
+        ItemKind::Operation(operation) => &operation.key,
+        ItemKind::RangeCheck(range) => &range.start,
+    }
+}

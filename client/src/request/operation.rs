@@ -1,0 +1,117 @@
+//! Defines the operations of batches and transactions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::v1;
+
+use super::ttl_ms;
+use crate::answer::Version;
+
+/// One operation of an atomic batch.
+#[derive(Clone, Debug)]
+#[must_use = "an operation does nothing by itself"]
+pub struct Operation {
+    /// For a push, a put of the body under the queue's name.
+    pub(crate) wire: v1::Operation,
+    /// `None` for the keyspace of the batch.
+    pub(crate) keyspace: Option<Arc<str>>,
+    pub(crate) is_push: bool,
+}
+
+impl Operation {
+    /// Writes a value.
+    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
+        let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
+        Operation::of(key, v1::operation::Kind::Put(put))
+    }
+
+    /// Deletes a key.
+    pub fn delete(key: impl Into<Bytes>) -> Operation {
+        Operation::of(key, v1::operation::Kind::Delete(v1::DeleteOperation {}))
+    }
+
+    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL, unless
+    /// [`Operation::keep_ttl`] or [`Operation::ttl`] follows.
+    pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
+        let increment = v1::IncrementOperation { by };
+        Operation::of(key, v1::operation::Kind::Increment(increment))
+    }
+
+    /// Checks a condition without writing.
+    pub fn check(key: impl Into<Bytes>) -> Operation {
+        Operation::of(key, v1::operation::Kind::Check(v1::CheckOperation {}))
+    }
+
+    /// Adds a task to a [queue](crate::Queue), due when the batch is sent. It takes no condition,
+    /// TTL or keyspace.
+    pub fn push(queue: impl Into<String>, body: impl Into<Bytes>) -> Operation {
+        let queue: String = queue.into();
+        Operation { is_push: true, ..Operation::put(queue, body) }
+    }
+
+    /// Names the key's keyspace. The default is that of the batch or the transaction's handle.
+    pub fn keyspace(self, name: impl Into<String>) -> Operation {
+        let name: String = name.into();
+        Operation { keyspace: Some(Arc::from(name)), ..self }
+    }
+
+    /// Sets the TTL of a put. For an increment see [`Increment::ttl`](super::Increment::ttl).
+    /// Other operations ignore it.
+    pub fn ttl(self, ttl: Duration) -> Operation {
+        // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
+        // the limit check when the batch is sent.
+        let ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
+        let mut operation = self.keep_ttl();
+        match &mut operation.wire.kind {
+            Some(v1::operation::Kind::Put(put)) => put.ttl_ms = ttl_ms,
+            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => increment.ttl_ms = ttl_ms,
+            _ => {}
+        }
+        operation
+    }
+
+    /// See [`Increment::keep_ttl`](super::Increment::keep_ttl). Other operations ignore it.
+    pub fn keep_ttl(mut self) -> Operation {
+        if let Some(v1::operation::Kind::Increment(v1::IncrementOperation { by })) = self.wire.kind
+        {
+            let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
+            self.wire.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
+        }
+        self
+    }
+
+    /// Requires the key to be absent or expired.
+    pub fn if_absent(self) -> Operation {
+        self.when(v1::condition::Kind::IfAbsent(true))
+    }
+
+    /// Requires the key to have this version.
+    pub fn if_version(self, version: Version) -> Operation {
+        self.when(v1::condition::Kind::IfVersion(version.0))
+    }
+
+    /// Requires the key to have this value.
+    pub fn if_value(self, value: impl Into<Bytes>) -> Operation {
+        self.when(v1::condition::Kind::IfValue(value.into()))
+    }
+
+    /// Returns the value that [`Operation::if_value`] has set, as in a lock's guard.
+    pub fn required_value(&self) -> Option<&Bytes> {
+        match self.wire.condition.as_ref()?.kind.as_ref()? {
+            v1::condition::Kind::IfValue(value) => Some(value),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn of(key: impl Into<Bytes>, kind: v1::operation::Kind) -> Operation {
+        let wire = v1::Operation { key: key.into(), condition: None, kind: Some(kind) };
+        Operation { wire, keyspace: None, is_push: false }
+    }
+
+    fn when(mut self, condition: v1::condition::Kind) -> Operation {
+        self.wire.condition = Some(v1::Condition { kind: Some(condition) });
+        self
+    }
+}

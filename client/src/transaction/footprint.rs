@@ -1,0 +1,222 @@
+//! Holds what one run of a transaction has read and written, turns that into a batch, and explains
+//! its refusal. Nothing here waits or sends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::reason::{Outcome, metadata};
+use coracle_proto::v1;
+use coracle_proto::v1::operation::Kind;
+
+use crate::answer::{Entry, OperationOutcome, Version};
+use crate::error::{Error, ErrorKind};
+use crate::request::Operation;
+
+/// Keys that an error names. It counts the others, so that it stays readable.
+const NAMED_KEYS_MAX: usize = 8;
+
+/// How far after the oldest kept version the next run reads, if the client's time is further behind.
+/// The history moves on meanwhile. It is below the clock bound, so no node finds it in the future.
+const HISTORY_MARGIN_MS: u64 = 250;
+
+/// The low bits of a version, which count writes within a millisecond.
+pub(super) const LOGICAL_BITS: u32 = 16;
+
+/// A keyspace and a key.
+pub(super) type Place = (Arc<str>, Bytes);
+
+/// The entry that a run has read of each key.
+pub(super) type Reads = BTreeMap<Place, Option<Entry>>;
+
+/// Why a run cannot commit.
+#[derive(Clone)]
+pub(super) enum Spoiled {
+    /// Another run may succeed.
+    Changed {
+        /// The keys, ranges or shards at fault, for messages.
+        names: Vec<String>,
+        /// The next run must read at this version or later. 0 if any will do.
+        version: u64,
+    },
+    /// The transaction fails with this error.
+    Failed(Error),
+}
+
+/// What a run has read, and what it would commit.
+#[derive(Default)]
+pub(super) struct Footprint {
+    /// The version of all reads. `None` while they come from at most one linearizable request.
+    pub(super) version: Option<u64>,
+    pub(super) reads: Reads,
+    /// The parts of ranges that were read.
+    pub(super) ranges: Vec<(Arc<str>, v1::RangeCheck)>,
+    /// The last put or delete of each key.
+    pub(super) writes: BTreeMap<Place, Kind>,
+    first_write: Option<Place>,
+    /// The caller's conditions.
+    conditions: Vec<(Place, v1::Condition)>,
+    pushes: Vec<Operation>,
+}
+
+impl From<Error> for Spoiled {
+    fn from(error: Error) -> Spoiled {
+        let fault = error.fault().filter(|_| error.outcome() == Outcome::NotApplied);
+        let (name, version) = match (error.kind(), fault) {
+            (ErrorKind::TransactionConflict, Some(fault)) => {
+                let name = match (fault.text(metadata::KEY), fault.text(metadata::SHARD)) {
+                    (Some(key), _) => format!("\"{key}\""),
+                    (None, Some(shard)) => format!("shard {shard}"),
+                    (None, None) => "one of its shards".to_owned(),
+                };
+                (name, fault.number(metadata::VERSION).unwrap_or(0))
+            }
+            (ErrorKind::VersionGone, Some(fault)) => {
+                let oldest = fault.number(metadata::OLDEST_VERSION).unwrap_or(0);
+                let name = "the end of a keyspace's history".to_owned();
+                (name, oldest.saturating_add(HISTORY_MARGIN_MS << LOGICAL_BITS))
+            }
+            _ => return Spoiled::Failed(error.clone()),
+        };
+        Spoiled::Changed { names: vec![name], version }
+    }
+}
+
+impl Spoiled {
+    pub(super) fn into_error(self) -> Error {
+        match self {
+            Spoiled::Failed(error) => error,
+            Spoiled::Changed { names, .. } => {
+                let message = format!("this run is out of date, because of {}", listed(&names));
+                Error::unsent(ErrorKind::TransactionConflict, message)
+            }
+        }
+    }
+}
+
+impl Footprint {
+    pub(super) fn has_writes(&self) -> bool {
+        !self.writes.is_empty() || !self.pushes.is_empty()
+    }
+
+    /// Returns whether there is nothing to commit.
+    pub(super) fn is_read_only(&self) -> bool {
+        !self.has_writes() && self.conditions.is_empty()
+    }
+
+    /// Adds an operation of the caller on a key of `keyspace`.
+    pub(super) fn add(&mut self, keyspace: Arc<str>, operation: Operation) -> Result<(), Error> {
+        if operation.is_push {
+            self.pushes.push(operation);
+            return Ok(());
+        }
+        let v1::Operation { key, condition, kind } = operation.wire;
+        let place = (keyspace, key);
+        match kind {
+            Some(kind @ (Kind::Put(_) | Kind::Delete(_))) => {
+                self.first_write.get_or_insert_with(|| place.clone());
+                self.writes.insert(place.clone(), kind);
+            }
+            Some(Kind::Check(_)) => {}
+            _ => return Err(Error::invalid("a transaction takes no increment: use get and put")),
+        }
+        self.conditions.extend(condition.map(|condition| (place, condition)));
+        Ok(())
+    }
+
+    /// Returns whether the run can show a key without reading it.
+    pub(super) fn knows(&self, place: &Place) -> bool {
+        self.writes.contains_key(place) || self.reads.contains_key(place)
+    }
+
+    /// Returns what the run sees of a key that it has read or written.
+    pub(super) fn visible(&self, place: &Place) -> Option<Entry> {
+        match self.writes.get(place) {
+            Some(Kind::Put(put)) => {
+                Some(Entry { value: put.value.clone(), version: Version(0), expires_at_ms: None })
+            }
+            Some(_) => None,
+            None => self.reads.get(place).cloned().flatten(),
+        }
+    }
+
+    /// Returns the batch: the pushes, one operation for each key that was written or read, and the
+    /// caller's conditions. The first one's entity is not locked.
+    pub(super) fn operations(&self) -> Vec<Operation> {
+        let operation = |(keyspace, key): &Place, write: Option<&Kind>| {
+            let kind = write.cloned().unwrap_or(Kind::Check(v1::CheckOperation {}));
+            Operation { keyspace: Some(keyspace.clone()), ..Operation::of(key.clone(), kind) }
+        };
+        let mut operations = self.pushes.clone();
+        for place in self.places() {
+            let write = operation(place, self.writes.get(place));
+            operations.push(match self.reads.get(place) {
+                Some(Some(entry)) => write.if_version(entry.version),
+                Some(None) => write.if_absent(),
+                None => write,
+            });
+        }
+        for (place, condition) in &self.conditions {
+            let mut check = operation(place, None);
+            check.wire.condition = Some(condition.clone());
+            operations.push(check);
+        }
+        operations
+    }
+
+    pub(super) fn range_checks(&self) -> Vec<v1::CommitItem> {
+        let items = self.ranges.iter().map(|(keyspace, range)| v1::CommitItem {
+            keyspace: keyspace.as_ref().to_owned(),
+            kind: Some(v1::commit_item::Kind::RangeCheck(range.clone())),
+        });
+        items.collect()
+    }
+
+    /// Explains why the batch was not applied. A changed read comes first, because the next run may
+    /// set other conditions.
+    pub(super) fn refusal(&self, results: &[OperationOutcome], failed_at: u64) -> Spoiled {
+        let keys = self.places().into_iter().map(|(_, key)| (key, true));
+        let conditions = self.conditions.iter().map(|((_, key), _)| (key, false));
+        let ranges = self.ranges.iter().map(|(_, range)| (&range.start, true));
+        let results = results.iter().skip(self.pushes.len());
+        let (mut names, mut failed, mut version) = (Vec::new(), Vec::new(), failed_at);
+        for ((key, is_read), result) in keys.chain(conditions).chain(ranges).zip(results) {
+            match (result.condition_failed, is_read) {
+                (true, true) => names.push(quoted(key)),
+                (true, false) => failed.push(quoted(key)),
+                (false, _) => {}
+            }
+            version = version.max(result.current.as_ref().map_or(0, |entry| entry.version.0));
+        }
+        if !names.is_empty() {
+            // A run that needed no version is followed by one whose first read is linearizable too.
+            return Spoiled::Changed { names, version: self.version.map_or(0, |_| version) };
+        }
+        let message =
+            format!("the condition on {} is false, and nothing was written", listed(&failed));
+        Spoiled::Failed(Error::unsent(ErrorKind::ConditionFailed, message))
+    }
+
+    /// Returns each key that was written or read, beginning with the first write.
+    fn places(&self) -> Vec<&Place> {
+        let first = self.first_write.as_ref();
+        let written = self.writes.keys().filter(|place| Some(*place) != first);
+        let read = self.reads.keys().filter(|place| !self.writes.contains_key(*place));
+        first.into_iter().chain(written).chain(read).collect()
+    }
+}
+
+/// Names a key in a message.
+pub(super) fn quoted(key: &[u8]) -> String {
+    format!("\"{}\"", key.escape_ascii())
+}
+
+/// Lists names for a message.
+pub(super) fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let mut names = names.into_iter();
+    let named: Vec<&str> = names.by_ref().take(NAMED_KEYS_MAX).map(String::as_str).collect();
+    match names.count() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}

@@ -1,0 +1,133 @@
+//! Sends the reads of one run, and checks that they are still current.
+//!
+//! A run reads at one version. Its first read is linearizable instead if it stays within one
+//! entity, so a run that reads no more needs neither a version nor a validation. The second read
+//! chooses the version, and repeats the first at it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_proto::{limits, v1};
+use futures_util::TryStreamExt;
+use futures_util::future::{try_join, try_join_all};
+use tokio::time::Instant;
+
+use super::footprint::{Footprint, LOGICAL_BITS, Reads, Spoiled, quoted};
+use crate::answer::{Entry, KeyValue};
+use crate::error::{Error, ErrorKind};
+use crate::request::{CallContext, MultiGet, batch_get};
+use crate::scan::Scan;
+
+/// The settings of a run's requests.
+pub(super) struct Reader {
+    pub(super) context: CallContext,
+    pub(super) deadline: Instant,
+    /// See the field of `Transact`.
+    pub(super) version_min: u64,
+}
+
+/// Returns the options of a read at a version. At 0 it is linearizable.
+pub(super) fn at(at_version: u64) -> v1::ReadOptions {
+    v1::ReadOptions { at_version, ..Default::default() }
+}
+
+impl Reader {
+    /// Reads the current state of keys. Returns `None` unless one request can read it atomically,
+    /// or if an earlier run has needed a version.
+    pub(super) async fn first_read(
+        &self,
+        keyspace: &Arc<str>,
+        keys: &[Bytes],
+    ) -> Result<Option<Vec<Option<Entry>>>, Error> {
+        if self.version_min > 0 || keys.len() > limits::BATCH_GET_KEYS_MAX {
+            return Ok(None);
+        }
+        let rule = self.context.driver.entity_rule(keyspace, self.read_deadline()).await?;
+        if keys.iter().any(|key| rule.entity(key) != rule.entity(&keys[0])) {
+            return Ok(None);
+        }
+        let numbered: Vec<(usize, Bytes)> = keys.iter().cloned().enumerate().collect();
+        match batch_get(self.context_in(keyspace), &numbered, None).await {
+            Err(error) if error.kind() == ErrorKind::TooLarge => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Returns the estimated cluster time, raised to the highest version that the client has seen.
+    pub(super) async fn choose_version(&self, keyspace: &str) -> Result<u64, Error> {
+        let (driver, what) = (&self.context.driver, "a transaction with several reads or a scan");
+        driver.require_transactions(what, keyspace, self.read_deadline()).await?;
+        let session = &driver.watcher.session;
+        let now = session.cluster_time_ms() << LOGICAL_BITS;
+        // On the wire, 0 means the newest version.
+        Ok(now.max(session.highest_version()).max(self.version_min).max(1))
+    }
+
+    pub(super) async fn get(
+        &self,
+        keyspace: &Arc<str>,
+        keys: Vec<Bytes>,
+        read: v1::ReadOptions,
+    ) -> Result<Vec<Option<Entry>>, Error> {
+        let results = MultiGet::new(self.context_in(keyspace), keys).each_with(Some(read)).await;
+        results.into_iter().collect()
+    }
+
+    pub(super) async fn scan(
+        &self,
+        keyspace: &Arc<str>,
+        request: v1::ScanRequest,
+    ) -> Result<Vec<KeyValue>, Error> {
+        let request = v1::ScanRequest { keyspace: keyspace.as_ref().to_owned(), ..request };
+        Scan::of(self.context_in(keyspace), request).stream().try_collect().await
+    }
+
+    /// Checks that a run's first read, which is of one keyspace, has the same result at `version`.
+    pub(super) async fn compare(&self, reads: &Reads, version: u64) -> Result<(), Spoiled> {
+        let Some((keyspace, _)) = reads.keys().next() else { return Ok(()) };
+        let keys: Vec<Bytes> = reads.keys().map(|place| place.1.clone()).collect();
+        let entries = self.get(keyspace, keys, at(version)).await?;
+        let version_of = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.version);
+        let mut names = Vec::new();
+        for (((_, key), earlier), entry) in reads.iter().zip(&entries) {
+            if version_of(earlier) != version_of(entry) {
+                names.push(quoted(key));
+            }
+        }
+        if names.is_empty() { Ok(()) } else { Err(Spoiled::Changed { names, version }) }
+    }
+
+    /// Checks that nothing which the run has read was written, was deleted or has expired since its
+    /// version. All of it was then current when the earliest of these requests was served.
+    pub(super) async fn validate(&self, footprint: &Footprint) -> Result<(), Spoiled> {
+        let Some(unchanged_since) = footprint.version else { return Ok(()) };
+        let read = v1::ReadOptions { unchanged_since, ..Default::default() };
+        let mut by_keyspace: BTreeMap<&Arc<str>, Vec<Bytes>> = BTreeMap::new();
+        for (keyspace, key) in footprint.reads.keys() {
+            by_keyspace.entry(keyspace).or_default().push(key.clone());
+        }
+        let (mut gets, mut scans) = (Vec::new(), Vec::new());
+        for (keyspace, keys) in by_keyspace {
+            gets.push(self.get(keyspace, keys, read.clone()));
+        }
+        for (keyspace, range) in &footprint.ranges {
+            let (start, end, read) = (range.start.clone(), range.end.clone(), Some(read.clone()));
+            let scan = v1::ScanRequest { start, end, read, keys_only: true, ..Default::default() };
+            scans.push(self.scan(keyspace, scan));
+        }
+        try_join(try_join_all(gets), try_join_all(scans)).await?;
+        Ok(())
+    }
+
+    /// Returns the deadline of a read that begins now.
+    pub(super) fn read_deadline(&self) -> Instant {
+        self.deadline.min(Instant::now() + self.context.driver.settings.operation_timeout)
+    }
+
+    fn context_in(&self, keyspace: &Arc<str>) -> CallContext {
+        let timeout = Some(self.read_deadline().saturating_duration_since(Instant::now()));
+        let keyspace = keyspace.clone();
+        CallContext { keyspace, timeout, any_replica: false, ..self.context.clone() }
+    }
+}
