@@ -288,7 +288,9 @@ impl InFlight {
         let reply = (&mut self.answer).await;
         self.outcome = match &reply {
             Ok(Completion::Answer(pipeline_response::Result::Error(error))) => {
-                (error.reason != Reason::RateLimited.as_str()).then_some(SlotOutcome::Refused)
+                // These refusals come late on purpose, and say nothing about the node's load.
+                let waits = [Reason::RateLimited.as_str(), Reason::KeyLocked.as_str()];
+                (!waits.contains(&error.reason.as_str())).then_some(SlotOutcome::Refused)
             }
             Ok(Completion::Answer(_)) => Some(SlotOutcome::Served),
             _ => Some(SlotOutcome::NoResponse),

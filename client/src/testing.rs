@@ -51,9 +51,9 @@
 //! ```
 //!
 //! Splits, merges, moves and batches over several entities complete instantly, so no key is ever
-//! locked. Such a batch is aborted while one of its shards has no leader. Full disks, clock skew and the limit on versions
-//! that an atomic delete-range examines are not modelled. To test those, use a real cluster:
-//! `coracle demo`.
+//! locked. Such a batch is aborted while one of its shards has no leader. Full disks, clock skew
+//! and the limit on versions that an atomic delete-range examines are not modelled. To test those,
+//! use a real cluster: `coracle demo`.
 //!
 //! Watches and snapshots follow the state of nodes and shards. They are not counted as requests,
 //! and ignore the delays, losses and scripts of requests.

@@ -237,7 +237,7 @@ async fn commit(reader: &Reader, footprint: &Footprint) -> Result<Option<Version
     }
     let refusal = footprint.refusal(&outcome.results, failed_at);
     match (&refusal, footprint.version) {
-        // A refusal need not name every failed condition, and the caller's may rest on a stale read.
+        // A refusal need not name every failed condition, and the caller's may rest on old data.
         (Spoiled::Failed(_), None) => reader.compare(&footprint.reads, 0).await?,
         (Spoiled::Failed(_), Some(_)) => reader.validate(footprint).await?,
         // A `Write` does not tell the version of a deletion, which the next run must reach.

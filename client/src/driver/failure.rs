@@ -75,8 +75,8 @@ impl RetryLoop<'_> {
     }
 
     /// Returns whether a large write has merely outlasted an attempt on the leader. Another replica
-    /// would forward all of it again, over the links that the first attempt is waiting for. A leader
-    /// that has fallen silent is avoided anyway.
+    /// would forward all of it again, over the links that the first attempt is waiting for. A
+    /// leader that has fallen silent is avoided anyway.
     fn stays_with_leader(&self, route: &Route, failed: &AttemptError) -> bool {
         let is_late =
             failed.failure == Failure::TimedOut || failed.fault.reason == Reason::OutcomeUnknown;

@@ -16,7 +16,7 @@ use crate::request::Operation;
 /// Keys that an error names. It counts the others, so that it stays readable.
 const NAMED_KEYS_MAX: usize = 8;
 
-/// How far after the oldest kept version the next run reads, if the client's time is further behind.
+/// How far after the oldest kept version the next run reads, if the client's time is even older.
 /// The history moves on meanwhile. It is below the clock bound, so no node finds it in the future.
 const HISTORY_MARGIN_MS: u64 = 250;
 

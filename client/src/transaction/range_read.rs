@@ -65,7 +65,7 @@ impl RangeRead {
         let Some(mut range) = tx.or_spoil(range)? else { return Ok(Vec::new()) };
         let own = tx.update(|footprint| Ok(self.own_writes(footprint, &range)))?;
         let (version, unconfirmed) = tx.version().await?;
-        // Each own write may hide a stored key. One key beyond the maximum shows that it is exceeded.
+        // Each own write may hide a stored key. One key beyond the maximum shows an excess.
         let limit = self.limit.saturating_add(own.len()).min(DELETE_RANGE_KEYS_MAX + 1);
         let request = v1::ScanRequest {
             start: range.start.clone(),

@@ -19,8 +19,8 @@ use crate::request::Operation;
 /// The handle of one run of a transaction, for the keys of one keyspace. Clones share the run.
 ///
 /// A run that writes may use 1,000 keys, scans and conditions in 128 entities, and may write 4 MiB.
-/// A failed call spoils the run, even if the caller ignores the error. Every call fails once the run
-/// has ended.
+/// A failed call spoils the run, even if the caller ignores the error. Every call fails once the
+/// run has ended.
 #[derive(Clone)]
 pub struct Transaction {
     pub(super) run: Arc<Run>,

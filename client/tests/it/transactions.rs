@@ -232,7 +232,11 @@ async fn a_lock_keeps_the_request_id_and_an_abort_ends_it() {
 async fn a_commit_is_applied_once_and_reaches_the_session_and_the_cache() {
     let (fake, shop) = setup().await;
     let client = fake.client_builder().near_cache(1 << 20).connect().await.unwrap();
-    assert_eq!(client.get("a").cached(Duration::from_secs(60)).await.unwrap(), None);
+    // The first read opens the cache's watch, and the second fills the cache.
+    for _ in 0..2 {
+        assert_eq!(client.get("a").cached(Duration::from_secs(60)).await.unwrap(), None);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     fake.hold_back(N2, Duration::from_secs(60));
     fake.hold_back(N3, Duration::from_secs(60));
     let version = client.batch(everywhere("x")).await.unwrap().applied;
