@@ -170,7 +170,7 @@ impl Binding {
                 kv.txn(request).await.map(|_| ()).map_err(status_kind)
             }
             Binding::Redis(binding) => binding.put(entries).await,
-            // A batch is limited to one entity, and each of these keys is its own entity.
+            // Each of these keys is its own entity, so a batch would be a two-phase commit.
             Binding::Coracle(_) | Binding::Unary(_) => {
                 Err("batches across entities are not supported".to_owned())
             }

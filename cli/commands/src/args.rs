@@ -116,15 +116,18 @@ pub enum Command {
     /// Apply several operations atomically
     #[command(after_help = "Examples:\n  \
          coracle batch -k orders 'put 7/state paid --if-value open' 'increment 7/events'\n  \
+         coracle batch 'delete cart/7' 'put 17 paid -k orders --if-absent' 'push mails 17'\n  \
          coracle batch -k orders - <changes.txt\n\nOperations:\n  \
          put KEY VALUE [--ttl TIME]\n  \
          delete KEY\n  \
          increment KEY [BY] [--ttl TIME] [--keep-ttl]\n  \
-         check KEY                   only checks a condition\n\nEach accepts one condition: \
+         check KEY                   only checks a condition\n  \
+         push QUEUE BODY             adds a task\n\nAll but push accept -k KEYSPACE and one \
+         condition:\n\
          --if-absent, --if-version VERSION or --if-value VALUE. If any\ncondition fails, \
          nothing changes (exit code 8). Use '…' or \"…\" around arguments that \
-         contain\nspaces or start with -- or a quote. All keys must have the same entity: \
-         see\ncoracle keyspace create --help")]
+         contain\nspaces or start with -- or a quote. A batch is fastest if its keys have the same \
+         entity: see\ncoracle keyspace create --help")]
     Batch(Batch),
     /// Delete a range of keys
     #[command(after_help = "Examples:\n  \
@@ -404,7 +407,7 @@ pub enum Keyspace {
     #[command(after_help = "Examples:\n  \
          coracle keyspace create orders --entity delimiter:/\n  \
          coracle keyspace create cache --history 0s\n\nKeys with the same entity are on one \
-         shard, and only such keys can be written in one batch.\nThe entity rule cannot be \
+         shard, and a batch of such keys costs one write.\nThe entity rule cannot be \
          changed later. For advice and pitfalls, see docs/keys.md")]
     Create {
         /// Keyspace name: a to z, 0 to 9, _ and -

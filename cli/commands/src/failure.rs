@@ -120,6 +120,7 @@ pub fn exit_of(error: &Error) -> Exit {
             Exit::Precondition
         }
         ErrorKind::Overloaded
+        | ErrorKind::TransactionConflict
         | ErrorKind::DiskFull
         | ErrorKind::RateLimited
         | ErrorKind::QuotaExceeded => Exit::Overloaded,
@@ -166,7 +167,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
              --history 1h keeps more from now on"
         }
         (_, ErrorKind::CrossEntity) => {
-            "only keys of one entity can be written together: coracle keyspace ls shows the keyspace's entity rule, which cannot be changed"
+            "the range must lie within one entity: coracle keyspace ls shows the keyspace's entity rule, which cannot be changed"
         }
         _ => return None,
     })

@@ -107,8 +107,9 @@ async fn batch_is_atomic() {
 
     let (_, err) = expect(&["put 7/state x", "putt 7/a b"], 2).await;
     assert!(err.contains("operation 2: \"putt 7/a b\" is not an operation"), "{err}");
-    let (_, err) = expect(&["put 7/state x", "put 8/state x"], 2).await;
-    assert!(err.contains("entit") && err.contains("keyspace ls"), "{err}");
+    expect(&["put 7/state x", "put 8/state x --if-value open"], 8).await;
+    expect(&["put 8/state x", "put latest 8 -k default"], 0).await;
+    assert_eq!(bench.expect(&["get", "latest"], 0).await.0, "8");
     assert_eq!(bench.expect(&["get", "7/state", "-k", "orders"], 0).await.0, "to be sent");
     bench.stop().await;
 }

@@ -109,7 +109,7 @@ async fn marked_requests(bench: &Testbed) {
     }
     client.put(KEY, VALUE).await.unwrap();
     client.multi_get([KEY; 200]).await.unwrap();
-    let [put, cross] = [format!("put {KEY} {VALUE}"), format!("put {KEY}2 {VALUE}")];
+    let [put, cross] = [format!("check {KEY} --if-absent"), format!("put {KEY}2 {VALUE}")];
     let commands: [(&[&str], bool); 6] = [
         (&["scan", "--prefix", KEY, "--keys-only"], true),
         (&["put", KEY, VALUE, "--if-absent"], false),
