@@ -276,6 +276,8 @@ impl GroupState {
     pub(crate) fn rebuild(&mut self, descriptor: Descriptor, start: Position, lost_until_ms: u64) {
         let version = self.ceiling.max(lost_until_ms << 16) + 1;
         (self.clock, self.ceiling) = (version, version);
+        // No step could reach a lock outside the new arc, so it would never end.
+        self.locks.keep_arc(&descriptor);
         self.descriptor = Some(descriptor);
         self.dedup.evicted_ms = self.dedup.evicted_ms.max(lost_until_ms);
         // A merge that was only announced would forbid adding voters.

@@ -80,7 +80,7 @@ impl LockState {
         }
     }
 
-    /// Drops what lies outside the arc after a split. [`LockState::store`] deletes it.
+    /// Drops what lies outside the arc after a split or rebuild. [`LockState::store`] deletes it.
     pub(super) fn keep_arc(&mut self, descriptor: &Descriptor) {
         if Mutant::SplitKeepsLocks.enabled() {
             return;

@@ -1,4 +1,5 @@
-//! Tests how reads of a group of three wait for locks. Runs in virtual time.
+//! Tests locks in a group of three: how reads wait for them, and what a new leader knows of them.
+//! Runs in virtual time.
 
 #![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
@@ -6,25 +7,29 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_raft::apply::Outcome;
 use coracle_raft::change_log::{ChangeQuery, read_changes};
 use coracle_raft::clock::HybridTime;
-use coracle_raft::command::{Action, Entity, Step};
+use coracle_raft::command::entity_rules::EntityRules;
+use coracle_raft::command::{Action, Cause, Decision, Entity, Prepared, Step, StepOutcome, Write};
 use coracle_raft::error::GroupError;
-use coracle_raft::group::{Awaited, Group, LockScope};
+use coracle_raft::group::{Awaited, Group, LockScope, SplitPlan};
 use coracle_raft::lease::Timing;
 use coracle_raft::locks::Lock;
 use coracle_raft::state_machine::ReadView;
+use coracle_raft::types::{NodeId, ShardId};
+use coracle_storage::ReplicaId;
 use tokio::time::{Instant, timeout};
 
 use crate::commit_notices::Harness;
-use crate::learners::soon;
+use crate::learners::{soon, until};
 use crate::virtual_host::put_request;
 
 /// Many round trips, and far less than a lease.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Prepares a put at a position, and returns its lock.
-async fn prepare(leader: &Group, position: u64) -> Arc<Lock> {
+pub(crate) async fn prepare(leader: &Group, position: u64) -> Arc<Lock> {
     let mut write = put_request(100 + position);
     write.position = position;
     write.operations[0].key = position.to_string().into();
@@ -100,4 +105,58 @@ async fn changes_end_below_the_oldest_write_lock_and_then_come_in_order() {
     resolve(leader, &slow, slow.version + 1).await;
     let (versions, _) = leader.read_local(0, soon(), read).await.expect("the replica runs");
     assert_eq!(versions, [slow.version + 1, quick.version + 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_split_that_takes_the_lock_away_sends_its_reader_to_the_child() {
+    let Harness { leader, .. } = &Harness::start().await;
+    let lock = prepare(leader, 5).await;
+    let scope = only(lock.entity);
+    let mut waiting = pin!(leader.await_release(&scope, Awaited::Writes(lock.version), soon()));
+    timeout(PAUSE, &mut waiting).await.expect_err("it waits for the lock");
+    let replicas = (1..=3).map(|id| (ReplicaId(id), ReplicaId(10 + id))).collect();
+    let (epoch, rules) = (leader.descriptor().expect("it runs").epoch, EntityRules::default());
+    let plan = SplitPlan { epoch, at: 4, child: ShardId(77), replicas, rules };
+    leader.split(plan, soon()).await.expect("a healthy group");
+    assert!(leader.locks().is_empty(), "the lock is the child's");
+    assert_eq!(waiting.await, Err(GroupError::TooStale));
+}
+
+/// Proposes the commit of a lock's batch, whose vote has this deadline.
+async fn commit(leader: &Group, lock: &Lock, deadline: u64) -> Decision {
+    let (entity, version, counters) = (lock.entity, lock.version, Vec::new());
+    let vote =
+        Prepared { entity, version, deadline, counters, shard: 0, epoch: 0, term: 0, index: 0 };
+    let write = Write { id: lock.id, position: lock.home.position, ..put_request(0) };
+    let step = Step { write, action: Action::Commit { votes: vec![Ok(vote)] } };
+    match leader.step(step, soon()).await.expect("a healthy group").reply.outcome {
+        Outcome::Step(StepOutcome::Decided(decision)) => decision,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_of_the_home_keeps_its_decisions_and_its_answers_to_inquiries() {
+    let Harness { leader, follower, .. } = &Harness::start().await;
+    let (decided, inquired) = (prepare(leader, 1).await, prepare(leader, 2).await);
+    let committed = commit(leader, &decided, decided.deadline).await.expect("it is in time");
+    let deadline = inquired.version + HybridTime::at_ms(100).0;
+    let inquiry = Step::at(inquired.home, inquired.id, Action::Inquire { deadline });
+    let answer = leader.step(inquiry, soon()).await.expect("a healthy group").reply.outcome;
+    assert_eq!(answer, Outcome::Step(StepOutcome::Found(None)));
+
+    let successor = Some(NodeId(follower.replica().0));
+    leader.transfer_leadership(successor, soon()).await.expect("a healthy group");
+    until("the follower leads", || follower.leads()).await;
+    let late = commit(follower, &inquired, deadline).await.expect_err("the lock may be gone");
+    assert_eq!(late.cause, Cause::Late);
+    assert_eq!(commit(follower, &decided, decided.deadline).await, Ok(committed.clone()));
+    let locks = follower.locks();
+    let record = locks.record(decided.home, &decided.id).expect("the record is replicated");
+    for step in record.resolves() {
+        follower.step(step, soon()).await.expect("a healthy group");
+    }
+    let read = |view: &ReadView| view.reader.get_at(1, b"1", u64::MAX).expect("readable");
+    let written = follower.read(soon(), read).await.expect("a healthy group");
+    assert_eq!(written.map(|found| found.version), Some(committed.version));
 }

@@ -11,7 +11,7 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{ring, v1};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use super::context::RequestContext;
+use super::context::{Origin, RequestContext};
 use super::error::{self, mismatched};
 use super::router::Router;
 
@@ -33,15 +33,25 @@ pub(crate) async fn fix(
 ) -> Result<Vec<ShardVersion>, Fault> {
     let send = |request: v1::FixVersionRequest| async move {
         let shard = request.route.map_or(0, |route| route.shard);
-        match router.execute(Operation::FixVersion(request), ctx).await? {
-            Answer::FixVersion(fixed) => Ok((shard, fixed)),
-            _ => Err(mismatched()),
+        loop {
+            match router.execute(Operation::FixVersion(request.clone()), ctx).await {
+                Ok(Answer::FixVersion(fixed)) => return Ok((shard, fixed)),
+                Ok(_) => return Err(mismatched()),
+                Err(fault) if outwaits(&fault, ctx) => tokio::time::sleep(BACKOFF).await,
+                Err(fault) => return Err(fault),
+            }
         }
     };
     let responses = stream::iter(requests.into_iter().map(send)).buffer_unordered(FAN_OUT_MAX);
     let mut fixed: Vec<ShardVersion> = responses.try_collect().await?;
     fixed.sort_by_key(|(_, fixed)| fixed.start);
     Ok(fixed)
+}
+
+/// Returns whether to ask again after a wait for locks. Those of a dead coordinator outlast one
+/// wait, and a node's own request has no client that would repeat it.
+fn outwaits(fault: &Fault, ctx: &RequestContext) -> bool {
+    fault.reason == Reason::KeyLocked && ctx.origin == Origin::Node && ctx.remaining() > BACKOFF
 }
 
 /// Sends a request to every shard. Fails with `STALE_ROUTE` if the reported arcs do not tile the

@@ -161,3 +161,18 @@ async fn unchanged_since_sees_an_expiry_and_a_key_that_came_and_went() {
     assert_eq!(expired.abort_cause(), Some(AbortCause::Changed), "{expired}");
     nodes.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_outwaits_a_lock_that_a_get_gives_up_on() {
+    let nodes = Nodes::start().await;
+    let pending = Pending::prepare(&nodes).await;
+    {
+        let mut snapshot = pin!(nodes.one.feed.snapshots.fix(later()));
+        timeout(PAUSE, &mut snapshot).await.expect_err("it waits");
+        let refused = nodes.two.get(get(&key_on(3))).await.unwrap_err();
+        assert_eq!(refused.reason, Reason::KeyLocked, "{refused}");
+        pending.resolve(pending.lock.version + 1).await;
+        assert!(snapshot.await.unwrap() > pending.lock.version);
+    }
+    nodes.stop().await;
+}
