@@ -20,11 +20,12 @@
 //!    from a replica with an unknown role, and use the rest of the map.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use crate::reason::Fault;
 use crate::ring::{self, Arc, Position};
-use crate::{cluster, formats, v1};
+use crate::{cluster, formats, layout, v1};
 
 mod descriptor;
 
@@ -76,6 +77,9 @@ pub struct ShardMap {
     role: i32,
     /// Empty unless the cluster is a standby, or has taken over by a switchover.
     standby_of: String,
+    round_trip_ms: u32,
+    /// The name and layout of each ring that has one.
+    rings: Vec<(String, Vec<v1::RegionReplicas>)>,
 }
 
 impl ShardMap {
@@ -148,6 +152,8 @@ impl ShardMap {
             active_version: map.active_version,
             role: map.role,
             standby_of: map.standby_of.clone(),
+            round_trip_ms: map.round_trip_ms,
+            rings: map.rings.iter().map(|ring| (ring.name.clone(), ring.regions.clone())).collect(),
         };
         Ok((checked, unsupported))
     }
@@ -170,6 +176,13 @@ impl ShardMap {
             active_version: self.active_version,
             role: self.role,
             standby_of: self.standby_of.clone(),
+            round_trip_ms: self.round_trip_ms,
+            rings: self
+                .rings
+                .iter()
+                .cloned()
+                .map(|(name, regions)| v1::Ring { name, regions })
+                .collect(),
         }
     }
 
@@ -318,6 +331,22 @@ impl ShardMap {
     /// Returns the desired voters per shard, given enough nodes.
     pub fn replicas(&self) -> usize {
         if self.replicas == 0 { REPLICAS_DEFAULT } else { self.replicas as usize }
+    }
+
+    /// Returns the longest round trip between nodes that the cluster's timeouts allow for.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms.into())
+    }
+
+    /// Returns the [`layout`] of the ring `default`; empty if it has none.
+    pub fn layout(&self) -> &[v1::RegionReplicas] {
+        let ring = self.rings.iter().find(|(name, _)| name == layout::DEFAULT_RING);
+        ring.map(|(_, regions)| regions.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns a node's region; empty if it names none or is unknown.
+    pub fn region_of(&self, id: NodeId) -> &str {
+        self.node(id).map_or("", |node| node.region.as_str())
     }
 
     /// Looks up a node.

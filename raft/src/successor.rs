@@ -2,12 +2,16 @@
 //!
 //! All functions are pure and depend only on a group's status.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
 
 use crate::raft_status::GroupStatus;
 use crate::types::{NodeId, Role};
+
+/// How much each node is preferred as a leader; 0 is the most. Empty if all are equal.
+pub(crate) type LeaderRanks = BTreeMap<NodeId, usize>;
 
 /// Returns whether another voter could take over leadership, now or later.
 pub(crate) fn has_other_voter(
@@ -54,20 +58,28 @@ pub(crate) fn is_isolated(status: &GroupStatus, self_id: ReplicaId, silence_max:
 }
 
 /// Returns a voter's rank among the successors of a lost leader; `None` for other replicas.
-pub(crate) fn campaign_rank(status: &GroupStatus, self_id: ReplicaId) -> Option<u32> {
+pub(crate) fn campaign_rank(
+    status: &GroupStatus,
+    self_id: ReplicaId,
+    preferred: &LeaderRanks,
+) -> Option<u32> {
     let voters = status.members.iter().filter(|(_, member)| member.role == Role::Voter);
     let followers = voters.filter(|(id, _)| Some(**id) != status.leader_replica);
+    let mut order: Vec<(u64, NodeId)> = followers.map(|(id, member)| (*id, member.node)).collect();
     // Rotate by term, so that one node does not inherit every group of a lost node.
-    let ids: Vec<u64> = followers.map(|(id, _)| *id).collect();
-    let rank = ids.iter().position(|id| *id == self_id.0)?;
-    let rotated = (rank as u64 + status.term) % ids.len() as u64;
-    Some(rotated as u32)
+    let turns = status.term.checked_rem(order.len() as u64)?;
+    order.rotate_right(turns as usize);
+    order.sort_by_key(|(_, node)| leader_rank(preferred, *node));
+    order.iter().position(|(id, _)| *id == self_id.0).map(|rank| rank as u32)
+}
+
+/// Returns a node's entry in `preferred`. One that is newer than the list comes last.
+pub(crate) fn leader_rank(preferred: &LeaderRanks, node: NodeId) -> usize {
+    preferred.get(&node).copied().unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::raft_status::{Member, RaftRole};
     use crate::types::Position;
@@ -143,8 +155,8 @@ mod tests {
         );
         assert!(!has_other_voter(&status, self_id, Some(NodeId(3))));
         assert!(has_other_voter(&status, self_id, Some(NodeId(2))));
-        assert_eq!(campaign_rank(&status, ReplicaId(12)), None);
-        assert_eq!(campaign_rank(&status, ReplicaId(11)), Some(0));
+        assert_eq!(campaign_rank(&status, ReplicaId(12), &LeaderRanks::new()), None);
+        assert_eq!(campaign_rank(&status, ReplicaId(11), &LeaderRanks::new()), Some(0));
         status.members.get_mut(&11).expect("a member").last_contact = None;
         assert!(is_isolated(&status, self_id, silence_max), "learners do not count");
     }
@@ -153,7 +165,9 @@ mod tests {
     fn followers_campaign_in_an_order_that_turns_with_the_term() {
         let mut status = status([None, None, None]);
         let ranks = |status: &GroupStatus| {
-            [11, 12].map(|id| campaign_rank(status, ReplicaId(id)).expect("a voter"))
+            [11, 12].map(|id| {
+                campaign_rank(status, ReplicaId(id), &LeaderRanks::new()).expect("a voter")
+            })
         };
         let first = ranks(&status);
         assert_eq!(
@@ -166,6 +180,20 @@ mod tests {
         );
         status.term = 2;
         assert_ne!(ranks(&status), first);
-        assert_eq!(campaign_rank(&status, ReplicaId(10)), None, "the lost leader has no rank");
+        assert_eq!(
+            campaign_rank(&status, ReplicaId(10), &LeaderRanks::new()),
+            None,
+            "the lost leader has no rank"
+        );
+    }
+
+    #[test]
+    fn a_follower_in_a_preferred_region_campaigns_first_in_every_term() {
+        let preferred = LeaderRanks::from([(NodeId(2), 1), (NodeId(3), 0)]);
+        for term in 1..=2 {
+            let status = GroupStatus { term, ..status([None, None, None]) };
+            let ranks = [11, 12].map(|id| campaign_rank(&status, ReplicaId(id), &preferred));
+            assert_eq!(ranks, [Some(1), Some(0)]);
+        }
     }
 }

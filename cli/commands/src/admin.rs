@@ -16,6 +16,8 @@ pub mod rebalance;
 mod reshape;
 pub mod replica;
 pub mod ring;
+pub mod region;
+pub mod layout;
 pub mod shard;
 mod node_log;
 mod node_lifecycle;

@@ -165,6 +165,8 @@ pub struct Node {
     pub http_address: String,
     /// Failure domain.
     pub zone: String,
+    /// The region that contains its zone; empty if it names none.
+    pub region: String,
     /// Lifecycle state; `Unspecified` for a state from a newer version.
     pub state: NodeState,
     /// Software version.
@@ -546,6 +548,7 @@ impl Node {
             peer_address: node.peer_address.clone(),
             http_address: node.http_address.clone(),
             zone: node.zone.clone(),
+            region: node.region.clone(),
             state: node.state(),
             version: node.version.clone(),
             join_nonce: node.join_nonce,
@@ -560,6 +563,7 @@ impl Node {
             address: self.address.clone(),
             peer_address: self.peer_address.clone(),
             zone: self.zone.clone(),
+            region: self.region.clone(),
             state: self.state.into(),
             version: self.version.clone(),
             join_nonce: self.join_nonce,

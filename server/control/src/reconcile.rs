@@ -7,6 +7,7 @@
 mod keyspaces;
 mod node_reports;
 mod leaders;
+mod regions;
 mod shard_job;
 mod replica_failpoints;
 mod replicas;

@@ -7,6 +7,7 @@
 pub mod operations;
 pub mod planning;
 pub mod balancer;
+pub mod ring;
 pub mod replica_step;
 pub mod replica_backoff;
 pub mod replica_records;

@@ -21,6 +21,9 @@ use crate::record_set::RecordSet;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time without contact after which a node is unreachable and gets no replicas or leaderships.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+/// Time for which a node must be reachable again before leaders come home to it. A link that flaps
+/// would otherwise cost an election each time.
+const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
 /// may briefly differ from the controller's.
 const REPLICA_LOST_AFTER: Duration = Duration::from_secs(10);
@@ -48,6 +51,8 @@ pub struct ObservedState {
     pub settings: BalancerSettings,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
+    /// The last time at which each node was unreachable, if it ever was.
+    pub missed_at: BTreeMap<u64, Instant>,
     /// Unreachable nodes whose peer address belongs to a node that joined later.
     pub replaced: BTreeSet<u64>,
     /// Last reported disk usage of each node.
@@ -180,6 +185,7 @@ impl ObservedState {
         self.full.retain(|node| is_node(node) && !self.unreachable.contains_key(node));
         self.reported_at.retain(|node, _| is_node(node));
         self.last_contact.retain(|node, _| is_node(node));
+        self.missed_at.retain(|node, _| is_node(node));
         self.reported_lost.retain(|node, _| is_node(node));
         self.starting.retain(|node, _| is_node(node));
         self.bytes.retain(|shard, _| is_shard(shard));
@@ -195,6 +201,11 @@ impl ObservedState {
         let since = self.starting.get(&node);
         age.is_some_and(|age| age < UNREACHABLE_AFTER)
             && since.is_none_or(|since| now.duration_since(*since) < UNREACHABLE_AFTER)
+    }
+
+    /// Returns whether a node has been reachable for long enough to take leaders from other regions.
+    pub fn is_steady(&self, node: u64, now: Instant) -> bool {
+        self.missed_at.get(&node).is_none_or(|at| now.duration_since(*at) >= STEADY_AFTER)
     }
 
     /// Returns whether any node may be in contact with this one. True until the first reports.

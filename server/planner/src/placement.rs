@@ -17,6 +17,9 @@
 //!
 //! 1 to 4 are solved exactly (`flow`) unless a disk limit interferes. With [`model::Goal::Repair`],
 //! 4 precedes 2. [`check`] verifies plans independently.
+//!
+//! A layout fixes the voters in each region. 1 to 5 are then solved for each region on its own
+//! (`regions`), and leaders are in the first region that can have them.
 
 pub mod model;
 pub mod learners;
@@ -24,6 +27,7 @@ mod assignment;
 mod flow;
 mod even;
 mod replicas;
+mod regions;
 mod order;
 mod leaders;
 mod plan;
@@ -41,15 +45,18 @@ pub struct Candidate {
     pub node: NodeId,
     /// Its failure domain.
     pub zone: String,
+    /// The region that contains its zone; empty if it names none.
+    pub region: String,
 }
 
 /// Returns the nodes of each shard of a new cluster, by the objectives above. The first node of
 /// each initializes the group and is its first leader.
-pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Vec<NodeId>> {
+pub fn place(candidates: &[Candidate], shards: usize, settings: &PlanSettings) -> Vec<Vec<NodeId>> {
     assert!(!candidates.is_empty(), "a cluster has at least one node");
     let node = |candidate: &Candidate| NodeView {
         id: candidate.node,
         zone: candidate.zone.clone(),
+        region: candidate.region.clone(),
         weight: WEIGHT_ONE,
         role: NodeRole::Serving,
         disk: None,
@@ -67,7 +74,7 @@ pub fn place(candidates: &[Candidate], shards: usize, replicas: usize) -> Vec<Ve
         nodes: candidates.iter().map(node).collect(),
         shards: (0..shards).map(shard).collect(),
     };
-    let plan = plan(&view, &PlanSettings { replicas, ..PlanSettings::default() });
+    let plan = plan(&view, settings);
     let placed = plan.placement.into_values().map(|placed| {
         let mut voters = placed.voters;
         voters.sort_by_key(|node| (Some(*node) != placed.leader, *node));

@@ -11,8 +11,10 @@ use super::client;
 use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
 use super::health::Health;
 use super::job;
+use super::layout::check_new_cluster;
 use super::operation::{OperationView, job_view, view as operation_view};
 use super::progress::{now_ms, progress};
+use super::region::{self, RegionView};
 use super::role;
 use super::warnings::{self, Warning};
 use crate::args::{self, Global};
@@ -31,7 +33,9 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<(), Failure> {
     let target = resolve(global, &EnvVars::read())?;
     let client = target.client_lazy(global)?;
-    let args::Init { nodes, shards, replicas, closed, continues, standby_of, key_files } = init;
+    let args::Init { nodes, shards, replicas, closed, continues, standby_of, key_files, layout } =
+        init;
+    let layout = layout.to_layout();
     let primary = match standby_of {
         Some(url) => Some(role::read_primary(url, key_files, output).await?),
         None => None,
@@ -42,8 +46,10 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     let attempt = async {
         loop {
             let result = match &primary {
-                Some((id, hash_seed)) => client.admin().init_standby(init, id, *hash_seed).await,
-                None => client.admin().init_for_restore(init, options.clone()).await,
+                Some((id, hash_seed)) => {
+                    client.admin().init_standby_with_layout(init, id, *hash_seed, &layout).await
+                }
+                None => client.admin().init_with_layout(init, options.clone(), &layout).await,
             };
             match &result {
                 Err(error) if is_starting(error) && Instant::now() < deadline => {
@@ -88,6 +94,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
         role::check_standby(&client).await?;
     }
     print_initialized(result, (closed, primary.is_some()), output)?;
+    check_new_cluster(&client, &layout).await?;
     if closed { check_closed(&client).await } else { Ok(()) }
 }
 
@@ -264,6 +271,8 @@ struct StatusView {
     is_manual: bool,
     /// These do not affect the exit code.
     warnings: Vec<Warning>,
+    /// Empty if no node names a region.
+    regions: Vec<RegionView>,
     #[serde(flatten)]
     health: Health,
 }
@@ -273,7 +282,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let (cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
     check_reached(&cluster)?;
-    let health = Health::of(&cluster);
+    let (health, regions) = (Health::of(&cluster), region::views(&cluster));
     // This fails without the meta group. The rest of the status is still worth printing.
     let admin = client.admin();
     let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_and_jobs());
@@ -322,6 +331,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         warnings: warnings::merge(reported),
         cluster_id: map.cluster_id,
         map_epoch: map.epoch,
+        regions,
         health,
     };
     output.item("ClusterStatus", &view, || status_text(&view))?;
@@ -389,6 +399,10 @@ fn status_text(view: &StatusView) -> String {
         format!("keyspaces  {}", view.keyspaces),
         format!("data       {}, log {}", bytes(view.state_bytes), bytes(view.log_bytes)),
     ];
+    if !view.regions.is_empty() {
+        let regions: Vec<String> = view.regions.iter().map(RegionView::summary).collect();
+        lines.insert(2, format!("regions    {}", regions.join(", ")));
+    }
     let names = |ids: &[u64]| ids.iter().map(|id| format!("n{id}")).collect::<Vec<_>>().join(", ");
     if !view.health.draining_nodes.is_empty() {
         lines.push(format!("draining   {}", names(&view.health.draining_nodes)));
@@ -497,6 +511,7 @@ mod tests {
             outlook: vec!["n2 is silent".to_owned()],
             is_manual: false,
             warnings: Vec::new(),
+            regions: Vec::new(),
             health: Health::default(),
         };
         let on = status_text(&view);

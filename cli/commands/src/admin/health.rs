@@ -18,6 +18,7 @@ pub struct Health(diagnosis::Health);
 struct HealthView<'a> {
     nodes_to_lose: usize,
     zone_to_lose: bool,
+    survives: &'static str,
     without_quorum: &'a [u64],
     without_leader: &'a [u64],
     under_replicated: &'a [u64],
@@ -58,6 +59,7 @@ impl Serialize for Health {
         let view = HealthView {
             nodes_to_lose: self.nodes_to_lose,
             zone_to_lose: self.zone_to_lose,
+            survives: self.survives(),
             without_quorum: &self.without_quorum,
             without_leader: &self.without_leader,
             under_replicated: &self.under_replicated,
@@ -191,7 +193,8 @@ pub(super) mod tests {
         let sick =
             json!({"node": 2, "problem": "disk_full", "detail": "full", "next": "free space"});
         let expected = json!({
-            "nodesToLose": 0, "zoneToLose": false, "withoutQuorum": [], "withoutLeader": [],
+            "nodesToLose": 0, "zoneToLose": false, "survives": "nothing",
+            "withoutQuorum": [], "withoutLeader": [],
             "underReplicated": [1], "refusingWrites": [], "sickNodes": [sick], "silentNodes": [3],
             "recovering": [], "drainingNodes": [], "decommissioningNodes": [], "joiningReplicas": 0,
         });

@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
 use coracle_server_planner::decide::operations::{self, OperationSpec};
 use coracle_server_planner::decide::planning::{
     self, make_plan, plan_within, settings, to_proto, view,
 };
-use coracle_server_planner::decide::{merge_step, reshape, reshape_records};
+use coracle_server_planner::decide::{merge_step, reshape, reshape_records, ring};
 use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
@@ -54,6 +54,7 @@ impl Controller {
             Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
             Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
+            Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
             Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
             Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
             Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)).await,
@@ -164,6 +165,8 @@ impl Controller {
                     request.to_node, request.shard
                 )));
             }
+            layout::check_move(&records.map, request.shard, request.from_node, request.to_node)
+                .map_err(conflict)?;
             let moves = vec![v1::PlannedMove {
                 shard: request.shard,
                 from_node: request.from_node,
@@ -271,6 +274,33 @@ impl Controller {
         self.publisher.publish(&records.map).await;
         let node = find_node(&records, weight.node).cloned();
         encode(&v1::SetNodeWeightResponse { node })
+    }
+
+    async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetRingRequest = decode(bytes)?;
+        let observed = self.observed.lock().clone();
+        let mut response = v1::SetRingResponse::default();
+        let changed = self.records.change_all(|records| {
+            let before = records.map.rings.clone();
+            let set = ring::set_layout(records, &observed, &request, Instant::now());
+            response = set.map_err(pack_refusal)?;
+            if request.validate_only || before == records.map.rings {
+                return Ok(false);
+            }
+            // Its remaining moves and transfers lead to the earlier layout.
+            let operations = records.operations.list.iter_mut();
+            let outdated =
+                operations.filter(|it| is_active(it) && it.kind() == OperationKind::Balance);
+            for operation in outdated {
+                (operation.state, operation.cancelling) = (OperationState::Running.into(), true);
+            }
+            Ok(true)
+        });
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        if !request.validate_only {
+            self.publisher.publish(&records.map).await;
+        }
+        encode(&response)
     }
 
     /// Applies `change` to the records and returns the operation that it names. Deduplicates by

@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::controller::Controller;
-use crate::reply::refused;
+use crate::reply::{refused, refused_for};
 
 impl Controller {
     /// Sets a zone's read replica count through the controller. Callable on any node.
@@ -32,6 +32,11 @@ impl Controller {
         &self,
         request: v1::SetReadReplicasRequest,
     ) -> peer::CommandDone {
+        if request.learners > 0 && self.map.current().is_some_and(|map| !map.layout().is_empty()) {
+            let why =
+                "the ring has a layout: use coracle ring set default --read-replicas REGION=N";
+            return refused_for(Reason::Conflict, why);
+        }
         let mut response = v1::SetReadReplicasResponse::default();
         let unreachable = |records: &RecordSet| {
             let nodes = records.map.nodes.iter().filter(|node| {

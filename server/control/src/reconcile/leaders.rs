@@ -1,4 +1,4 @@
-//! Transfers leadership off draining or full nodes, and as operations request.
+//! Transfers leadership off draining or full nodes, to the ring's home, and as operations request.
 //!
 //! Only a few groups transfer at a time. Without a target, a leader chooses its own successor.
 
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::shard_map::{META_SHARD, NodeId};
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
 use coracle_server_planner::decide::operations;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordSet;
@@ -20,7 +20,8 @@ use crate::controller::Controller;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Concurrent transfers. Each makes its group unavailable for one election.
 const CONCURRENCY: usize = 4;
-/// Concurrent transfers off full nodes, which would soon stop serving writes anyway.
+/// Concurrent transfers off full nodes, which would soon stop serving writes anyway, and under a
+/// layout, where each takes several distant round trips.
 const FULL_CONCURRENCY: usize = 32;
 /// Minimum interval between transfer requests for one shard.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -36,6 +37,8 @@ pub(crate) struct TransferAttempts {
     tries: BTreeMap<(u64, u64), u32>,
     /// Cleared once no leader has to leave its node.
     failures: Failures,
+    /// Whether the ring has a layout.
+    has_layout: bool,
 }
 
 /// Number of failed transfers, by shard and target node.
@@ -59,7 +62,7 @@ impl TransferAttempts {
         wanted.sort_by_key(|(shard, from, _)| {
             (!observed.full.contains(from), self.recent.get(shard).copied())
         });
-        let count = concurrency(wanted, observed);
+        let count = if self.has_layout { FULL_CONCURRENCY } else { concurrency(wanted, observed) };
         wanted.truncate(count);
     }
 }
@@ -89,6 +92,7 @@ impl Controller {
     async fn transfer_round(&self, records: &RecordSet, attempts: &mut TransferAttempts) {
         let observed = self.observed.lock().clone();
         let mut wanted = evictions(records, &observed, &attempts.failures);
+        attempts.has_layout = !layout::of(&records.map).is_empty();
         if wanted.is_empty() {
             attempts.failures.clear();
         }
@@ -154,8 +158,8 @@ fn unfitness(node: &v1::Node, observed: &ObservedState) -> u8 {
     2 * u8::from(observed.full.contains(&node.id)) + u8::from(is_draining)
 }
 
-/// Returns (shard, from, to) for leaders that have a reachable, fitter voter. Transfers between
-/// equally unfit nodes would only cost elections.
+/// Returns (shard, from, to) for leaders that have a reachable voter that is fitter, or as fit,
+/// steady and in an earlier region of the layout. Other transfers would only cost elections.
 fn evictions(
     records: &RecordSet,
     observed: &ObservedState,
@@ -165,27 +169,39 @@ fn evictions(
     let unfitness_of: BTreeMap<u64, u8> =
         nodes.map(|node| (node.id, unfitness(node, observed))).collect();
     let unfitness_of = |node: u64| unfitness_of.get(&node).copied().unwrap_or(0);
+    let (regions, now) = (layout::of(&records.map), Instant::now());
+    let nodes = records.map.nodes.iter();
+    let distances: BTreeMap<u64, usize> =
+        nodes.map(|node| (node.id, layout::rank(regions, &node.region))).collect();
+    let distance = |node: u64| distances.get(&node).copied().unwrap_or(0);
+    // How a node ranks as a target. One that has just returned counts as the most distant.
+    let standing = |node: u64| match observed.is_steady(node, now) {
+        true => (unfitness_of(node), distance(node)),
+        false => (unfitness_of(node), regions.len()),
+    };
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
     observed.leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
     let mut wanted: Vec<(u64, u64, u64)> = Vec::new();
     for shard in &records.map.shards {
         let leader = observed.leaders.get(&shard.id).copied();
         let Some(leader) = leader.filter(|leader| {
-            unfitness_of(*leader) > 0 && !observed.unreachable.contains_key(leader)
+            (unfitness_of(*leader) > 0 || distance(*leader) > 0)
+                && !observed.unreachable.contains_key(leader)
         }) else {
             continue;
         };
         let voters =
             shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter && !r.goes);
         let others = voters.map(|voter| voter.node).filter(|node| {
-            unfitness_of(*node) < unfitness_of(leader) && !observed.unreachable.contains_key(node)
+            standing(*node) < (unfitness_of(leader), distance(leader))
+                && !observed.unreachable.contains_key(node)
         });
         let led_by = |node: u64| led.get(&node).copied().unwrap_or(0);
         // A node that refuses to lead (wrong clock, lagging) leads the fewest shards, and would
         // otherwise be chosen every time. Failures rank first: every candidate is fitter than the
         // leader.
         let failed = |node: u64| failures.get(&(shard.id, node)).copied().unwrap_or(0);
-        let rank = |node: &u64| (failed(*node), unfitness_of(*node), led_by(*node), *node);
+        let rank = |node: &u64| (failed(*node), standing(*node), led_by(*node), *node);
         if let Some(to) = others.min_by_key(rank) {
             *led.entry(to).or_default() += 1;
             wanted.push((shard.id, leader, to));
@@ -294,6 +310,26 @@ mod tests {
         assert_eq!(first_attempts(&records, &observed), [(1, 1, 2), (2, 1, 2)]);
         observed.leaders.extend((0..3).map(|shard| (shard, 2)));
         assert_eq!(first_attempts(&records, &observed), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leaders_go_to_the_first_region_that_has_been_steady_for_30_seconds() {
+        let (mut records, mut observed) = world();
+        let names = ["c", "b", "a"].map(str::to_owned);
+        records.map.nodes.iter_mut().zip(&names).for_each(|(it, name)| it.region.clone_from(name));
+        assert_eq!(first_attempts(&records, &observed), [], "no layout");
+        let regions = names.into_iter().rev().collect();
+        let options = v1::LayoutOptions { regions, voters: 3, ..Default::default() };
+        layout::set(&mut records.map, layout::resolve(&[], &options).unwrap());
+        observed.missed_at.insert(3, Instant::now());
+        assert_eq!(first_attempts(&records, &observed), [(1, 1, 2), (2, 1, 2)]);
+        observed.leaders.extend((0..3).map(|shard| (shard, 2)));
+        tokio::time::sleep(Duration::from_secs(29)).await;
+        assert_eq!(first_attempts(&records, &observed), []);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(first_attempts(&records, &observed), [(1, 2, 3), (2, 2, 3)]);
+        records.map.nodes[2].state = NodeState::Draining.into();
+        assert_eq!(first_attempts(&records, &observed), [], "the home is draining");
     }
 
     #[test]

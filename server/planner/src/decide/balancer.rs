@@ -1,5 +1,5 @@
 //! Starts automatic operations: empties decommissioned or lost nodes, replaces missing voters and,
-//! if enabled, rebalances replicas.
+//! if enabled, rebalances replicas. It also brings shards into their layout.
 //!
 //! `planning` supplies the moves; `operations` advances them.
 
@@ -8,9 +8,10 @@ mod repair;
 mod full_disks;
 mod prune_nodes;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_proto::v1;
+use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
@@ -48,10 +49,42 @@ pub fn schedule(
     changed |= prune_nodes::mark_replaced_gone(records, observed, now);
     changed |= prune_nodes::prune(records, observed, now);
     let is_idle = records.operations.active().next().is_none();
-    if is_idle && !records.operations.balancing_off && observed.is_stable(records, now) {
+    if is_idle && follow_layout(records, observed, now, now_ms) {
+        return true;
+    }
+    // A plan's transfers must not bring leaders into a region that has only just returned.
+    let is_steady = layout::of(&records.map).is_empty()
+        || observed
+            .missed_at
+            .keys()
+            .all(|node| observed.unreachable.contains_key(node) || observed.is_steady(*node, now));
+    if is_idle && is_steady && !records.operations.balancing_off && observed.is_stable(records, now)
+    {
         changed |= balance(records, observed, now, now_ms);
     }
     changed
+}
+
+/// Starts the moves that a new layout needs. They wait for no unreachable node, because the layout
+/// may be the answer to a lost region.
+fn follow_layout(
+    records: &mut RecordSet,
+    observed: &ObservedState,
+    now: Instant,
+    now_ms: u64,
+) -> bool {
+    let (map, kind) = (&records.map, OperationKind::Balance);
+    let is_due = |shard: &&v1::Shard| {
+        !layout::is_met(map, shard)
+            && observed.has_majority(shard)
+            && observed.bytes.contains_key(&shard.id)
+    };
+    let due: BTreeSet<u64> = map.shards.iter().filter(is_due).map(|shard| shard.id).collect();
+    let failures = check_backoff(&records.operations, kind, 0, now_ms);
+    let Some(failures) = failures.filter(|_| !due.is_empty()) else { return false };
+    let mut moves = moves_of(&make_plan(records, observed, Goal::Repair, now));
+    moves.retain(|step| due.contains(&step.shard));
+    begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
 }
 
 /// Returns the kind of operation that must empty a node, if any. A running decommission replaces

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::limits::REPLICAS_MAX;
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
 use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
@@ -420,6 +420,8 @@ fn start_moves(records: &mut RecordSet, reach: &Reachability) {
         let count = inbound.entry(step.to_node).or_default();
         let full = step.to_node != 0 && *count >= MOVES_PER_NODE;
         if full || reach.is_briefly_down(step.to_node) || moving.contains(&step.shard) {
+            // Under a layout, a shard's moves are safe only in their planned order.
+            moving.extend((!records.map.rings.is_empty()).then_some(step.shard));
             continue;
         }
         let shard = records.map.shards.iter().find(|shard| shard.id == step.shard);
@@ -471,6 +473,7 @@ fn start_move(
     if let Some(why) = reach.ineligible.get(&step.to_node) {
         return Err(format!("n{} {why}", step.to_node));
     }
+    layout::check_move(&records.map, step.shard, step.from_node, step.to_node)?;
     let on_target = |leaving: &peer::LeavingReplica| {
         leaving.shard == step.shard && leaving.node == step.to_node
     };

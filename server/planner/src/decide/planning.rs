@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{Epoch, NodeId, ReplicaId, ShardId};
-use coracle_proto::v1;
+use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 
 use super::operations;
@@ -29,11 +29,16 @@ pub fn view(
     now: Instant,
     promote: bool,
 ) -> ClusterView {
+    let abroad = layout::nodes_abroad(&records.map);
     let nodes = records.map.nodes.iter().map(|node| NodeView {
         id: NodeId(node.id),
         zone: node.zone.clone(),
+        region: node.region.clone(),
         weight: weight(node.weight),
-        role: observed.role(node, &records.operations, now),
+        role: match observed.role(node, &records.operations, now) {
+            NodeRole::Serving if abroad.contains(&node.id) => NodeRole::Cordoned,
+            role => role,
+        },
         disk: observed.disks.get(&node.id).copied(),
     });
     let nodes: Vec<NodeView> = nodes.collect();
@@ -90,6 +95,12 @@ pub fn weight(recorded: u32) -> u16 {
     }
 }
 
+/// Converts a layout to [`PlanSettings::regions`].
+pub fn voting_regions(layout: &[v1::RegionReplicas]) -> Vec<(String, usize)> {
+    let voting = layout.iter().filter(|region| region.voters > 0);
+    voting.map(|it| (it.region.clone(), it.voters as usize)).collect()
+}
+
 /// Derives the settings of a plan from the records and the shards' sizes.
 pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> PlanSettings {
     let largest = observed.bytes.values().copied().max().unwrap_or(0);
@@ -98,6 +109,7 @@ pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> Pl
             0 => PlanSettings::default().replicas,
             count => (count as usize).min(operations::REPLICAS_AT_REST_MAX),
         },
+        regions: voting_regions(layout::of(&records.map)),
         goal,
         fill_max: records.operations.disk_fill_max(),
         free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
@@ -116,8 +128,12 @@ pub fn make_plan(
     let settings = settings(records, observed, goal);
     let planned = plan_within(&view(records, observed, now, false), &settings, threshold(records));
     let shortages = |plan: &PlacementPlan| {
-        let short =
-            |stall: &Stall| matches!(stall, Stall::TooFewNodes { .. } | Stall::NotEmptied { .. });
+        let short = |stall: &Stall| {
+            matches!(
+                stall,
+                Stall::TooFewNodes { .. } | Stall::RegionShort { .. } | Stall::NotEmptied { .. }
+            )
+        };
         plan.stalls.iter().filter(|stall| short(stall)).count()
     };
     // Promote read replicas only if no other node can take a voter.

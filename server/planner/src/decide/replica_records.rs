@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{META_SHARD, NodeId, ReadReplicas, ReplicaId, ShardId};
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
 use tokio::time::Instant;
 
 use super::operations::REPLICAS_AT_REST_MAX;
@@ -97,10 +97,13 @@ pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerP
             v1::NodeState::Gone | v1::NodeState::Decommissioning | v1::NodeState::Decommissioned
         )
     });
+    let abroad = layout::nodes_abroad(map);
     let learner_nodes = nodes.map(|node| LearnerNode {
         node: NodeId(node.id),
-        zone: node.zone.clone(),
+        zone: if layout::of(map).is_empty() { node.zone.clone() } else { node.region.clone() },
         accepts: node.state() == v1::NodeState::Active
+            && (!abroad.contains(&node.id)
+                || map.read_replicas.iter().any(|it| it.zone == node.zone))
             && !constraints.unreachable.contains_key(&node.id)
             && !constraints.avoided.nodes.contains(&node.id),
     });
@@ -139,20 +142,24 @@ pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerP
             .map(|replica| ReplicaId(replica.id))
             .collect(),
     });
-    let rules = map
-        .read_replicas
-        .iter()
-        .map(|rule| ReadReplicas { zone: rule.zone.clone(), learners: rule.learners });
     let (learner_nodes, learner_shards): (Vec<_>, Vec<_>) =
         (learner_nodes.collect(), learner_shards.collect());
-    plan(&learner_nodes, &learner_shards, &rules.collect::<Vec<_>>())
+    plan(&learner_nodes, &learner_shards, &learner_rules(map))
+}
+
+/// Returns the settings of read replicas. Under a layout, regions take the place of zones.
+fn learner_rules(map: &v1::ShardMap) -> Vec<ReadReplicas> {
+    let by_zone = map.read_replicas.iter().map(|rule| (&rule.zone, rule.learners));
+    let by_region = layout::of(map).iter().map(|it| (&it.region, it.read_replicas));
+    let rules = by_zone.chain(by_region).filter(|(_, learners)| *learners > 0);
+    rules.map(|(zone, learners)| ReadReplicas { zone: zone.clone(), learners }).collect()
 }
 
 /// Records the next part of the plan. Returns whether anything changed.
 pub fn apply_plan(records: &mut RecordSet, constraints: &Constraints) -> bool {
     let learners =
         |map: &v1::ShardMap| map.shards.iter().flat_map(|s| &s.replicas).any(is_read_replica);
-    if records.map.read_replicas.is_empty() && !learners(&records.map) {
+    if learner_rules(&records.map).is_empty() && !learners(&records.map) {
         return false;
     }
     let plan = plan_learners(records, constraints);

@@ -263,6 +263,21 @@ fn mark_absorbed_leaving(records: &mut RecordSet, merge: &v1::ShardMerge, merge_
     }));
 }
 
+/// Exchanges the targets of moves, so that voters stay in their regions where they can.
+fn paired_by_region(map: &v1::ShardMap, moves: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let region = |node: u64| coracle_proto::layout::region_of(map, node);
+    let mut moves = moves.to_vec();
+    for at in 0..moves.len() {
+        let (from, to) = moves[at];
+        let is_near = |other: &usize| region(moves[*other].1) == region(from);
+        let near = (at..moves.len()).find(is_near);
+        if let Some(other) = near.filter(|_| !region(from).is_empty()) {
+            moves[at].1 = std::mem::replace(&mut moves[other].1, to);
+        }
+    }
+    moves
+}
+
 fn apply_gather(
     records: &mut RecordSet,
     operation: &mut v1::ClusterOperation,
@@ -274,7 +289,7 @@ fn apply_gather(
     }
     let right = operation.merge.as_ref().map_or(0, |merge| merge.right);
     let mut changed = false;
-    for (from_node, to_node) in moves.iter().copied() {
+    for (from_node, to_node) in paired_by_region(&records.map, moves) {
         let planned = v1::PlannedMove { shard: right, from_node, to_node, bytes: 0 };
         let Ok(step) = operations::to_recorded(&records.map, &planned) else { continue };
         operation.moves.push(step);

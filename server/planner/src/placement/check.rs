@@ -6,6 +6,7 @@
 
 mod state;
 mod best;
+mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,6 +30,9 @@ pub fn check(
     let checker = PlanChecker { view, settings, plan, nodes };
     if plan.epoch != view.epoch {
         return Err(PlanError::Epoch);
+    }
+    if !settings.regions.is_empty() {
+        return layout::check(view, settings, plan);
     }
     let states = checker.execute()?;
     checker.check_placement(&states)?;
@@ -289,6 +293,7 @@ impl<'a> PlanChecker<'a> {
                 Stall::TooFewNodes { shards, .. } => reported_few = *shards,
                 Stall::NotEmptied { node, replicas } => drop(holding.insert(*node, *replicas)),
                 Stall::NoEligibleLeader { shards } => leaderless = *shards,
+                Stall::RegionShort { .. } => return Err(PlanError::Stalls { what: "regions" }),
                 // Depends on the search path. The final replica counts show whether it must be
                 // reported.
                 Stall::DisksFull { .. } => {}

@@ -50,7 +50,16 @@ pub(super) fn choose(
     let candidates: Vec<LeaderOptions> = candidates.collect();
     let load: u64 = candidates.iter().fold(0, |total, it| total.saturating_add(it.load));
     let chosen = match load > settings.load_slack_min.max(1) {
-        true => LeaderLoads::new(&candidates, &nodes).balance(settings),
+        true => {
+            let mut loads = LeaderLoads::new(&candidates, &nodes);
+            // A share for nodes that may not lead would make every other one look overloaded.
+            if !settings.regions.is_empty() {
+                let may_lead =
+                    |node: usize| candidates.iter().any(|it| it.eligible.contains(&node));
+                loads.open = (0..nodes.views.len()).map(may_lead).collect();
+            }
+            loads.balance(settings)
+        }
         false => by_count(&candidates, &nodes, settings.goal),
     };
     let mut result = ChosenLeaders { leaders: BTreeMap::new(), stalls: Vec::new() };
@@ -90,6 +99,9 @@ fn options_for(
     let serving = voters.iter().filter(|node| nodes.role(**node) == NodeRole::Serving && !lost);
     let mut eligible: Vec<usize> = serving.filter_map(|node| nodes.index(*node)).collect();
     eligible.sort_unstable();
+    let rank = |index: &usize| settings.region_rank(&nodes.views[*index].region);
+    let first = eligible.iter().map(rank).min();
+    eligible.retain(|index| Some(rank(index)) == first);
     let preferred = |index: &usize| settings.leader_zones.contains(&nodes.views[*index].zone);
     if eligible.iter().any(preferred) {
         eligible.retain(preferred);

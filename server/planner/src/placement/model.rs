@@ -71,6 +71,8 @@ pub struct NodeView {
     pub id: NodeId,
     /// Its failure domain.
     pub zone: String,
+    /// The region that contains its zone; empty if it names none.
+    pub region: String,
     /// Relative share, [`WEIGHT_ONE`] by default; 0 counts as 1. 16-bit integers let shares be
     /// compared exactly.
     pub weight: u16,
@@ -131,6 +133,9 @@ pub enum Goal {
 pub struct PlanSettings {
     /// Voters of a shard; 0 counts as 1.
     pub replicas: usize,
+    /// The regions that have voters, with their numbers, which add up to `replicas`. Leaders prefer
+    /// earlier ones. Empty without a layout.
+    pub regions: Vec<(String, usize)>,
     /// Scope of the plan.
     pub goal: Goal,
     /// Preferred leader zones; empty means any.
@@ -163,6 +168,11 @@ impl PlanSettings {
         self.replicas.max(1)
     }
 
+    /// Returns how much leaders prefer a region; 0 is the most.
+    pub(super) fn region_rank(&self, region: &str) -> usize {
+        self.regions.iter().position(|(name, _)| name == region).unwrap_or(self.regions.len())
+    }
+
     /// Returns the bytes up to which moves may fill a disk.
     pub fn disk_limit(&self, disk: Disk) -> u64 {
         let part = u128::from(disk.capacity) * u128::from(self.fill_max) / 1_000;
@@ -176,6 +186,7 @@ impl Default for PlanSettings {
     fn default() -> PlanSettings {
         PlanSettings {
             replicas: 3,
+            regions: Vec::new(),
             goal: Goal::Balance,
             leader_zones: Vec::new(),
             // Compaction and checkpoints need the rest.
@@ -276,6 +287,15 @@ pub enum Stall {
         wanted: usize,
         /// Replicas possible for the worst affected shard.
         possible: usize,
+        /// Number of affected shards.
+        shards: usize,
+    },
+    /// Too few nodes of a region are eligible for its voters.
+    RegionShort {
+        /// The region.
+        region: String,
+        /// Its voters per shard in the layout.
+        wanted: usize,
         /// Number of affected shards.
         shards: usize,
     },
@@ -432,6 +452,10 @@ impl fmt::Display for Stall {
             Stall::TooFewNodes { wanted, possible, shards } => write!(
                 f,
                 "{shards} shards get fewer than {wanted} replicas: only {possible} nodes may hold them. Add nodes"
+            ),
+            Stall::RegionShort { region, wanted, shards } => write!(
+                f,
+                "{shards} shards get fewer than {wanted} voters in region {region}. Add nodes there, or see coracle ring set"
             ),
             Stall::DisksFull { shards, fill_max, nodes } => {
                 write!(f, "{shards} shards wait for disk space:")?;

@@ -3,6 +3,9 @@
 //! Pairs additions with removals, sorts them by urgency and keeps disks within their limits
 //! throughout. Additions come first, so a shard never drops below both its initial and its target
 //! voter count.
+//!
+//! Under a layout, each region's voters go straight from their initial to their target number. So
+//! if both placements survive the loss of a region, none becomes a quorum in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,6 +101,12 @@ fn shard_moves(
         bytes: if to.is_some() { shard.bytes } else { 0 },
         reason,
     };
+    if !settings.regions.is_empty() {
+        let steps = regional_steps(shard, removals, additions, nodes).into_iter();
+        return steps
+            .map(|(from, to)| change(from, to, regional_reason(from, to, nodes)))
+            .collect();
+    }
     let mut pairs = Vec::new();
     let mut unpaired = Vec::new();
     for from in removals {
@@ -121,6 +130,59 @@ fn shard_moves(
     let reason = if short { MoveReason::Missing } else { MoveReason::Balance };
     let additions = additions.into_iter().map(|to| change(None, Some(to), reason));
     additions.chain(pairs).chain(unpaired).collect()
+}
+
+/// Pairs and orders one shard's removals and additions under a layout: replacements of lost voters,
+/// additions, other replacements, then removals. The region with the fewest voters gains first.
+fn regional_steps(
+    shard: &ShardView,
+    mut removals: Vec<Voter>,
+    mut additions: Vec<NodeId>,
+    nodes: &NodeIndex,
+) -> Vec<(Option<Voter>, Option<NodeId>)> {
+    let is_out =
+        |voter: &Voter| matches!(nodes.role(voter.node), NodeRole::Lost | NodeRole::Unreachable);
+    removals.sort_by_key(|voter| !is_out(voter));
+    let (mut steps, mut crossing) = (Vec::new(), Vec::new());
+    let zone = |node: NodeId| nodes.index(node).map(|at| nodes.zones[at]);
+    for from in removals {
+        let in_region = |at: &usize| nodes.region(additions[*at]) == nodes.region(from.node);
+        let near = (0..additions.len()).filter(in_region);
+        let nearest = near.min_by_key(|at| zone(additions[*at]) != zone(from.node));
+        match nearest {
+            Some(at) => steps.push((Some(from), Some(additions.remove(at)))),
+            None => crossing.push(from),
+        }
+    }
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for voter in &shard.voters {
+        *counts.entry(nodes.region(voter.node)).or_default() += 1;
+    }
+    // Sorts by the number of voters that each addition finds in its region.
+    let mut gains: Vec<(usize, NodeId)> = Vec::new();
+    for to in additions {
+        let count = counts.entry(nodes.region(to)).or_default();
+        gains.push((*count, to));
+        *count += 1;
+    }
+    gains.sort_unstable();
+    let growth = gains.len().saturating_sub(crossing.len());
+    let mut gains = gains.into_iter().map(|(_, to)| to);
+    let (out, working): (Vec<Voter>, Vec<Voter>) = crossing.into_iter().partition(is_out);
+    steps.extend(out.into_iter().map(|from| (Some(from), gains.next())));
+    steps.extend(gains.by_ref().take(growth).map(|to| (None, Some(to))));
+    steps.extend(working.into_iter().map(|from| (Some(from), gains.next())));
+    steps.sort_by_key(|(from, to)| (to.is_none(), !from.as_ref().is_some_and(is_out)));
+    steps
+}
+
+fn regional_reason(from: Option<Voter>, to: Option<NodeId>, nodes: &NodeIndex) -> MoveReason {
+    match from.map(|from| removal_reason(from.node, nodes)) {
+        _ if to.is_none() => MoveReason::Surplus,
+        None | Some(RemovalReason::Lost) => MoveReason::Missing,
+        Some(RemovalReason::Departing) => MoveReason::Leaving,
+        Some(RemovalReason::Chosen) => MoveReason::Balance,
+    }
 }
 
 /// Reason for removing a voter, in removal order.

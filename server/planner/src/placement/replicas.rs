@@ -63,6 +63,10 @@ impl<'a> NodeIndex<'a> {
         self.index(id).map_or(NodeRole::Lost, |at| self.views[at].role)
     }
 
+    pub(super) fn region(&self, id: NodeId) -> &str {
+        self.index(id).map_or("", |at| self.views[at].region.as_str())
+    }
+
     /// Converts the nodes for an assignment, without disk limits.
     pub(super) fn assignable(&self) -> Vec<NodeSlots> {
         let entry = |(at, node): (usize, &&NodeView)| NodeSlots {
@@ -89,10 +93,28 @@ pub(super) fn choose(
     pinned: &BTreeSet<ShardId>,
 ) -> ChosenVoters {
     let nodes = NodeIndex::of(view);
+    let lost = view.shards.iter().filter(|shard| quorum_lost(shard, &nodes));
+    let frozen: BTreeSet<ShardId> = lost.map(|shard| shard.id).collect();
+    match settings.regions.is_empty() {
+        true => choose_among(view, settings, pinned, &frozen),
+        false => super::regions::choose(view, settings, pinned, &frozen),
+    }
+}
+
+/// Chooses voters among the view's nodes, regardless of regions. `frozen` shards have lost their
+/// quorum, which a view of one region does not show.
+pub(super) fn choose_among(
+    view: &ClusterView,
+    settings: &PlanSettings,
+    pinned: &BTreeSet<ShardId>,
+    frozen: &BTreeSet<ShardId>,
+) -> ChosenVoters {
+    let nodes = NodeIndex::of(view);
     let mut shards: Vec<&ShardView> = view.shards.iter().collect();
     shards.sort_by_key(|shard| shard.id);
     let classify = |shard: &&ShardView| {
-        let mut by_role = group_by_role(shard, &nodes, settings.voters());
+        let mut by_role =
+            group_by_role(shard, &nodes, settings.voters(), frozen.contains(&shard.id));
         if pinned.contains(&shard.id) && !by_role.quorum_lost {
             by_role.pinned = std::mem::take(&mut by_role.serving);
             by_role.pinned.truncate(settings.voters());
@@ -151,8 +173,13 @@ pub(super) fn quorum_lost(shard: &ShardView, nodes: &NodeIndex) -> bool {
     lost > 0 && 2 * lost >= shard.voters.len()
 }
 
-fn group_by_role(shard: &ShardView, nodes: &NodeIndex, replicas: usize) -> VotersByRole {
-    let mut by_role = VotersByRole::default();
+fn group_by_role(
+    shard: &ShardView,
+    nodes: &NodeIndex,
+    replicas: usize,
+    quorum_lost: bool,
+) -> VotersByRole {
+    let mut by_role = VotersByRole { quorum_lost, ..VotersByRole::default() };
     let (mut unreachable, mut lost) = (Vec::new(), Vec::new());
     let mut voters: Vec<NodeId> = shard.voters.iter().map(|voter| voter.node).collect();
     voters.sort_unstable();
@@ -165,7 +192,6 @@ fn group_by_role(shard: &ShardView, nodes: &NodeIndex, replicas: usize) -> Voter
             _ => lost.push(voter),
         }
     }
-    by_role.quorum_lost = quorum_lost(shard, nodes);
     by_role.departing.extend(lost);
     by_role.cordoned.extend(unreachable);
     if !by_role.quorum_lost {
@@ -295,13 +321,18 @@ fn stalls(
         let full = (0..nodes.views.len()).filter(full);
         stalls.push(disks_full(waiting.len(), full.map(|node| nodes.views[node]), settings));
     }
-    for node in nodes.views.iter().filter(|node| node.role == NodeRole::Departing) {
-        let holds = chosen.voters.values().filter(|voters| voters.contains(&node.id)).count();
-        if holds > 0 {
-            stalls.push(Stall::NotEmptied { node: node.id, replicas: holds });
-        }
-    }
+    stalls.extend(not_emptied(chosen, nodes));
     stalls
+}
+
+/// Returns a stall for each departing node that keeps voters.
+pub(super) fn not_emptied(chosen: &ChosenVoters, nodes: &NodeIndex) -> Vec<Stall> {
+    let departing = nodes.views.iter().filter(|node| node.role == NodeRole::Departing);
+    let stalls = departing.filter_map(|node| {
+        let replicas = chosen.voters.values().filter(|voters| voters.contains(&node.id)).count();
+        (replicas > 0).then_some(Stall::NotEmptied { node: node.id, replicas })
+    });
+    stalls.collect()
 }
 
 /// Builds the stall for full nodes, with their current usage.

@@ -7,6 +7,7 @@ mod examples;
 mod exhaustive;
 mod mutants;
 mod random;
+mod regions;
 mod worlds;
 
 use super::check::check;

@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use coracle_proto::v1;
+use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
@@ -216,7 +216,10 @@ pub(super) fn replace_voters(
         // Other lost voters still occupy their nodes: replace one at a time.
         let fits = |addition: &&v1::PlannedMove| {
             let mut others = lost_of(removal.shard).filter(|other| other.node != removal.from_node);
-            addition.shard == removal.shard && others.all(|other| other.node != addition.to_node)
+            let (shard, to) = (removal.shard, addition.to_node);
+            addition.shard == shard
+                && others.all(|other| other.node != to)
+                && layout::check_move(&records.map, shard, removal.from_node, to).is_ok()
         };
         match elsewhere.iter().chain(&additions).find(fits).copied() {
             // On another node the replacement is added first. On the same node the lost voter must

@@ -333,11 +333,15 @@ fn plan_towards_undoes_a_plan() {
 
 #[test]
 fn first_placement_spreads_replicas_and_leaders() {
-    let candidate =
-        |(zone, id): (&&str, u64)| Candidate { node: NodeId(id), zone: (*zone).to_owned() };
+    let candidate = |(zone, id): (&&str, u64)| Candidate {
+        node: NodeId(id),
+        zone: (*zone).to_owned(),
+        region: String::new(),
+    };
+    let settings = PlanSettings::default();
     let candidates: Vec<Candidate> =
         ["a", "b", "c", "a", "b"].iter().zip(1..).map(candidate).collect();
-    let placed = place(&candidates, 17, 3);
+    let placed = place(&candidates, 17, &settings);
     let count = |of: &dyn Fn(&Vec<NodeId>, NodeId) -> bool, id| {
         placed.iter().filter(|voters| of(voters, NodeId(id))).count()
     };
@@ -352,8 +356,8 @@ fn first_placement_spreads_replicas_and_leaders() {
     assert!(held[2] == 17 && held.iter().all(|held| [8, 9, 17].contains(held)), "{held:?}");
     let led: Vec<usize> = (1..=5).map(|id| count(&|voters, id| voters[0] == id, id)).collect();
     assert!(led.iter().all(|led| [3, 4].contains(led)), "{led:?}");
-    assert!(place(&candidates[..2], 4, 3).iter().all(|voters| voters.len() == 2));
-    assert!(place(&candidates[..1], 4, 3).iter().all(|voters| voters.len() == 1));
+    assert!(place(&candidates[..2], 4, &settings).iter().all(|voters| voters.len() == 2));
+    assert!(place(&candidates[..1], 4, &settings).iter().all(|voters| voters.len() == 1));
 }
 
 #[test]

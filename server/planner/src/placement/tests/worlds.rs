@@ -18,6 +18,7 @@ pub(super) fn node(id: u64, zone: &str) -> NodeView {
     NodeView {
         id: NodeId(id),
         zone: zone.to_owned(),
+        region: String::new(),
         weight: WEIGHT_ONE,
         role: NodeRole::Serving,
         disk: None,

@@ -1,0 +1,171 @@
+//! Implements `coracle ring`: shows the layout of the ring `default`, and changes it after showing
+//! the plan.
+
+use coracle_client::Client;
+use coracle_client::admin::{Layout, RingChange};
+use coracle_proto::layout::{self, DEFAULT_RING};
+use coracle_server_diagnosis::Regions;
+use serde::Serialize;
+
+use super::client;
+use super::cluster_state::ClusterState;
+use super::health::Health;
+use crate::args::{Global, Ring};
+use crate::failure::Failure;
+use crate::output::{Column, Output, bytes, count_of};
+use crate::prompt::confirm_word;
+use crate::quote::printable;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct RingView {
+    name: &'static str,
+    /// Empty without a layout.
+    regions: Vec<ShareView>,
+    shards: usize,
+    shards_in_layout: usize,
+    /// `None` without a layout.
+    leaders_at_home: Option<usize>,
+    /// Regions that the layout does not name, but that still hold replicas.
+    other_regions: Vec<String>,
+    survives: &'static str,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ShareView {
+    region: String,
+    voters: u32,
+    read_replicas: u32,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ChangeView<'a> {
+    dry_run: bool,
+    #[serde(flatten)]
+    change: &'a RingChange,
+}
+
+const COLUMNS: &[Column<RingView>] = &[
+    Column::text("RING", |ring| ring.name.to_owned()),
+    Column::text("VOTERS", |ring| {
+        counts(ring.regions.iter().map(|it| (it.region.as_str(), it.voters)))
+    }),
+    Column::text("READ REPLICAS", |ring| {
+        counts(ring.regions.iter().map(|it| (it.region.as_str(), it.read_replicas)))
+    }),
+    Column::text("IN LAYOUT", |ring| format!("{} of {}", ring.shards_in_layout, ring.shards)),
+    Column::text("LEADERS AT HOME", |ring| match ring.leaders_at_home {
+        Some(leaders) => format!("{leaders} of {}", ring.shards),
+        None => "-".to_owned(),
+    }),
+    Column::text("ALSO IN", |ring| or_dash(ring.other_regions.join(","))),
+    Column::text("SURVIVES", |ring| ring.survives.to_owned()),
+];
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { printable(&text) }
+}
+
+/// Formats `fra=2,ams=2,lon=1`.
+fn counts<'a>(regions: impl Iterator<Item = (&'a str, u32)>) -> String {
+    let used = regions.filter(|(_, count)| *count > 0);
+    or_dash(used.map(|(region, count)| format!("{region}={count}")).collect::<Vec<_>>().join(","))
+}
+
+/// Runs a `ring` subcommand.
+pub async fn run(command: Ring, global: &Global, output: &Output) -> Result<(), Failure> {
+    let (_, client) = client(global).await?;
+    let Ring::Set { ring, layout, dry_run, yes } = command else {
+        let cluster = ClusterState::fetch(&client).await?;
+        return output.list("RingList", COLUMNS, &[view(&cluster)]);
+    };
+    let (layout, admin) = (layout.to_layout(), client.admin());
+    let planned = admin.set_ring(&ring, &layout, true).await;
+    let plan = planned.map_err(|error| Failure::call("set the layout", &error))?;
+    let regions = Regions::of(&ClusterState::fetch(&client).await?.snapshot);
+    let is_named = |name: &str| plan.regions.iter().any(|it| it.region == name);
+    if let Some((evidence, remedy)) = regions.too_distant(is_named) {
+        return Err(
+            Failure::failed(printable(&format!("nothing was changed: {evidence}"))).next(remedy)
+        );
+    }
+    for warning in &plan.warnings {
+        output.note(&format!("warning: {}", printable(warning)));
+    }
+    if dry_run {
+        return output
+            .item("RingChange", &ChangeView { dry_run, change: &plan }, || plan_text(&plan));
+    }
+    output.note(&plan_text(&plan));
+    if !yes && plan.copies > 0 {
+        confirm_word("yes", "this layout copies data", output).await?;
+    }
+    let set = admin.set_ring(&ring, &layout, false).await;
+    let change = set.map_err(|error| Failure::change("set the layout", &error))?;
+    output.item("RingChange", &ChangeView { dry_run, change: &change }, || {
+        "the layout is set; replicas and leaders follow. Next: coracle ring ls".to_owned()
+    })
+}
+
+fn view(cluster: &ClusterState) -> RingView {
+    let regions = Regions::of(&cluster.snapshot);
+    let replicas = || cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
+    let (mut named, mut others) = (Vec::new(), Vec::new());
+    for it in &regions.list {
+        let (region, voters, read_replicas) = (it.name.clone(), it.voters, it.read_replicas);
+        if voters + read_replicas > 0 {
+            named.push(ShareView { region, voters, read_replicas });
+        } else if replicas().any(|replica| it.nodes.contains(&replica.node.0)) {
+            others.push(region);
+        }
+    }
+    RingView {
+        name: DEFAULT_RING,
+        regions: named,
+        shards: regions.shards,
+        shards_in_layout: regions.shards_in_layout,
+        leaders_at_home: regions.list.iter().find(|it| it.is_home).map(|home| home.leaders),
+        other_regions: others,
+        survives: Health::of(cluster).survives(),
+    }
+}
+
+fn plan_text(plan: &RingChange) -> String {
+    let voters = counts(plan.regions.iter().map(|it| (it.region.as_str(), it.voters)));
+    let readers = counts(plan.regions.iter().map(|it| (it.region.as_str(), it.read_replicas)));
+    let copies = count_of(plan.copies.into(), "replica");
+    let meanwhile = match plan.survives_region_meanwhile {
+        true => "every shard survives the loss of a region",
+        false => "the loss of a region can stop shards",
+    };
+    [
+        format!("voters         {voters}"),
+        format!("read replicas  {readers}"),
+        format!("to copy        {copies}, {}", bytes(plan.bytes)),
+        format!("new data in    {}", or_dash(plan.new_regions.join(","))),
+        format!("meanwhile      {meanwhile}"),
+    ]
+    .join("\n")
+}
+
+/// Checks a new cluster that should have a layout. Its nodes measure round trips only as members.
+pub(super) async fn check_new_cluster(client: &Client, wanted: &Layout) -> Result<(), Failure> {
+    if *wanted == Layout::default() {
+        return Ok(());
+    }
+    // The cluster exists, so a failed read is no reason to fail the command.
+    let Ok(cluster) = ClusterState::fetch(client).await else { return Ok(()) };
+    let regions = cluster.snapshot.map.as_ref().map(layout::of).unwrap_or_default();
+    if regions.is_empty() {
+        return Err(Failure::failed("the cluster is initialized, but without its layout")
+            .next("upgrade the nodes, then: coracle ring set default --regions A,B,C"));
+    }
+    let is_named = |name: &str| regions.iter().any(|it| it.region == name);
+    let Some((evidence, remedy)) = Regions::of(&cluster.snapshot).too_distant(is_named) else {
+        return Ok(());
+    };
+    Err(Failure::failed(printable(&format!("the cluster is initialized, but {evidence}")))
+        .next(remedy))
+}

@@ -1,0 +1,324 @@
+//! Derives a ring's layout, its replicas in each region, from an operator's options, and judges
+//! nodes and moves by it.
+//!
+//! A layout lists the regions with voters first, in the order in which leaders prefer them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::limits::check_learners;
+use crate::v1::{self, NodeState, RegionReplicas, ReplicaRole, Survive};
+
+/// The ring that holds every shard.
+pub const DEFAULT_RING: &str = "default";
+
+/// Zones, or regions, that a majority needs to outlast the loss of any one.
+const DOMAINS_MIN: usize = 3;
+
+/// Returns the layout of the ring `default`; empty if it has none.
+pub fn of(map: &v1::ShardMap) -> &[RegionReplicas] {
+    let ring = map.rings.iter().find(|ring| ring.name == DEFAULT_RING);
+    ring.map(|ring| ring.regions.as_slice()).unwrap_or_default()
+}
+
+/// Records the layout of the ring `default`, in place of the settings that it replaces.
+pub fn set(map: &mut v1::ShardMap, regions: Vec<RegionReplicas>) {
+    map.replicas = regions.iter().map(|region| region.voters).sum();
+    map.read_replicas.clear();
+    map.rings = vec![v1::Ring { name: DEFAULT_RING.to_owned(), regions }];
+}
+
+/// Returns the failure that a layout is made to survive.
+pub fn goal(layout: &[RegionReplicas]) -> Survive {
+    match layout.iter().filter(|region| region.voters > 0).count() {
+        0 => Survive::Unspecified,
+        1 => Survive::Zone,
+        _ => Survive::Region,
+    }
+}
+
+/// Returns how much leaders prefer a region: 0 is the home, and unlisted regions come last.
+pub fn rank(layout: &[RegionReplicas], region: &str) -> usize {
+    layout.iter().position(|it| it.region == region).unwrap_or(layout.len())
+}
+
+/// Applies `options` to the `current` layout, which may be empty. The error is for the operator.
+pub fn resolve(
+    current: &[RegionReplicas],
+    options: &v1::LayoutOptions,
+) -> Result<Vec<RegionReplicas>, String> {
+    let voting = current.iter().filter(|region| region.voters > 0);
+    let names: Vec<&String> = match options.regions.is_empty() {
+        true => voting.map(|it| &it.region).collect(),
+        false => options.regions.iter().collect(),
+    };
+    let survive = match (options.survive(), goal(current)) {
+        (Survive::Unspecified, Survive::Unspecified) if names.len() > 1 => Survive::Region,
+        (Survive::Unspecified, Survive::Unspecified) => Survive::Zone,
+        (Survive::Unspecified, survive) | (survive, _) => survive,
+    };
+    let voters = match (options.voters, survive) {
+        (0, _) if survive == goal(current) => current.iter().map(|region| region.voters).sum(),
+        (0, Survive::Region) => 5,
+        (0, _) => 3,
+        (voters, _) => voters,
+    };
+    check_shape(&names, survive, voters)?;
+    let regions = names.len() as u32;
+    let share = |(name, at): (&String, u32)| RegionReplicas {
+        region: name.clone(),
+        voters: voters / regions + u32::from(at < voters % regions),
+        read_replicas: 0,
+    };
+    let mut layout: Vec<RegionReplicas> = names.into_iter().zip(0_u32..).map(share).collect();
+    for wanted in current.iter().chain(&options.read_replicas) {
+        match layout.iter().position(|it| it.region == wanted.region) {
+            Some(at) => layout[at].read_replicas = wanted.read_replicas,
+            None => layout.push(RegionReplicas { voters: 0, ..wanted.clone() }),
+        }
+    }
+    layout.retain(|region| region.voters > 0 || region.read_replicas > 0);
+    let read_replicas = layout.iter().map(|region| u64::from(region.read_replicas)).sum();
+    check_learners(read_replicas).map_err(|error| error.to_string())?;
+    Ok(layout)
+}
+
+fn check_shape(names: &[&String], survive: Survive, voters: u32) -> Result<(), String> {
+    let count = names.len();
+    let why = match survive {
+        _ if count == 0 => "the ring has no layout yet: name its regions with --regions".to_owned(),
+        _ if names.iter().collect::<BTreeSet<_>>().len() < count => {
+            "a region is named twice in --regions".to_owned()
+        }
+        _ if voters != 3 && voters != 5 => format!("a layout has 3 or 5 voters, not {voters}"),
+        Survive::Zone if count > 1 => format!(
+            "--survive zone keeps all voters in one region, not in {count}: name one in --regions \
+             and others in --read-replicas, or pass --survive region"
+        ),
+        Survive::Region if count < DOMAINS_MIN => format!(
+            "surviving a region takes {DOMAINS_MIN} regions, not {count}: name more in --regions, \
+             or one with --survive zone"
+        ),
+        _ if count > voters as usize => {
+            format!("{voters} voters cannot be in {count} regions: name fewer in --regions")
+        }
+        _ => return Ok(()),
+    };
+    Err(why)
+}
+
+/// Checks that the nodes that stay can hold a layout. The error is for the operator.
+pub fn check_nodes(layout: &[RegionReplicas], nodes: &[v1::Node]) -> Result<(), String> {
+    let staying =
+        || nodes.iter().filter(|it| !has_left(it) && it.state() != NodeState::Decommissioning);
+    if let Some(node) = staying().find(|node| node.region.is_empty()) {
+        return Err(format!(
+            "n{} at {} names no region: restart it with --region",
+            node.id, node.address
+        ));
+    }
+    for RegionReplicas { region, voters, read_replicas } in layout {
+        let there = || staying().filter(|node| node.region == *region);
+        let (found, needed) = (there().count(), (voters + read_replicas) as usize);
+        if found == 0 {
+            let known: BTreeSet<&str> = staying().map(|node| node.region.as_str()).collect();
+            let known = Vec::from_iter(known).join(", ");
+            return Err(format!("no node is in region {region:?}; the regions are {known}"));
+        }
+        if found < needed {
+            let fewer = if *voters == 2 { ", or pass --voters 3" } else { "" };
+            return Err(format!(
+                "region {region} needs {needed} nodes, one for each replica of a shard, and has \
+                 {found}: start more with --region {region}{fewer}"
+            ));
+        }
+        let zones = there().map(|node| &node.zone).collect::<BTreeSet<_>>().len();
+        if goal(layout) == Survive::Zone && *voters > 0 && zones < DOMAINS_MIN {
+            return Err(format!(
+                "surviving a zone takes {DOMAINS_MIN} zones, and region {region} has {zones}: \
+                 start nodes there with another --zone"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a node may name `region` for its `zone`, given the other nodes of the map.
+pub fn check_region(map: &v1::ShardMap, id: u64, zone: &str, region: &str) -> Result<(), String> {
+    if region.is_empty() {
+        return Ok(());
+    }
+    let (active, needed) = (map.active_version, crate::formats::FULLER_RECORDS);
+    crate::formats::require(active, needed, "a node's region").map_err(|fault| fault.message)?;
+    let mut others = map.nodes.iter().filter(|it| it.id != id && !has_left(it) && it.zone == zone);
+    match others.find(|other| !other.region.is_empty() && other.region != region) {
+        None => Ok(()),
+        Some(other) => Err(format!(
+            "zone {zone} is in region {}, as n{} says, and cannot be in {region} too: give the \
+             nodes of each region their own --zone",
+            other.region, other.id
+        )),
+    }
+}
+
+fn has_left(node: &v1::Node) -> bool {
+    matches!(node.state(), NodeState::Gone | NodeState::Decommissioned)
+}
+
+/// Returns a node's region; empty if it names none or is unknown.
+pub fn region_of(map: &v1::ShardMap, node: u64) -> &str {
+    map.nodes.iter().find(|it| it.id == node).map_or("", |node| node.region.as_str())
+}
+
+/// Counts a shard's voters in each region that has some.
+pub fn voters_by_region<'a>(map: &'a v1::ShardMap, shard: &v1::Shard) -> BTreeMap<&'a str, u32> {
+    let mut counts = BTreeMap::new();
+    for voter in shard.replicas.iter().filter(|it| it.role() == ReplicaRole::Voter) {
+        *counts.entry(region_of(map, voter.node)).or_default() += 1;
+    }
+    counts
+}
+
+/// Returns whether a shard has just the voters that the layout asks for, or there is no layout.
+pub fn is_met(map: &v1::ShardMap, shard: &v1::Shard) -> bool {
+    let voting = of(map).iter().filter(|region| region.voters > 0);
+    let wanted: BTreeMap<&str, u32> = voting.map(|it| (it.region.as_str(), it.voters)).collect();
+    wanted.is_empty() || wanted == voters_by_region(map, shard)
+}
+
+/// Returns the nodes outside the regions that have voters. A ring without a layout keeps off them,
+/// or the start of a distant node would move data abroad.
+pub fn nodes_abroad(map: &v1::ShardMap) -> BTreeSet<u64> {
+    if !of(map).is_empty() || map.nodes.iter().all(|node| node.region.is_empty()) {
+        return BTreeSet::new();
+    }
+    let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    let voters = replicas.filter(|replica| replica.role() == ReplicaRole::Voter);
+    let hosts: BTreeSet<u64> = voters.map(|voter| voter.node).collect();
+    let regions: BTreeSet<&str> = hosts.into_iter().map(|node| region_of(map, node)).collect();
+    let abroad = map.nodes.iter().filter(|node| !regions.contains(node.region.as_str()));
+    abroad.map(|node| node.id).collect()
+}
+
+/// Checks the move of a voter between nodes, where 0 is none. It must stay in its region or bring
+/// the shard closer to its layout, and must not let a single region commit writes.
+pub fn check_move(map: &v1::ShardMap, shard: u64, from: u64, to: u64) -> Result<(), String> {
+    let (layout, source, target) = (of(map), region_of(map, from), region_of(map, to));
+    if to == 0 || (from != 0 && source == target) {
+        return Ok(());
+    }
+    if nodes_abroad(map).contains(&to) {
+        return Err(format!("n{to} is outside the regions of the ring: see coracle ring set"));
+    }
+    let entry = map.shards.iter().find(|it| it.id == shard);
+    let Some(entry) = entry.filter(|_| !layout.is_empty()) else { return Ok(()) };
+    let counts = voters_by_region(map, entry);
+    let has = |region: &str| counts.get(region).copied().unwrap_or(0);
+    let wants = |region: &str| layout.get(rank(layout, region)).map_or(0, |it| it.voters);
+    if has(target) >= wants(target) || (from != 0 && has(source) <= wants(source)) {
+        return Err(format!(
+            "a voter of s{shard} on n{to} would break the ring's layout: keep it in its region, \
+             or see coracle ring set"
+        ));
+    }
+    let before: u32 = counts.values().sum();
+    let was_spread = before >= 3 && counts.values().all(|voters| 2 * voters <= before);
+    let is_quorum = 2 * (has(target) + 1) > before + u32::from(from == 0);
+    match goal(layout) == Survive::Region && was_spread && is_quorum {
+        true => Err(format!("region {target} alone would be a majority of s{shard}")),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(regions: &str, survive: Survive, voters: u32) -> v1::LayoutOptions {
+        let regions = regions.split_terminator(',').map(str::to_owned).collect();
+        v1::LayoutOptions { regions, survive: survive.into(), voters, read_replicas: Vec::new() }
+    }
+
+    fn text(layout: &[RegionReplicas]) -> String {
+        let part = |it: &RegionReplicas| format!("{}{}+{}", it.region, it.voters, it.read_replicas);
+        layout.iter().map(part).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Builds a map with n1 and n2 in a, n3 and n4 in b, n5 and n6 in c, and one shard.
+    fn map_with(voters: &[u64]) -> v1::ShardMap {
+        let node = |(region, id): (char, u64)| v1::Node {
+            id,
+            zone: format!("z{id}"),
+            region: region.to_string(),
+            ..Default::default()
+        };
+        let role: i32 = ReplicaRole::Voter.into();
+        let replicas = voters.iter().map(|&node| v1::Replica { node, role, ..Default::default() });
+        v1::ShardMap {
+            nodes: "aabbcc".chars().zip(1_u64..).map(node).collect(),
+            shards: vec![v1::Shard { id: 1, replicas: replicas.collect(), ..Default::default() }],
+            active_version: crate::formats::FULLER_RECORDS,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn options_change_only_what_they_name() {
+        let mut first = options("a,b,c", Survive::Unspecified, 0);
+        first.read_replicas.push(RegionReplicas {
+            region: "d".into(),
+            voters: 9,
+            read_replicas: 1,
+        });
+        let layout = resolve(&[], &first).unwrap();
+        assert_eq!(text(&layout), "a2+0 b2+0 c1+0 d0+1");
+        let after = |regions, survive, voters| {
+            text(&resolve(&layout, &options(regions, survive, voters)).unwrap())
+        };
+        assert_eq!(after("b,a,c", Survive::Unspecified, 0), "b2+0 a2+0 c1+0 d0+1");
+        assert_eq!(after("", Survive::Unspecified, 3), "a1+0 b1+0 c1+0 d0+1");
+        assert_eq!(after("d", Survive::Zone, 0), "d3+1");
+    }
+
+    #[test]
+    fn impossible_layouts_are_refused_with_the_reason() {
+        let nodes = map_with(&[]).nodes;
+        for (regions, survive, voters, why) in [
+            ("", Survive::Zone, 0, "name its regions"),
+            ("a,b", Survive::Region, 0, "takes 3 regions"),
+            ("a,b", Survive::Zone, 0, "in one region"),
+            ("a,b,a", Survive::Region, 0, "twice"),
+            ("a,b,c", Survive::Region, 4, "3 or 5"),
+            ("a,b,c,d", Survive::Region, 3, "name fewer"),
+            ("a,b,x", Survive::Region, 0, "the regions are a, b, c"),
+            ("a", Survive::Zone, 0, "needs 3 nodes"),
+        ] {
+            let layout = resolve(&[], &options(regions, survive, voters));
+            let error = layout.and_then(|layout| check_nodes(&layout, &nodes)).unwrap_err();
+            assert!(error.contains(why), "{regions}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_zone_has_one_region_from_version_4_on() {
+        let mut map = map_with(&[]);
+        assert_eq!(check_region(&map, 7, "z1", "a"), Ok(()));
+        assert!(check_region(&map, 7, "z1", "b").unwrap_err().contains("is in region a"));
+        map.active_version = 3;
+        assert!(check_region(&map, 7, "z1", "a").unwrap_err().contains("upgrade finalize"));
+        assert_eq!(check_region(&map, 7, "z1", ""), Ok(()));
+    }
+
+    #[test]
+    fn a_voter_leaves_its_region_only_towards_the_layout() {
+        let mut map = map_with(&[1, 2, 3]);
+        assert!(check_move(&map, 1, 1, 4).is_ok() && check_move(&map, 1, 1, 5).is_err());
+        set(&mut map, resolve(&[], &options("a,b,c", Survive::Region, 3)).unwrap());
+        assert!(check_move(&map, 1, 1, 5).is_ok() && check_move(&map, 1, 3, 4).is_ok());
+        assert!(check_move(&map, 1, 3, 5).is_err() && check_move(&map, 1, 0, 4).is_err());
+        let mut map = map_with(&[1, 3, 5]);
+        map.nodes[5].region = "d".to_owned();
+        set(&mut map, resolve(&[], &options("a,b,d", Survive::Region, 5)).unwrap());
+        assert!(check_move(&map, 1, 5, 2).unwrap_err().contains("majority"));
+        assert!(check_move(&map, 1, 0, 2).is_ok() && check_move(&map, 1, 5, 6).is_ok());
+    }
+}

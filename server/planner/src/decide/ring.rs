@@ -1,0 +1,125 @@
+//! Applies an operator's layout to the records, and previews its moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_proto::layout::{self, DEFAULT_RING};
+use coracle_proto::reason::Reason;
+use coracle_proto::{formats, v1};
+use tokio::time::Instant;
+
+use super::planning::{make_plan, moves_of};
+use super::replica_records::{Constraints, plan_learners};
+use crate::observed::ObservedState;
+use crate::placement::model::Goal;
+use crate::record_set::RecordSet;
+
+/// Records a ring's layout and says what will follow, or refuses it.
+pub fn set_layout(
+    records: &mut RecordSet,
+    observed: &ObservedState,
+    request: &v1::SetRingRequest,
+    now: Instant,
+) -> Result<v1::SetRingResponse, (Reason, String)> {
+    let map = &mut records.map;
+    formats::require(map.active_version, formats::FULLER_RECORDS, "a layout")
+        .map_err(|fault| (fault.reason, fault.message))?;
+    if !request.ring.is_empty() && request.ring != DEFAULT_RING {
+        let why = format!("there is no ring {:?}: the only one is {DEFAULT_RING}", request.ring);
+        return Err((Reason::InvalidArgument, why));
+    }
+    let options = request.layout.clone().unwrap_or_default();
+    let regions =
+        layout::resolve(layout::of(map), &options).map_err(|why| (Reason::InvalidArgument, why))?;
+    layout::check_nodes(&regions, &map.nodes).map_err(|why| (Reason::Conflict, why))?;
+    let replaces_rules = !map.read_replicas.is_empty();
+    layout::set(map, regions);
+    let mut response = preview(records, observed, now);
+    if replaces_rules {
+        let why =
+            "the layout replaces the read replicas of coracle replica set: see --read-replicas";
+        response.warnings.push(why.to_owned());
+    }
+    Ok(response)
+}
+
+fn preview(records: &RecordSet, observed: &ObservedState, now: Instant) -> v1::SetRingResponse {
+    let (map, plan) = (&records.map, make_plan(records, observed, Goal::Repair, now));
+    let learners = plan_learners(records, &Constraints::default()).add;
+    let size = |shard: u64| observed.bytes.get(&shard).copied().unwrap_or(0);
+    let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+    let used: BTreeSet<&str> = replicas.map(|it| layout::region_of(map, it.node)).collect();
+    let regions = layout::of(map).iter().map(|it| it.region.clone());
+    v1::SetRingResponse {
+        ring: map.rings.first().cloned(),
+        copies: (plan.copies() + learners.len()) as u32,
+        bytes: learners.iter().fold(plan.bytes, |sum, (it, _)| sum.saturating_add(size(it.0))),
+        new_regions: regions.filter(|region| !used.contains(region.as_str())).collect(),
+        survives_region_meanwhile: survives_region(map, &moves_of(&plan)),
+        warnings: plan.stalls.iter().map(ToString::to_string).collect(),
+    }
+}
+
+/// Returns whether no region ever has half of a shard's voters, before and after each move.
+fn survives_region(map: &v1::ShardMap, moves: &[v1::PlannedMove]) -> bool {
+    let survives = |counts: &BTreeMap<&str, u32>| {
+        let all: u32 = counts.values().sum();
+        counts.values().all(|voters| 2 * voters < all)
+    };
+    let shards = map.shards.iter().map(|shard| (shard.id, layout::voters_by_region(map, shard)));
+    let mut shards: BTreeMap<u64, BTreeMap<&str, u32>> = shards.collect();
+    let mut always = shards.values().all(survives);
+    for step in moves {
+        let counts = shards.entry(step.shard).or_default();
+        let gained = counts.entry(layout::region_of(map, step.to_node)).or_default();
+        *gained += u32::from(step.to_node != 0);
+        let left = counts.entry(layout::region_of(map, step.from_node)).or_default();
+        *left = left.saturating_sub(u32::from(step.from_node != 0));
+        always &= survives(&*counts);
+    }
+    always
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::balancer::schedule;
+    use crate::testing;
+
+    /// The meta group and one shard on n1 to n3 in region a; n4 is in b, and n5 in c.
+    fn world() -> (RecordSet, ObservedState) {
+        let mut records = testing::records((0..2).map(testing::shard), 5);
+        records.map.active_version = formats::FULLER_RECORDS;
+        for (node, region) in records.map.nodes.iter_mut().zip("aaabc".chars()) {
+            (node.zone, node.region) = (format!("z{}", node.id), region.to_string());
+        }
+        (records, ObservedState { bytes: [(0, 10), (1, 100)].into(), ..ObservedState::default() })
+    }
+
+    #[test]
+    fn a_ring_without_a_layout_stays_in_its_regions() {
+        let (mut records, observed) = world();
+        assert_eq!(make_plan(&records, &observed, Goal::Balance, Instant::now()).copies(), 0);
+        records.map.read_replicas.push(v1::ReadReplicas { zone: String::new(), learners: 1 });
+        assert_eq!(plan_learners(&records, &Constraints::default()).add, []);
+    }
+
+    #[test]
+    fn a_layout_is_previewed_and_followed_even_without_balancing() {
+        let ((mut records, observed), now) = (world(), Instant::now());
+        records.operations.balancing_off = true;
+        let regions = ["a", "b", "c"].map(str::to_owned).to_vec();
+        let layout = Some(v1::LayoutOptions { regions, voters: 3, ..Default::default() });
+        let request = v1::SetRingRequest { layout, ..Default::default() };
+        let mut old = records.clone();
+        old.map.active_version = 3;
+        let refusal = set_layout(&mut old, &observed, &request, now).unwrap_err();
+        assert_eq!(refusal.0, Reason::Unsupported);
+        let preview = set_layout(&mut records, &observed, &request, now).unwrap();
+        assert_eq!((preview.copies, preview.bytes), (4, 220));
+        assert_eq!(preview.new_regions, ["b", "c"]);
+        assert!(!preview.survives_region_meanwhile);
+        assert!(schedule(&mut records, &observed, now, 1_000));
+        let moves: Vec<_> = records.operations.active().flat_map(|it| &it.moves).collect();
+        assert!(moves.len() == 4 && moves.iter().all(|it| it.from_node <= 3 && it.to_node > 3));
+    }
+}
