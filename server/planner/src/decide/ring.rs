@@ -83,6 +83,7 @@ fn survives_region(map: &v1::ShardMap, moves: &[v1::PlannedMove]) -> bool {
 mod tests {
     use super::*;
     use crate::decide::balancer::schedule;
+    use crate::decide::operations::{Reachability, advance};
     use crate::testing;
 
     /// The meta group and one shard on n1 to n3 in region a; n4 is in b, and n5 in c.
@@ -121,5 +122,10 @@ mod tests {
         assert!(schedule(&mut records, &observed, now, 1_000));
         let moves: Vec<_> = records.operations.active().flat_map(|it| &it.moves).collect();
         assert!(moves.len() == 4 && moves.iter().all(|it| it.from_node <= 3 && it.to_node > 3));
+        let target = moves.iter().find(|it| it.shard == 1).expect("a move").to_node;
+        let reach = Reachability { unreachable: [target].into(), ..Reachability::default() };
+        advance(&mut records, &reach, 1_000);
+        let overtakes = records.operations.running_moves().any(|it| it.shard == 1);
+        assert!(!overtakes, "the shard's second move waits for its first");
     }
 }
