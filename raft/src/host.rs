@@ -48,7 +48,7 @@ use crate::group::{Group, GroupSpec, Reclaimed, bootstrap_entry};
 use crate::host_context::HostContext;
 use crate::job::blocking;
 use crate::keyed_lock::KeyedLock;
-use crate::lease::Timing;
+use crate::lease::{TRANSFER_ROUND_TRIPS, Timing};
 use crate::network::transport::{ResponseFuture, Transport, TransportError};
 use crate::observer::Observer;
 use crate::raft_status::RaftRole;
@@ -69,6 +69,10 @@ const RECLAIM_RETRY: Duration = Duration::from_secs(5);
 /// Time that a leader with a skewed clock spends on a leadership transfer before rechecking the
 /// clock.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn transfer_deadline(timing: Timing) -> Instant {
+    Instant::now() + timing.stretch(TRANSFER_TIMEOUT, TRANSFER_ROUND_TRIPS)
+}
 
 /// Maximum lag of the meta group's clock while cluster time is ahead of the wall clocks, even
 /// without writes. Only group clocks preserve cluster time across a restart of all nodes.
@@ -151,6 +155,11 @@ struct PreparedChild {
 }
 
 impl Host {
+    /// Returns the node's timeouts.
+    pub fn timing(&self) -> Timing {
+        self.context.timing
+    }
+
     /// Returns the snapshot bytes that other nodes have acknowledged since this node started.
     pub fn snapshot_bytes_sent(&self) -> u64 {
         self.context.snapshot_slots.sent_bytes.load(Ordering::Relaxed)
@@ -542,7 +551,7 @@ impl Host {
                 self.persist_cluster_time().await;
             }
             if !self.context.accepts_writes() {
-                self.transfer_all_leaderships(Instant::now() + TRANSFER_TIMEOUT).await;
+                self.transfer_all_leaderships(transfer_deadline(self.timing())).await;
             }
         }
     }
@@ -553,7 +562,7 @@ impl Host {
         let due_ms = HybridTime(meta.clock()).ms().saturating_add(META_CLOCK_LAG_MS);
         if self.context.clock.now_ms() > due_ms {
             // On failure, the next check retries.
-            let _ = tokio::time::timeout(TRANSFER_TIMEOUT, meta.update_settings(Vec::new())).await;
+            let _ = tokio::time::timeout(self.timing().stretch(TRANSFER_TIMEOUT, 2), meta.update_settings(Vec::new())).await;
         }
     }
 
@@ -571,7 +580,7 @@ impl Host {
                 if group.is_suspect() && group.leads() {
                     // Without an eligible voter it stays leader until the next attempt.
                     let _ =
-                        group.transfer_leadership(None, Instant::now() + TRANSFER_TIMEOUT).await;
+                        group.transfer_leadership(None, transfer_deadline(self.timing())).await;
                 }
             }
         }

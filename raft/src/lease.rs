@@ -19,6 +19,13 @@ use tokio::time::Instant;
 /// busy group, and adds as much to the staleness of a follower that nobody waits for.
 const NOTICE_DELAY_MAX: Duration = Duration::from_millis(30);
 
+/// Round trip up to which the windows of entries, chunks and reads suffice as they are.
+const WINDOW_ROUND_TRIP: Duration = Duration::from_millis(125);
+
+/// Round trips of a leadership transfer: the last entries, the target's consent, the request, the
+/// votes and the first heartbeat, and one to spare.
+pub const TRANSFER_ROUND_TRIPS: u32 = 5;
+
 /// Raft timeouts. [`Timing::check`] validates their relations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
@@ -28,6 +35,8 @@ pub struct Timing {
     pub election_min: Duration,
     /// Longest election timeout; also the lease.
     pub election_max: Duration,
+    /// The longest round trip between two nodes. The timeouts above already allow for it.
+    pub round_trip: Duration,
 }
 
 impl Default for Timing {
@@ -36,6 +45,7 @@ impl Default for Timing {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(250),
             election_max: Duration::from_millis(500),
+            round_trip: Duration::ZERO,
         }
     }
 }
@@ -44,6 +54,16 @@ impl Timing {
     /// Returns the time after a leader's last message during which followers grant no votes.
     pub fn lease(&self) -> Duration {
         self.election_max
+    }
+
+    /// Lengthens a timeout that suits nearby nodes, for a wait that takes up to `round_trips`.
+    pub fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
+        timeout + self.round_trip * round_trips
+    }
+
+    /// Widens a window that suits nearby nodes, so that distant ones get a similar rate.
+    pub fn widen(&self, window: usize) -> usize {
+        window * (1 + (self.round_trip.as_millis() / WINDOW_ROUND_TRIP.as_millis()) as usize)
     }
 
     /// Returns the part of a lease that reads may use.

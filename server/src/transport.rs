@@ -82,6 +82,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{KnownNode, Start};
+use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{
     Address, LinkTest, ResponseFuture, SlowLink, Transport, TransportError,
 };
@@ -107,6 +108,13 @@ use message::{PeerRequest, PeerResponse};
 /// Bytes per second from which a congested link is merely busy: it empties a full lane within the
 /// time for which a leader waits for a commit.
 const FAST_RATE: u64 = 8 << 20;
+
+/// Round trips of a request to a group: its own, and one in which the group confirms or commits.
+const REQUEST_ROUND_TRIPS: u32 = 2;
+/// Round trips of a cluster command: its own, and three for the entries of a membership change.
+const COMMAND_ROUND_TRIPS: u32 = 4;
+/// Round trips that open a connection: TCP, TLS and the Hellos.
+const DIAL_ROUND_TRIPS: u32 = 3;
 
 /// Initial settings of a transport.
 #[derive(Clone, Debug)]
@@ -158,6 +166,13 @@ impl PeerTransport {
     /// Names this node's lease to its peers. Call it before starting the transport.
     pub fn name_lease(&self, lease: Duration) {
         assert!(self.hub.leases.own.set(lease).is_ok(), "a process has one lease");
+    }
+
+    /// Lengthens the timeouts for the round trip of `timing`, so that callers name those that suit
+    /// nearby nodes. Only [`Self::forward`] keeps its timeout, which is a client's. Call it before
+    /// starting the transport.
+    pub fn set_timing(&self, timing: Timing) {
+        assert!(self.hub.timing.set(timing).is_ok(), "a process has one timing");
     }
 
     /// Encrypts all connections. Call it before starting the transport.
@@ -236,13 +251,15 @@ impl PeerTransport {
     }
 
     /// Asks the nodes at `address`, which may include this one, to describe themselves. They record
-    /// nothing. Returns the answers that arrive by `deadline`. Works before the start too.
+    /// nothing. Returns the answers that arrive by `deadline`, plus the round trips of a dial. Works
+    /// before the start too.
     pub fn inquire(
         &self,
         address: &str,
         deadline: Instant,
     ) -> BoxFuture<'static, Vec<Introduction>> {
         let (hub, address) = (self.hub.clone(), address.to_owned());
+        let deadline = deadline + hub.timing().stretch(Duration::ZERO, DIAL_ROUND_TRIPS);
         Box::pin(async move { inquiry::run(&hub, &address, deadline).await })
     }
 
@@ -345,10 +362,12 @@ impl PeerTransport {
         command: Kind,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Kind, TransportError>> {
+        let timeout = self.hub.timing().stretch(timeout, COMMAND_ROUND_TRIPS);
         let node = match target {
             Target::Node(node) => node,
             Target::Address(address) => {
                 let hub = self.hub.clone();
+                let timeout = hub.timing().stretch(timeout, DIAL_ROUND_TRIPS);
                 return Box::pin(
                     async move { seed::command(&hub, &address, command, timeout).await },
                 );
@@ -409,6 +428,7 @@ impl Transport for PeerTransport {
             Lane::Bulk => (Connection::Bulk, false),
         };
         let request = PeerRequest::Group { to, body: request, lingers };
+        let timeout = self.hub.timing().stretch(timeout, REQUEST_ROUND_TRIPS);
         match self.enqueue(to.node, connection, request, timeout) {
             Ok(handle) => Box::pin(bytes_of(handle)),
             Err(error) => Box::pin(ready(Err(error))),

@@ -135,7 +135,8 @@ impl Host {
         // A node that sends more is busy rather than slow.
         let Ok(bytes @ ..=LinkTest::BYTES_MAX) = u32::try_from(bytes) else { return false };
         let [from, to] = pairs[comparisons.failures % pairs.len()];
-        let test = LinkTest { from, to, bytes: bytes.max(TEST_BYTES_MIN), within: TEST_TIME };
+        let within = self.timing().stretch(TEST_TIME, 1);
+        let test = LinkTest { from, to, bytes: bytes.max(TEST_BYTES_MIN), within };
         let is_faster = self.context.transport.test_link(test).await == Some(true);
         if !is_faster {
             comparisons.failures += 1;

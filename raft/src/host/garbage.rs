@@ -54,7 +54,8 @@ impl Host {
                 } else if scanned.last_active.elapsed() >= IDLE_CLOCK_INTERVAL && group.leads() {
                     scanned.last_active = now;
                     // This would block without a quorum. It is retried while the group stays idle.
-                    let _ = tokio::time::timeout(IDLE_CLOCK_TIMEOUT, group.advance_clock()).await;
+                    let within = self.timing().stretch(IDLE_CLOCK_TIMEOUT, 2);
+let _ = tokio::time::timeout(within, group.advance_clock()).await;
                 }
             }
             let is_due = |group: &&Arc<Group>| {

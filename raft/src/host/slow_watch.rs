@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::apply_watch::STALLED_AFTER;
-use super::{Host, TRANSFER_TIMEOUT};
+use super::{Host, transfer_deadline};
 use crate::group::Group;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane};
@@ -117,7 +117,7 @@ async fn hand_over(group: &Group, to: Option<NodeId>, reason: &'static str) {
         return;
     }
     // Without a voter that accepts, it stays leader until the next check.
-    if let Ok(leader) = group.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT).await {
+    if let Ok(leader) = group.transfer_leadership(to, transfer_deadline(group.timing())).await {
         tracing::warn!(shard = %group.shard(), %leader, "{reason}: transferred leadership");
     }
 }

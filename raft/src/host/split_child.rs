@@ -242,14 +242,16 @@ impl Host {
 /// Campaigns until the child has a leader. Its replicas are identical, and its clients are
 /// connected to the parent's leader.
 pub(super) async fn campaign_until_elected(child: &Arc<Group>) {
-    let until = tokio::time::Instant::now() + CAMPAIGN_MAX;
+    let timing = child.timing();
+    let until = tokio::time::Instant::now() + timing.stretch(CAMPAIGN_MAX, 12);
     let mut pause = CAMPAIGN_PAUSE_MIN;
     while child.status().leader.is_none() && tokio::time::Instant::now() < until {
         // Another campaign would end the election that is under way.
         if child.status().state != RaftRole::Candidate {
             child.campaign().await;
         }
-        tokio::time::sleep(pause).await;
+        // A campaign also ends the pre-vote that is under way.
+        tokio::time::sleep(timing.stretch(pause, 1)).await;
         pause = CAMPAIGN_PAUSE_MAX.min(pause * 2);
     }
 }

@@ -134,7 +134,7 @@ pub struct Cluster {
     pub bootstrap_expect: u32,
 }
 
-/// Raft timing.
+/// Raft timing. The timeouts are the settings plus their allowance for the round trip.
 #[derive(Clone, Debug)]
 pub struct Raft {
     /// Interval between a leader's heartbeats.
@@ -143,6 +143,8 @@ pub struct Raft {
     pub election_timeout_min: Duration,
     /// Maximum of that wait, and the lease duration: at least five heartbeats.
     pub election_timeout_max: Duration,
+    /// The longest round trip between two nodes.
+    pub round_trip: Duration,
 }
 
 /// Memory and disk. Sizes are in bytes.
@@ -273,11 +275,7 @@ impl Config {
                 issuer_token_host: values.text("tls.issuer_token_host"),
             },
             cluster: values.cluster(),
-            raft: Raft {
-                heartbeat_interval: values.duration("raft.heartbeat_interval"),
-                election_timeout_min: values.duration("raft.election_timeout_min"),
-                election_timeout_max: values.duration("raft.election_timeout_max"),
-            },
+            raft: values.raft(),
             storage: Storage {
                 memory_budget: values.number("storage.memory_budget"),
                 log_segment_bytes: values.number("storage.log_segment_bytes"),
@@ -379,6 +377,19 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
 struct TypedValues<'a>(&'a BTreeMap<&'static str, Setting>);
 
 impl TypedValues<'_> {
+    /// The allowances have the ratios of the defaults, so valid settings stay valid.
+    fn raft(&self) -> Raft {
+        let round_trip = self.duration("raft.round_trip");
+        // openraft counts in whole milliseconds.
+        let per_heartbeat = Duration::from_millis(round_trip.as_millis() as u64 * 6 / 5);
+        Raft {
+            heartbeat_interval: self.duration("raft.heartbeat_interval") + per_heartbeat,
+            election_timeout_min: self.duration("raft.election_timeout_min") + round_trip * 3,
+            election_timeout_max: self.duration("raft.election_timeout_max") + round_trip * 6,
+            round_trip,
+        }
+    }
+
     fn cluster(&self) -> Cluster {
         Cluster {
             join: self.addresses("cluster.join"),

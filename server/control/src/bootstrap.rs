@@ -329,7 +329,7 @@ impl Controller {
         request: Result<v1::AddNodeRequest, peer::CommandDone>,
     ) -> Result<Bytes, peer::CommandDone> {
         let address = request?.peer_address;
-        let deadline = Instant::now() + ADD_TIMEOUT;
+        let deadline = Instant::now() + self.host.timing().stretch(ADD_TIMEOUT, 10);
         let mut initial_ids = None;
         loop {
             let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;

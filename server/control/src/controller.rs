@@ -378,7 +378,8 @@ impl Controller {
         if !votes || self.leads_meta() || self.publisher.stale_nodes(&map.to_proto()).is_empty() {
             return None;
         }
-        let confirmed = self.records.load_confirmed(Instant::now() + RELAY_READ_TIMEOUT).await;
+        let within = self.host.timing().stretch(RELAY_READ_TIMEOUT, 3);
+let confirmed = self.records.load_confirmed(Instant::now() + within).await;
         confirmed.map(|records| records.map)
     }
 

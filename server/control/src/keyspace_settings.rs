@@ -18,7 +18,8 @@ pub(crate) async fn adopt_settings(host: &Host, map: &MapCache) {
     for group in &groups {
         let missing = missing_settings(group, &map);
         if group.shard() != META_SHARD && group.leads() && !missing.is_empty() {
-            adopting.push(tokio::time::timeout(ADOPT_TIMEOUT, group.update_settings(missing)));
+            let within = host.timing().stretch(ADOPT_TIMEOUT, 2);
+adopting.push(tokio::time::timeout(within, group.update_settings(missing)));
         }
     }
     futures_util::future::join_all(adopting).await;

@@ -293,12 +293,13 @@ fn new_router(
     })
 }
 
-fn timing(parts: &NodeParts) -> Timing {
+pub(super) fn timing(parts: &NodeParts) -> Timing {
     let raft = &parts.config.raft;
     Timing {
         heartbeat: raft.heartbeat_interval,
         election_min: raft.election_timeout_min,
         election_max: raft.election_timeout_max,
+        round_trip: raft.round_trip,
     }
 }
 

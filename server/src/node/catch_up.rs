@@ -125,7 +125,8 @@ async fn caught_up(host: &Host, group: &Arc<Group>) {
         if !is_hosted || group.status().state == RaftRole::Stopped {
             return;
         }
-        let read = || group.read(Instant::now() + PROBE_TIMEOUT, |state| state.position);
+        let within = group.timing().stretch(PROBE_TIMEOUT, 4);
+        let read = || group.read(Instant::now() + within, |state| state.position);
         if !group.is_under_embargo() && read().await.is_ok() {
             return;
         }

@@ -110,9 +110,10 @@ async fn changed_on(
         confirm: true,
         ..Default::default()
     };
+    let within = peers.router().timing().stretch(POLL_TIMEOUT, 3);
     let mut answers = Vec::new();
     if let Some(node) = node
-        && let Ok(Ok(response)) = timeout(POLL_TIMEOUT, peers.poll(node, request)).await
+        && let Ok(Ok(response)) = timeout(within, peers.poll(node, request)).await
     {
         answers = response.shards;
     }

@@ -150,6 +150,7 @@ impl NodeContext {
             stop.clone(),
         );
         transport.name_lease(parts.config.raft.election_timeout_max);
+        transport.set_timing(super::assembly::timing(&parts));
         transport.restore_starts(starts_to_proto(&data_dir.peer_starts()));
         if let Some(tls) = &tls {
             transport.use_tls(tls.clone());

@@ -27,7 +27,7 @@ const CLOCK_SKEW_MS: u64 = 100;
 /// Time without contact after which a peer counts as down or partitioned.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
-/// Shortest round trip from which a peer is reported as distant.
+/// Excess over `raft.round_trip` from which a peer is reported as distant.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(150);
 
 /// Warnings about single subscriptions and queues in a status. `subscription ls` and `queue ls`
@@ -237,7 +237,7 @@ impl NodeContext {
     /// Returns a warning if some peers always answer late. It is no problem of the node, because a
     /// cluster may span a distance on purpose.
     pub(super) fn distance_warning(&self) -> Option<NodeProblem> {
-        let peers = self.gossip.distant_peers(DISTANT_ROUND_TRIP);
+        let peers = self.gossip.distant_peers(DISTANT_ROUND_TRIP + self.parts.config.raft.round_trip);
         let trips: Vec<String> = peers
             .iter()
             .map(|(peer, trip)| format!("{} ms to n{}", trip.as_millis(), peer.0))
@@ -245,7 +245,7 @@ impl NodeContext {
         (!trips.is_empty()).then(|| NodeProblem {
             name: Problem::NetworkSlow.name().to_owned(),
             detail: format!("round trips take at least {}", trips.join(", ")),
-            next: "check the network between these nodes, unless they are far apart".to_owned(),
+            next: "check the network between these nodes, or set --round-trip if they are far apart".to_owned(),
             shards: Vec::new(),
         })
     }

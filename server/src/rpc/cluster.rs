@@ -244,7 +244,8 @@ impl MapWatcher {
 /// Converts the map to wire format and adds cluster time, which a client needs for its first
 /// request ids.
 fn with_server_time(router: &Router, map: &ShardMap) -> v1::ShardMap {
-    v1::ShardMap { server_time_ms: router.now_ms(), ..map.to_proto() }
+    let round_trip_ms = router.timing().round_trip.as_millis() as u32;
+    v1::ShardMap { server_time_ms: router.now_ms(), round_trip_ms, ..map.to_proto() }
 }
 
 /// Validates a create request, independently of existing keyspaces.

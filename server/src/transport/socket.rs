@@ -68,7 +68,7 @@ pub(crate) async fn open_encrypted(
     address: &str,
 ) -> Result<Option<Socket>, LinkError> {
     let handshake = tls.connect_peer(connect(hub, address).await?);
-    match timeout(HELLO_TIMEOUT, handshake).await {
+    match timeout(hub.timing().stretch(HELLO_TIMEOUT, 2), handshake).await {
         Ok(Ok((stream, session))) => {
             Ok(Some(Socket { stream, address: address.to_owned(), session: Some(session) }))
         }
@@ -79,7 +79,7 @@ pub(crate) async fn open_encrypted(
 }
 
 async fn connect(hub: &Hub, address: &str) -> Result<Box<dyn Stream>, LinkError> {
-    let connected = timeout(CONNECT_TIMEOUT, hub.net.connect(address)).await;
+    let connected = timeout(hub.timing().stretch(CONNECT_TIMEOUT, 1), hub.net.connect(address)).await;
     Ok(connected.map_err(|_| LinkError::Slow("connecting"))??)
 }
 

@@ -107,6 +107,7 @@ pub(super) const SHARED: &[&str] = &[
     "raft.heartbeat_interval",
     "raft.election_timeout_min",
     "raft.election_timeout_max",
+    "raft.round_trip",
     "backup.allow",
 ];
 
@@ -252,8 +253,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "raft.heartbeat_interval",
         kind: Kind::Duration(ms(10), ms(10_000)),
         default_value: DefaultValue::Fixed("100ms"),
-        doc: "Interval between a leader's heartbeats. Raise it, together with the election \
-             timeouts, if round trips between nodes take longer than 200 ms.",
+        doc: "Interval between a leader's heartbeats. For distant nodes, set raft.round_trip \
+             instead.",
     },
     Key {
         name: "raft.election_timeout_min",
@@ -270,6 +271,15 @@ pub(super) const KEYS: &[Key] = &[
              leader's lease. At least five times the heartbeat interval. If nodes differ, \
              a leader reads under the shortest lease. A restarted node grants no votes for this \
              long, or for its earlier lease if that was longer.",
+    },
+    Key {
+        name: "raft.round_trip",
+        kind: Kind::Duration(ms(0), ms(400)),
+        default_value: DefaultValue::Fixed("0s"),
+        doc: "The longest round trip between two nodes. Set it if they are in several regions. It \
+             adds 1.2 times itself to the heartbeat interval, three and six times itself to the \
+             election timeouts, and lengthens every other wait for a node, and the default \
+             timeouts of clients. Failover takes longer accordingly.",
     },
     Key {
         name: "storage.memory_budget",

@@ -138,7 +138,8 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         \x20  |\n\
         \x203 | heartbeat = \"150ms\"\n\
         \x20  | ^^^^^^^^^\n\
-        \x20 allowed: in raft: heartbeat_interval, election_timeout_min, election_timeout_max\n\
+        \x20 allowed: in raft: heartbeat_interval, election_timeout_min, election_timeout_max, \
+         round_trip\n\
         \x20 fix:     did you mean raft.heartbeat_interval?\n"
     );
     assert_eq!(
@@ -424,4 +425,12 @@ fn automatic_init_needs_enough_seeds() {
     }
     let message = problems(&with("3", "all:7500")).remove(0).message;
     assert_eq!(message, "cluster.bootstrap_expect (3) needs 3 seeds, but cluster.join lists 1");
+}
+
+#[test]
+fn the_round_trip_lengthens_the_raft_timeouts() {
+    let raft = Config::load(&set(&[("raft.round_trip", "250ms")])).expect("valid").raft;
+    let timeouts = [raft.heartbeat_interval, raft.election_timeout_min, raft.election_timeout_max];
+    assert_eq!(timeouts.map(|timeout| timeout.as_millis()), [400, 1_000, 2_000]);
+    assert_eq!(problems(&set(&[("raft.round_trip", "401ms")]))[0].code, Code::Range);
 }

@@ -138,7 +138,7 @@ impl Controller {
             return None;
         }
         let fixing = self.restore.started_data_plane().ok()?.fix_version(Vec::new(), 0);
-        Some(timeout(FIX_TIMEOUT, fixing).await.ok()?.ok()?.version)
+        Some(timeout(self.host.timing().stretch(FIX_TIMEOUT, 6), fixing).await.ok()?.ok()?.version)
     }
 
     pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> peer::CommandDone {

@@ -32,7 +32,7 @@ impl Controller {
             return refused(format!("shard {shard} has no replica on this node"));
         };
         // Expire before the caller's timeout.
-        let deadline = Instant::now() + COMMAND_TIMEOUT * 3 / 4;
+        let deadline = Instant::now() + group.timing().stretch(COMMAND_TIMEOUT * 3 / 4, 3);
         let (replica, node) = (ReplicaId(request.replica), NodeId(request.node));
         let changed = match request.change() {
             MemberChange::Unspecified => Ok(0),
@@ -101,7 +101,7 @@ impl Controller {
         }
         let to = (request.to_node != 0).then_some(NodeId(request.to_node));
         let transferred =
-            group.transfer_leadership(to, Instant::now() + COMMAND_TIMEOUT * 3 / 4).await;
+            group.transfer_leadership(to, Instant::now() + group.timing().stretch(COMMAND_TIMEOUT * 3 / 4, 3)).await;
         transferred
             .map(drop)
             .map_err(|error| format!("leadership transfer of shard {shard} failed: {error}"))

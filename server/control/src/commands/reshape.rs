@@ -165,12 +165,13 @@ fn decode_rules(request: &peer::Reshape) -> Result<EntityRules, String> {
 
 async fn execute(group: &Group, command: GroupCommand) -> Result<(), ChangeError> {
     // Expire before the caller's timeout.
-    let deadline = Instant::now() + COMMAND_TIMEOUT * 3 / 4;
+    let deadline = Instant::now() + group.timing().stretch(COMMAND_TIMEOUT * 3 / 4, 3);
     match command {
         GroupCommand::Split(plan) => group.split(plan, deadline).await.map(drop),
         GroupCommand::Prepare(plan) => group.prepare_merge(plan, deadline).await.map(drop),
         GroupCommand::Freeze { merge, epoch } => {
-            let freeze_deadline = Instant::now() + Duration::from_millis(reshape::FREEZE_MAX_MS);
+            let within = Duration::from_millis(reshape::FREEZE_MAX_MS);
+let freeze_deadline = Instant::now() + group.timing().stretch(within, 3);
             group.freeze(merge, epoch, freeze_deadline).await.map(drop)
         }
         GroupCommand::Thaw { merge, epoch } => group.thaw(merge, epoch, deadline).await.map(drop),

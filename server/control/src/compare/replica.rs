@@ -25,7 +25,7 @@ impl Controller {
     /// Fixes the newest version of a shard through its local replica.
     pub(super) async fn fix_shard(&self, shard: u64) -> Result<peer::FixedShard, String> {
         let group = self.host.group(ShardId(shard)).ok_or("the replica does not run")?;
-        let deadline = Instant::now() + FIX_TIMEOUT;
+        let deadline = Instant::now() + self.host.timing().stretch(FIX_TIMEOUT, 3);
         let fix = async {
             let fixed = group.fix_version(None).await?;
             let applied = group.wait_for_version(fixed, deadline).await?;

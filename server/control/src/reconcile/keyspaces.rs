@@ -39,7 +39,7 @@ impl Controller {
                 } else {
                     // The next round checks again, whatever the outcome.
                     adopting.push(tokio::time::timeout(
-                        ADOPT_TIMEOUT,
+                        group.timing().stretch(ADOPT_TIMEOUT, 2),
                         group.update_settings(missing_settings),
                     ));
                 }

@@ -188,7 +188,7 @@ impl Controller {
 
     /// Advances an operation as far as possible. Returns its updated command history.
     async fn advance_reshape(&self, id: u64, mut history: CommandHistory) -> CommandHistory {
-        let deadline = Instant::now() + TIME_SLICE;
+        let deadline = Instant::now() + self.host.timing().stretch(TIME_SLICE, 24);
         while Instant::now() < deadline {
             let Ok(records) = self.records.load().await else { break };
             let Some(operation) = records.operations.active().find(|op| op.id == id) else {
@@ -271,7 +271,7 @@ impl Controller {
         for node in nodes.filter(|node| !unreachable.contains_key(node)) {
             let sent = self.send_reshape(NodeId(node), prepare.clone());
             if let Ok(Err(ReshapeError { why, .. })) =
-                tokio::time::timeout(PREPARE_CHILD_TIMEOUT, sent).await
+                tokio::time::timeout(self.host.timing().stretch(PREPARE_CHILD_TIMEOUT, 1), sent).await
             {
                 tracing::info!(shard = split.shard, node, why, "failed to prepare child store");
             }
@@ -394,6 +394,7 @@ impl Controller {
             refused_by,
             now_ms: self.records.now_ms(),
             failpoint_ms: self.failpoints.pause_ms(),
+            round_trip_ms: self.host.timing().round_trip.as_millis() as u64,
         }
     }
 

@@ -183,6 +183,7 @@ impl World {
             refused_by: self.refused_by,
             now_ms: self.now_ms,
             failpoint_ms: 0,
+            round_trip_ms: 0,
         }
     }
 
