@@ -5,8 +5,9 @@
 //! the node nothing.
 //!
 //! The limit depends only on latency above the minimum observed, which stands for the network round
-//! trip. It shrinks proportionally when even the 25th percentile is late, so that one stuck shard
-//! does not throttle its node. Only operations sent after the last change count.
+//! trip. Reads and writes each have their own, because a commit may wait for a distant region. It
+//! shrinks proportionally when even the 25th percentile is late, so that one stuck shard does not
+//! throttle its node. Only operations sent after the last change count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,9 +40,25 @@ struct LimitState {
     excess: usize,
     /// Time of the last change of `size`.
     resized_at: Instant,
-    /// Lowest latency observed.
-    latency_min: Duration,
-    latencies: Vec<Duration>,
+    /// Lowest latency observed, by [`Access`].
+    latency_min: [Option<Duration>; 2],
+    latencies: Vec<(Access, Duration)>,
+}
+
+/// What an operation does.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+impl LimitState {
+    /// Returns the part of a latency that the distance does not explain.
+    fn excess_of(&self, access: Access, latency: Duration) -> Duration {
+        let [reads, writes] = self.latency_min;
+        let min = self.latency_min[access as usize].or(reads).or(writes);
+        latency.saturating_sub(min.unwrap_or(Duration::MAX))
+    }
 }
 
 /// A permit for one operation, released on drop.
@@ -52,7 +69,7 @@ pub(crate) struct Permit {
 
 impl AdaptiveLimit {
     pub(crate) fn new(size_max: usize) -> Arc<AdaptiveLimit> {
-        let (resized_at, latency_min, latencies) = (Instant::now(), Duration::MAX, Vec::new());
+        let (resized_at, latency_min, latencies) = (Instant::now(), [None; 2], Vec::new());
         let state = LimitState { size: size_max, excess: 0, resized_at, latency_min, latencies };
         let permits = Arc::new(Semaphore::new(size_max));
         Arc::new(AdaptiveLimit { permits, size_max, state: Mutex::new(state) })
@@ -75,24 +92,27 @@ impl AdaptiveLimit {
     }
 
     /// Records that an operation sent at `sent_at` was answered or abandoned.
-    pub(crate) fn record(&self, sent_at: Instant, now: Instant, answered: bool) {
+    pub(crate) fn record(&self, access: Access, sent_at: Instant, now: Instant, answered: bool) {
         let latency = now.saturating_duration_since(sent_at);
         let mut state = self.state.lock();
         if answered {
-            state.latency_min = state.latency_min.min(latency);
+            let min = &mut state.latency_min[access as usize];
+            *min = Some(min.map_or(latency, |min| min.min(latency)));
         }
         // An operation abandoned early is no evidence about the node.
         if sent_at < state.resized_at || !answered && latency < LATE_AFTER {
             return;
         }
-        state.latencies.push(latency);
+        state.latencies.push((access, latency));
         if state.latencies.len() < SAMPLES_PER_ROUND.min(state.size / 2) {
             return;
         }
-        let mut latencies = std::mem::take(&mut state.latencies);
+        let samples = std::mem::take(&mut state.latencies).into_iter();
+        let mut latencies: Vec<Duration> =
+            samples.map(|(access, latency)| state.excess_of(access, latency)).collect();
         let p25_index = latencies.len() / 4;
         let (_, p25, _) = latencies.select_nth_unstable(p25_index);
-        let size = next_size(state.size, p25.saturating_sub(state.latency_min), self.size_max);
+        let size = next_size(state.size, *p25, self.size_max);
         if size != state.size {
             state.resized_at = now;
             self.resize(&mut state, size);
@@ -163,8 +183,8 @@ mod tests {
         let mut permits: Vec<_> = std::iter::from_fn(|| limit.try_acquire()).collect();
         assert_eq!(permits.len(), 100);
         let sent_at = Instant::now();
-        limit.record(sent_at, sent_at, true);
-        (0..49).for_each(|_| limit.record(sent_at, sent_at + LATE_AFTER * 2, true));
+        limit.record(Access::Read, sent_at, sent_at, true);
+        (0..49).for_each(|_| limit.record(Access::Read, sent_at, sent_at + LATE_AFTER * 2, true));
         assert_eq!(limit.state.lock().size, 50);
         permits.truncate(50);
         assert!(limit.try_acquire().is_none(), "half of the permits were discarded");
@@ -174,11 +194,22 @@ mod tests {
         assert_eq!(limit.permits.available_permits(), 50);
         tokio::time::advance(LATE_AFTER * 3).await;
         let sent_at = Instant::now();
-        (0..25).for_each(|_| limit.record(sent_at, sent_at + MS, true));
+        (0..25).for_each(|_| limit.record(Access::Read, sent_at, sent_at + MS, true));
         assert_eq!(limit.permits.available_permits(), 63);
         // Operations sent before the last change are ignored.
-        (0..100).for_each(|_| limit.record(sent_at - MS, sent_at + LATE_AFTER * 4, true));
+        (0..100)
+            .for_each(|_| limit.record(Access::Read, sent_at - MS, sent_at + LATE_AFTER * 4, true));
         assert_eq!(limit.state.lock().size, 63);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_commits_do_not_lower_the_limit() {
+        let (limit, sent_at) = (AdaptiveLimit::new(1_024), Instant::now());
+        limit.record(Access::Read, sent_at, sent_at + MS, true);
+        (0..1_000).for_each(|_| limit.record(Access::Write, sent_at, sent_at + 400 * MS, true));
+        assert_eq!(limit.state.lock().size, 1_024);
+        (0..1_000).for_each(|_| limit.record(Access::Write, sent_at, sent_at + 900 * MS, true));
+        assert!(limit.state.lock().size < 1_024, "late writes count");
     }
 
     #[tokio::test(start_paused = true)]
@@ -186,10 +217,12 @@ mod tests {
         let limit = AdaptiveLimit::new(1_024);
         let sent_at = Instant::now();
         // An abandoned operation does not lower the minimum latency.
-        limit.record(sent_at, sent_at, false);
-        (0..1_000).for_each(|_| limit.record(sent_at, sent_at + LATE_AFTER * 2, true));
+        limit.record(Access::Read, sent_at, sent_at, false);
+        (0..1_000)
+            .for_each(|_| limit.record(Access::Read, sent_at, sent_at + LATE_AFTER * 2, true));
         assert_eq!(limit.state.lock().size, 1_024);
-        (0..1_000).for_each(|_| limit.record(sent_at, sent_at + LATE_AFTER * 4, false));
+        (0..1_000)
+            .for_each(|_| limit.record(Access::Read, sent_at, sent_at + LATE_AFTER * 4, false));
         assert!(limit.state.lock().size < 1_024, "late timeouts count");
     }
 }

@@ -40,8 +40,8 @@ impl AnyNode {
         AnyNode {
             driver: Arc::downgrade(driver),
             watcher: driver.watcher.clone(),
-            attempt_timeout: driver.settings.attempt_timeout,
-            timeout: context.timeout.unwrap_or(driver.settings.operation_timeout).min(TIMEOUT_MAX),
+            attempt_timeout: driver.watcher.attempt_timeout(),
+            timeout: context.timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX),
             range,
             failed_nodes: Vec::new(),
             backoffs: 0,

@@ -30,7 +30,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{ConnectError, Request, Status};
 
 use crate::cluster_header::{ClusterHeader, Era};
-use crate::connector::{Connector, Encryption};
+use crate::connector::{ConnectTimeout, Connector, Encryption};
 use crate::net::Net;
 use crate::renewal::Renewal;
 use crate::tls::HandshakeError;
@@ -96,6 +96,8 @@ pub(crate) struct Dialer {
     net: Arc<dyn Net>,
     name: String,
     connect_timeout: Duration,
+    /// Limit up to which that timeout doubles.
+    pub(crate) connect_timeout_max: Duration,
     /// `None` if the client has no credentials, and so uses plain text.
     renewal: Option<Arc<Renewal>>,
     /// The same on all connections, whatever their credentials.
@@ -155,6 +157,7 @@ impl Dialer {
             net,
             name: name.to_owned(),
             connect_timeout,
+            connect_timeout_max: connect_timeout,
             id_secret: renewal.is_some().then(|| sensitive_header(id_secret)),
             renewal,
             cluster_header: Mutex::default(),
@@ -225,18 +228,20 @@ impl Dialer {
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
         let (net, cluster) = (self.net.clone(), self.cluster_header());
-        let mut connector = Connector { net, address: address.to_owned(), encryption: None };
+        let timeout = Arc::new(ConnectTimeout::new(self.connect_timeout, self.connect_timeout_max));
+        let mut connector =
+            Connector { net, address: address.to_owned(), timeout, encryption: None };
         let (id_secret, any_role) = (self.id_secret.clone(), self.any_role);
         let mut headers = CallHeaders { cluster, authorization: None, id_secret, any_role };
         let (endpoint, generation) = match self.renewal.clone() {
             Some(renewal) => {
-                let (secrets, timeout) = (renewal.secrets(), self.connect_timeout);
-                connector.encryption = Some(Encryption { tls: secrets.tls, renewal, timeout });
+                let secrets = renewal.secrets();
+                connector.encryption = Some(Encryption { tls: secrets.tls, renewal });
                 headers.authorization = secrets.authorization;
                 // Only the origin says `https`: in the URI, it would select tonic's own TLS.
                 (endpoint.origin(format!("https://{address}").parse().ok()?), secrets.generation)
             }
-            None => (endpoint.connect_timeout(self.connect_timeout), 0),
+            None => (endpoint, 0),
         };
         let factory = ChannelFactory { endpoint, connector, headers };
         Some(Connection {

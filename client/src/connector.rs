@@ -8,7 +8,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 use tonic::codegen::http::Uri;
 use tonic::codegen::{Service, StdError};
 
@@ -21,6 +22,7 @@ use crate::tls::{HandshakeError, Tls};
 pub(crate) struct Connector {
     pub(crate) net: Arc<dyn Net>,
     pub(crate) address: String,
+    pub(crate) timeout: Arc<ConnectTimeout>,
     /// `None` for plain text.
     pub(crate) encryption: Option<Encryption>,
 }
@@ -30,8 +32,32 @@ pub(crate) struct Connector {
 pub(crate) struct Encryption {
     pub(crate) tls: Tls,
     pub(crate) renewal: Arc<Renewal>,
-    /// Timeout of connecting and handshake together.
-    pub(crate) timeout: Duration,
+}
+
+/// The timeout for one node, of connecting and the handshake together. It doubles each time that it
+/// passes, because the node may be far away.
+pub(crate) struct ConnectTimeout {
+    min: Duration,
+    max: Duration,
+    next: Mutex<Duration>,
+}
+
+impl ConnectTimeout {
+    pub(crate) fn new(min: Duration, max: Duration) -> ConnectTimeout {
+        ConnectTimeout { min, max: max.max(min), next: Mutex::new(min) }
+    }
+
+    /// Returns the result of `connecting`, or the timeout that has passed.
+    async fn run<T>(&self, connecting: impl Future<Output = T>) -> Result<T, Duration> {
+        let (began, limit) = (Instant::now(), *self.next.lock());
+        let result = timeout(limit, connecting).await.map_err(|_| limit);
+        *self.next.lock() = began.elapsed().saturating_mul(2).clamp(self.min, self.max);
+        result
+    }
+}
+
+fn timed_out(what: &str, limit: Duration) -> StdError {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}")).into()
 }
 
 impl Service<Uri> for Connector {
@@ -45,9 +71,17 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let connecting = self.net.connect(&self.address);
+        let limit = self.timeout.clone();
         match self.encryption.clone() {
-            Some(encryption) => Box::pin(encryption.connect(connecting, self.address.clone())),
-            None => Box::pin(async move { connecting.await.map(TokioIo::new).map_err(Into::into) }),
+            Some(encryption) => {
+                Box::pin(encryption.connect(connecting, self.address.clone(), limit))
+            }
+            None => Box::pin(async move {
+                match limit.run(connecting).await {
+                    Ok(connected) => connected.map(TokioIo::new).map_err(StdError::from),
+                    Err(passed) => Err(timed_out("connection", passed)),
+                }
+            }),
         }
     }
 }
@@ -57,15 +91,14 @@ impl Encryption {
         self,
         connecting: Connecting,
         address: String,
+        limit: Arc<ConnectTimeout>,
     ) -> Result<TokioIo<Box<dyn Stream>>, StdError> {
         let handshake = async {
             let stream = connecting.await?;
             Ok::<_, io::Error>(self.tls.handshake(&address, stream).await)
         };
-        let Ok(connected) = timeout(self.timeout, handshake).await else {
-            let message = format!("no TLS connection within {:?}", self.timeout);
-            return Err(io::Error::new(io::ErrorKind::TimedOut, message).into());
-        };
+        let connected =
+            limit.run(handshake).await.map_err(|passed| timed_out("TLS connection", passed))?;
         let stream = connected?.inspect_err(|error| {
             // The files may already have the node's new CA.
             if matches!(error, HandshakeError::Mismatch(_)) {
@@ -73,5 +106,21 @@ impl Encryption {
             }
         })?;
         Ok(TokioIo::new(stream))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_timeout_doubles_until_a_distant_node_connects() {
+        let ms = Duration::from_millis;
+        let limit = ConnectTimeout::new(ms(250), ms(2_000));
+        let connect = |takes| limit.run(tokio::time::sleep(ms(takes)));
+        assert_eq!(connect(400).await, Err(ms(250)));
+        assert_eq!([connect(400).await, connect(400).await], [Ok(()); 2]);
+        assert_eq!(connect(0).await, Ok(()));
+        assert_eq!(connect(400).await, Err(ms(250)), "a near node gets the short timeout again");
     }
 }

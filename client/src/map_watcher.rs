@@ -21,6 +21,7 @@ use tonic::Status;
 
 use crate::cluster_header::{Era, any_cluster, is_switchover};
 use crate::connection::{refusal_of, rejection_of};
+use crate::distance::Distance;
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
 use crate::session::Session;
@@ -65,6 +66,7 @@ pub(crate) struct MapWatcher {
     /// The cluster of an earlier client. It matters only until the first map.
     earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
+    pub(crate) distance: Distance,
     random: Mutex<StdRng>,
     /// Serializes refreshes, so that waiters reuse the map just fetched.
     refresh_lock: tokio::sync::Mutex<()>,
@@ -105,6 +107,7 @@ impl MapWatcher {
             gateway: Mutex::default(),
             earlier: None,
             attempt_timeout,
+            distance: Distance::default(),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             refresh_lock: tokio::sync::Mutex::new(()),
             lookup_lock: tokio::sync::Mutex::new(()),
@@ -145,8 +148,8 @@ impl MapWatcher {
         self.random.lock().random::<u64>()
     }
 
-    /// Returns all addresses to try, starting at a random one. Nodes that are down come later, and
-    /// seeds that are missing from the map or have left the cluster come last.
+    /// Returns all addresses to try, starting at a random one. Those of other regions come later,
+    /// then nodes that are down, and last seeds that are missing from the map or have left.
     pub(crate) fn candidates(&self) -> Vec<String> {
         let table = self.routes.table();
         let in_map = table.addresses();
@@ -162,8 +165,15 @@ impl MapWatcher {
             let others = earlier.addresses.iter().filter(|address| !self.seeds.contains(address));
             candidates.extend(rotate_randomly(others.cloned().collect()));
         }
-        candidates.sort_by_key(|address| !self.is_healthy(&table, address));
+        let region = self.distance.region.as_deref();
+        let is_abroad = |address: &str| region.is_some() && table.region_at(address) != region;
+        candidates.sort_by_key(|address| (!self.is_healthy(&table, address), is_abroad(address)));
         candidates
+    }
+
+    /// Returns the wait for one node, which allows for the distance unless the user has set it.
+    pub(crate) fn attempt_timeout(&self) -> Duration {
+        self.routes.stretch(self.attempt_timeout, self.distance.attempt_round_trips)
     }
 
     /// Returns whether the address is believed reachable and, once a map exists, is in the map.
@@ -259,7 +269,7 @@ impl MapWatcher {
         let pipeline = self.pool.get(address)?;
         let mut client = pipeline.connection().cluster();
         let fetching = client.get_map(any_cluster(GetMapRequest {}));
-        timeout(self.attempt_timeout, fetching).await.ok()?.ok()?.into_inner().map
+        timeout(self.attempt_timeout(), fetching).await.ok()?.ok()?.into_inner().map
     }
 
     fn switch_to(&self, table: RouteTable, map: &ShardMap) {
@@ -344,7 +354,7 @@ impl MapWatcher {
         // Epoch 0 gets a map immediately, which proves the node alive and names the leaders.
         let mut client = pipeline.connection().cluster();
         let opening = client.watch_map(WatchMapRequest { from_epoch: 0 });
-        let mut maps = match timeout(self.attempt_timeout, opening).await {
+        let mut maps = match timeout(self.attempt_timeout(), opening).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return status,
             Err(_) => return Status::deadline_exceeded("no answer"),
@@ -361,7 +371,7 @@ impl MapWatcher {
                         return Status::unavailable("the node belongs to no cluster");
                     }
                 },
-                false => match timeout(self.attempt_timeout, maps.message()).await {
+                false => match timeout(self.attempt_timeout(), maps.message()).await {
                     Ok(next) => next,
                     Err(_) => return Status::deadline_exceeded("no map"),
                 },
@@ -483,7 +493,7 @@ impl MapWatcher {
     async fn fetch_once(&self, address: &str, until: Instant) -> Result<(), Status> {
         let pipeline = self.pipeline(address)?;
         let mut client = pipeline.connection().cluster();
-        let until = until.min(Instant::now() + self.attempt_timeout);
+        let until = until.min(Instant::now() + self.attempt_timeout());
         match timeout_at(until, client.get_map(GetMapRequest {})).await {
             Ok(Ok(response)) => {
                 pipeline.connection().record_response();

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::adaptive_limit::{AdaptiveLimit, LATE_AFTER, Permit};
+use crate::adaptive_limit::{Access, AdaptiveLimit, LATE_AFTER, Permit};
 use crate::topology::ShardId;
 
 /// Concurrent probes of an unresponsive shard. With only one, a single slow call would block all
@@ -59,6 +59,8 @@ pub(crate) struct Slot {
     pub(crate) queued_at: Instant,
     /// The shard whose quorum the operation needs.
     shard: Option<ShardId>,
+    /// Set when the operation is sent.
+    pub(crate) access: Access,
     _permit: Permit,
     _probe: Option<OwnedSemaphorePermit>,
 }
@@ -93,7 +95,13 @@ impl NodeLimiter {
             let permit = self.limit.acquire().await;
             // If the shard became unresponsive during the wait, release the permit and start over.
             if probe.is_some() || self.probes(shard).is_none() {
-                return Slot { queued_at, shard, _permit: permit, _probe: probe };
+                return Slot {
+                    queued_at,
+                    shard,
+                    access: Access::Read,
+                    _permit: permit,
+                    _probe: probe,
+                };
             }
         }
     }
@@ -106,7 +114,7 @@ impl NodeLimiter {
             None => None,
         };
         let permit = self.limit.try_acquire()?;
-        Some(Slot { queued_at, shard, _permit: permit, _probe: probe })
+        Some(Slot { queued_at, shard, access: Access::Read, _permit: permit, _probe: probe })
     }
 
     /// Returns whether all of the node's slots are in use.
@@ -141,7 +149,7 @@ impl NodeLimiter {
         };
         // An unresponsive shard must not lower the limit of a node that serves other shards.
         if !is_shard_failure {
-            self.limit.record(sent_at, now, outcome != SlotOutcome::NoResponse);
+            self.limit.record(slot.access, sent_at, now, outcome != SlotOutcome::NoResponse);
         }
     }
 }

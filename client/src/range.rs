@@ -128,7 +128,7 @@ impl DeleteRange {
     /// stream starts no further step.
     pub fn stream(self) -> DeleteStream {
         let CallContext { driver, timeout, .. } = self.context.clone();
-        let timeout = timeout.unwrap_or(driver.settings.operation_timeout).min(TIMEOUT_MAX);
+        let timeout = timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX);
         let may_be_more = Arc::new(AtomicBool::new(false));
         let deleter = RangeDeleter {
             may_be_more: may_be_more.clone(),

@@ -1,8 +1,8 @@
 //! Tracks node latencies and orders a shard's replicas for reads that any of them may serve.
 //!
-//! Replicas sort by recent failure, then zone, then latency. Similar latencies count as equal;
-//! among equals, followers take turns ahead of the leader, which is busy with writes. Occasionally
-//! a replica without a recent sample goes first, so that the client notices its recovery.
+//! Replicas sort by recent failure, then region, zone and latency. Similar latencies count as
+//! equal; among equals, followers take turns ahead of the leader, which is busy with writes.
+//! Occasionally a replica without a recent sample goes first, so that its recovery is noticed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,6 +62,8 @@ pub(crate) struct ReadableReplica {
     pub(crate) node: NodeId,
     /// Whether it is in the client's zone. True if the client has none.
     pub(crate) is_in_zone: bool,
+    /// Whether it is in the client's region. True if the client has none.
+    pub(crate) is_in_region: bool,
     pub(crate) is_leader: bool,
 }
 
@@ -137,7 +139,9 @@ impl ReplicaSelector {
 
 /// Sorts replicas as the module documentation describes.
 fn sort_replicas(candidates: Vec<ScoredReplica>, random: f64) -> Vec<NodeId> {
-    let group = |scored: &ScoredReplica| (scored.is_penalized, !scored.replica.is_in_zone);
+    let group = |scored: &ScoredReplica| {
+        (scored.is_penalized, !scored.replica.is_in_region, !scored.replica.is_in_zone)
+    };
     let Some(best_group) = candidates.iter().map(group).min() else { return Vec::new() };
     // Replicas close to the best of their group rank equally, as do unmeasured ones.
     let best = |wanted| {
@@ -174,7 +178,7 @@ mod tests {
     const NO_EXPLORE: f64 = 0.9;
 
     fn replica(node: u64, is_in_zone: bool, is_leader: bool) -> ReadableReplica {
-        ReadableReplica { node: NodeId(node), is_in_zone, is_leader }
+        ReadableReplica { node: NodeId(node), is_in_zone, is_in_region: true, is_leader }
     }
 
     fn three() -> [ReadableReplica; 3] {
@@ -221,6 +225,14 @@ mod tests {
         measure(&selector, NodeId(1), MS, now + 10 * DECAY);
         measure(&selector, NodeId(3), 9 * MS, now + 10 * DECAY);
         assert_eq!(order(&selector, &three(), 0, now)[0], 1, "a leader that is much nearer");
+    }
+
+    #[test]
+    fn another_region_is_asked_last_and_never_explored() {
+        let (selector, now) = (ReplicaSelector::default(), Instant::now());
+        let abroad = ReadableReplica { is_in_region: false, ..replica(3, false, false) };
+        let replicas = [abroad, replica(2, false, true), replica(1, true, false)];
+        assert_eq!(selector.order(SHARD, &replicas, 0, 0.0, now), [1, 2, 3].map(NodeId));
     }
 
     #[test]

@@ -113,7 +113,7 @@ impl<R: Resumable> ResumingCall<R> {
             }
             attempts += 1;
             refusals.begin_attempt(self.generation());
-            let time_limit = time_limit(driver.settings.attempt_timeout, self.timeout, attempts);
+            let time_limit = time_limit(driver.watcher.attempt_timeout(), self.timeout, attempts);
             // A healthy node accepts a call immediately, however long its first part takes.
             let accept_by = Instant::now() + UNREACHABLE_AFTER.max(time_limit / 2);
             let until = deadline.min(Instant::now() + time_limit);

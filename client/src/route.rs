@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use coracle_proto::reason::{Fault, Reason};
@@ -12,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
+use crate::distance::ROUND_TRIP_MAX;
 use crate::replica_selector::ReadableReplica;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
@@ -85,6 +87,12 @@ impl Routes {
 
     pub(crate) fn table(&self) -> Arc<RouteTable> {
         self.table.load_full()
+    }
+
+    /// Lengthens a timeout by `round_trips` of the longest that the map names.
+    pub(crate) fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
+        let round_trip = self.table.load().map.as_ref().map(|map| map.round_trip());
+        timeout + round_trip.unwrap_or_default().min(ROUND_TRIP_MAX) * round_trips
     }
 
     /// Installs a node's map. An older map contributes only leader hints; another cluster's map is
@@ -308,6 +316,11 @@ impl RouteTable {
         self.addresses.iter().find(|(_, cached)| *cached == address).map(|(node, _)| *node)
     }
 
+    /// Returns the region of the node at `address`, if the map has one there.
+    pub(crate) fn region_at(&self, address: &str) -> Option<&str> {
+        Some(self.map.as_ref()?.node(self.node_at(address)?)?.region.as_str())
+    }
+
     pub(crate) fn has_address(&self, address: &str) -> bool {
         self.addresses.values().any(|cached| cached == address)
     }
@@ -355,11 +368,13 @@ impl RouteTable {
         }
     }
 
-    /// Returns the replicas that may serve reads, excluding joining ones. `zone` is the client's.
+    /// Returns the replicas that may serve reads, excluding joining ones. `zone` and `region` are
+    /// the client's.
     pub(crate) fn readable_replicas(
         &self,
         shard: ShardId,
         zone: Option<&str>,
+        region: Option<&str>,
     ) -> Vec<ReadableReplica> {
         let Some(map) = &self.map else { return Vec::new() };
         let leader = self.leader(shard).node;
@@ -371,6 +386,7 @@ impl RouteTable {
             Some(ReadableReplica {
                 node: node.id,
                 is_in_zone: zone.is_none_or(|zone| node.zone == zone),
+                is_in_region: region.is_none_or(|region| node.region == region),
                 is_leader: leader == Some(node.id),
             })
         });
@@ -484,6 +500,15 @@ mod tests {
 
     fn leader(routes: &Routes) -> Option<NodeId> {
         routes.table().leader(SHARD).node
+    }
+
+    #[test]
+    fn timeouts_grow_by_the_round_trip_of_the_map() {
+        let (routes, second) = (Routes::new(), Duration::from_secs(1));
+        assert_eq!(routes.stretch(second, 4), second);
+        let distant = v1::ShardMap { round_trip_ms: 250, ..map("c", 1, A, 1) };
+        routes.install(&distant).expect("a map");
+        assert_eq!([routes.stretch(second, 4), routes.stretch(second, 0)], [second * 2, second]);
     }
 
     #[test]
@@ -606,11 +631,11 @@ mod tests {
             })
             .collect();
         routes.install(&wire).expect("a map");
-        let readable = routes.table().readable_replicas(SHARD, Some("z2"));
+        let readable = routes.table().readable_replicas(SHARD, Some("z2"), None);
         let actual: Vec<_> =
             readable.iter().map(|entry| (entry.node, entry.is_in_zone, entry.is_leader)).collect();
         assert_eq!(actual, [(A, false, true), (B, true, false)], "voters and learners alike");
-        let anywhere = routes.table().readable_replicas(SHARD, None);
+        let anywhere = routes.table().readable_replicas(SHARD, None, None);
         assert!(anywhere.iter().all(|entry| entry.is_in_zone), "without a zone all are near");
         // A joining replica serves no reads, whatever its node's state.
         wire.epoch += 1;
@@ -620,7 +645,7 @@ mod tests {
         routes.install(&wire).expect("a map");
         let nodes =
             |entry: Vec<ReadableReplica>| entry.iter().map(|entry| entry.node).collect::<Vec<_>>();
-        assert_eq!(nodes(routes.table().readable_replicas(SHARD, Some("z2"))), [A]);
+        assert_eq!(nodes(routes.table().readable_replicas(SHARD, Some("z2"), None)), [A]);
         let public_map = routes.table().to_cluster_map();
         let replicas = &public_map.shard(SHARD).expect("the shard is in the map").replicas;
         let joining = replicas.iter().filter(|replica| replica.joining).map(|entry| entry.node);

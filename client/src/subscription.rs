@@ -207,7 +207,7 @@ impl Subscription {
             return Err(Error::unsent(ErrorKind::TooLarge, message));
         }
         // A caller that may not watch can still create.
-        let _ = timeout(ANNOUNCE_TIMEOUT, self.announce(&settings)).await;
+        let _ = timeout(self.client.stretch(ANNOUNCE_TIMEOUT, 8), self.announce(&settings)).await;
         let mut operations = self.free_partitions(new.after, new.with_existing).await?;
         operations.push(Operation::put(key, settings.encode_to_vec()).if_absent());
         Ok(keyspace.batch(operations).await?.applied.is_some())

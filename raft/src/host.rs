@@ -562,7 +562,11 @@ impl Host {
         let due_ms = HybridTime(meta.clock()).ms().saturating_add(META_CLOCK_LAG_MS);
         if self.context.clock.now_ms() > due_ms {
             // On failure, the next check retries.
-            let _ = tokio::time::timeout(self.timing().stretch(TRANSFER_TIMEOUT, 2), meta.update_settings(Vec::new())).await;
+            let _ = tokio::time::timeout(
+                self.timing().stretch(TRANSFER_TIMEOUT, 2),
+                meta.update_settings(Vec::new()),
+            )
+            .await;
         }
     }
 
@@ -579,8 +583,7 @@ impl Host {
                 group.check_store();
                 if group.is_suspect() && group.leads() {
                     // Without an eligible voter it stays leader until the next attempt.
-                    let _ =
-                        group.transfer_leadership(None, transfer_deadline(self.timing())).await;
+                    let _ = group.transfer_leadership(None, transfer_deadline(self.timing())).await;
                 }
             }
         }

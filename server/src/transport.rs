@@ -45,6 +45,8 @@ mod pieces;
 
 mod pacer;
 
+mod meter;
+
 mod lane;
 
 mod gate;
@@ -331,6 +333,7 @@ impl PeerTransport {
                 dialled: up.map(|lane| lane.connection()).collect(),
                 accepted: self.hub.gates.lanes_of(peer.node),
                 since_contact: peer.since_contact(),
+                sent_bytes_per_second: peer.lanes().iter().map(|lane| lane.sent_per_second()).sum(),
                 known,
             })
         };
@@ -406,7 +409,7 @@ impl PeerTransport {
         timeout: Duration,
     ) -> Result<ResponseHandle, TransportError> {
         match self.hub.peer(node) {
-            Some(peer) => peer.lane(connection).enqueue(request, timeout),
+            Some(peer) => peer.lane(connection).enqueue(request, timeout, self.hub.timing()),
             None => Err(TransportError::NotSent(format!("node {node} is not known here"))),
         }
     }
@@ -437,6 +440,10 @@ impl Transport for PeerTransport {
 
     fn lease_of(&self, node: NodeId) -> Duration {
         self.hub.leases.of(node)
+    }
+
+    fn widen(&self, window: usize) -> usize {
+        self.hub.timing().widen(window)
     }
 
     fn slow_links(&self) -> Vec<SlowLink> {

@@ -51,7 +51,7 @@ impl Upgrade {
 impl Admin {
     /// Returns the active version, and which versions each node knows. Needs no quorum.
     pub async fn upgrade(&self) -> Result<Upgrade, Error> {
-        let node_timeout = self.driver.settings.attempt_timeout.saturating_add(SILENT_NODE_WAIT);
+        let node_timeout = self.driver.watcher.attempt_timeout().saturating_add(SILENT_NODE_WAIT);
         let call = |node: Arc<Pipeline>| async move {
             node.connection().admin().get_upgrade(v1::GetUpgradeRequest {}).await
         };

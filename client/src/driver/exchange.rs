@@ -70,7 +70,7 @@ impl RetryLoop<'_> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
         let reserved = match self.unresolved {
             true => Duration::ZERO,
-            false => self.driver.settings.attempt_timeout.min(remaining / 4),
+            false => self.driver.watcher.attempt_timeout().min(remaining / 4),
         };
         let limiter = pipeline.limiter();
         let acquired = timeout_at(self.deadline - reserved, limiter.acquire(shard)).await;
@@ -107,7 +107,7 @@ impl RetryLoop<'_> {
         node: NodeId,
         pipeline: &Arc<Pipeline>,
     ) -> Result<(Slot, Option<Route>), (Failure, Fault)> {
-        let until = self.deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
+        let until = self.deadline.min(Instant::now() + self.driver.watcher.attempt_timeout());
         let limiter = pipeline.limiter();
         let slot = timeout_at(until, limiter.acquire(shard)).await.map_err(|_| {
             // Nothing was sent, so do not mark the node down.
@@ -195,12 +195,12 @@ impl RetryLoop<'_> {
     }
 
     fn attempt_limit(&self) -> Duration {
-        self.driver.settings.attempt_timeout * (1u32 << self.doublings)
+        self.driver.watcher.attempt_timeout() * (1u32 << self.doublings)
     }
 
     /// Completes when the node has shown no life for an attempt timeout.
     async fn falls_silent(&self, pipeline: &Pipeline) {
-        let half = self.driver.settings.attempt_timeout / 2;
+        let half = self.driver.watcher.attempt_timeout() / 2;
         loop {
             let since = Instant::now();
             sleep(half).await;
@@ -216,7 +216,7 @@ impl RetryLoop<'_> {
         let connection = pipeline.connection();
         // A short caller deadline is no evidence against the node.
         let waited_enough =
-            started.elapsed() >= UNREACHABLE_AFTER.min(self.driver.settings.attempt_timeout);
+            started.elapsed() >= UNREACHABLE_AFTER.min(self.driver.watcher.attempt_timeout());
         if waited_enough && connection.is_silent_since(started) {
             connection.mark_down();
         }

@@ -41,7 +41,8 @@ impl RetryLoop<'_> {
         let usable =
             |node| table.address(node).is_some_and(|address| watcher.pool.is_usable(address));
         let tried = self.tried.as_mut()?;
-        let mut replicas = table.readable_replicas(shard, driver.settings.zone.as_deref());
+        let (zone, region) = (driver.settings.zone.as_deref(), watcher.distance.region.as_deref());
+        let mut replicas = table.readable_replicas(shard, zone, region);
         replicas.retain(|replica| !tried.contains(&replica.node) && usable(replica.node));
         let random = watcher.random();
         let order = driver.selector.order(shard, &replicas, self.rotation, random, Instant::now());

@@ -17,6 +17,7 @@ use super::state::{State, as_written};
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
 use crate::cluster_header::Era;
+use crate::distance::ROUND_TRIPS_PER_LEASE;
 use crate::driver::closed_error;
 use crate::error::{Error, ErrorKind};
 use crate::queue::store;
@@ -216,10 +217,12 @@ impl Runner {
     async fn renew(&self) -> Result<bool, Error> {
         let sent = Instant::now();
         let put = self.keyspace.put(self.key(SubscriptionKey::Member(&self.id)), "");
-        put.ttl(MEMBER_TTL).await.map_err(explain)?;
+        // The key and the lease grow alike, so that both outlast a failover.
+        let failover = self.client.stretch(Duration::ZERO, 5 * ROUND_TRIPS_PER_LEASE);
+        put.ttl(MEMBER_TTL + failover).await.map_err(explain)?;
         let roster = self.roster().await?;
         self.check_keyspace(&roster.settings).await?;
-        let mut free = self.shared.state.lock().renewed(sent, &roster);
+        let mut free = self.shared.state.lock().renewed(sent + failover, &roster);
         if free.is_empty() || self.shared.state.lock().wants_to_leave {
             return Ok(true);
         }

@@ -77,7 +77,7 @@ impl Host {
             let lag = Duration::from_millis(now_ms.saturating_sub(HybridTime(group.clock()).ms()));
             if lag > lag_max && group.leads() && !group.leads_without_quorum() && !merges(group) {
                 let within = self.timing().stretch(ADVANCE_TIMEOUT, 2);
-advances.push(tokio::time::timeout(within, group.advance_clock()));
+                advances.push(tokio::time::timeout(within, group.advance_clock()));
             }
         }
         // After a failure the clock still lags at the next call.

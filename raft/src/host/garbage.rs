@@ -55,7 +55,7 @@ impl Host {
                     scanned.last_active = now;
                     // This would block without a quorum. It is retried while the group stays idle.
                     let within = self.timing().stretch(IDLE_CLOCK_TIMEOUT, 2);
-let _ = tokio::time::timeout(within, group.advance_clock()).await;
+                    let _ = tokio::time::timeout(within, group.advance_clock()).await;
                 }
             }
             let is_due = |group: &&Arc<Group>| {

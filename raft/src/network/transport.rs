@@ -110,6 +110,11 @@ pub trait Transport: Send + Sync + 'static {
         Timing::default().lease()
     }
 
+    /// Widens a window of chunks as much as the bulk lane has grown: see [`Timing::widen`].
+    fn widen(&self, window: usize) -> usize {
+        window
+    }
+
     /// Returns the links from this node that are slow now.
     fn slow_links(&self) -> Vec<SlowLink> {
         Vec::new()

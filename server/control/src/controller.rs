@@ -358,7 +358,11 @@ impl Controller {
             if progress.0 != count {
                 progress = (count, Instant::now());
             }
-            self.form_shards(&records.map, progress.1.elapsed() >= FORMING_STALL_MAX).await;
+            self.form_shards(
+                &records.map,
+                progress.1.elapsed() >= self.host.timing().stretch(FORMING_STALL_MAX, 24),
+            )
+            .await;
             self.refresh_addresses(&records.map).await;
             // A leader keeps its role without a quorum. See `map_to_relay` for the danger.
             if self.host.group(META_SHARD).is_some_and(|group| !group.leads_without_quorum()) {
@@ -379,7 +383,7 @@ impl Controller {
             return None;
         }
         let within = self.host.timing().stretch(RELAY_READ_TIMEOUT, 3);
-let confirmed = self.records.load_confirmed(Instant::now() + within).await;
+        let confirmed = self.records.load_confirmed(Instant::now() + within).await;
         confirmed.map(|records| records.map)
     }
 
@@ -492,7 +496,7 @@ let confirmed = self.records.load_confirmed(Instant::now() + within).await;
         }
         let started = Instant::now();
         let created = self.send_create(node, create).await;
-        if created.is_err() && started.elapsed() >= STALLED_AFTER {
+        if created.is_err() && started.elapsed() >= self.host.timing().stretch(STALLED_AFTER, 2) {
             stalled.insert(node);
         }
         created

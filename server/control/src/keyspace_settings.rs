@@ -19,7 +19,7 @@ pub(crate) async fn adopt_settings(host: &Host, map: &MapCache) {
         let missing = missing_settings(group, &map);
         if group.shard() != META_SHARD && group.leads() && !missing.is_empty() {
             let within = host.timing().stretch(ADOPT_TIMEOUT, 2);
-adopting.push(tokio::time::timeout(within, group.update_settings(missing)));
+            adopting.push(tokio::time::timeout(within, group.update_settings(missing)));
         }
     }
     futures_util::future::join_all(adopting).await;

@@ -51,6 +51,10 @@ impl Transport for GatedTransport {
         self.transport.lease_of(node)
     }
 
+    fn widen(&self, window: usize) -> usize {
+        self.transport.widen(window)
+    }
+
     fn slow_links(&self) -> Vec<SlowLink> {
         self.transport.slow_links()
     }

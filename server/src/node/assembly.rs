@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_server_base::metrics::Stage;
 use coracle_server_control::node_backup::{Uploader, UploaderParts};
@@ -31,7 +30,7 @@ use coracle_storage_env::fs::Fs;
 use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
 use super::catch_up::CatchUp;
 use super::change_feed;
-use super::context::{NodeContext, NodeParts};
+use super::context::{NodeContext, NodeParts, timing};
 use super::data_dir::NodeIdentity;
 use super::data_plane::LocalDataPlane;
 use super::gossip::LeaderClock;
@@ -291,16 +290,6 @@ fn new_router(
         loads: controller.loads.clone(),
         slow_threshold: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
     })
-}
-
-pub(super) fn timing(parts: &NodeParts) -> Timing {
-    let raft = &parts.config.raft;
-    Timing {
-        heartbeat: raft.heartbeat_interval,
-        election_min: raft.election_timeout_min,
-        election_max: raft.election_timeout_max,
-        round_trip: raft.round_trip,
-    }
 }
 
 /// Opens the log and records this start. Only then may the node contact its peers.

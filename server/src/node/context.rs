@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_backup::{Buckets, Keys};
 use coracle_proto::peer::{self, KnownNode};
 use coracle_proto::v1::StoredRecovery;
+use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_server_base::clock::{Clock, PeerClocks};
 use coracle_server_base::config::Config;
@@ -150,7 +151,7 @@ impl NodeContext {
             stop.clone(),
         );
         transport.name_lease(parts.config.raft.election_timeout_max);
-        transport.set_timing(super::assembly::timing(&parts));
+        transport.set_timing(timing(&parts));
         transport.restore_starts(starts_to_proto(&data_dir.peer_starts()));
         if let Some(tls) = &tls {
             transport.use_tls(tls.clone());
@@ -274,4 +275,15 @@ fn starts_to_proto(starts: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
         (*node, peer::Start { start_count, incarnation, log_end })
     };
     starts.0.iter().map(start).collect()
+}
+
+/// Returns the timeouts that the node's settings give.
+pub(super) fn timing(parts: &NodeParts) -> Timing {
+    let raft = &parts.config.raft;
+    Timing {
+        heartbeat: raft.heartbeat_interval,
+        election_min: raft.election_timeout_min,
+        election_max: raft.election_timeout_max,
+        round_trip: raft.round_trip,
+    }
 }

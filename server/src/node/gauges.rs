@@ -1,15 +1,18 @@
 //! Samples the metrics that are computed at scrape time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use coracle_raft::raft_status::RaftRole;
+use coracle_raft::types::NodeId;
 use coracle_server_base::clock::PeerClocks;
 use coracle_server_base::config;
 use coracle_server_base::metrics::Metrics;
 use coracle_storage_env::fs::{Fs, Space};
 
 use super::member::Member;
+use crate::transport::PeerStatus;
 
 /// Updates the process gauges. For `fs` see [`config::read_fd_usage`].
 pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs, node: &config::Node) {
@@ -90,6 +93,28 @@ pub(crate) fn collect(
     for (peer, offset_ms) in clocks.offsets() {
         let peer = format!("n{peer}");
         metrics.clock_offset_seconds.with([peer.as_str()]).set(offset_ms as f64 / 1_000.0);
+    }
+}
+
+/// Updates the gauges of the links to other nodes.
+pub(crate) fn collect_links(
+    metrics: &Metrics,
+    peers: &[PeerStatus],
+    round_trip: impl Fn(NodeId) -> Option<Duration>,
+) {
+    metrics.peer_round_trip_seconds.clear();
+    metrics.region_sent_bytes_per_second.clear();
+    let mut regions: BTreeMap<&str, u64> = BTreeMap::new();
+    for peer in peers {
+        let node = peer.known.node;
+        if let Some(trip) = round_trip(NodeId(node)) {
+            let name = format!("n{node}");
+            metrics.peer_round_trip_seconds.with([name.as_str()]).set(trip.as_secs_f64());
+        }
+        *regions.entry(&peer.known.region).or_default() += peer.sent_bytes_per_second;
+    }
+    for (region, bytes) in regions {
+        metrics.region_sent_bytes_per_second.with([region]).set(bytes as i64);
     }
 }
 

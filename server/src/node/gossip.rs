@@ -157,6 +157,11 @@ impl Gossip {
         self.round_trips.lock().distant_peers(Instant::now(), least)
     }
 
+    /// Returns the shortest recent round trip to a peer, if one was measured.
+    pub(crate) fn round_trip(&self, peer: NodeId) -> Option<Duration> {
+        self.round_trips.lock().shortest(Instant::now(), peer)
+    }
+
     /// Returns how long a message can have waited for this node, if it has just paused.
     fn backlog_age(&self) -> Option<Duration> {
         let paused = self.lateness.recent_pauses(BACKLOG_TIME);
@@ -364,7 +369,9 @@ impl Gossip {
             rounds = if self.is_critically_full() { rounds + 1 } else { 0 };
             let Some(host) = self.host.get().filter(|_| rounds > SHED_AFTER) else { continue };
             let led = host.groups().into_iter().filter(|group| group.leads());
-            let deadline = Instant::now() + SHED_INTERVAL;
+            let within =
+                host.timing().stretch(SHED_INTERVAL, coracle_raft::lease::TRANSFER_ROUND_TRIPS);
+            let deadline = Instant::now() + within;
             let batch = shed_batch(led, |group| {
                 disk_space::successor(&self.voter_disks(group.shard()), rounds)
             });

@@ -200,6 +200,8 @@ impl Probe for NodeHealth {
         if let Some(member) = self.0.member() {
             let (clocks, space) = (&self.0.gossip.clocks, self.0.gossip.space());
             gauges::collect(&self.0.metrics, &member, clocks, space);
+            let round_trip = |peer| self.0.gossip.round_trip(peer);
+            gauges::collect_links(&self.0.metrics, &self.0.transport.status(), round_trip);
             let (_, requests) = member.router.admission().in_flight();
             memory::observe(&self.0.metrics, &member.log, &**engines, requests);
         }

@@ -80,6 +80,7 @@ fn idle_transport(parts: &NodeParts) -> Result<PeerTransport, String> {
     };
     let (net, exec) = (parts.net.clone(), parts.exec.clone());
     let transport = PeerTransport::new(settings, net, exec, CancellationToken::new());
+    transport.set_timing(super::context::timing(parts));
     if let Some(tls) = load_tls(parts)? {
         transport.use_tls(tls);
     }

@@ -237,7 +237,8 @@ impl NodeContext {
     /// Returns a warning if some peers always answer late. It is no problem of the node, because a
     /// cluster may span a distance on purpose.
     pub(super) fn distance_warning(&self) -> Option<NodeProblem> {
-        let peers = self.gossip.distant_peers(DISTANT_ROUND_TRIP + self.parts.config.raft.round_trip);
+        let peers =
+            self.gossip.distant_peers(DISTANT_ROUND_TRIP + self.parts.config.raft.round_trip);
         let trips: Vec<String> = peers
             .iter()
             .map(|(peer, trip)| format!("{} ms to n{}", trip.as_millis(), peer.0))
@@ -245,7 +246,9 @@ impl NodeContext {
         (!trips.is_empty()).then(|| NodeProblem {
             name: Problem::NetworkSlow.name().to_owned(),
             detail: format!("round trips take at least {}", trips.join(", ")),
-            next: "check the network between these nodes, or set --round-trip if they are far apart".to_owned(),
+            next:
+                "check the network between these nodes, or set --round-trip if they are far apart"
+                    .to_owned(),
             shards: Vec::new(),
         })
     }

@@ -373,7 +373,8 @@ async fn serve_get_batch(
 ) -> Option<Vec<(v1::GetResponse, Reservation)>> {
     // One slow get must not use up the others' timeouts.
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
-    let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, BATCH_TIMEOUT_MS));
+    let longest = pipeline.router.timing().stretch(Duration::from_millis(BATCH_TIMEOUT_MS), 2);
+    let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, longest.as_millis() as u64));
     let timer = pipeline.metrics.start_batch_timer(requests.len());
     let served = pipeline.router.serve_get_batch(rights, gets, bytes, &ctx);
     let Some((responses, permit)) = served.await else {

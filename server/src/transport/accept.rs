@@ -141,7 +141,13 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
         }
     };
     let write = async {
-        match outbox.write_responses(hub, writer, activity).await {
+        // Only the sum over a peer's lanes is reported.
+        let count_sent = |bytes: u64| {
+            if let Some((peer, _)) = member {
+                peer.lane(super::Connection::Control).count_sent(bytes);
+            }
+        };
+        match outbox.write_responses(hub, writer, activity, count_sent).await {
             Err(why) => why,
             Ok(never) => match never {},
         }

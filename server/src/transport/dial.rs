@@ -282,6 +282,7 @@ async fn write_requests(
         }
         envelope.log_end = hub.handlers().events.log_end();
         writer.send(&envelope, activity).await?;
+        lane.count_sent(activity.take_sent_bytes());
     }
 }
 

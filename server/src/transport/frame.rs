@@ -68,9 +68,16 @@ pub(crate) enum LinkError {
 pub(crate) struct Activity {
     received: AtomicU64,
     sent: AtomicU64,
+    /// Bytes sent since [`Activity::take_sent_bytes`].
+    sent_bytes: AtomicU64,
 }
 
 impl Activity {
+    /// Returns the bytes sent since the last call.
+    pub(crate) fn take_sent_bytes(&self) -> u64 {
+        self.sent_bytes.swap(0, Ordering::Relaxed)
+    }
+
     /// Returns `Silent` when no more data arrives. Calls `keep_alive` whenever the writer is idle.
     pub(crate) async fn watch(&self, keep_alive: impl Fn()) -> LinkError {
         let (mut received, mut sent, mut silent) = (0, 0, 0);
@@ -192,6 +199,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.stream.write_all(&self.buffer).await?;
         self.stream.flush().await?;
         activity.sent.fetch_add(1, Ordering::Relaxed);
+        activity.sent_bytes.fetch_add(self.buffer.len() as u64, Ordering::Relaxed);
         if self.buffer.capacity() > WRITE_BUFFER_BYTES_MAX {
             self.buffer = Vec::new();
         }

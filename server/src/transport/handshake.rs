@@ -123,7 +123,9 @@ pub(crate) async fn greet(
             session,
         })
     };
-    timeout(hub.timing().stretch(HELLO_TIMEOUT, 1), exchange).await.map_err(|_| LinkError::Slow("the handshake"))?
+    timeout(hub.timing().stretch(HELLO_TIMEOUT, 1), exchange)
+        .await
+        .map_err(|_| LinkError::Slow("the handshake"))?
 }
 
 /// Receives the Hello sent by `dial`. `send_hello` replies once the connection is registered.
@@ -164,7 +166,9 @@ pub(crate) async fn receive(
             }
         }
     };
-    timeout(hub.timing().stretch(HELLO_TIMEOUT, 2), receive).await.map_err(|_| LinkError::Slow("the handshake"))?
+    timeout(hub.timing().stretch(HELLO_TIMEOUT, 2), receive)
+        .await
+        .map_err(|_| LinkError::Slow("the handshake"))?
 }
 
 /// Replies to the Hello of an accepted connection.

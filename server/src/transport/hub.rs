@@ -11,6 +11,7 @@ use bytes::Bytes;
 use coracle_proto::formats;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage, Hello, KnownNode, Memory, NodeFacts, Start};
+use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_server_base::net::Net;
 use coracle_server_security::tls::Tls;
@@ -131,6 +132,7 @@ pub(crate) struct Hub {
     peers_lock: Mutex<()>,
     pub(crate) gates: Gates,
     pub(crate) leases: Leases,
+    pub(crate) timing: OnceLock<Timing>,
     partition: Mutex<BTreeSet<NodeId>>,
     refusals: Mutex<BTreeSet<(String, String)>>,
     /// Peers' start histories loaded at startup.
@@ -160,6 +162,7 @@ impl Hub {
             peers_lock: Mutex::new(()),
             gates: Gates::default(),
             leases: Leases::default(),
+            timing: OnceLock::new(),
             partition: Mutex::new(BTreeSet::new()),
             refusals: Mutex::default(),
             restored_starts: Mutex::default(),
@@ -207,6 +210,11 @@ impl Hub {
 
     pub(crate) fn peers(&self) -> Arc<BTreeMap<NodeId, Arc<Peer>>> {
         self.peers.load_full()
+    }
+
+    /// Returns the node's timeouts; the default ones if none were set.
+    pub(crate) fn timing(&self) -> Timing {
+        self.timing.get().copied().unwrap_or_default()
     }
 
     /// Checks and records a Hello atomically, so that of two copies of a node that connect at once,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage};
+use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::TransportError;
 use coracle_storage_env::Mutant;
 use parking_lot::Mutex;
@@ -19,6 +20,7 @@ use tokio::time::Instant;
 use super::message::{
     Connection, IN_FLIGHT_MAX, MESSAGE_BYTES_MAX, Packer, PeerRequest, PeerResponse,
 };
+use super::meter::Meter;
 use super::pacer::{Pacer, QueuedCall};
 use super::pieces::NO_CALL;
 
@@ -96,6 +98,7 @@ pub(crate) struct Lane {
     connection: Connection,
     state: Mutex<LaneState>,
     wake: Notify,
+    sent: Mutex<Meter>,
 }
 
 impl Lane {
@@ -117,7 +120,17 @@ impl Lane {
             is_held: false,
             pacer: None,
         };
-        Self { connection, state: Mutex::new(state), wake: Notify::new() }
+        let sent = Mutex::new(Meter::new(Instant::now()));
+        Self { connection, state: Mutex::new(state), wake: Notify::new(), sent }
+    }
+
+    /// Counts bytes towards [`Self::sent_per_second`].
+    pub(crate) fn count_sent(&self, bytes: u64) {
+        self.sent.lock().record(bytes, Instant::now());
+    }
+
+    pub(crate) fn sent_per_second(&self) -> u64 {
+        self.sent.lock().per_second(Instant::now())
     }
 
     pub(crate) fn connection(&self) -> Connection {
@@ -147,6 +160,7 @@ impl Lane {
         self: &Arc<Self>,
         request: PeerRequest,
         timeout: Duration,
+        timing: Timing,
     ) -> Result<ResponseHandle, TransportError> {
         let now = Instant::now();
         let lingers = matches!(request, PeerRequest::Group { lingers: true, .. });
@@ -156,7 +170,7 @@ impl Lane {
             let call = state.last_call + 1;
             let item = request.into_item(call);
             let bytes = item.bytes();
-            state.check(bytes, self.connection)?;
+            state.check(bytes, self.connection, timing)?;
             state.last_call = call;
             state.bytes += bytes;
             let pending = PendingCall { bytes, reply: sender, end: u64::MAX, moved_at: now };
@@ -375,7 +389,12 @@ fn command_response(kind: Option<Kind>) -> CallResult {
 }
 
 impl LaneState {
-    fn check(&self, bytes: usize, connection: Connection) -> Result<(), TransportError> {
+    fn check(
+        &self,
+        bytes: usize,
+        connection: Connection,
+        timing: Timing,
+    ) -> Result<(), TransportError> {
         let refuse = |why: String| Err(TransportError::NotSent(why));
         match &self.phase {
             Phase::Connecting | Phase::Up => {}
@@ -385,9 +404,14 @@ impl LaneState {
         if bytes > MESSAGE_BYTES_MAX {
             return refuse(format!("a message of {bytes} bytes is over {MESSAGE_BYTES_MAX}"));
         }
-        let reserve = if bytes <= SMALL_BYTES_MAX { connection.bytes_max() / 4 } else { 0 };
+        // Only the window of chunks grows with the round trip. The other lanes are wide enough.
+        let bytes_max = match connection {
+            Connection::Bulk => timing.widen(connection.bytes_max()),
+            _ => connection.bytes_max(),
+        };
+        let reserve = if bytes <= SMALL_BYTES_MAX { bytes_max / 4 } else { 0 };
         // An empty lane accepts one message over its byte limit.
-        if self.bytes > 0 && self.bytes + bytes > connection.bytes_max() + reserve {
+        if self.bytes > 0 && self.bytes + bytes > bytes_max + reserve {
             return refuse(format!("{connection:?} has {} bytes in flight", self.bytes));
         }
         if self.pending.len() >= IN_FLIGHT_MAX || self.queue.len() >= IN_FLIGHT_MAX {

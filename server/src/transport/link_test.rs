@@ -31,7 +31,12 @@ pub(super) async fn ask(hub: &Hub, test: LinkTest) -> Option<bool> {
     body.put_u32(u32::try_from(test.within.as_millis()).ok()?);
     let request = request(test.from, test.to.0, body.into());
     let lane = hub.peer(test.from)?.lane(Connection::Control).clone();
-    match lane.enqueue(request, test.within + TRAVEL_TIMEOUT).ok()?.response().await {
+    match lane
+        .enqueue(request, hub.timing().stretch(test.within + TRAVEL_TIMEOUT, 1), hub.timing())
+        .ok()?
+        .response()
+        .await
+    {
         Ok(PeerResponse::Bytes(result)) => Some(result[..] == [1]),
         _ => None,
     }
@@ -54,8 +59,12 @@ pub(super) fn serve(
         let within = Duration::from_millis(body.get_u32().into());
         let peer = hub.peer(NodeId(to)).ok_or_else(|| format!("node {to} is not known here"))?;
         let padding = request(peer.node, 0, vec![0; bytes as usize].into());
-        let sent =
-            async { peer.lane(Connection::Appends).enqueue(padding, within * 2)?.response().await };
+        let sent = async {
+            peer.lane(Connection::Appends)
+                .enqueue(padding, within * 2, hub.timing())?
+                .response()
+                .await
+        };
         match timeout(within, sent).await {
             Ok(Ok(_)) => Ok(Bytes::from_static(&[1])),
             Ok(Err(error)) => Err(error.to_string()),

@@ -65,6 +65,7 @@ impl Outbox {
         hub: &Hub,
         writer: &mut Writer,
         activity: &Activity,
+        count_sent: impl Fn(u64),
     ) -> Result<Infallible, LinkError> {
         loop {
             let (mut envelope, with_facts) = loop {
@@ -81,6 +82,7 @@ impl Outbox {
             // Read last, so that it covers everything that this envelope acknowledges.
             envelope.log_end = hub.handlers().events.log_end();
             writer.send(&envelope, activity).await?;
+            count_sent(activity.take_sent_bytes());
         }
     }
 

@@ -32,6 +32,8 @@ pub struct PeerStatus {
     pub accepted: Vec<Connection>,
     /// Monotonic time since the last message; `None` if there was none since startup.
     pub since_contact: Option<Duration>,
+    /// Bytes of requests and responses recently sent to it.
+    pub sent_bytes_per_second: u64,
 }
 
 pub(crate) struct Peer {

@@ -70,7 +70,8 @@ impl Renewal {
                     continue;
                 }
             };
-            let (hold, deadline) = (lane.hold(), Instant::now() + HOLD_MAX);
+            let (hold, deadline) =
+                (lane.hold(), Instant::now() + hub.timing().stretch(HOLD_MAX, 1));
             while hold.has_unanswered() && Instant::now() < deadline {
                 sleep(POLL_INTERVAL).await;
             }

@@ -79,7 +79,8 @@ pub(crate) async fn open_encrypted(
 }
 
 async fn connect(hub: &Hub, address: &str) -> Result<Box<dyn Stream>, LinkError> {
-    let connected = timeout(hub.timing().stretch(CONNECT_TIMEOUT, 1), hub.net.connect(address)).await;
+    let connected =
+        timeout(hub.timing().stretch(CONNECT_TIMEOUT, 1), hub.net.connect(address)).await;
     Ok(connected.map_err(|_| LinkError::Slow("connecting"))??)
 }
 

@@ -164,7 +164,7 @@ impl Snapshots {
         let mut in_flight = FuturesUnordered::new();
         for (file, entry) in manifest.files.iter().enumerate() {
             for chunk in 0..entry.chunk_crcs.len() {
-                if in_flight.len() == CHUNKS_IN_FLIGHT {
+                if in_flight.len() == transport.widen(CHUNKS_IN_FLIGHT) {
                     in_flight.next().await.expect("chunks are in flight")?;
                 }
                 let (offset, len) = entry.chunk(chunk).expect("a chunk that the manifest lists");

@@ -127,6 +127,12 @@ impl RoundTrips {
         trips.filter(|(_, trip)| *trip >= least).collect()
     }
 
+    /// Returns the shortest recent round trip to a peer, also during the first window.
+    pub fn shortest(&self, now: Instant, peer: NodeId) -> Option<Duration> {
+        let it = self.shortest.get(&peer).filter(|it| it.is_recent(now))?;
+        Some(if it.previous.is_zero() { it.current } else { it.previous.min(it.current) })
+    }
+
     /// Drops what is known of a peer that left the cluster.
     pub fn forget(&mut self, peer: NodeId) {
         self.received.retain(|(other, ..)| *other != peer);

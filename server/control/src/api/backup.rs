@@ -26,7 +26,9 @@ impl Controller {
     /// such backup. Callable on any node.
     pub async fn backup_cursor(&self) -> Result<Option<u64>, Fault> {
         let call = peer::BackupCall { kind: Some(Call::Cursor(true)), ..Default::default() };
-        let body = self.backup_call(call, Instant::now() + CURSOR_TIMEOUT).await?;
+        let body = self
+            .backup_call(call, Instant::now() + self.host.timing().stretch(CURSOR_TIMEOUT, 3))
+            .await?;
         let peer::BackupCursor { version } = decode(body)?;
         Ok((version != 0).then_some(version))
     }

@@ -160,7 +160,9 @@ impl Controller {
         let mark = peer::MarkVersion { version };
         let within = if version == 0 { REPORT_TIMEOUT } else { MARK_TIMEOUT };
         if self.identity_store.is_local(node) {
-            let report = timeout(self.host.timing().stretch(within, 2), self.handle_mark_version(mark)).await;
+            let report =
+                timeout(self.host.timing().stretch(within, 2), self.handle_mark_version(mark))
+                    .await;
             return report.map_err(|_| "its disk is slow".to_owned())?;
         }
         let target = CommandTarget::Node(node);

@@ -100,8 +100,12 @@ impl Controller {
             return Ok(());
         }
         let to = (request.to_node != 0).then_some(NodeId(request.to_node));
-        let transferred =
-            group.transfer_leadership(to, Instant::now() + group.timing().stretch(COMMAND_TIMEOUT * 3 / 4, 3)).await;
+        let transferred = group
+            .transfer_leadership(
+                to,
+                Instant::now() + group.timing().stretch(COMMAND_TIMEOUT * 3 / 4, 3),
+            )
+            .await;
         transferred
             .map(drop)
             .map_err(|error| format!("leadership transfer of shard {shard} failed: {error}"))

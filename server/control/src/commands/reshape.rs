@@ -171,7 +171,7 @@ async fn execute(group: &Group, command: GroupCommand) -> Result<(), ChangeError
         GroupCommand::Prepare(plan) => group.prepare_merge(plan, deadline).await.map(drop),
         GroupCommand::Freeze { merge, epoch } => {
             let within = Duration::from_millis(reshape::FREEZE_MAX_MS);
-let freeze_deadline = Instant::now() + group.timing().stretch(within, 3);
+            let freeze_deadline = Instant::now() + group.timing().stretch(within, 3);
             group.freeze(merge, epoch, freeze_deadline).await.map(drop)
         }
         GroupCommand::Thaw { merge, epoch } => group.thaw(merge, epoch, deadline).await.map(drop),

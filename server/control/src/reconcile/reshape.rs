@@ -271,7 +271,8 @@ impl Controller {
         for node in nodes.filter(|node| !unreachable.contains_key(node)) {
             let sent = self.send_reshape(NodeId(node), prepare.clone());
             if let Ok(Err(ReshapeError { why, .. })) =
-                tokio::time::timeout(self.host.timing().stretch(PREPARE_CHILD_TIMEOUT, 1), sent).await
+                tokio::time::timeout(self.host.timing().stretch(PREPARE_CHILD_TIMEOUT, 1), sent)
+                    .await
             {
                 tracing::info!(shard = split.shard, node, why, "failed to prepare child store");
             }
