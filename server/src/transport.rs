@@ -253,8 +253,8 @@ impl PeerTransport {
     }
 
     /// Asks the nodes at `address`, which may include this one, to describe themselves. They record
-    /// nothing. Returns the answers that arrive by `deadline`, plus the round trips of a dial. Works
-    /// before the start too.
+    /// nothing. Returns the answers that arrive by `deadline`, plus the round trips of a dial.
+    /// Works before the start too.
     pub fn inquire(
         &self,
         address: &str,

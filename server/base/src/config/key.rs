@@ -275,7 +275,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "raft.round_trip",
         kind: Kind::Duration(ms(0), ms(400)),
-        default_value: DefaultValue::Fixed("0s"),
+        default_value: DefaultValue::Fixed("0ms"),
         doc: "The longest round trip between two nodes. Set it if they are in several regions. It \
              adds 1.2 times itself to the heartbeat interval, three and six times itself to the \
              election timeouts, and lengthens every other wait for a node, and the default \

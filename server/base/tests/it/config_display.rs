@@ -82,7 +82,8 @@ fn explain_describes_a_key() {
         Config::explain("raft.heartbeat_interval").expect("a key"),
         "raft.heartbeat_interval\n\
          \n\
-        \x20 Interval between a leader's heartbeats. For distant nodes, set raft.round_trip instead.\n\
+        \x20 Interval between a leader's heartbeats. For distant nodes, set raft.round_trip \
+         instead.\n\
          \n\
         \x20 is       a duration\n\
         \x20 allowed  a duration from 10ms to 10s\n\
