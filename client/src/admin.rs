@@ -10,6 +10,7 @@ mod operations;
 mod jobs;
 mod reshape;
 mod replicas;
+mod ring;
 mod compare;
 pub mod access;
 mod backup;
@@ -47,6 +48,7 @@ pub use replicas::{ReadReplicas, ReadReplicasSet, ReplicaChange, ReplicaPlace, R
 pub use report::{NodeProblem, NodeReport};
 pub use reshape::{Merge, Split, SplitAt};
 pub use reshape_progress::{MergeStep, ShardMerge, ShardSplit, SplitStep};
+pub use ring::{Layout, RegionReplicas, RingChange, Survive};
 pub use status::{GroupStatus, MemberStatus, NodeStatus, PeerStatus};
 pub use upgrade::{NodeUpgrade, Upgrade};
 
@@ -183,11 +185,29 @@ impl Admin {
         init: Init,
         options: ForRestore,
     ) -> Result<Initialized, Error> {
+        self.init_with_layout(init, options, &Layout::default()).await
+    }
+
+    /// Like [`Admin::init_for_restore`], with the layout of the ring `default`, which overrides
+    /// [`Init::replicas`]. Nodes of a release without regions ignore it.
+    pub async fn init_with_layout(
+        &self,
+        init: Init,
+        options: ForRestore,
+        layout: &Layout,
+    ) -> Result<Initialized, Error> {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
         let (closed, continues) = (options.closed, options.continues.unwrap_or_default());
-        let request =
-            v1::InitRequest { shards, replicas, nodes, closed, continues, ..Default::default() };
+        let request = v1::InitRequest {
+            shards,
+            replicas,
+            nodes,
+            closed,
+            continues,
+            layout: layout.to_wire(),
+            ..Default::default()
+        };
         let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().init(request).await }

@@ -18,6 +18,7 @@ use crate::admin::Admin;
 use crate::cache_store::{CacheSettings, CacheStats};
 use crate::connection::Dialer;
 use crate::credentials::{Credentials, Token};
+use crate::distance::Distance;
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
 use crate::error::{Error, ErrorKind};
 use crate::map_watcher::{KnownCluster, MapWatcher};
@@ -44,6 +45,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Default connect timeout with TLS, whose handshake adds round trips and signatures.
 const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Limit up to which a default connect timeout doubles. The map, which names the distance, comes
+/// only over a connection.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// Prefixes that a seed may have. None of them decides whether the client uses TLS.
 const SEED_SCHEMES: [&str; 3] = ["coracle://", "grpc://", "http://"];
@@ -74,6 +79,7 @@ pub struct Builder {
     seeds: Vec<String>,
     name: String,
     settings: CallSettings,
+    distance: Distance,
     /// `None` for the default, which depends on `credentials`.
     connect_timeout: Option<Duration>,
     credentials: Option<Credentials>,
@@ -94,6 +100,16 @@ impl Client {
         Client::builder().seeds(seeds.split(',').map(str::trim)).connect().await
     }
 
+    /// Returns the timeout of a call that names none. See [`Builder::operation_timeout`].
+    pub fn operation_timeout(&self) -> Duration {
+        self.default.context.driver.operation_timeout()
+    }
+
+    /// Lengthens a timeout by `round_trips` of the cluster's longest.
+    pub(crate) fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
+        self.default.context.driver.watcher.routes.stretch(timeout, round_trips)
+    }
+
     /// Returns a builder with the default settings.
     pub fn builder() -> Builder {
         Builder {
@@ -108,6 +124,7 @@ impl Client {
                 hedge_reads: true,
                 cache: CacheSettings::default(),
             },
+            distance: Distance::from_environment(),
             connect_timeout: None,
             credentials: None,
             token: None,
@@ -386,20 +403,25 @@ impl Builder {
         self
     }
 
-    /// Sets the timeout of a call, retries included. Default 5 s.
+    /// Sets the timeout of a call, retries included. Default 5 s, plus 60 times the nodes'
+    /// `--round-trip`.
     pub fn operation_timeout(mut self, timeout: Duration) -> Builder {
+        self.distance.operation_round_trips = 0;
         self.settings.operation_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
-    /// Sets how long to wait for one node before trying another. Default 1 s. If a node is
-    /// slow but responds, the call's later attempts last up to eight times as long.
+    /// Sets how long to wait for one node before trying another. Default 1 s, plus six times the
+    /// nodes' `--round-trip`. If a node is slow but responds, the call's later attempts last up to
+    /// eight times as long.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Builder {
+        self.distance.attempt_round_trips = 0;
         self.settings.attempt_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
-    /// Sets the timeout for establishing a connection. Default 250 ms, or 1 s with TLS.
+    /// Sets the timeout for establishing a connection. Default 250 ms, or 1 s with TLS; the
+    /// default doubles each time that it passes, up to 2 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Builder {
         self.connect_timeout = Some(timeout);
         self
@@ -422,6 +444,13 @@ impl Builder {
     /// zone, then the lowest latency. Default: no zone preference.
     pub fn zone(mut self, zone: impl Into<String>) -> Builder {
         self.settings.zone = Some(zone.into());
+        self
+    }
+
+    /// Sets the client's region, named as on the nodes. Reads that any replica may serve, scans and
+    /// watches prefer its nodes. Default: the environment variable `CORACLE_REGION`.
+    pub fn region(mut self, region: impl Into<String>) -> Builder {
+        self.distance.region = Some(region.into());
         self
     }
 
@@ -510,10 +539,12 @@ impl Builder {
         };
         let mut dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
         dialer.any_role = self.any_role;
+        dialer.connect_timeout_max = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT_MAX);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
         let mut watcher =
             MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
+        watcher.distance = self.distance;
         if let Some(cluster) = self.earlier {
             watcher.rejoin(cluster);
         }

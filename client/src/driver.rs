@@ -121,6 +121,12 @@ impl Driver {
         }
     }
 
+    /// Returns the timeout of a call, which allows for the distance unless the user has set it.
+    pub(crate) fn operation_timeout(&self) -> Duration {
+        let round_trips = self.watcher.distance.operation_round_trips;
+        self.watcher.routes.stretch(self.settings.operation_timeout, round_trips)
+    }
+
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
         let mut retry_loop = RetryLoop::new(self, call);
@@ -260,7 +266,7 @@ impl<'a> RetryLoop<'a> {
                 | Operation::Commit(_)
                 | Operation::DeleteRange(_)
         );
-        let timeout = call.timeout.unwrap_or(driver.settings.operation_timeout);
+        let timeout = call.timeout.unwrap_or(driver.operation_timeout());
         let any_replica = call.any_replica || call.consistency != Consistency::Linearizable;
         RetryLoop {
             began: now,

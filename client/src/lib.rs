@@ -14,6 +14,7 @@ mod retry_budget;
 mod replica_selector;
 mod hedge;
 mod stats;
+mod distance;
 mod route;
 mod credentials;
 mod tls;

@@ -29,6 +29,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use crate::adaptive_limit::Access;
 use crate::cluster_header::Era;
 use crate::connection::{Connection, Dialer, fault_of, refusal_of};
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
@@ -218,11 +219,20 @@ impl Pipeline {
     /// Queues an operation.
     pub(crate) fn submit(
         self: &Arc<Self>,
-        slot: Slot,
+        mut slot: Slot,
         operation: Operation,
         timeout: Duration,
     ) -> InFlight {
         let (sender, answer) = oneshot::channel();
+        if matches!(
+            operation,
+            Operation::Put(_)
+                | Operation::Delete(_)
+                | Operation::Write(_)
+                | Operation::DeleteRange(_)
+        ) {
+            slot.access = Access::Write;
+        }
         let mut state = self.inner.state.lock();
         state.next_id += 1;
         let id = state.next_id;

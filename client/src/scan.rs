@@ -151,7 +151,7 @@ impl Scan {
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
         let driver = self.context.driver.clone();
-        let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
+        let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
         let timeout = timeout.min(TIMEOUT_MAX);
         let cache = driver.cache.clone();
         let pages = ResumingCall::new(driver, timeout, self.request);

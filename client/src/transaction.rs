@@ -114,7 +114,7 @@ impl Keyspace {
     /// Prepares a transaction, to set its timeout or to drive it without a closure.
     pub fn transaction(&self) -> Transact {
         let context = self.linearizable_context();
-        let timeout = context.driver.settings.operation_timeout.saturating_mul(TIMEOUT_OPERATIONS);
+        let timeout = context.driver.operation_timeout().saturating_mul(TIMEOUT_OPERATIONS);
         let (phase, contended) = (Phase::Ready, BTreeSet::new());
         Transact { context, timeout, deadline: None, phase, runs: 0, version_min: 0, contended }
     }

@@ -49,6 +49,8 @@ pub mod feed;
 
 pub mod shard_map;
 
+pub mod layout;
+
 pub mod token;
 
 pub mod delete_range;

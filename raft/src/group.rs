@@ -462,12 +462,15 @@ impl Group {
         if status.leader != Some(node) {
             return;
         }
-        let Some(rank) = crate::successor::campaign_rank(&status, self.replica) else {
+        let preferred = self.context.leader_ranks.lock().clone();
+        let Some(rank) = crate::successor::campaign_rank(&status, self.replica, &preferred) else {
             return;
         };
         let group = self.clone();
         let campaign = async move {
-            let wait = group.timing.lease() + group.timing.heartbeat * rank / 2;
+            // A campaign takes one round trip for the pre-vote, and one for the vote.
+            let pause = group.timing.stretch(group.timing.heartbeat / 2, 2);
+            let wait = group.timing.lease() + pause * rank;
             tokio::time::sleep(wait).await;
             let current = group.status();
             let unchanged = current.leader == Some(node) && current.term == status.term;

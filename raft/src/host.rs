@@ -182,6 +182,7 @@ impl Host {
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
+            leader_ranks: Mutex::default(),
             declines_until: Mutex::default(),
             delay: Mutex::default(),
             id_ranges: AtomicU64::new(options.incarnation << 16),
@@ -463,6 +464,11 @@ impl Host {
     /// no other node can lead.
     pub fn decline_transfers(&self) {
         self.context.leaving.store(true, Ordering::Release);
+    }
+
+    /// Sets which nodes should succeed a leader that is lost or leaves: lower ranks first.
+    pub fn rank_leaders(&self, ranks: BTreeMap<NodeId, usize>) {
+        *self.context.leader_ranks.lock() = ranks;
     }
 
     /// Transfers as many leaderships as possible before `deadline`; returns how many remain.

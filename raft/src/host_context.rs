@@ -39,6 +39,8 @@ pub(crate) struct HostContext {
     pub(crate) healthy: AtomicBool,
     /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).
     pub(crate) leaving: AtomicBool,
+    /// See [`Host::rank_leaders`](crate::host::Host::rank_leaders).
+    pub(crate) leader_ranks: Mutex<crate::successor::LeaderRanks>,
     /// End of the period in which the node declines transfers, after one of its leaders resigned.
     pub(crate) declines_until: Mutex<Option<Instant>>,
     pub(crate) delay: Mutex<NodeDelay>,

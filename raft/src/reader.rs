@@ -264,7 +264,12 @@ impl ReadBatcher {
     }
 
     fn catch_up_deadline(&self, deadline: Instant) -> Instant {
-        if self.read_index.leads() { deadline } else { deadline.min(Instant::now() + CATCH_UP_MAX) }
+        if self.read_index.leads() { deadline } else { deadline.min(self.catch_up_end()) }
+    }
+
+    /// Allows a round trip for the commit, and one for its notice.
+    fn catch_up_end(&self) -> Instant {
+        Instant::now() + self.read_index.context().timing().stretch(CATCH_UP_MAX, 2)
     }
 
     /// Fixes a version for reads. `None` fixes the newest, which covers every write acknowledged
@@ -361,15 +366,16 @@ impl ReadBatcher {
 
 async fn run(reads: ReadBatcher, stop: CancellationToken) {
     let mut in_flight = FuturesUnordered::new();
+    let batches_max = reads.read_index.context().timing().widen(BATCHES_IN_FLIGHT_MAX);
     loop {
-        let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
+        let has_capacity = in_flight.len() < batches_max;
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
             Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
             () = reads.wake.notified(), if has_capacity => {}
         }
-        if in_flight.len() < BATCHES_IN_FLIGHT_MAX {
+        if in_flight.len() < batches_max {
             let items = std::mem::take(&mut reads.queue.lock().items);
             if !items.is_empty() {
                 in_flight.push(serve(ReadBatch::of(items), &reads));
@@ -534,7 +540,7 @@ async fn run_reads(batch: Vec<PendingRead>, reads: &ReadBatcher, index: u64, pat
     let Some(last_deadline) = batch.iter().map(|read| read.deadline).max() else { return };
     reads.read_index.context().observer().read_indexes(path, batch.len());
     let deadline = match path {
-        ReadPath::FromLeader => last_deadline.min(Instant::now() + CATCH_UP_MAX),
+        ReadPath::FromLeader => last_deadline.min(reads.catch_up_end()),
         _ => last_deadline,
     };
     let applied = reads.state.wait_for_index(index);

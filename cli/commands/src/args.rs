@@ -23,6 +23,7 @@ mod standby;
 mod doctor;
 mod recover;
 mod upgrade;
+mod regions;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global};
@@ -43,6 +44,7 @@ pub use feed::{CreateSubscription, Feed, ListTasks, Queue, Subscription, Watch};
 pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;
+pub use regions::{LayoutArgs, Region, Ring};
 pub use restore::RestoreArgs;
 pub use source::{BackupChanges, LocationArgs, SourceArgs};
 pub use standby::{AbortArgs, FollowArgs, PromoteArgs, Standby};
@@ -236,6 +238,12 @@ pub enum Command {
     /// List replicas and configure read replicas
     #[command(subcommand)]
     Replica(Replica),
+    /// Show and set the regions of replicas and leaders
+    #[command(subcommand)]
+    Ring(Ring),
+    /// List the regions and their round trips
+    #[command(subcommand)]
+    Region(Region),
     /// Balance replicas across nodes
     #[command(subcommand)]
     Rebalance(Rebalance),
@@ -340,6 +348,9 @@ pub struct Settings {
     /// Failure domain, such as a rack or an availability zone
     #[arg(long)]
     pub zone: Option<String>,
+    /// Region that contains the zone; see coracle ring set
+    #[arg(long)]
+    pub region: Option<String>,
     // The next two have the names and types of global options, which they therefore replace.
     /// This node's certificate, key and CA, from coracle cert new; turns on TLS
     #[arg(long, value_name = "FILE")]
@@ -350,6 +361,9 @@ pub struct Settings {
     /// Allow plain text on non-loopback addresses, or in addition to TLS
     #[arg(long)]
     pub insecure: bool,
+    /// Longest round trip between two nodes, such as 100ms, if they are far apart
+    #[arg(long, value_name = "DURATION")]
+    pub round_trip: Option<String>,
     /// Log format: auto, text or json
     #[arg(long, value_name = "HOW")]
     pub log_format: Option<String>,
@@ -383,7 +397,11 @@ pub struct Init {
     pub shards: u32,
     /// Voters per shard (default 3, or fewer in a smaller cluster)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    #[arg(conflicts_with = "regions")]
     pub replicas: u32,
+    /// The layout of the ring `default`.
+    #[command(flatten)]
+    pub layout: LayoutArgs,
     /// Start with the default keyspace closed, so that nothing is served before a restore
     #[arg(long)]
     pub closed: bool,
@@ -610,6 +628,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "node",
             "shard",
             "replica",
+            "ring",
+            "region",
             "rebalance",
             "operation",
             "keyspace",

@@ -54,6 +54,7 @@ fn flags(settings: &Settings) -> Vec<Flag> {
     let named = [
         ("--data-dir", "node.data_dir", &settings.data_dir),
         ("--zone", "node.zone", &settings.zone),
+        ("--region", "node.region", &settings.region),
         ("--listen", "listen.client", &settings.listen),
         ("--peer-listen", "listen.peer", &settings.peer_listen),
         ("--http-listen", "listen.http", &settings.http_listen),
@@ -62,6 +63,7 @@ fn flags(settings: &Settings) -> Vec<Flag> {
         ("--join", "cluster.join", &settings.join),
         ("--credentials", "tls.credentials", &credentials),
         ("--node-name", "tls.node_name", &settings.node_name),
+        ("--round-trip", "raft.round_trip", &settings.round_trip),
         ("--log-format", "observability.log_format", &settings.log_format),
         ("--log", "observability.log_filter", &settings.log),
     ];

@@ -14,9 +14,6 @@ use coracle_client::{
 
 use crate::failure::Failure;
 
-/// Default timeout of a call, the same as the Rust client's.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Default time without a call after which a client closes its connections, each of which sends a
 /// ping per second. The next call opens them again.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -52,6 +49,8 @@ pub struct Settings {
     pub when_full: Option<WhenFull>,
     /// The client's zone.
     pub zone: Option<String>,
+    /// The client's region. Default: the environment variable `CORACLE_REGION`.
+    pub region: Option<String>,
     /// Whether slow reads from any replica are hedged.
     pub hedge_reads: Option<bool>,
     /// Consistency of reads that name none.
@@ -107,10 +106,6 @@ impl Target {
         checked.map(|()| target)
     }
 
-    pub(crate) fn operation_timeout(&self) -> Duration {
-        self.settings.operation_timeout.unwrap_or(OPERATION_TIMEOUT).min(TIMEOUT_MAX)
-    }
-
     pub(crate) fn idle_timeout(&self) -> Duration {
         self.settings.idle_timeout.unwrap_or(IDLE_TIMEOUT).min(TIMEOUT_MAX)
     }
@@ -123,7 +118,7 @@ impl Target {
             Some(cluster) => cluster.client_builder(),
             None => settings.network_builder(),
         };
-        builder = builder.operation_timeout(self.operation_timeout());
+        builder = set(builder, settings.operation_timeout, Builder::operation_timeout);
         builder = set(builder, earlier, Builder::rejoin);
         builder = set(builder, settings.name, Builder::name);
         builder = set(builder, settings.attempt_timeout, Builder::attempt_timeout);
@@ -132,6 +127,7 @@ impl Target {
         builder = set(builder, settings.max_in_flight_per_node, Builder::max_in_flight_per_node);
         builder = set(builder, settings.when_full, Builder::when_full);
         builder = set(builder, settings.zone, Builder::zone);
+        builder = set(builder, settings.region, Builder::region);
         builder = set(builder, settings.hedge_reads, Builder::hedge_reads);
         Ok(builder.connect_lazy()?.with_consistency(settings.consistency.unwrap_or_default()))
     }

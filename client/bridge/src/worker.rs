@@ -108,7 +108,8 @@ impl Worker {
     }
 
     fn spawn(&mut self, Queued { id, call, submitted }: Queued) -> Result<AbortHandle, Failure> {
-        let timeout = call.timeout.unwrap_or(self.target.operation_timeout()).min(TIMEOUT_MAX);
+        let timeout =
+            call.timeout.unwrap_or(self.open()?.client.operation_timeout()).min(TIMEOUT_MAX);
         let is_explicit = call.timeout.is_some();
         let deadline = Deadline { at: submitted + timeout, timeout, is_explicit };
         let resumption = self.resumption.clone();

@@ -216,6 +216,7 @@ const RULES = {
     maxInFlightPerNode: whole(1, 1024),
     whenFull: oneOf("wait", "refuse"),
     zone: text,
+    region: text,
     hedgeReads: flag,
     addressMap,
     idleTimeoutMs: positiveDuration,

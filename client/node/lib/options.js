@@ -138,6 +138,7 @@
  * @property {number | undefined} [maxInFlightPerNode] Concurrency limit, up to 1,024 (default).
  * @property {"wait" | "refuse" | undefined} [whenFull] What calls do at that limit. Default "wait".
  * @property {string | undefined} [zone] The client's zone, which reads from any replica prefer.
+ * @property {string | undefined} [region] The region that they prefer next. Default CORACLE_REGION.
  * @property {boolean | undefined} [hedgeReads] Repeat such a read elsewhere if slow. Default true.
  * @property {Record<string, string> | undefined} [addressMap] Addresses to dial in place of
  *   advertised ones, behind NAT or port forwarding.

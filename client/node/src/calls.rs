@@ -69,6 +69,7 @@ pub(crate) fn settings(fields: &Record) -> Result<Settings, Failure> {
         max_in_flight_per_node: fields.number("maxInFlightPerNode").map(|count| count as usize),
         when_full: (fields.slice("whenFull") == Some(b"refuse")).then_some(WhenFull::Refuse),
         zone: fields.text("zone"),
+        region: fields.text("region"),
         hedge_reads: fields.flag("hedgeReads"),
         consistency: None,
         address_map: addresses.collect::<Result<_, _>>()?,

@@ -81,6 +81,7 @@ class BaseClient:
         max_in_flight_per_node: int | None = None,
         when_full: Literal["wait", "refuse"] = "wait",
         zone: str | None = None,
+        region: str | None = None,
         hedge_reads: bool = True,
         address_map: Mapping[str, str] | None = None,
         consistency: Consistency | None = None,
@@ -99,7 +100,7 @@ class BaseClient:
             node_name: The DNS name in the nodes' certificates, if `tls.node_name` is set.
             token: A token or JWT. It needs credentials with at least the CA.
             token_file: Instead of `token`: a file that holds it. It is read again every 10 s.
-            timeout: Deadline of a call, retries included; 5 s by default.
+            timeout: Deadline of a call, retries included; 5 s by default, more across regions.
             attempt_timeout: Wait for one node before trying another; 1 s by default.
             connect_timeout: Wait for a connection; 250 ms by default, 1 s with TLS.
             idle_timeout: Time without a call after which the connections are closed until the
@@ -107,6 +108,7 @@ class BaseClient:
             max_in_flight_per_node: Upper bound of the concurrency limit: 1 to 1,024, the default.
             when_full: Whether calls beyond that limit wait, or raise `OverloadedError`.
             zone: This client's zone. Reads that any replica may serve prefer it.
+            region: This client's region, which they prefer next; `CORACLE_REGION` by default.
             hedge_reads: Whether such a read also asks a second replica if the first is slow.
             address_map: Addresses to dial instead of advertised ones, behind NAT or a tunnel.
             consistency: The default of `get` and `multi_get`.
@@ -128,6 +130,7 @@ class BaseClient:
             "max_in_flight_per_node": max_in_flight_per_node,
             "when_full": when_full,
             "zone": zone,
+            "region": region,
             "hedge_reads": hedge_reads,
             "address_map": list(dict(address_map or {}).items()),
         }

@@ -48,6 +48,7 @@ pub(crate) fn settings(given: &Object<'_>) -> PyResult<Settings> {
         max_in_flight_per_node: setting(given, "max_in_flight_per_node", integer)?,
         when_full: Some(when_full.map_err(|failure| refused(given.py(), failure))?),
         zone: setting(given, "zone", text)?,
+        region: setting(given, "region", text)?,
         hedge_reads: setting(given, "hedge_reads", flag)?,
         // Each view of the client has its own default.
         consistency: None,

@@ -36,7 +36,7 @@ pub(super) enum Effect {
 
 impl Admin {
     pub(super) fn timeout(&self) -> Duration {
-        self.driver.settings.operation_timeout
+        self.driver.operation_timeout()
     }
 
     /// Sends a request to one node. Retries a read on a new connection if the old one broke: nodes
@@ -76,7 +76,7 @@ impl Admin {
         // though, so its one attempt gets all of it.
         let (node_timeout, effect) = match is_write {
             true => (timeout, Effect::Change),
-            false => (self.driver.settings.attempt_timeout, Effect::Read),
+            false => (self.driver.watcher.attempt_timeout(), Effect::Read),
         };
         self.call_any_within(timeout, node_timeout, effect, call).await
     }
@@ -86,7 +86,7 @@ impl Admin {
         &self,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Error> {
-        let node_timeout = self.driver.settings.attempt_timeout;
+        let node_timeout = self.driver.watcher.attempt_timeout();
         self.call_any_within(self.timeout(), node_timeout, Effect::IdempotentChange, call).await
     }
 
@@ -177,7 +177,7 @@ impl Admin {
 
     /// Fails unless the node answers a read within the attempt timeout, if only with an error.
     async fn probe(&self, address: &str, deadline: Instant) -> Result<(), Fault> {
-        let until = deadline.min(Instant::now() + self.driver.settings.attempt_timeout);
+        let until = deadline.min(Instant::now() + self.driver.watcher.attempt_timeout());
         let answer = self.send(address, until, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });

@@ -9,7 +9,7 @@ use coracle_proto::limits;
 use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
 
-use super::{Admin, Effect, INIT_TIMEOUT, Init, Initialized};
+use super::{Admin, Effect, INIT_TIMEOUT, Init, Initialized, Layout};
 use crate::cluster_header::any_cluster;
 use crate::error::Error;
 use crate::pipeline::Pipeline;
@@ -27,6 +27,18 @@ impl Admin {
         primary: &str,
         hash_seed: u64,
     ) -> Result<Initialized, Error> {
+        self.init_standby_with_layout(init, primary, hash_seed, &Layout::default()).await
+    }
+
+    /// Like `init_standby`, with a layout of the standby's own. Not a stable API.
+    #[doc(hidden)]
+    pub async fn init_standby_with_layout(
+        &self,
+        init: Init,
+        primary: &str,
+        hash_seed: u64,
+        layout: &Layout,
+    ) -> Result<Initialized, Error> {
         limits::check_shards(init.shards)?;
         let Init { shards, replicas, nodes } = init;
         let request = v1::InitRequest {
@@ -35,6 +47,7 @@ impl Admin {
             nodes,
             closed: true,
             continues: String::new(),
+            layout: layout.to_wire(),
             standby_of: primary.to_owned(),
             hash_seed,
         };

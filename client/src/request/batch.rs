@@ -56,7 +56,7 @@ impl Batch {
 
     pub(super) async fn send(self) -> Result<BatchOutcome, Error> {
         let driver = &self.context.driver;
-        let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
+        let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
         let (deadline, mut pause) = (Instant::now() + timeout.min(TIMEOUT_MAX), PAUSE_FIRST);
         loop {
             let began = Instant::now();

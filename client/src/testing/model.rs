@@ -629,5 +629,7 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         active_version: coracle_proto::formats::NEWEST,
         role: 0,
         standby_of: String::new(),
+        round_trip_ms: 0,
+        rings: Vec::new(),
     }
 }

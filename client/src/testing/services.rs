@@ -503,6 +503,13 @@ impl AdminService for FakeNode {
         Ok(Response::new(v1::AddNodeResponse { node: Some(node) }))
     }
 
+    async fn set_ring(
+        &self,
+        _: Request<v1::SetRingRequest>,
+    ) -> Result<Response<v1::SetRingResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster has no regions"))
+    }
+
     async fn set_node_weight(
         &self,
         request: Request<v1::SetNodeWeightRequest>,

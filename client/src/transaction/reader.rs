@@ -122,7 +122,7 @@ impl Reader {
 
     /// Returns the deadline of a read that begins now.
     pub(super) fn read_deadline(&self) -> Instant {
-        self.deadline.min(Instant::now() + self.context.driver.settings.operation_timeout)
+        self.deadline.min(Instant::now() + self.context.driver.operation_timeout())
     }
 
     fn context_in(&self, keyspace: &Arc<str>) -> CallContext {

@@ -32,6 +32,10 @@ pub struct KnownNode {
     /// neither sends nor relays it.
     #[prost(uint32, tag = "9")]
     pub newest_version: u32,
+    /// The region that the node names. Empty if it names none, or if that is unknown: releases up to
+    /// 0.2 do not relay it.
+    #[prost(string, tag = "10")]
+    pub region: ::prost::alloc::string::String,
 }
 /// One process start of a node, as a peer recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1080,7 +1084,7 @@ pub struct Elastic {
     /// means none.
     #[prost(uint64, tag = "12")]
     pub request: u64,
-    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
+    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14")]
     pub kind: ::core::option::Option<elastic::Kind>,
 }
 /// Nested message and enum types in `Elastic`.
@@ -1123,6 +1127,9 @@ pub mod elastic {
         /// coracle.v1.FinalizeUpgradeRequest.
         #[prost(bytes, tag = "13")]
         FinalizeUpgrade(::prost::bytes::Bytes),
+        /// coracle.v1.SetRingRequest.
+        #[prost(bytes, tag = "14")]
+        SetRing(::prost::bytes::Bytes),
     }
 }
 /// Removes a replica and its data from the receiver and records its id as destroyed, even if it was

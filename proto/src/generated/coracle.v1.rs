@@ -2650,6 +2650,9 @@ pub struct Node {
     /// Share of replicas in thousandths of the default; 0 means 1,000.
     #[prost(uint32, tag = "9")]
     pub weight: u32,
+    /// The region that contains its zone; empty if it names none. Set once. Needs active version 4.
+    #[prost(string, tag = "10")]
+    pub region: ::prost::alloc::string::String,
 }
 /// The versioned mapping from ring positions to shards and replicas.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2702,6 +2705,37 @@ pub struct ShardMap {
     /// `continues` if the cluster has every write of that one, with its version: watches may go on.
     #[prost(string, tag = "14")]
     pub standby_of: ::prost::alloc::string::String,
+    /// The longest round trip between nodes that the cluster's timeouts allow for, in milliseconds:
+    /// the setting raft.round_trip. Clients lengthen their default timeouts by it.
+    #[prost(uint32, tag = "16")]
+    pub round_trip_ms: u32,
+    /// The rings that have a layout. Every shard is in the ring `default`. Needs active version 4.
+    #[prost(message, repeated, tag = "17")]
+    pub rings: ::prost::alloc::vec::Vec<Ring>,
+}
+/// A set of shards whose arcs cover all positions, and the regions of their replicas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Ring {
+    /// The name; always `default` so far.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The replicas of each shard. Leaders prefer earlier regions, and the first is the home. This
+    /// layout replaces ShardMap.replicas and ShardMap.read_replicas.
+    #[prost(message, repeated, tag = "2")]
+    pub regions: ::prost::alloc::vec::Vec<RegionReplicas>,
+}
+/// The replicas that each shard of a ring has in one region.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionReplicas {
+    /// The region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// Voters, which the meta group has too.
+    #[prost(uint32, tag = "2")]
+    pub voters: u32,
+    /// Read replicas.
+    #[prost(uint32, tag = "3")]
+    pub read_replicas: u32,
 }
 /// Desired number of read replicas per data shard in one zone.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3974,7 +4008,7 @@ pub mod import_service_server {
     }
 }
 /// See AdminService.Init.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InitRequest {
     /// Number of shards; 0 means 16.
     #[prost(uint32, tag = "1")]
@@ -3997,6 +4031,9 @@ pub struct InitRequest {
     /// With standby_of, the primary's ShardMap.hash_seed.
     #[prost(uint64, tag = "7")]
     pub hash_seed: u64,
+    /// The layout of the ring `default`, instead of `replicas`. Every node must know active version 4.
+    #[prost(message, optional, tag = "8")]
+    pub layout: ::core::option::Option<LayoutOptions>,
 }
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4241,6 +4278,12 @@ pub struct PeerStatus {
     /// Whether it has a connection to this node that it dialled. Always false up to release 0.2.
     #[prost(bool, tag = "7")]
     pub dials_in: bool,
+    /// The lowest recent round trip to it in microseconds; 0 if none was measured.
+    #[prost(uint64, tag = "8")]
+    pub round_trip_us: u64,
+    /// Bytes recently sent to it per second.
+    #[prost(uint64, tag = "9")]
+    pub sent_bytes_per_second: u64,
 }
 /// A problem that a node has detected in itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4461,6 +4504,57 @@ pub struct SetReadReplicasResponse {
     pub removed: ::prost::alloc::vec::Vec<ReplicaChange>,
     /// Cases in which there will be fewer replicas than requested, with their causes.
     #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What an operator asks of a layout. Unset fields keep their value.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LayoutOptions {
+    /// The regions of the voters. Leaders prefer earlier ones, and the first is the home.
+    #[prost(string, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The failure to survive.
+    #[prost(enumeration = "Survive", tag = "2")]
+    pub survive: i32,
+    /// Voters per shard: 3 or 5. If 0 and `survive` changes, 3 for ZONE and 5 for REGION.
+    #[prost(uint32, tag = "3")]
+    pub voters: u32,
+    /// Read replicas per shard in these regions; 0 removes them. Their `voters` are ignored.
+    #[prost(message, repeated, tag = "4")]
+    pub read_replicas: ::prost::alloc::vec::Vec<RegionReplicas>,
+}
+/// See AdminService.SetRing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetRingRequest {
+    /// The ring; empty means `default`.
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    /// The changes of its layout.
+    #[prost(message, optional, tag = "2")]
+    pub layout: ::core::option::Option<LayoutOptions>,
+    /// Only report what would happen.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+}
+/// See AdminService.SetRing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetRingResponse {
+    /// The ring with its new layout.
+    #[prost(message, optional, tag = "1")]
+    pub ring: ::core::option::Option<Ring>,
+    /// Replicas to copy, voters and read replicas together.
+    #[prost(uint32, tag = "2")]
+    pub copies: u32,
+    /// Their estimated bytes.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Regions that have no replica yet and will get some.
+    #[prost(string, repeated, tag = "4")]
+    pub new_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether every shard survives the loss of any region after each of the moves, and before them.
+    #[prost(bool, tag = "5")]
+    pub survives_region_meanwhile: bool,
+    /// What the layout cannot reach for now, and other risks.
+    #[prost(string, repeated, tag = "6")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One replica move of a plan.
@@ -5132,6 +5226,39 @@ impl ReplicaVerdict {
         }
     }
 }
+/// The largest failure that a ring is laid out to survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Survive {
+    /// As before. For a first layout, REGION with several regions and otherwise ZONE.
+    Unspecified = 0,
+    /// All voters are in different zones of one region.
+    Zone = 1,
+    /// The voters are in three or more regions, none of which has half of them.
+    Region = 2,
+}
+impl Survive {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SURVIVE_UNSPECIFIED",
+            Self::Zone => "SURVIVE_ZONE",
+            Self::Region => "SURVIVE_REGION",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SURVIVE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SURVIVE_ZONE" => Some(Self::Zone),
+            "SURVIVE_REGION" => Some(Self::Region),
+            _ => None,
+        }
+    }
+}
 /// Purpose of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5757,6 +5884,32 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AdminService", "SetReadReplicas"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets the regions of a ring's replicas and leaders. Returns once the layout is recorded; replicas
+        /// move afterwards, even while balancing is off. Idempotent. Needs active version 4.
+        pub async fn set_ring(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetRingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetRingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/SetRing",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "SetRing"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Computes a rebalance plan without changing anything. Any node forwards it to the controller.
         pub async fn plan_rebalance(
             &mut self,
@@ -6183,6 +6336,12 @@ pub mod admin_service_server {
             tonic::Response<super::SetReadReplicasResponse>,
             tonic::Status,
         >;
+        /// Sets the regions of a ring's replicas and leaders. Returns once the layout is recorded; replicas
+        /// move afterwards, even while balancing is off. Idempotent. Needs active version 4.
+        async fn set_ring(
+            &self,
+            request: tonic::Request<super::SetRingRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetRingResponse>, tonic::Status>;
         /// Computes a rebalance plan without changing anything. Any node forwards it to the controller.
         async fn plan_rebalance(
             &self,
@@ -6672,6 +6831,51 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetReadReplicasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/SetRing" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetRingSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetRingRequest>
+                    for SetRingSvc<T> {
+                        type Response = super::SetRingResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetRingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_ring(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetRingSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -311,6 +311,7 @@ fn the_largest_map_fits_into_a_message() {
         address: address.clone(),
         peer_address: address.clone(),
         zone: address.clone(),
+        region: "r".repeat(64),
         state: 1,
         version: address.clone(),
         http_address: address,
@@ -345,6 +346,8 @@ fn the_largest_map_fits_into_a_message() {
         active_version: u32::MAX,
         role: 2,
         standby_of: "c".repeat(64),
+        round_trip_ms: u32::MAX,
+        rings: Vec::new(),
     };
     assert_fits("map", &v1::WatchMapResponse { map: Some(map) });
 }

@@ -41,7 +41,8 @@ impl Group {
         let elected =
             async { while raft_status.leader().is_none() && raft_status.changed().await {} };
         // After a timeout the followers elect one of themselves.
-        let _ = tokio::time::timeout(PLANNED_LEADER_TIMEOUT, elected).await;
+        let _ =
+            tokio::time::timeout(self.timing.stretch(PLANNED_LEADER_TIMEOUT, 12), elected).await;
         self.defers_election.store(false, Ordering::Release);
         self.update_toggles();
     }

@@ -164,6 +164,7 @@ mod tests {
                     heartbeat: Duration::from_millis(heartbeat),
                     election_min: Duration::from_millis(election_min),
                     election_max: Duration::from_millis(heartbeat * 5),
+                    ..Timing::default()
                 };
                 assert_eq!(timing.check(), None);
                 let omission = omission_ms(&timing);

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::Group;
 use crate::error::GroupError;
+use crate::lease::Timing;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane};
 use crate::raft_status::{GroupStatus, RaftRole};
@@ -34,6 +35,11 @@ pub(crate) struct CommitProgress {
 }
 
 impl Group {
+    /// Returns the node's timeouts.
+    pub fn timing(&self) -> Timing {
+        self.timing
+    }
+
     /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
     /// voter, have the log as of about a heartbeat ago, and confirm that it can be elected.
     /// Returns once this replica knows the new leader.
@@ -240,7 +246,10 @@ impl Group {
         let silence_max = self.timing.lease();
         let eligible = || {
             let status = GroupStatus { last_index: required, ..self.status() };
-            successor::transfer_targets(&status, self.replica, to, silence_max)
+            let mut targets = successor::transfer_targets(&status, self.replica, to, silence_max);
+            let preferred = self.context.leader_ranks.lock();
+            targets.sort_by_key(|(_, node)| successor::leader_rank(&preferred, *node));
+            targets
         };
         let mut has_declined = false;
         for (target, node) in eligible() {

@@ -61,7 +61,7 @@ pub struct FixedVersion {
     /// No later write gets a version at or below it, under any leader.
     pub version: u64,
     /// A log index that covers all writes up to the version.
-    pub(crate) index: u64,
+    pub index: u64,
 }
 
 /// A group's source of read indexes. Clones share state.

@@ -26,6 +26,7 @@ use tokio::time::sleep;
 use crate::cluster::{SHARD, WallClock};
 use crate::commit_notices::Harness;
 use crate::learners::{soon, until};
+use crate::lock_waits::prepare;
 use crate::virtual_host::{InlineExec, new_host, put_request};
 
 const REBUILT: ShardId = ShardId(1_000);
@@ -98,6 +99,7 @@ async fn acknowledged_write_that_the_survivor_has_only_logged_is_kept() {
 async fn both_halves_of_a_logged_split_come_from_one_survivor() {
     let (harness, at) = (Harness::start().await, 4);
     let version = write(&harness.leader, &put_request(2)).await;
+    let locks = [prepare(&harness.leader, at - 1).await, prepare(&harness.leader, at).await];
     let replicas = (1..=3).map(|id| (ReplicaId(id), ReplicaId(10 + id))).collect();
     let epoch = harness.leader.descriptor().expect("the group runs").epoch;
     let plan = SplitPlan { epoch, at, child: ShardId(77), replicas, rules: EntityRules::default() };
@@ -116,6 +118,10 @@ async fn both_halves_of_a_logged_split_come_from_one_survivor() {
     }
     let upper = host.group(ShardId(1_001)).expect("the new group runs");
     assert_eq!(applied_version(&upper).await, version);
+    for (id, lock) in [1_000, 1_001].into_iter().zip(&locks) {
+        let held = host.group(ShardId(id)).expect("the new group runs").locks();
+        assert_eq!(held.iter().collect::<Vec<_>>(), [lock], "each half has only its own lock");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -66,6 +66,8 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// The failure domain.
     pub zone: String,
+    /// The region that contains the zone; empty if the node names none.
+    pub region: String,
     /// How long the node keeps serving after a stop request.
     pub stop_delay: Duration,
     /// Thousandths of cores that are reserved for the node; 0 if none are.
@@ -256,6 +258,10 @@ impl Config {
             node: Node {
                 data_dir: values.text("node.data_dir").into(),
                 zone: values.text("node.zone"),
+                region: match &values.0["node.region"].value {
+                    Value::Text(region) => region.clone(),
+                    _ => String::new(),
+                },
                 stop_delay: values.duration("node.stop_delay"),
                 cpu_millicores: values.number("node.cpu_millicores"),
             },

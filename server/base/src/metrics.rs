@@ -340,6 +340,13 @@ metrics! {
             "Time since a JWT issuer's keys were fetched; only on the node that leads the meta \
              group";
     }
+    "Distance" {
+        peer_round_trip_seconds: Family<GaugeF64, 1>, "coracle_peer_round_trip_seconds", ["peer"],
+            "Shortest recent round trip to a peer, in steps of a millisecond";
+        region_sent_bytes_per_second: Family<Gauge, 1>, "coracle_region_sent_bytes_per_second",
+            ["region"],
+            "Bytes that this node has recently sent to the nodes of a region";
+    }
     "Clock" {
         clock_offset_seconds: Family<GaugeF64, 1>, "coracle_clock_offset_seconds", ["peer"],
             "How far a peer's wall clock is ahead of this node's";
@@ -373,6 +380,7 @@ const LABELS: &[(&str, &str)] = &[
     ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
     ("queue", "name of a queue"),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
+    ("region", "the region of other nodes; empty for nodes that name none"),
     ("rocksdb", "version of RocksDB"),
     (
         "served",

@@ -13,9 +13,11 @@ use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, FIRST_FENCE, META_SHARD, NodeId, ShardId, ShardMap,
 };
-use coracle_proto::{formats, peer, v1};
+use coracle_proto::{formats, layout, peer, v1};
 use coracle_server_base::identity::ClusterId;
 use coracle_server_planner::decide::operations::REPLICAS_AT_REST_MAX;
+use coracle_server_planner::decide::planning::voting_regions;
+use coracle_server_planner::placement::model::PlanSettings;
 use coracle_server_planner::placement::{Candidate, place};
 use peer::cluster_command::Kind;
 use prost::Message;
@@ -52,6 +54,8 @@ pub struct InitOptions {
     pub continues: Option<ClusterId>,
     /// For a standby: its primary, and the hash seed of that cluster.
     pub standby_of: Option<(ClusterId, u64)>,
+    /// The layout of the ring `default`, which overrides `replicas`; empty for none.
+    pub layout: Vec<v1::RegionReplicas>,
 }
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
@@ -121,6 +125,12 @@ pub fn store_new_plan(
 }
 
 fn check_and_store(store: &dyn IdentityStore, plan: &v1::ShardMap) -> Result<(), InitError> {
+    for node in &plan.nodes {
+        layout::check_region(plan, node.id, &node.zone, &node.region).map_err(InitError::Failed)?;
+    }
+    if !plan.rings.is_empty() {
+        layout::check_nodes(layout::of(plan), &plan.nodes).map_err(InitError::Failed)?;
+    }
     ShardMap::check_new(plan).map_err(|error| InitError::Failed(error.to_string()))?;
     store.store_plan(&plan.encode_to_vec()).map_err(InitError::Failed)
 }
@@ -430,12 +440,8 @@ fn first_map(
     let known_by_all = nodes.iter().map(|node| node.newest_version).min();
     let nodes: Vec<v1::Node> =
         nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect();
-    let candidates: Vec<Candidate> = nodes
-        .iter()
-        .map(|node| Candidate { node: NodeId(node.id), zone: node.zone.clone() })
-        .collect();
     let mut next_replica = 0;
-    let placed = place(&candidates, shards as usize + 1, replicas as usize);
+    let placed = first_placement(&nodes, shards as usize + 1, options);
     let arcs = std::iter::once(None).chain(equal_arcs(shards).into_iter().map(Some));
     let shards = placed.into_iter().zip(arcs).zip(0..).map(|((on, arc), id)| v1::Shard {
         id: ShardId(id).0,
@@ -458,9 +464,12 @@ fn first_map(
         Some((primary, seed)) => (v1::ClusterRole::Standby, primary.to_string(), *seed),
         None => (v1::ClusterRole::Primary, String::new(), hash_seed),
     };
+    let ring = v1::Ring { name: layout::DEFAULT_RING.to_owned(), regions: options.layout.clone() };
     v1::ShardMap {
         cluster_id,
         hash_seed,
+        rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
+        round_trip_ms: 0,
         role: role.into(),
         standby_of,
         epoch: 1,
@@ -477,12 +486,27 @@ fn first_map(
     }
 }
 
+fn first_placement(nodes: &[v1::Node], shards: usize, options: &InitOptions) -> Vec<Vec<NodeId>> {
+    let candidate = |node: &v1::Node| Candidate {
+        node: NodeId(node.id),
+        zone: node.zone.clone(),
+        region: node.region.clone(),
+    };
+    let settings = PlanSettings {
+        replicas: replicas(options) as usize,
+        regions: voting_regions(&options.layout),
+        ..PlanSettings::default()
+    };
+    place(&nodes.iter().map(candidate).collect::<Vec<_>>(), shards, &settings)
+}
+
 fn first_node(peer: peer::KnownNode, id: u64) -> v1::Node {
     v1::Node {
         id,
         address: peer.address,
         peer_address: peer.peer_address,
         zone: peer.zone,
+        region: peer.region,
         state: v1::NodeState::Active.into(),
         version: peer.version,
         http_address: peer.http_address,
@@ -509,6 +533,7 @@ fn default_keyspace(closed: bool) -> v1::Keyspace {
 /// Returns the requested voters per shard, capped at the limit.
 fn replicas(options: &InitOptions) -> u32 {
     match options.replicas {
+        _ if !options.layout.is_empty() => options.layout.iter().map(|it| it.voters).sum(),
         0 => REPLICAS_DEFAULT,
         requested => requested.min(REPLICAS_AT_REST_MAX as u32),
     }
@@ -527,6 +552,9 @@ fn warnings(plan: &v1::ShardMap, options: &InitOptions) -> Vec<String> {
         ));
     }
     let resumed = "this init resumed the plan of an earlier one";
+    if !options.layout.is_empty() && layout::of(plan) != options.layout.as_slice() {
+        warnings.push(format!("{resumed}, which has another layout: see coracle ring set"));
+    }
     if options.closed && plan.keyspaces.iter().any(|keyspace| keyspace.fence == 0) {
         warnings.push(format!("{resumed}, which is not closed: coracle keyspace close default"));
     }

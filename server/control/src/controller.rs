@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId};
-use coracle_proto::{formats, peer, v1};
+use coracle_proto::{formats, layout, peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
@@ -260,6 +260,13 @@ impl Controller {
             );
             return refused_for(Reason::Conflict, &why);
         }
+        // Only a refusal with a reason appears in the joining node's log.
+        let cached = self.map.current().map(|map| map.to_proto());
+        if let Some(Err(why)) =
+            cached.map(|it| layout::check_region(&it, 0, &from.zone, &from.region))
+        {
+            return refused_for(Reason::Conflict, &why);
+        }
         let changed = self.records.change(|map, ids| {
             // The handshake may have preceded `coracle upgrade finalize`.
             let (newest, active) = (formats::from_wire(from.newest_version), map.active_version);
@@ -272,11 +279,13 @@ impl Controller {
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
                 return Ok(false);
             }
+            layout::check_region(map, 0, &from.zone, &from.region)?;
             map.nodes.push(v1::Node {
                 id: ids.next_node,
                 address: from.address.clone(),
                 peer_address: from.peer_address.clone(),
                 zone: from.zone.clone(),
+                region: from.region.clone(),
                 state: v1::NodeState::Active.into(),
                 version: Release::name_of_sender(&from.version),
                 http_address: from.http_address.clone(),
@@ -332,6 +341,7 @@ impl Controller {
                 }
             }
             self.learn_leaders();
+            self.rank_successors();
             self.forget_pruned();
             if relayed_at.elapsed() >= RELAY_INTERVAL {
                 relayed_at = Instant::now();
@@ -364,6 +374,7 @@ impl Controller {
             )
             .await;
             self.refresh_addresses(&records.map).await;
+            self.record_regions(&records.map).await;
             // A leader keeps its role without a quorum. See `map_to_relay` for the danger.
             if self.host.group(META_SHARD).is_some_and(|group| !group.leads_without_quorum()) {
                 sending.extend(self.push_map(&records.map, &mut in_flight));
@@ -518,12 +529,15 @@ impl Controller {
         let peer = self.commands.known_nodes();
         let moved = |node: &v1::Node| {
             let peer = peer.iter().find(|peer| peer.node == node.id)?;
+            // A zone of another region is not recorded.
+            let fits = layout::check_region(map, node.id, &peer.zone, &node.region).is_ok();
+            let zone = if fits { &peer.zone } else { &node.zone };
             let same = peer.address == node.address
                 && peer.peer_address == node.peer_address
                 && peer.http_address == node.http_address
-                && peer.zone == node.zone
+                && *zone == node.zone
                 && (peer.version.is_empty() || peer.version == node.version);
-            (!same).then(|| peer.clone())
+            (!same).then(|| peer::KnownNode { zone: zone.clone(), ..peer.clone() })
         };
         if map.nodes.iter().all(|node| moved(node).is_none()) {
             return;

@@ -253,7 +253,8 @@ impl Records {
         if !group.leads() {
             return Err(RecordsError::NotLeader);
         }
-        let read = group.read(Instant::now() + READ_TIMEOUT, read_with_policy_revision).await;
+        let deadline = Instant::now() + group.timing().stretch(READ_TIMEOUT, 2);
+        let read = group.read(deadline, read_with_policy_revision).await;
         let (mut records, revision, condition) = match read.map_err(unavailable)? {
             Err(RecordsError::NoMap) if plan.replaces(META_SHARD.0) => {
                 (first_records(plan), 0, Condition::IfAbsent)

@@ -87,6 +87,8 @@ pub struct Health {
     pub nodes_to_lose: usize,
     /// Whether all keys stay available if any one zone fails.
     pub zone_to_lose: bool,
+    /// Whether all keys stay available if any one region fails.
+    pub region_to_lose: bool,
     /// Shards where no majority of voters is reachable.
     pub without_quorum: Vec<u64>,
     /// Shards whose leader is unknown or down.
@@ -125,6 +127,7 @@ impl Health {
         let mut health = Health {
             nodes_to_lose: if view.shards.is_empty() { 0 } else { usize::MAX },
             zone_to_lose: !view.shards.is_empty(),
+            region_to_lose: !view.shards.is_empty(),
             refusing_writes: replicas::refusing_writes(&view).into_keys().collect(),
             sick_nodes: sick_nodes(&view),
             silent_nodes: members.filter(|node| view.status(*node).is_none()).collect(),
@@ -171,6 +174,22 @@ impl Health {
             live.iter().filter(|node| zone(node) != zone(lost)).count() >= shard.majority()
         };
         self.zone_to_lose &= !live.is_empty() && live.iter().all(survives);
+        let region = |node: &u64| view.members.get(node).map(|node| node.region.as_str());
+        let survives = |lost: &u64| {
+            let others = live.iter().filter(|node| region(node) != region(lost));
+            region(lost) != Some("") && others.count() >= shard.majority()
+        };
+        self.region_to_lose &= !live.is_empty() && live.iter().all(survives);
+    }
+
+    /// Names the largest failure that leaves all keys available: region, zone, node or nothing.
+    pub fn survives(&self) -> &'static str {
+        match self.nodes_to_lose {
+            0 => "nothing",
+            _ if self.region_to_lose => "region",
+            _ if self.zone_to_lose => "zone",
+            _ => "node",
+        }
     }
 
     /// Returns whether all keys are available.
@@ -236,7 +255,10 @@ impl Health {
             1 => "any 1 node".to_owned(),
             count => format!("any {count} nodes"),
         };
-        let zone = if self.zone_to_lose { ", or any 1 zone," } else { "" };
+        let zone = match self.survives() {
+            "node" => String::new(),
+            domain => format!(", or any 1 {domain},"),
+        };
         format!("Fault tolerance: can lose {nodes}{zone} without losing data or availability")
     }
 

@@ -73,6 +73,7 @@ fn find(view: &View<'_>) -> Findings {
     replicas::find_by_shard(view, &mut findings);
     capacity::find(view, &mut findings);
     zones::find(view, &mut findings);
+    super::region_problems::find(view, &mut findings);
     settings::find(view, &mut findings);
     operations::find(view, &mut findings);
     findings

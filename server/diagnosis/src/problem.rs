@@ -108,6 +108,14 @@ problems! {
         "The cluster lacks the disk space or processors to do without one node."
     ZoneToleranceLost "zone_tolerance_lost" Warning 30
         "The cluster has several zones, but shards would lose their quorum with one of them."
+    RegionDown "region_down" Critical 3
+        "No node of a region that holds replicas answers."
+    LayoutUnmet "layout_unmet" Warning 30
+        "Shards lack the voters that the ring's layout asks for in each region."
+    LeadersAway "leaders_away" Warning 15
+        "Shards are led from another region than the first one that could lead them."
+    RoundTripTooLong "round_trip_too_long" Warning 10
+        "The round trip between two regions is longer than the timeouts allow for."
     NodeUnused "node_unused" Warning 30
         "A node that has left the cluster is running."
     VersionMismatch "version_mismatch" Info 60

@@ -6,6 +6,7 @@ mod slowness;
 mod reports;
 mod tolerance;
 mod membership;
+mod regions;
 mod readiness;
 
 use coracle_proto::v1::{self, NodeState, ReplicaRole, Severity};

@@ -44,10 +44,12 @@ impl Router {
         late: &mut u32,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let (began, limit) =
-            (Instant::now(), FORWARD_TIMEOUT * (1u32 << (*late).min(DOUBLINGS_MAX)));
+        let (began, timing) = (Instant::now(), self.timing());
+        let limit = timing.stretch(FORWARD_TIMEOUT, 4) * (1u32 << (*late).min(DOUBLINGS_MAX));
         let remaining = ctx.remaining().min(limit);
         let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
+        // The leader may be near, so a short deadline is still worth an attempt.
+        let margin = margin + timing.round_trip.min(remaining / 4);
         let Some(timeout) = remaining.checked_sub(margin).filter(|remaining| !remaining.is_zero())
         else {
             self.stages.count_expired(Stage::Queue);

@@ -152,7 +152,7 @@ async fn look_up_relaxed(
         ReadConsistency::Session { index, expiry_version_min, epoch } => {
             let leads = group.status().state == RaftRole::Leader;
             // A leader waits only for committed entries, through the linearizable path.
-            let wait = if leads { Duration::ZERO } else { CATCH_UP_MAX };
+            let wait = if leads { Duration::ZERO } else { group.timing().stretch(CATCH_UP_MAX, 1) };
             let until = deadline.min(Instant::now() + wait);
             let local = query.clone();
             let read_fn = move |view: &ReadView| {

@@ -481,7 +481,11 @@ impl Router {
             }
         };
         // On timeout the caller uses the cached map.
-        let _ = tokio::time::timeout_at(deadline.min(called_at + REFRESH_TIMEOUT), refresh).await;
+        let _ = tokio::time::timeout_at(
+            deadline.min(called_at + self.timing().stretch(REFRESH_TIMEOUT, 2)),
+            refresh,
+        )
+        .await;
     }
 
     /// Returns whether this node leads the shard but cannot reach a quorum.
@@ -526,6 +530,11 @@ impl Router {
     /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.parts.node
+    }
+
+    /// Returns the node's timeouts.
+    pub fn timing(&self) -> coracle_raft::lease::Timing {
+        self.parts.host.timing()
     }
 
     /// Returns the shard map cache.

@@ -262,7 +262,9 @@ impl Scan {
             match self.merged_page(ctx).await {
                 Err(fault) if fault.reason == Reason::StaleRoute => {
                     self.scope = ScanScope::AllShards(None);
-                    if ctx.remaining() <= backoff || began.elapsed() >= REOPEN_TIME {
+                    if ctx.remaining() <= backoff
+                        || began.elapsed() >= self.router.timing().stretch(REOPEN_TIME, 8)
+                    {
                         return Err(fault);
                     }
                     self.router.refresh(ctx.deadline).await;

@@ -256,6 +256,7 @@ fn transport_settings(
             peer_address: addresses.peer.clone(),
             address: addresses.client.clone(),
             zone: config.node.zone.clone(),
+            region: config.node.region.clone(),
             start_count: identity.as_ref().map_or(1, |identity| identity.start_count),
             http_address: addresses.http.clone(),
             incarnation: rng.random_range(1..u64::MAX),

@@ -155,9 +155,11 @@ impl NodeContext {
     /// Takes a snapshot of what this node knows without asking.
     pub(super) fn local_snapshot(&self) -> Snapshot {
         let local = self.transport.local_node().node;
+        let round_trip = self.member().map(|member| member.host.timing().round_trip);
+        let round_trip_ms = round_trip.unwrap_or_default().as_millis() as u32;
         Snapshot {
             observer: Some(local),
-            map: self.map.current().map(|map| map.to_proto()),
+            map: self.map.current().map(|map| v1::ShardMap { round_trip_ms, ..map.to_proto() }),
             nodes: [(local, self.status())].into(),
             now_ms: self.gossip.clocks.cluster_ms(),
             ..Snapshot::default()

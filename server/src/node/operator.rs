@@ -98,6 +98,7 @@ impl Operator for NodeContext {
                 address: local.address,
                 peer_address: local.peer_address,
                 zone: local.zone,
+                region: local.region,
                 state: v1::NodeState::Active.into(),
                 version: local.version,
                 http_address: local.http_address,
@@ -119,7 +120,10 @@ impl Operator for NodeContext {
                 .collect(),
             peers: {
                 let peers = self.transport.status().into_iter();
-                let peers = peers.map(|peer| peer_status(peer, &self.planned_stops));
+                let peers = peers.map(|peer| {
+                    let round_trip = self.gossip.round_trip(NodeId(peer.known.node));
+                    peer_status(peer, round_trip, &self.planned_stops)
+                });
                 peers.chain(self.unjoined_peers()).collect()
             },
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
@@ -227,7 +231,11 @@ fn damage_reports(member: &Member) -> Vec<String> {
     member.damaged.iter().filter(exists).map(describe).chain(member.host.failed()).collect()
 }
 
-fn peer_status(status: crate::transport::PeerStatus, stops: &PlannedStops) -> v1::PeerStatus {
+fn peer_status(
+    status: crate::transport::PeerStatus,
+    round_trip: Option<std::time::Duration>,
+    stops: &PlannedStops,
+) -> v1::PeerStatus {
     v1::PeerStatus {
         stopping: stops.is_stopping(&status.known),
         node: status.known.node,
@@ -237,5 +245,7 @@ fn peer_status(status: crate::transport::PeerStatus, stops: &PlannedStops) -> v1
         connected: status.dialled.contains(&crate::transport::Connection::Control),
         dials_in: status.accepted.contains(&crate::transport::Connection::Control),
         silent_ms: status.since_contact.map_or(u64::MAX, |silence| silence.as_millis() as u64),
+        round_trip_us: round_trip.map_or(0, |trip| trip.as_micros() as u64),
+        sent_bytes_per_second: status.sent_bytes_per_second,
     }
 }

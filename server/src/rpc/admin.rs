@@ -131,6 +131,14 @@ impl AdminService for Admin {
         administer(&request, role_for(args.validate_only), act).await
     }
 
+    async fn set_ring(
+        &self,
+        request: Request<v1::SetRingRequest>,
+    ) -> Result<Response<v1::SetRingResponse>, Status> {
+        let role = role_for(request.get_ref().validate_only);
+        self.call_controller(elastic::Kind::SetRing, role, request).await
+    }
+
     async fn plan_rebalance(
         &self,
         request: Request<v1::PlanRebalanceRequest>,
@@ -250,7 +258,11 @@ impl Admin {
         let unknown = |_| Fault::invalid("standby_of", "the primary must be a lower-case UUID");
         let standby_of = parse_continues(&args.standby_of).map_err(unknown)?;
         let standby_of = standby_of.map(|primary| (primary, args.hash_seed));
-        let options = InitOptions { shards, replicas, nodes, closed, continues, standby_of };
+        let layout = args.layout.as_ref().map(|it| coracle_proto::layout::resolve(&[], it));
+        let layout = layout.transpose().map_err(|why| Fault::new(Reason::InvalidArgument, why))?;
+        let layout = layout.unwrap_or_default();
+        let options =
+            InitOptions { shards, replicas, nodes, closed, continues, standby_of, layout };
         coracle_proto::limits::check_shards(options.shards.max(1)).map_err(Fault::from)?;
         let result = self.0.init(options, Instant::now() + INIT_TIMEOUT).await;
         let (map, warnings) = result.map_err(init_fault)?;

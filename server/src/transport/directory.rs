@@ -351,6 +351,13 @@ impl Directory {
             known.version.clone_from(&claimed.version);
             known.newest_version = claimed.newest_version;
         }
+        if let Some(Entry { known, .. }) = self.nodes.get_mut(&claimed.node)
+            && known.region.is_empty()
+            && known.start_count == claimed.start_count
+        {
+            // Neither the file of peers nor gossip through release 0.2.0 has the region.
+            known.region.clone_from(&claimed.region);
+        }
         match self.nodes.get(&claimed.node) {
             None if self.nodes.len() >= KNOWN_MAX => return,
             Some(Entry { known, .. })

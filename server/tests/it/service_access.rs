@@ -160,6 +160,30 @@ async fn revocation_reaches_the_first_page_of_an_open_scan() {
 }
 
 #[tokio::test]
+async fn a_commit_needs_a_grant_in_each_of_its_keyspaces() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let grant_on = |role, id, name: &str| v1::Grant {
+        keyspace: Some(v1::KeyspaceRef { id, name: name.to_owned() }),
+        ..grant(role)
+    };
+    let item = |keyspace: &str| {
+        let kind = Some(v1::operation::Kind::Put(Default::default()));
+        let put = v1::Operation { key: key.clone().into(), condition: None, kind };
+        let kind = Some(v1::commit_item::Kind::Operation(put));
+        v1::CommitItem { keyspace: keyspace.to_owned(), kind }
+    };
+    let batch = v1::CommitRequest { items: vec![item(""), item("rows")], ..Default::default() };
+    let (at_home, reader) = (grant_on(Role::Write, 1, "default"), grant_on(Role::Read, 2, "rows"));
+    setup.change(|policy| policy.grants = vec![at_home, reader]);
+    let refused = setup.kv.commit(setup.request(batch.clone())).await.unwrap_err();
+    assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
+    assert_eq!(setup.nodes.one.value(&key).await, None);
+    setup.change(|policy| policy.grants.push(grant_on(Role::Write, 2, "rows")));
+    assert!(setup.kv.commit(setup.request(batch)).await.unwrap().into_inner().applied);
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
 async fn a_retry_under_another_principal_is_applied_once() {
     let (setup, header) = (Setup::start().await, format!("Bearer {TOKEN}"));
     let caller =

@@ -44,6 +44,7 @@ fn node(node: &v1::Node) -> Value {
         "peerAddress": node.peer_address,
         "httpAddress": node.http_address,
         "zone": node.zone,
+        "region": node.region,
         "state": node.state().as_str_name(),
         "version": node.version,
         "weight": node.weight,

@@ -137,6 +137,13 @@ pub(super) const KEYS: &[Key] = &[
              a shard are spread over zones first. An empty environment variable is ignored.",
     },
     Key {
+        name: "node.region",
+        kind: Kind::Name,
+        default_value: DefaultValue::Unset("none"),
+        doc: "The region that contains the node's zone, for coracle ring set. The cluster records \
+             it once, and ignores later changes. An empty environment variable is ignored.",
+    },
+    Key {
         name: "node.stop_delay",
         kind: Kind::Duration(ms(0), ms(600_000)),
         default_value: DefaultValue::Fixed("0ms"),

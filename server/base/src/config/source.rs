@@ -129,7 +129,8 @@ impl Layers {
             match KEYS.iter().find(|key| key.env_name() == *name) {
                 // Kubernetes passes a missing zone label as an empty variable. Other empty
                 // variables stay errors: ignoring one could turn off TLS or move the data.
-                Some(key) if key.name == "node.zone" && value.is_empty() => {}
+                Some(key)
+                    if matches!(key.name, "node.zone" | "node.region") && value.is_empty() => {}
                 Some(key) => self.put(key, &RawValue::Untyped(value), origin, None),
                 None => self.problems.push(unknown_variable(name, origin)),
             }

@@ -237,7 +237,8 @@ impl Controller {
         for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
             outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
-            let member_state = member.map_or(MemberState::Absent, to_member_state);
+            let member_state =
+                member.map_or(MemberState::Absent, |it| to_member_state(it, self.host.timing()));
             if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {
                 outcome.removed.push(replica);
             }
@@ -477,12 +478,12 @@ fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaC
     })
 }
 
-fn to_member_state(member: &v1::MemberStatus) -> MemberState {
+fn to_member_state(member: &v1::MemberStatus, timing: coracle_raft::lease::Timing) -> MemberState {
     if member.role() == v1::ReplicaRole::Voter {
         return MemberState::Voter;
     }
-    let within_lag = member.lag_entries <= CAUGHT_UP_ENTRIES
-        && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
+    let within_lag = member.lag_entries <= timing.widen(CAUGHT_UP_ENTRIES as usize) as u64
+        && u128::from(member.lag_ms) <= timing.stretch(CAUGHT_UP_LAG, 2).as_millis();
     // The lag of a learner that has never responded is unknown.
     MemberState::Learner { caught_up: member.matched_index > 0 && within_lag }
 }

@@ -13,9 +13,9 @@ use peer::ReshapeStep;
 use v1::{MergeStep, OperationState};
 
 use super::reshape::{
-    ATTEMPTS_MAX, Action, BACKOFF_MS, FREEZE_MAX_MS, GATHER_MAX_MS, LAG_MAX, PACING_MESSAGE,
-    ReshapeChange, ReshapeFacts, attempt_id, cancelled, command, failed, find, has_open_moves,
-    is_changing, is_paused, must_pace, wait,
+    ATTEMPTS_MAX, Action, BACKOFF_MS, FREEZE_MAX_MS, FREEZE_ROUND_TRIPS, GATHER_MAX_MS, LAG_MAX,
+    PACING_MESSAGE, ReshapeChange, ReshapeFacts, attempt_id, cancelled, command, failed, find,
+    has_open_moves, is_changing, is_paused, must_pace, wait,
 };
 use crate::record_set::{RecordSet, is_voter};
 
@@ -234,7 +234,9 @@ fn prepare(
         () if is_paused(operation) => wait("paused"),
         () if must_pace(records, operation, facts.now_ms) => wait(PACING_MESSAGE),
         () => Action::Record(ReshapeChange::Freeze {
-            for_ms: FREEZE_MAX_MS + FREEZE_FAILPOINTS * facts.failpoint_ms,
+            for_ms: FREEZE_MAX_MS
+                + FREEZE_ROUND_TRIPS * facts.round_trip_ms
+                + FREEZE_FAILPOINTS * facts.failpoint_ms,
         }),
     }
 }

@@ -25,6 +25,9 @@ use crate::replica_status::is_lost_role;
 
 /// Time for which the right shard may be frozen before the merge is cancelled.
 pub const FREEZE_MAX_MS: u64 = 500;
+/// Round trips that a freeze may take in addition. Its record, its command and the probes between
+/// them take about eight.
+pub const FREEZE_ROUND_TRIPS: u64 = 12;
 /// Attempts before a split or merge fails.
 pub const ATTEMPTS_MAX: u32 = 5;
 /// Base backoff after a merge attempt was cancelled automatically; doubles each time.
@@ -65,6 +68,8 @@ pub struct ReshapeFacts {
     pub now_ms: u64,
     /// Pause at each failpoint, in tests.
     pub failpoint_ms: u64,
+    /// The longest round trip between two nodes.
+    pub round_trip_ms: u64,
 }
 
 impl ReshapeFacts {

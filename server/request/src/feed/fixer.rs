@@ -106,7 +106,9 @@ impl Fixer {
     }
 
     async fn fix_newest(&self, group: Arc<Group>) {
-        if let Err(error) = self.fix(&group, None, Instant::now() + FIX_TIMEOUT).await {
+        if let Err(error) =
+            self.fix(&group, None, Instant::now() + group.timing().stretch(FIX_TIMEOUT, 2)).await
+        {
             tracing::debug!(shard = %group.shard(), %error, "cannot fix a version for watches");
         }
     }

@@ -125,6 +125,8 @@ struct Leader {
 
 impl Notifier {
     fn new(peers: Arc<FeedPeers>, registry: Arc<Mutex<Registry>>, reads: Arc<Reads>) -> Notifier {
+        // Ten leases.
+        let reach = Reach::new(peers.router().timing().stretch(Duration::ZERO, 60));
         Notifier {
             peers,
             registry,
@@ -133,7 +135,7 @@ impl Notifier {
             polls: BTreeMap::new(),
             leaders: BTreeMap::new(),
             paused: ArcMap::default(),
-            reach: Reach::default(),
+            reach,
             is_refreshing: false,
             fix_below: 0,
             owed: 0,
@@ -310,7 +312,7 @@ impl Notifier {
             let request =
                 PollRequest { wait_ms: 0, confirm: true, fix_below: 0, ..request.clone() };
             let answer = ask(self.peers.clone(), *node, Arc::new(request), Default::default());
-            let answer = timeout(ROUND_INTERVAL, answer);
+            let answer = timeout(self.peers.router().timing().stretch(ROUND_INTERVAL, 2), answer);
             self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Unconfirmed) }));
         }
         None
@@ -398,7 +400,7 @@ impl Notifier {
         if !std::mem::replace(&mut self.is_refreshing, true) {
             let router = self.peers.router().clone();
             self.events.push(Box::pin(async move {
-                router.refresh(Instant::now() + REFRESH_TIMEOUT).await;
+                router.refresh(Instant::now() + router.timing().stretch(REFRESH_TIMEOUT, 2)).await;
                 Event::Refreshed
             }));
         }

@@ -139,7 +139,8 @@ type Answered<'a> = (PolledArc<'a>, PolledShard, Option<Seen>);
 
 impl<'a> PolledArc<'a> {
     async fn read(mut self) -> Answered<'a> {
-        let result = self.try_read(Instant::now() + READ_TIMEOUT).await;
+        let within = self.leader.router.timing().stretch(READ_TIMEOUT, 2);
+        let result = self.try_read(Instant::now() + within).await;
         self.reads += 1;
         match result {
             Ok((shard, pages, seen)) => {

@@ -25,6 +25,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Reach {
     lost: BTreeMap<ShardId, Lost>,
     is_probing: bool,
+    /// Time by which the elections of distant nodes take longer.
+    allowance: Duration,
 }
 
 struct Lost {
@@ -36,6 +38,10 @@ struct Lost {
 }
 
 impl Reach {
+    pub(super) fn new(allowance: Duration) -> Reach {
+        Reach { allowance, ..Reach::default() }
+    }
+
     /// Records that an attempt found no leader of a shard.
     pub(super) fn miss(&mut self, shard: ShardId, now: Instant) {
         self.lost.entry(shard).or_insert(Lost { since: now, probed_at: now, witnessed: None });
@@ -77,11 +83,12 @@ impl Reach {
 
     /// Returns a shard that this node is cut off from. `shards` is the number of all data shards.
     pub(super) fn cut_off_from(&self, shards: usize, now: Instant) -> Option<ShardId> {
-        let is_long = |lost: &&Lost| now >= lost.since + CUT_OFF_AFTER;
+        let after = CUT_OFF_AFTER + self.allowance;
+        let is_long = |lost: &&Lost| now >= lost.since + after;
         let is_isolated = self.lost.values().filter(is_long).count() == shards;
         // One probe is not enough: at the end of an outage, some node hears of the leader first.
         let is_witnessed =
-            |lost: &Lost| lost.witnessed.is_some_and(|(first, last)| last >= first + CUT_OFF_AFTER);
+            |lost: &Lost| lost.witnessed.is_some_and(|(first, last)| last >= first + after);
         let found = self.lost.iter().find(|(_, lost)| is_isolated || is_witnessed(lost));
         found.map(|(shard, _)| *shard)
     }

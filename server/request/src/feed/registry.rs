@@ -387,9 +387,10 @@ impl Registry {
 /// The streams' side.
 impl Registry {
     /// Adds a check to a watch. Returns whether the notifier must be woken for it.
-    pub(super) fn check(&mut self, id: WatchId, number: u64, now: Instant) -> bool {
+    /// Its time to answer runs from `since`.
+    pub(super) fn check(&mut self, id: WatchId, number: u64, since: Instant) -> bool {
         let outlet = self.outlets.get_mut(&id);
-        outlet.is_some_and(|outlet| outlet.checks.add(number, &mut self.rounds, now))
+        outlet.is_some_and(|outlet| outlet.checks.add(number, &mut self.rounds, since))
     }
 
     /// Takes a watch's next response, if it has one, and requests the pages that it needs next.

@@ -116,7 +116,8 @@ impl Snapshots {
     async fn start_logs(&self) -> Result<(), Fault> {
         let map = self.peers.router().current_map()?;
         for shards in map.shards().chunks(FAN_OUT_MAX) {
-            let (mut starts, deadline) = (Vec::new(), Instant::now() + START_TIMEOUT);
+            let within = self.peers.router().timing().stretch(START_TIMEOUT, 3);
+            let (mut starts, deadline) = (Vec::new(), Instant::now() + within);
             for shard in shards {
                 let Some(arc) = shard.arc else { continue };
                 let (shard, start, end) = (shard.id.0, arc.start().0, arc.end());

@@ -32,7 +32,7 @@ async fn start_logs(leader: &Leader) {
         let groups = leader.led_groups();
         leader.router.tend_locks(&groups);
         if leader.check_enabled().is_ok() {
-            let deadline = Instant::now() + START_TIMEOUT;
+            let deadline = Instant::now() + leader.router.timing().stretch(START_TIMEOUT, 2);
             let mut starts = Vec::new();
             for group in &groups {
                 if group.change_log_from().is_none() {

@@ -190,7 +190,9 @@ impl Watch {
 
     /// Asks for a response with `number` in `checked`. Ignores 0, and a number that does not rise.
     pub fn check(&mut self, number: u64) {
-        if self.watches.registry.lock().check(self.id, number, Instant::now()) {
+        // The time to answer runs once the round and a read can have crossed the distance.
+        let travel = self.watches.peers.router().timing().round_trip * 4;
+        if self.watches.registry.lock().check(self.id, number, Instant::now() + travel) {
             self.watches.wake_notifier.notify_one();
         }
     }

@@ -343,6 +343,8 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         active_version: NEWEST,
         role: 0,
         standby_of: String::new(),
+        round_trip_ms: 0,
+        rings: Vec::new(),
     }
 }
 

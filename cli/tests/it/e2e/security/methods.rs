@@ -273,6 +273,8 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         let split = v1::SplitShardRequest { shard: UNKNOWN, validate_only, ..Default::default() };
         let merge = v1::MergeShardsRequest { left: UNKNOWN, right: UNKNOWN + 1, validate_only };
         cases.push(case("SetReadReplicas", &read, allowed));
+        let ring = v1::SetRingRequest { validate_only, ..Default::default() };
+        cases.push(case("SetRing", &ring, allowed));
         cases.push(case("SplitShard", &split, allowed));
         cases.push(case("MergeShards", &merge, allowed));
         let rebuild =

@@ -47,7 +47,7 @@ struct Ack {
 
 /// The client through which a counter is incremented.
 enum Writer {
-    Rust(Client),
+    Rust(Box<Client>),
     Driver(Handle),
 }
 
@@ -55,7 +55,7 @@ impl Counters {
     pub(super) fn start(client: &Client) -> Counters {
         let mut counters = Counters { outcomes: Arc::default(), writers: JoinSet::new() };
         for number in 0..COUNTERS {
-            counters.add(format!("{PREFIX}rust-{number}"), Writer::Rust(client.clone()));
+            counters.add(format!("{PREFIX}rust-{number}"), Writer::Rust(Box::new(client.clone())));
         }
         counters
     }

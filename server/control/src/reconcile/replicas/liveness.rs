@@ -20,6 +20,7 @@ impl Controller {
         state.no_contact.retain(|node, _| map.nodes.iter().any(|it| it.id == *node));
         state.unreachable = observed.unreachable_since(map, &state.no_contact);
         observed.unreachable.clone_from(&state.unreachable);
+        observed.missed_at.extend(state.unreachable.keys().map(|node| (*node, Instant::now())));
         let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).collect();
         if observed.nodes.as_ref().is_none_or(|(before, _)| *before != nodes) {
             observed.nodes = Some((nodes, Instant::now()));
