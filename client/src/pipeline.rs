@@ -229,6 +229,7 @@ impl Pipeline {
             Operation::Put(_)
                 | Operation::Delete(_)
                 | Operation::Write(_)
+                | Operation::Commit(_)
                 | Operation::DeleteRange(_)
         ) {
             slot.access = Access::Write;
