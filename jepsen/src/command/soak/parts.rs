@@ -65,12 +65,20 @@ pub(super) const PARTS: &[Part] = &[
     real("rot", "rot --quick"),
     real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
+    real("transactions", "transactions --kills 3 --dir DIR"),
     real("near-cache", "feed near-cache --faults 2"),
     real("slow-reader", "feed slow-reader --pause 150"),
     real("upgrade", "upgrade --old OLD"),
     simulated("log-histories", "log-histories --count 1000"),
     control(simulated("lost-vote", "log-histories --sabotage lost-vote")),
     simulated("sim", "sim --seeds 20 --from 51"),
+    simulated("sim-commits", "sim --transactions --seconds 8 --seeds 20"),
+    simulated(
+        "sim-transfers",
+        "sim --transactions=transfer --disaster backup --seconds 8 --seeds 3",
+    ),
+    simulated("sim-distant", "sim --transactions --slow=late-answers --seconds 8 --seeds 5"),
+    simulated("agreement", "agreement"),
     simulated("sim-slow", "sim --slow --seeds 14"),
     simulated("sim-timeouts", "sim --mixed-timeouts --seeds 10"),
     simulated("sim-backup", "sim --disaster backup --seeds 6"),
@@ -87,7 +95,7 @@ mod tests {
     use crate::command::Args;
 
     /// Commands that test nothing by themselves.
-    const TOOLS: &[&str] = &["check", "table", "scan-reader", "soak"];
+    const TOOLS: &[&str] = &["check", "export", "table", "scan-reader", "soak"];
 
     #[test]
     fn every_part_is_a_valid_command() {
