@@ -118,6 +118,8 @@ struct MachineState {
     clock: SimClock,
     /// The Raft timeouts of the next boot.
     raft_ms: [u64; 3],
+    /// Settings that replace or add to the usual ones.
+    settings: BTreeMap<&'static str, String>,
     /// The leases of the last two boots that completed, the latest last.
     leases_ms: [u64; 2],
     boots: u64,
@@ -167,6 +169,11 @@ impl SimCluster {
         self.machines[at].borrow_mut().raft_ms = raft_ms;
     }
 
+    /// Changes a setting of a machine from its next boot on.
+    pub fn set(&self, at: usize, key: &'static str, value: String) {
+        self.machines[at].borrow_mut().settings.insert(key, value);
+    }
+
     /// Ends the slowness of all links, logs, stores and processors.
     pub fn restore_speed(&self) {
         self.net.lift_limits();
@@ -208,6 +215,11 @@ impl SimCluster {
     /// Returns a machine's client address.
     pub fn client_address(&self, at: usize) -> String {
         listen_address(at, 7400)
+    }
+
+    /// Returns a machine's peer address.
+    pub fn peer_address(&self, at: usize) -> String {
+        listen_address(at, 7500)
     }
 
     /// Returns the node on a machine, if it is running.
@@ -354,7 +366,7 @@ impl SimCluster {
         let engines =
             SlowStores { engines: Arc::new(engines), coverage, disk: machine.disk.clone() };
         let parts = NodeParts {
-            config: config(at, self.settings.nodes, machine.raft_ms),
+            config: config(at, self.settings.nodes, &machine),
             net: self.net.host(&machine.name),
             fs: fs.clone(),
             engines: Arc::new(engines),
@@ -436,6 +448,7 @@ impl MachineState {
             clock: SimClock::new(offset_ms, drift_ppm),
             cpu: SimCpu::default(),
             raft_ms: settings.raft_ms,
+            settings: BTreeMap::new(),
             leases_ms: [settings.raft_ms[2]; 2],
             boots: 0,
             booted_at: Instant::now(),
@@ -451,8 +464,8 @@ fn listen_address(at: usize, port: u16) -> String {
     format!("{}:{port}", Ipv4Addr::new(127, 0, 0, at as u8 + 1))
 }
 
-fn config(at: usize, nodes: usize, raft_ms: [u64; 3]) -> Config {
-    let [heartbeat, election_min, election_max] = raft_ms;
+fn config(at: usize, nodes: usize, machine: &MachineState) -> Config {
+    let [heartbeat, election_min, election_max] = machine.raft_ms;
     let join: Vec<String> = (0..nodes).map(|at| listen_address(at, 7500)).collect();
     let set = [
         ("node.data_dir", "/data".to_owned()),
@@ -471,7 +484,9 @@ fn config(at: usize, nodes: usize, raft_ms: [u64; 3]) -> Config {
         ("limits.connections", CONNECTIONS_MAX.to_string()),
         ("backup.allow", "s3://simulated".to_owned()),
     ];
-    let set = set.map(|(key, value)| (key.to_owned(), value)).to_vec();
+    let usual = set.into_iter().filter(|(key, _)| !machine.settings.contains_key(key));
+    let set = usual.chain(machine.settings.clone());
+    let set = set.map(|(key, value)| (key.to_owned(), value)).collect();
     let loaded = Config::load(&Sources { set, ..Sources::default() });
     loaded.unwrap_or_else(|problems| panic!("invalid config for a simulated node: {problems:?}"))
 }

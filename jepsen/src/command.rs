@@ -13,8 +13,8 @@ use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
-    recover, restart, saturation, scan, scan_reader, security, slow, standby, steps, transactions,
-    upgrade,
+    recover, regions, restart, saturation, scan, scan_reader, security, slow, standby, steps,
+    transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -53,6 +53,7 @@ pub enum Command {
         coracle-jepsen sim --slow --seeds 100\n  \
         coracle-jepsen sim --disaster backup --seeds 100\n  \
         coracle-jepsen sim --transactions --seconds 8 --seeds 1000\n  \
+        coracle-jepsen sim --regions --seeds 1000\n  \
         coracle-jepsen sim --seed 17 --trace")]
     Sim(Sim),
     /// Simulates with one deliberate bug at a time; each must be detected
@@ -156,6 +157,11 @@ pub enum Command {
     Clients(clients::Options),
     /// Real processes: transactions from Rust, Python and Node.js while nodes are killed
     Transactions(transactions::Options),
+    /// Real processes: three distant regions; one is killed, one cut off, and the home moves
+    #[command(after_help = "Examples:\n  \
+        coracle-jepsen regions --old ../old/target/debug/coracle\n  \
+        coracle-jepsen regions --quick --round-trip-ms 70 --dir logs")]
+    Regions(regions::Options),
     /// The change feed: a reader that stops, and near caches while nodes fail
     #[command(subcommand)]
     Feed(crate::feed::Test),
@@ -247,6 +253,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Everything(cmd) => everything::run(&cmd),
         Command::Clients(cmd) => clients::run(&cmd),
         Command::Transactions(cmd) => transactions::run(&cmd),
+        Command::Regions(cmd) => regions::run(&cmd),
         Command::Feed(test) => crate::feed::run(&test),
         Command::Upgrade(cmd) => upgrade::run(&cmd),
     };

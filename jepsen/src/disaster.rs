@@ -37,7 +37,7 @@ impl Disaster {
 }
 
 /// Repeats `attempt` until it succeeds. Otherwise returns `rule` with the last error.
-async fn eventually<T>(
+pub(crate) async fn eventually<T>(
     rule: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
@@ -51,6 +51,6 @@ async fn eventually<T>(
     }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+pub(crate) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }

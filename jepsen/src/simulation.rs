@@ -13,6 +13,7 @@
 //! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 //! One with `--transactions` has a workload of transactions, and a single register client.
+//! One with `--regions` has its own faults and checks, in `regions`.
 
 mod params;
 mod draw;
@@ -21,6 +22,7 @@ mod state;
 mod leaks;
 mod write_delays;
 mod final_checks;
+mod regions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,6 +44,7 @@ use crate::disaster::{Disaster, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
 pub use params::{FeedWorkload, Options, RunParams, TransactionWorkload};
+pub use regions::{LATE_FAILOVER, REGION_LOST};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.
@@ -124,6 +127,10 @@ pub fn run(seed: u64, options: &Options) -> Report {
 
 impl Run {
     async fn execute(mut self) -> Report {
+        if let Some(world) = self.world {
+            regions::execute(&mut self, world).await;
+            return self.report();
+        }
         nemesis::skew_initial_clock(&self.cluster, &self.mix, self.seed);
         match tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.cluster.bootstrap()).await {
             Ok(Ok(())) => {

@@ -11,6 +11,7 @@
 mod limit;
 mod pipe;
 mod stream;
+mod regions;
 mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ pub use limit::LinkLimit;
 use parking_lot::Mutex;
 pub use pipe::LinkSpeed;
 use pipe::{Connection, EndState, Pull, Push};
+use regions::Regions;
 use tokio::sync::{mpsc, watch};
 
 /// How a host goes down.
@@ -69,6 +71,7 @@ struct NetState {
     blocked: BTreeSet<(String, String)>,
     slowdowns: BTreeMap<(String, String), u64>,
     limits: BTreeMap<(String, String), LimitedLink>,
+    regions: Regions,
     /// Dial counts by host and address; they seed each connection's RNG.
     dial_counts: BTreeMap<(String, String), u64>,
     connections: BTreeMap<u64, Connection>,
@@ -90,6 +93,7 @@ impl SimNet {
             blocked: BTreeSet::new(),
             slowdowns: BTreeMap::new(),
             limits: BTreeMap::new(),
+            regions: Regions::default(),
             dial_counts: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_connection_id: 0,

@@ -29,7 +29,8 @@
 //!
 //! Mutants that take slow for dead need `sim --slow`, and those of the lease need
 //! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`, and those of
-//! transactions `sim --transactions`. `RunKind` gives each mutant the runs that it needs.
+//! transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also detects
+//! `trusts-own-lease`. `RunKind` gives each mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -95,6 +96,7 @@ struct RunKind {
     transactions: Option<TransactionWorkload>,
     slow: Option<Slowness>,
     disaster: Option<Disaster>,
+    regions: bool,
     mixed_timeouts: bool,
 }
 
@@ -113,6 +115,7 @@ impl RunKind {
             Mutant::RecordsCursorEarly | Mutant::DropsBackupHold => {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
             }
+            Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
             Mutant::SkipsSurvivorTail => RunKind { disaster: Some(Disaster::Majority), ..ordinary },
             Mutant::CommitsUnprepared
             | Mutant::ReportsUnstoredAbort
@@ -202,6 +205,7 @@ fn sweep(
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
     let transactions = kind.transactions.map(Some);
+    let ordinary = RunParams { regions: kind.regions, ..ordinary };
     let params =
         RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })

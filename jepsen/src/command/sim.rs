@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use coracle_jepsen_check::trace::Detail;
 
 use crate::minimize;
-use crate::simulation::{self, Options, Report, RunParams};
+use crate::simulation::{self, LATE_FAILOVER, Options, REGION_LOST, Report, RunParams};
 use crate::sweep::{self, REPORT_PREFIX, Summary, Sweep};
 
 /// Sweep size from which every situation and failpoint must be reached.
@@ -163,11 +163,22 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     {
         minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }
+    if sim.params.regions {
+        return Ok(fails_over_in_time(&summary) && failed.is_none());
+    }
     // Most situations need faults, which slow runs lack.
     let is_large = sim.seeds >= COVERAGE_SEEDS && sim.params.slow.is_none();
     let is_covered = !(sim.all_situations || is_large)
         || has_coverage(&summary, sim.params.transactions.is_some());
     Ok(failed.is_none() && is_covered)
+}
+
+/// Returns whether at most one in a hundred losses of a region took more than five leases.
+fn fails_over_in_time(summary: &Summary) -> bool {
+    let faults = summary.faults();
+    let [lost, late] = [REGION_LOST, LATE_FAILOVER].map(|it| faults.get(it).copied().unwrap_or(0));
+    println!("writes resumed within five leases after {} of {lost} losses", lost - late);
+    late <= lost.div_ceil(100)
 }
 
 /// Returns whether a large sweep reached the required coverage.

@@ -55,6 +55,9 @@ pub struct RunParams {
     /// Add a disaster to the faults
     #[arg(long, value_name = "KIND")]
     pub disaster: Option<Disaster>,
+    /// Spread the cluster over three distant regions, and lose one instead of other faults
+    #[arg(long, conflicts_with_all = ["feed", "transactions", "slow", "disaster"])]
+    pub regions: bool,
     /// Give each start of a node its own Raft timeouts
     #[arg(long)]
     pub mixed_timeouts: bool,
@@ -117,6 +120,7 @@ impl RunParams {
             transactions: None,
             slow,
             disaster,
+            regions: false,
             mixed_timeouts,
             lying_disks,
             mutant,
@@ -148,6 +152,7 @@ impl RunParams {
                 None => "--transactions".to_owned(),
             }
         }));
+        args.extend(self.regions.then(|| "--regions".to_owned()));
         args.extend(self.mixed_timeouts.then(|| "--mixed-timeouts".to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
         args

@@ -13,6 +13,7 @@ use coracle_jepsen_check::workload::register::{Caller, Load, RegisterClient, Wor
 
 use super::draw;
 use super::params::Options;
+use super::regions::{self, World};
 use super::side_workload::{self, SideWorkload};
 use crate::cluster::SimCluster;
 use crate::disaster::Disaster;
@@ -33,6 +34,8 @@ pub(super) struct Run {
     pub(super) mix: Mix,
     /// The lasting slowness of a run that checks progress.
     pub(super) slowness: Option<Slowness>,
+    /// The regions of a run that has any.
+    pub(super) world: Option<World>,
     pub(super) load: Load,
     pub(super) clients: u32,
     /// Number of extra clients, including those of the final checks.
@@ -52,8 +55,8 @@ impl Run {
     /// Creates the run. Must be called inside the runtime, whose clock the trace uses.
     pub(super) fn new(seed: u64, options: &Options) -> Run {
         let trace = Trace::begin(options.detail);
-        let settings = draw::settings(seed, &options.params);
-        let (load, clients) =
+        let mut settings = draw::settings(seed, &options.params);
+        let (mut load, clients) =
             (draw::load(seed, &options.params), draw::clients(seed, &options.params));
         let mut mix = Mix::draw(seed);
         mix.0.retain(|fault| !options.params.without.contains(fault));
@@ -72,12 +75,18 @@ impl Run {
         if let Some(named) = options.params.transactions {
             sides = vec![side_workload::of_transactions(seed, named)];
         }
+        let world = options.params.regions.then(|| World::draw(seed, &options.params));
+        if let Some(world) = world {
+            (settings, load) = (world.settings(settings), regions::LOAD);
+            mix.0.clear();
+            sides.clear();
+        }
         trace.event(format_args!(
             "seed {seed}: {settings:?}, {mix:?}, {clients} clients, {load:?}, history {retention_ms:?}, {}",
             sides.iter().map(|side| side.name).collect::<Vec<_>>().join(", ")
         ));
         let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
-        if options.params.mixed_timeouts {
+        if options.params.mixed_timeouts && world.is_none() {
             cluster.mix_timeouts();
         }
         Run {
@@ -85,6 +94,7 @@ impl Run {
             options: options.clone(),
             mix,
             slowness,
+            world,
             load,
             clients,
             // The first extra client only reads.
@@ -115,7 +125,8 @@ impl Run {
         builder.connect_lazy().map_err(|error| format!("a client: {error}"))
     }
 
-    fn worker_with<C: RegisterClient>(&self, number: u32, client: C) -> Worker<C> {
+    /// Creates a worker of the register workload for a client.
+    pub(super) fn worker_with<C: RegisterClient>(&self, number: u32, client: C) -> Worker<C> {
         let (recorder, trace) = (self.recorder.clone(), self.trace.clone());
         let coverage = self.cluster.failpoints.coverage.clone();
         let caller = Caller { number, client, recorder, trace, coverage };

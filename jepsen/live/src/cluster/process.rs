@@ -297,6 +297,11 @@ impl Cluster {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
+    /// Returns the address on which a node listens for peers.
+    pub fn peer(&self, at: usize) -> &str {
+        &self.nodes[at].peer
+    }
+
     /// Returns a node's HTTP address.
     pub fn http(&self, at: usize) -> &str {
         &self.nodes[at].http

@@ -131,7 +131,9 @@ impl NetState {
         let number = *number;
         let mut rng = self.pipe_rng(from, address, number, 2);
         let ms = self.speed.draw(&mut rng) + self.speed.draw(&mut rng);
-        (number, Duration::from_millis(ms))
+        let owner = self.owners.get(address).map_or("", String::as_str);
+        let distance_ms = self.regions.delay_ms(from, owner) + self.regions.delay_ms(owner, from);
+        (number, Duration::from_millis(ms + distance_ms))
     }
 
     fn open(&mut self, net: &SimNet, from: &str, address: &str, number: u64) -> DialResult {
@@ -151,7 +153,14 @@ impl NetState {
         let incoming = incoming.clone();
         self.last_connection_id += 1;
         let id = self.last_connection_id;
-        let pipe = |side| Pipe::new(self.pipe_rng(from, address, number, side), self.speed);
+        let delays_ms = [self.regions.delay_ms(from, &owner), self.regions.delay_ms(&owner, from)];
+        let pipe = |side: u64| {
+            Pipe::new(
+                self.pipe_rng(from, address, number, side),
+                self.speed,
+                delays_ms[side as usize],
+            )
+        };
         let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)]);
         self.connections.insert(id, connection);
         self.stats.connections += 1;

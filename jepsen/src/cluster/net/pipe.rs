@@ -86,6 +86,8 @@ pub(super) enum Push {
 pub(super) struct Pipe {
     rng: SeededRng,
     speed: LinkSpeed,
+    /// What the distance between regions adds to each latency.
+    distance_ms: u64,
     packets: VecDeque<(Instant, Packet)>,
     bytes: usize,
     last_arrival: Instant,
@@ -97,10 +99,11 @@ pub(super) struct Pipe {
 }
 
 impl Pipe {
-    pub(super) fn new(rng: SeededRng, speed: LinkSpeed) -> Pipe {
+    pub(super) fn new(rng: SeededRng, speed: LinkSpeed, distance_ms: u64) -> Pipe {
         Pipe {
             rng,
             speed,
+            distance_ms,
             packets: VecDeque::new(),
             bytes: 0,
             last_arrival: Instant::now(),
@@ -133,7 +136,8 @@ impl Pipe {
         if let Packet::Data(bytes) = &packet {
             self.bytes += bytes.len();
         }
-        let arrives = after_ms(self.speed.draw(&mut self.rng) * slowdown).max(self.last_arrival);
+        let latency_ms = self.speed.draw(&mut self.rng) * slowdown + self.distance_ms;
+        let arrives = after_ms(latency_ms).max(self.last_arrival);
         self.last_arrival = arrives;
         self.packets.push_back((arrives, packet));
         // The reader needs a wake only if the queue was empty.

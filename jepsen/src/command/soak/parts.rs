@@ -66,6 +66,7 @@ pub(super) const PARTS: &[Part] = &[
     real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),
+    real("regions", "regions --quick --old OLD --dir DIR"),
     real("near-cache", "feed near-cache --faults 2"),
     real("slow-reader", "feed slow-reader --pause 150"),
     real("upgrade", "upgrade --old OLD"),
@@ -84,6 +85,11 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim-backup", "sim --disaster backup --seeds 6"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
     simulated("sim-majority-faults", "sim --disaster majority-in-faults --seconds 1 --seeds 8"),
+    simulated("sim-regions", "sim --regions --seeds 16"),
+    control(simulated(
+        "sim-own-lease",
+        "sim --regions --mixed-timeouts --mutant trusts-own-lease --seeds 3",
+    )),
     simulated("mutants", "mutants --quick"),
 ];
 
