@@ -34,6 +34,7 @@ use crate::context::{ContextEntry, Contexts, EnvVars};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, count, duration, plural};
 
+use cluster::regions::{REGIONS, region_zones};
 use cluster::{ClusterSpec, LocalCluster, Node, SHARDS};
 use executor::Executor;
 use ledger::Ledger;
@@ -71,7 +72,7 @@ pub async fn run(
     let spec = ClusterSpec {
         program,
         nodes: demo.nodes.into(),
-        zones: demo.zones.clone(),
+        zones: if demo.regions.is_some() { region_zones() } else { demo.zones.clone() },
         data_dir: demo.data_dir.clone(),
         in_memory: demo.in_memory,
         settings: backups.iter().map(backups::setting).collect(),
@@ -82,6 +83,9 @@ pub async fn run(
         .map_err(|error| Failure::failed(format!("cannot listen for signals: {error}")))?;
     let screen = Screen::new(output, demo.plain);
     let mut cluster = LocalCluster::prepare(&spec)?;
+    if demo.regions.is_some() {
+        cluster.spread(demo.round_trip).await?;
+    }
     let mut context = None;
     let running =
         run_cluster(&demo, backups, &mut cluster, &mut context, &screen, open_console, output);
@@ -150,13 +154,17 @@ async fn run_cluster(
 
 fn print_banner(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
     let zones = demo.zones.len().min(demo.nodes.into());
+    let places = match demo.regions {
+        Some(regions) => format!("{regions} regions, {} apart", duration(demo.round_trip)),
+        None => plural(zones, "zone", "zones"),
+    };
     let disk = if demo.in_memory { "in memory" } else { "on disk" };
     screen.line(&format!(
         "coracle {} · demo · {} in {} · {SHARDS} shards × {} · {disk}",
         env!("CARGO_PKG_VERSION"),
         plural(demo.nodes.into(), "node", "nodes"),
-        plural(zones, "zone", "zones"),
-        plural(demo.nodes.min(3).into(), "replica", "replicas"),
+        places,
+        plural(cluster.voters() as usize, "replica", "replicas"),
     ));
     screen.line("");
     if !cluster.has_preferred_ports() {
@@ -282,7 +290,7 @@ async fn interactive(
         ),
     });
     screen.line("");
-    screen.line(HELP);
+    print_help(demo, screen);
     screen.line("");
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
     let load = (demo.load > 0).then(|| {
@@ -329,6 +337,18 @@ async fn interactive(
         final_check(cluster, &ledger, screen).await?;
     }
     Ok(())
+}
+
+fn print_help(demo: &Demo, screen: &Screen<'_>) {
+    screen.line(HELP);
+    if demo.regions.is_some() {
+        let [home, second, third] = REGIONS;
+        screen
+            .line(&format!("   regions: :kill {home}, :partition {home}; also {second}, {third}"));
+        screen.line(&format!(
+            "   to move the home: coracle ring set default --regions {second},{home},{third}"
+        ));
+    }
 }
 
 /// Returns the next input line. Never completes once input is closed.

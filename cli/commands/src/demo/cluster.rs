@@ -1,11 +1,13 @@
 //! Manages a local cluster of server processes: data directories, startup and fault injection.
 
+pub mod regions;
+
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_client::admin::{GroupStatus, Init, NodeStatus};
+use coracle_client::admin::{ForRestore, GroupStatus, Init, NodeStatus};
 use coracle_client::{Admin, Client, NodeId};
 use coracle_server_base::net::QUIET_PORTS;
 use futures_util::future::join_all;
@@ -75,6 +77,8 @@ pub struct LocalCluster {
     client: Client,
     keep_data: bool,
     has_preferred_ports: bool,
+    /// `None` without regions.
+    relays: Option<regions::Relays>,
     // Declared last so that the processes are killed before their directory is removed.
     temp_dir: Option<TempDir>,
 }
@@ -162,6 +166,7 @@ impl LocalCluster {
             client,
             keep_data,
             has_preferred_ports,
+            relays: None,
             temp_dir,
         })
     }
@@ -223,8 +228,10 @@ impl LocalCluster {
 
     async fn init(&self) -> Result<(), Failure> {
         let nodes = self.nodes.len() as u32;
-        let init = Init { nodes, shards: SHARDS, replicas: 3.min(nodes) };
-        let Err(error) = self.client.admin().init(init).await else { return Ok(()) };
+        let init = Init { nodes, shards: SHARDS, replicas: self.voters() };
+        let (admin, layout) = (self.client.admin(), self.layout());
+        let made = admin.init_with_layout(init, ForRestore::default(), &layout).await;
+        let Err(error) = made else { return Ok(()) };
         let failure = self.call_failure("initialize the cluster", &error);
         match error.reason() {
             // An earlier attempt succeeded after its timeout.
@@ -294,6 +301,7 @@ impl LocalCluster {
     /// Starts a new node, which joins through its seeds, and waits for its id.
     async fn join(&mut self, index: usize) -> Result<(), Failure> {
         let deadline = Instant::now() + JOIN_TIMEOUT;
+        self.add_relay(index).await?;
         self.nodes[index].process.start()?;
         loop {
             let status = self.wait_for_status(index, deadline).await?;

@@ -95,6 +95,13 @@ impl<'a> Executor<'a> {
                 self.screen
                     .event(&format!("{name} is isolated from its peers. :heal reconnects it"));
             }
+            Command::KillRegion(region) => self.kill_region(region).await?,
+            Command::PartitionRegion(region) => {
+                if let Some(index) = self.cluster.cut_off(region).await?.first() {
+                    self.watch_fault(*index, "isolated", Instant::now());
+                }
+                self.screen.event(&format!("{region} is cut off. :heal reconnects it"));
+            }
             Command::Restart(node) => self.restart(node).await?,
             Command::Restore(node) => self.restore(node).await?,
             Command::Heal => {
@@ -120,6 +127,19 @@ impl<'a> Executor<'a> {
             Command::Help => self.screen.line(HELP),
             Command::Quit => {}
         }
+        Ok(())
+    }
+
+    async fn kill_region(&mut self, region: &str) -> Result<(), Failure> {
+        let indexes = self.cluster.running_in(region)?;
+        for index in &indexes {
+            self.cluster.kill(*index);
+        }
+        self.watch_fault(indexes[0], "killed", Instant::now());
+        for index in indexes {
+            self.cluster.reap(index).await;
+        }
+        self.screen.event(&format!("killed all nodes in {region}. r restarts them"));
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use crate::args::parse_node;
 use crate::output::{Output, Progress, count, latency};
 
+use super::cluster::regions::REGIONS;
 use super::load::LoadStats;
 
 /// An interactive command.
@@ -22,6 +23,10 @@ pub enum Command {
     Restart(Option<NodeId>),
     /// Isolates a node, by default the leader of the busiest shard.
     Partition(Option<NodeId>),
+    /// Sends SIGKILL to all nodes of a region.
+    KillRegion(&'static str),
+    /// Isolates a region from the others.
+    PartitionRegion(&'static str),
     /// Sends SIGSTOP to a node, by default the leader of the busiest shard.
     Pause(Option<NodeId>),
     /// Undoes whatever was done to a node, by default to all.
@@ -55,8 +60,18 @@ impl Command {
         let Some(word) = words.next() else {
             return Ok(None);
         };
-        let node = words.next().map(parse_node).transpose()?;
-        let command = match word.strip_prefix(':').unwrap_or(word) {
+        let (word, target) = (word.strip_prefix(':').unwrap_or(word), words.next());
+        if let Some(region) = REGIONS.into_iter().find(|region| Some(*region) == target) {
+            return match word {
+                "k" | "kill" => Ok(Some(Command::KillRegion(region))),
+                "p" | "partition" => Ok(Some(Command::PartitionRegion(region))),
+                _ => {
+                    Err("only :kill and :partition take a region; :restore undoes both".to_owned())
+                }
+            };
+        }
+        let node = target.map(parse_node).transpose()?;
+        let command = match word {
             "k" | "kill" => Command::Kill(node),
             "r" | "restart" => Command::Restart(node),
             "p" | "partition" => Command::Partition(node),
