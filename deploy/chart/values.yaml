@@ -18,6 +18,14 @@ scaleIn: false
 # would start serving after the loss of the first three volumes. Changing it restarts no pod.
 bootstrap: false
 
+# For one cluster in several regions, with a release in each: see docs/regions.md.
+# This release's region, such as fra. A node's region can be set only once.
+region: ""
+# The longest round trip between two regions, such as 100ms. Give all releases the same.
+roundTrip: ""
+# Peer addresses of some pods in the other regions, as HOST:7500.
+seeds: []
+
 # Name of the Secret with the nodes' certificate. Required unless `insecure` is set.
 credentials: ""
 # The keys in that Secret. `pem`: node.pem, from `coracle cert new`. `tls`: tls.crt, tls.key and

@@ -166,6 +166,21 @@ fn seeds_follow_the_replicas_and_restart_no_pod() {
 }
 
 #[test]
+fn a_release_in_one_region_finds_the_others() {
+    let set =
+        "bootstrap=false,region=fra,roundTrip=250ms,seeds={ams.example:7500,lon.example:7500}";
+    let (rendered, home) = (Rendered::new("trial", set), home());
+    let own = "coracle-0.coracle-headless.db.svc.cluster.local:7500";
+    let seeds = format!("{own},ams.example:7500,lon.example:7500");
+    assert_eq!(rendered.env()["CORACLE__CLUSTER__JOIN"], seeds);
+    let mut show = coracle(home.path(), &["config", "show"]);
+    let shown = stdout(&show.envs(rendered.env()).output().unwrap());
+    for setting in ["region = \"fra\"", "round_trip = \"250ms\"", "bootstrap_expect = 0"] {
+        assert!(shown.contains(setting), "{setting}:\n{shown}");
+    }
+}
+
+#[test]
 fn pods_match_the_image_and_stop_one_at_a_time() {
     let rendered = Rendered::new("production", "");
     let (pod, container) = (&rendered.pod()["spec"], rendered.container());
@@ -256,6 +271,8 @@ fn bad_values_are_refused_with_a_remedy() {
         ("config.limits.connections=1", "Write a whole number from 16"),
         ("extraEnv[0].name=CORACLE__LISTEN__PEER", "which the chart sets"),
         ("standby.follow=s3://bucket/west/main", "coracle init --standby-of"),
+        ("seeds={ams.example:7500}", "coracle init --regions"),
+        ("roundTrip=1s", "/roundTrip"),
         ("replicaCount=5", "replicaCount"),
         ("replicas=three", "want integer"),
         ("antiAffinity=none", "'hard', 'soft'"),

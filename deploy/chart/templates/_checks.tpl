@@ -12,6 +12,9 @@
 {{- if and $values.trustBundle (ne $values.credentialsFormat "tls") -}}
   {{- fail "trustBundle needs credentialsFormat=tls: node.pem has its CAs in it" -}}
 {{- end -}}
+{{- if and $values.seeds $values.bootstrap -}}
+  {{- fail "seeds needs bootstrap=false, or each region could form a cluster of its own. Once all pods run, create the cluster with coracle init --regions" -}}
+{{- end -}}
 {{- /* A pod's revision label is this name and 11 characters, and has at most 63. */ -}}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) -}}
   {{- fail (printf "the name %s must begin with a letter, have no dots and have at most 52 characters. Set fullnameOverride" $name) -}}
@@ -30,7 +33,7 @@
 {{- define "coracle.checkConfig" -}}
 {{- $owned := dict
   "cluster.bootstrap_expect" "Use the value bootstrap"
-  "cluster.join" "The seeds are the first three pods"
+  "cluster.join" "The seeds are the first three pods, and the value seeds"
   "listen.advertise_client" "Pods advertise their DNS names: see the value clusterDomain"
   "listen.advertise_peer" "Pods advertise their DNS names: see the value clusterDomain"
   "listen.client" "Use the values service.port and ipv6"
@@ -39,8 +42,10 @@
   "listen.peer" "Use the value ipv6"
   "node.data_dir" "Use the value persistence"
   "node.cpu_millicores" "Use the value resources.requests.cpu"
+  "node.region" "Use the value region"
   "node.stop_delay" "Use the value stopDelaySeconds"
   "node.zone" "It comes from the pod's zone label, or from CORACLE__NODE__ZONE in extraEnv"
+  "raft.round_trip" "Use the value roundTrip"
   "tls.credentials" "Use the value credentials"
 -}}
 {{- $known := dict -}}

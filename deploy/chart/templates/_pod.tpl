@@ -106,6 +106,12 @@ spec:
   valueFrom:
     fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
 {{- end }}
+{{- with $values.region }}
+- {name: CORACLE__NODE__REGION, value: {{ quote . }}}
+{{- end }}
+{{- with $values.roundTrip }}
+- {name: CORACLE__RAFT__ROUND_TRIP, value: {{ quote . }}}
+{{- end }}
 - {name: CORACLE__NODE__DATA_DIR, value: /var/lib/coracle}
 - {name: CORACLE__NODE__STOP_DELAY, value: "{{ int $values.stopDelaySeconds }}s"}
 {{- with (($values.resources).requests).cpu }}

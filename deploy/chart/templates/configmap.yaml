@@ -8,5 +8,5 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "coracle.metadata" (list . (print $name "-cluster")) | nindent 2 }}
 data:
-  CORACLE__CLUSTER__JOIN: {{ join "," $seeds | quote }}
+  CORACLE__CLUSTER__JOIN: {{ concat $seeds (.Values.seeds | default list) | join "," | quote }}
   CORACLE__CLUSTER__BOOTSTRAP_EXPECT: {{ ternary (len $seeds) 0 .Values.bootstrap | quote }}
