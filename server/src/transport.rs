@@ -313,6 +313,12 @@ impl PeerTransport {
         self.hub.peers().get(&node)?.since_contact()
     }
 
+    /// Returns how many requests to the present peers have timed out.
+    pub fn timeouts(&self) -> u64 {
+        let peers = self.hub.peers();
+        peers.values().flat_map(|peer| peer.lanes()).map(|lane| lane.timeouts()).sum()
+    }
+
     /// Returns the number and bytes of unanswered requests to other nodes.
     pub fn in_flight(&self) -> [u64; 2] {
         let peers = self.hub.peers();

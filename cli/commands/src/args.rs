@@ -577,6 +577,12 @@ pub struct Demo {
     /// Zones, assigned to nodes round-robin
     #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "a,b,c")]
     pub zones: Vec<String>,
+    /// Spread the nodes over this many regions, with delays between them; must be 3
+    #[arg(long, value_name = "N", conflicts_with_all = ["zones", "script"], value_parser = clap::value_parser!(u8).range(3..=3))]
+    pub regions: Option<u8>,
+    /// Round trip between two of those regions, up to 400ms
+    #[arg(long, value_name = "TIME", default_value = "100ms", requires = "regions", value_parser = parse_duration)]
+    pub round_trip: Duration,
     /// Keep the data in this directory
     #[arg(long, value_name = "DIR", conflicts_with = "in_memory")]
     pub data_dir: Option<PathBuf>,

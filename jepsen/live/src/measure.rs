@@ -42,6 +42,7 @@ pub mod clients;
 pub mod transactions;
 pub mod near_cache;
 pub mod upgrade;
+pub mod regions;
 pub mod slow;
 pub mod everything;
 

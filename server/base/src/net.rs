@@ -14,6 +14,7 @@ mod free;
 mod probe;
 pub mod strangers;
 pub mod peek;
+pub mod distances;
 
 pub use free::{QUIET_PORTS, free_addresses, is_free};
 pub use probe::{http_get, http_get_over};

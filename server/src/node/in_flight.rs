@@ -3,6 +3,11 @@
 use super::Node;
 
 impl Node {
+    /// Returns how many requests to other nodes have timed out.
+    pub fn peer_timeouts(&self) -> u64 {
+        self.ctx.transport.timeouts()
+    }
+
     /// Returns the counters by name, for test harnesses. On an idle node each must return to zero;
     /// otherwise something leaks.
     pub fn in_flight(&self) -> Vec<(&'static str, u64)> {

@@ -65,6 +65,8 @@ struct LaneState {
     pending: BTreeMap<u64, PendingCall>,
     bytes: usize,
     last_call: u64,
+    /// Requests that have timed out.
+    timeouts: u64,
     /// Live items in the queue that do not linger.
     urgent: usize,
     /// Deadline for sending lingering items.
@@ -109,6 +111,7 @@ impl Lane {
             pending: BTreeMap::new(),
             bytes: 0,
             last_call: 0,
+            timeouts: 0,
             urgent: 0,
             linger_until: None,
             force_send: false,
@@ -145,6 +148,11 @@ impl Lane {
     pub(crate) fn in_flight(&self) -> [u64; 2] {
         let state = self.state.lock();
         [state.pending.len() as u64, state.bytes as u64]
+    }
+
+    /// Returns how many requests have timed out.
+    pub(crate) fn timeouts(&self) -> u64 {
+        self.state.lock().timeouts
     }
 
     /// Returns the bytes per second of a paced lane whose link is congested.
@@ -557,6 +565,7 @@ impl ResponseHandle {
                 continue;
             }
             self.open = false;
+            state.timeouts += 1;
             return Err(match state.cancel(self.call) {
                 true => TransportError::NotSent(format!("still queued after {:?}", self.timeout)),
                 false => TransportError::Timeout(self.timeout),

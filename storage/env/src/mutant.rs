@@ -213,6 +213,8 @@ mutants! {
     RecordsCursorEarly = "records-cursor-early",
     /// Shards do not hold the changes that a continuous backup still needs.
     DropsBackupHold = "drops-backup-hold",
+    /// The replacement of a lost node ignores the regions of the layout.
+    RepairsAbroad = "repairs-abroad",
     /// A recovery skips the uncommitted entries of a survivor's log.
     SkipsSurvivorTail = "skips-survivor-tail",
 }

@@ -14,7 +14,7 @@ const EDGES: &Edges = &[
     ("server-base", &["backup", "proto", "storage-env"]),
     ("server-security", &["proto", "server-base", "storage-env"]),
     ("server-diagnosis", &["proto"]),
-    ("server-planner", &["proto"]),
+    ("server-planner", &["proto", "storage-env"]),
     (
         "server-request",
         &["proto", "raft", "server-base", "server-security", "storage", "storage-env"],
@@ -101,7 +101,7 @@ const EDGES: &Edges = &[
 ];
 
 /// Further dependencies that only a crate's tests have.
-const TEST_EDGES: &Edges = &[("server-planner", &["storage-env"]), ("cli", &["server-diagnosis"])];
+const TEST_EDGES: &Edges = &[("cli", &["server-diagnosis"])];
 
 /// The crate that only selects the features of the whole workspace. It depends on every other crate
 /// and is never built.

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::limits::REPLICAS_MAX;
 use coracle_proto::{layout, peer, v1};
+use coracle_storage_env::Mutant;
 use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
@@ -473,7 +474,9 @@ fn start_move(
     if let Some(why) = reach.ineligible.get(&step.to_node) {
         return Err(format!("n{} {why}", step.to_node));
     }
-    layout::check_move(&records.map, step.shard, step.from_node, step.to_node)?;
+    if !Mutant::RepairsAbroad.enabled() {
+        layout::check_move(&records.map, step.shard, step.from_node, step.to_node)?;
+    }
     let on_target = |leaving: &peer::LeavingReplica| {
         leaving.shard == step.shard && leaving.node == step.to_node
     };

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_storage_env::Mutant;
 
 use super::assignment::{Assignment, DiskUsage, Item, NodeSlots};
 use super::even::even_out;
@@ -95,7 +96,9 @@ pub(super) fn choose(
     let nodes = NodeIndex::of(view);
     let lost = view.shards.iter().filter(|shard| quorum_lost(shard, &nodes));
     let frozen: BTreeSet<ShardId> = lost.map(|shard| shard.id).collect();
-    match settings.regions.is_empty() {
+    let strays = Mutant::RepairsAbroad.enabled()
+        && view.nodes.iter().any(|node| node.role == NodeRole::Lost);
+    match settings.regions.is_empty() || strays {
         true => choose_among(view, settings, pinned, &frozen),
         false => super::regions::choose(view, settings, pinned, &frozen),
     }

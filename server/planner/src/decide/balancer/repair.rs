@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use coracle_proto::{layout, v1};
+use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
@@ -219,7 +220,8 @@ pub(super) fn replace_voters(
             let (shard, to) = (removal.shard, addition.to_node);
             addition.shard == shard
                 && others.all(|other| other.node != to)
-                && layout::check_move(&records.map, shard, removal.from_node, to).is_ok()
+                && (layout::check_move(&records.map, shard, removal.from_node, to).is_ok()
+                    || Mutant::RepairsAbroad.enabled())
         };
         match elsewhere.iter().chain(&additions).find(fits).copied() {
             // On another node the replacement is added first. On the same node the lost voter must
