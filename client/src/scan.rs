@@ -22,6 +22,10 @@ use crate::error::Error;
 use crate::request::{CallContext, version_zero_error};
 use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 
+mod list;
+
+pub use list::Listing;
+
 /// A range of keys: `a..b`, `a..`, `..b` or `..`.
 pub trait KeyRange {
     /// Returns the inclusive start and the exclusive end; `None` means unbounded.

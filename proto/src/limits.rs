@@ -42,6 +42,10 @@ pub const BATCH_OPERATIONS_MAX: usize = 1_000;
 /// which every voter must receive within its heartbeat timeout. Beyond: `TOO_LARGE`.
 pub const BATCH_BYTES_MAX: usize = 4 * MIB;
 
+/// Maximum touches per batch. Each writes a value again, so together they write no more than the
+/// puts of a batch can. Beyond: `TOO_LARGE`.
+pub const BATCH_TOUCHES_MAX: usize = BATCH_BYTES_MAX / VALUE_BYTES_MAX;
+
 /// Maximum entities per `Commit`. Each costs two log entries, and stays locked until the slowest has
 /// answered. Beyond: `TOO_LARGE`.
 pub const COMMIT_ENTITIES_MAX: usize = 128;
@@ -342,6 +346,7 @@ pub fn check_delete(request: &v1::DeleteRequest) -> Result<(), LimitError> {
 /// Checks all limits of a batch, but not that its keys share an entity (see [`crate::entity`]).
 pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
     check_operation_count(operations.len())?;
+    check_touches(operations.iter())?;
     // No overflow: at most 1,000 parts, each checked before it is added.
     let bytes = operations.iter().map(check_operation).sum::<Result<usize, _>>()?;
     check("BATCH_BYTES_MAX", "operations", "bytes", bytes, 0, BATCH_BYTES_MAX)
@@ -350,6 +355,10 @@ pub fn check_batch(operations: &[v1::Operation]) -> Result<(), LimitError> {
 /// Checks all limits of a `Commit` but the number of its entities, which depends on the keyspaces.
 pub fn check_commit(items: &[v1::CommitItem]) -> Result<(), LimitError> {
     check_operation_count(items.len())?;
+    check_touches(items.iter().filter_map(|item| match &item.kind {
+        Some(v1::commit_item::Kind::Operation(operation)) => Some(operation),
+        _ => None,
+    }))?;
     let mut bytes = 0;
     for item in items {
         match &item.kind {
@@ -381,18 +390,27 @@ fn check_operation_count(count: usize) -> Result<(), LimitError> {
     check(limit, "operations", "operations", count, min, max)
 }
 
+fn check_touches<'a>(
+    operations: impl Iterator<Item = &'a v1::Operation>,
+) -> Result<(), LimitError> {
+    let touches = operations.filter(|it| matches!(it.kind, Some(v1::operation::Kind::Touch(_))));
+    check("BATCH_TOUCHES_MAX", "operations", "touches", touches.count(), 0, BATCH_TOUCHES_MAX)
+}
+
 /// Checks one operation of a batch, and returns the bytes that count towards the batch's limit.
 fn check_operation(operation: &v1::Operation) -> Result<usize, LimitError> {
     check_key(&operation.key)?;
     check_condition(operation.condition.as_ref())?;
     let mut bytes = operation.key.len() + compared_bytes(operation.condition.as_ref());
     match &operation.kind {
-        Some(v1::operation::Kind::Put(put)) => {
+        Some(v1::operation::Kind::Put(put) | v1::operation::Kind::PutKeepTtl(put)) => {
             check_value(&put.value)?;
             check_ttl(put.ttl_ms)?;
             bytes += put.value.len();
         }
         Some(v1::operation::Kind::IncrementKeepTtl(increment)) => check_ttl(increment.ttl_ms)?,
+        Some(v1::operation::Kind::IncrementWithin(increment)) => check_ttl(increment.ttl_ms)?,
+        Some(v1::operation::Kind::Touch(touch)) => check_ttl(touch.ttl_ms)?,
         _ => {}
     }
     Ok(bytes)

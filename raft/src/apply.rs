@@ -26,6 +26,8 @@
 //! An increment parses the value as a decimal number and treats an absent, deleted or expired key
 //! as 0. It writes decimal text without expiry. `IncrementKeepTtl` instead keeps the expiry of a
 //! live key, and gives its own TTL to any other.
+//!
+//! A touch of an absent key and an increment beyond its bounds fail in step 5, like a condition.
 
 mod hold;
 mod import_state;
@@ -39,6 +41,7 @@ mod reply;
 mod lock_state;
 mod group_state;
 mod evaluate;
+mod values;
 mod transaction;
 mod delete_range;
 mod import;
@@ -51,18 +54,18 @@ use coracle_storage_env::Mutant;
 
 use crate::command::descriptor::Descriptor;
 use crate::command::{
-    AbsorbShard, Action, Command, Entity, RequestId, SplitShard, StepOutcome, TimestampedCommand,
-    Write,
+    AbsorbShard, Action, Change, Command, Entity, Operation, RequestId, SplitShard, StepOutcome,
+    TimestampedCommand, Write,
 };
 use crate::position::Position;
 use crate::wire::Reader;
 use change_log::EntryChanges;
 use dedup::{IdStatus, WATERMARK_SEQUENCE};
-use evaluate::live_value;
 use history::physical_ms;
 use lineage::LineageRecord;
 use reply::EntryContext;
-use result::{FoundVersion, StoredResult, Verdict};
+use result::{StoredResult, Verdict};
+use values::Values;
 
 pub use group_state::{GroupState, Membership};
 pub use lock_state::stored_locks;
@@ -430,36 +433,31 @@ fn build_reply(
 ) -> Result<Reply, ApplyError> {
     let outcome = match &stored.verdict {
         Verdict::Applied { operations, counters } => {
-            let mut results = vec![OperationResult::default(); *operations as usize];
-            for (op_index, number) in counters {
-                results[*op_index as usize].counter = Some(*number);
+            Outcome::Applied { version: stored.version, results: counted(*operations, counters) }
+        }
+        Verdict::Fetched { operations, counters, found } => {
+            let mut results = counted(*operations, counters);
+            // The write may have replaced the values at its own version.
+            let mut values = Values::new(state, request, stored.version.saturating_sub(1));
+            for &(op_index, found) in found {
+                let is_get = |operation: &Operation| matches!(operation.change, Change::Get);
+                let current = values.read(batch, op_index, found, is_get)?;
+                results[op_index as usize].current = Some(current);
             }
             Outcome::Applied { version: stored.version, results }
         }
         Verdict::ConditionFailed { operations, failed } => {
-            let mut results = vec![OperationResult::default(); *operations as usize];
-            // Below the GC threshold, only some replicas may still have the value.
-            let threshold = state.history.threshold(request.keyspace);
-            let mut bytes_left = if stored.version >= threshold { CURRENT_BYTES_MAX } else { 0 };
-            for (op_index, current) in failed {
-                let result = &mut results[*op_index as usize];
+            let mut results = counted(*operations, &[]);
+            let mut values = Values::new(state, request, stored.version);
+            for &(op_index, found) in failed {
+                let result = &mut results[op_index as usize];
                 result.condition_failed = true;
-                let Some(FoundVersion { version, expires_at }) = *current else { continue };
-                let mut value = None;
-                // A write that reuses the id may name a key that its caller may only write.
-                if bytes_left > 0
-                    && let Some(operation) = request.operations.get(*op_index as usize)
-                    && operation.condition.is_some()
-                {
-                    let found =
-                        live_value(batch, request.keyspace, &operation.key, stored.version)?;
-                    value = found.filter(|found| found.version == version).map(|found| found.value);
-                }
-                match value.as_ref().map_or(0, Bytes::len) {
-                    len if len <= bytes_left => bytes_left -= len,
-                    _ => (bytes_left, value) = (0, None),
-                }
-                result.current = Some(CurrentValue { version, expires_at, value });
+                let Some(found) = found else { continue };
+                let compares = |operation: &Operation| {
+                    operation.condition.is_some()
+                        || matches!(operation.change, Change::IncrementWithin { .. })
+                };
+                result.current = Some(values.read(batch, op_index, found, compares)?);
             }
             Outcome::ConditionFailed { results }
         }
@@ -470,6 +468,15 @@ fn build_reply(
         Verdict::Decided(decision) => Outcome::Step(StepOutcome::Decided(decision.clone())),
     };
     Ok(positioned_reply(state.lineage.record(), stored, outcome, duplicate))
+}
+
+/// Returns one result per operation, with the new value of each increment.
+fn counted(operations: u32, counters: &[(u32, i64)]) -> Vec<OperationResult> {
+    let mut results = vec![OperationResult::default(); operations as usize];
+    for (op_index, number) in counters {
+        results[*op_index as usize].counter = Some(*number);
+    }
+    results
 }
 
 /// Builds a reply with a position in this group's log, even if another group applied the write.

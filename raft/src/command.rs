@@ -51,6 +51,7 @@ const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_ABSENT: u8 = 1;
 const CONDITION_IF_VERSION: u8 = 2;
 const CONDITION_IF_VALUE: u8 = 3;
+const CONDITION_IF_PRESENT: u8 = 4;
 
 const CHANGE_PUT: u8 = 1;
 const CHANGE_DELETE: u8 = 2;
@@ -59,6 +60,14 @@ const CHANGE_CHECK: u8 = 4;
 const CHANGE_DELETE_RANGE: u8 = 5;
 const CHANGE_INCREMENT_KEEP_TTL: u8 = 6;
 const CHANGE_CHECK_RANGE: u8 = 7;
+const CHANGE_TOUCH: u8 = 8;
+const CHANGE_PUT_KEEP_TTL: u8 = 9;
+const CHANGE_INCREMENT_WITHIN: u8 = 10;
+const CHANGE_GET: u8 = 11;
+
+/// Bytes charged for the value that a touch writes again, whose size only apply knows. Limits an
+/// entry to 64 touches and a group's queue to a thousand.
+const TOUCH_WEIGHT_BYTES: usize = 16 << 10;
 
 /// Format version, kind, leader timestamp, version ceiling, and the number of writes.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 1 + 8 + 8 + 4;
@@ -91,6 +100,8 @@ pub enum Condition {
     IfVersion(u64),
     /// The key exists with exactly this value.
     IfValue(Bytes),
+    /// The key exists. It must not be proposed below the active version `formats::FULLER_RECORDS`.
+    IfPresent,
 }
 
 /// A mutation of a key.
@@ -125,6 +136,34 @@ pub enum Change {
     DeleteRange(DeleteRange),
     /// Changes nothing, and fails like a condition. Valid only in a [`Step`].
     CheckRange(RangeCheck),
+    /// Writes the live value again with a new expiry; without one, fails like a condition. This
+    /// change and the following must not be proposed below the active version
+    /// `formats::FULLER_RECORDS`.
+    Touch {
+        /// Time to live from the write's version; 0 means no expiry.
+        ttl_ms: u64,
+    },
+    /// Like `Put`, but a live key keeps its expiry.
+    PutKeepTtl {
+        /// The new value.
+        value: Bytes,
+        /// Time to live if the key is absent or expired; 0 means no expiry.
+        ttl_ms: u64,
+    },
+    /// Like `IncrementKeepTtl`, but fails like a condition if the sum is out of bounds.
+    IncrementWithin {
+        /// May be negative.
+        by: i64,
+        /// Time to live if the key is absent or expired; 0 means no expiry.
+        ttl_ms: u64,
+        /// The lowest sum allowed.
+        min: i64,
+        /// The highest sum allowed.
+        max: i64,
+    },
+    /// Changes nothing, and returns the key's state before the write. In a [`Step`] of a batch over
+    /// several entities it returns nothing.
+    Get,
 }
 
 /// A write's operation on one key.
@@ -385,6 +424,7 @@ impl Write {
     pub fn weight(&self) -> usize {
         let extra = |operation: &Operation| match &operation.change {
             Change::DeleteRange(range) => range.weight(),
+            Change::Touch { .. } => TOUCH_WEIGHT_BYTES,
             Change::CheckRange(range) => range.keys as usize * delete_range::KEY_WEIGHT_BYTES,
             _ => 0,
         };
@@ -395,15 +435,16 @@ impl Write {
 impl Operation {
     fn size(&self) -> usize {
         let condition = match &self.condition {
-            None | Some(Condition::IfAbsent) => 0,
+            None | Some(Condition::IfAbsent | Condition::IfPresent) => 0,
             Some(Condition::IfVersion(_)) => 8,
             Some(Condition::IfValue(value)) => 4 + value.len(),
         };
         let change = match &self.change {
-            Change::Put { value, .. } => 8 + 4 + value.len(),
-            Change::Increment { .. } => 8,
+            Change::Put { value, .. } | Change::PutKeepTtl { value, .. } => 8 + 4 + value.len(),
+            Change::Increment { .. } | Change::Touch { .. } => 8,
+            Change::IncrementWithin { .. } => 4 * 8,
             Change::IncrementKeepTtl { .. } => 8 + 8,
-            Change::Delete | Change::Check => 0,
+            Change::Delete | Change::Check | Change::Get => 0,
             Change::DeleteRange(range) => range.size(),
             Change::CheckRange(range) => 4 + range.end.len() + 4 + 8,
         };
@@ -425,6 +466,7 @@ pub(crate) fn put_operation(out: &mut BytesMut, operation: &Operation) {
     match &operation.condition {
         None => out.put_u8(CONDITION_NONE),
         Some(Condition::IfAbsent) => out.put_u8(CONDITION_IF_ABSENT),
+        Some(Condition::IfPresent) => out.put_u8(CONDITION_IF_PRESENT),
         Some(Condition::IfVersion(version)) => {
             out.put_u8(CONDITION_IF_VERSION);
             out.put_u64(*version);
@@ -434,7 +476,11 @@ pub(crate) fn put_operation(out: &mut BytesMut, operation: &Operation) {
             put_bytes(out, value);
         }
     }
-    match &operation.change {
+    put_change(out, &operation.change);
+}
+
+fn put_change(out: &mut BytesMut, change: &Change) {
+    match change {
         Change::Put { value, ttl_ms } => {
             out.put_u8(CHANGE_PUT);
             out.put_u64(*ttl_ms);
@@ -461,6 +507,23 @@ pub(crate) fn put_operation(out: &mut BytesMut, operation: &Operation) {
             out.put_u32(range.keys);
             out.put_u64(range.version);
         }
+        Change::Touch { ttl_ms } => {
+            out.put_u8(CHANGE_TOUCH);
+            out.put_u64(*ttl_ms);
+        }
+        Change::PutKeepTtl { value, ttl_ms } => {
+            out.put_u8(CHANGE_PUT_KEEP_TTL);
+            out.put_u64(*ttl_ms);
+            put_bytes(out, value);
+        }
+        Change::IncrementWithin { by, ttl_ms, min, max } => {
+            out.put_u8(CHANGE_INCREMENT_WITHIN);
+            out.put_i64(*by);
+            out.put_u64(*ttl_ms);
+            out.put_i64(*min);
+            out.put_i64(*max);
+        }
+        Change::Get => out.put_u8(CHANGE_GET),
     }
 }
 
@@ -481,6 +544,7 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
     let condition = match reader.u8()? {
         CONDITION_NONE => None,
         CONDITION_IF_ABSENT => Some(Condition::IfAbsent),
+        CONDITION_IF_PRESENT => Some(Condition::IfPresent),
         CONDITION_IF_VERSION => Some(Condition::IfVersion(reader.u64()?)),
         CONDITION_IF_VALUE => Some(Condition::IfValue(reader.bytes()?)),
         found => {
@@ -505,6 +569,15 @@ fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {
             keys: reader.u32()?,
             version: reader.u64()?,
         }),
+        CHANGE_TOUCH => Change::Touch { ttl_ms: reader.u64()? },
+        CHANGE_PUT_KEEP_TTL => Change::PutKeepTtl { ttl_ms: reader.u64()?, value: reader.bytes()? },
+        CHANGE_INCREMENT_WITHIN => Change::IncrementWithin {
+            by: reader.u64()? as i64,
+            ttl_ms: reader.u64()?,
+            min: reader.u64()? as i64,
+            max: reader.u64()? as i64,
+        },
+        CHANGE_GET => Change::Get,
         found => {
             return Err(DecodeError::UnknownKind { what: "change", found });
         }

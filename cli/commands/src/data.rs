@@ -1,4 +1,4 @@
-//! Implements the key-value commands: put, get, increment, batch, delete and scan.
+//! Implements the key-value commands: put, get, increment, touch, batch, delete and scan.
 
 mod kv_context;
 mod batch;
@@ -6,11 +6,12 @@ mod batch;
 use std::io::Read;
 
 use bytes::Bytes;
-use coracle_client::{Cas, Consistency, Entry, KeyValue, Version, Written};
+use coracle_client::{Cas, Consistency, Entry, KeyValue, Listing, Replaced, Version, Written};
 use futures_util::TryStreamExt;
+use futures_util::future::Either::{Left, Right};
 use serde::Serialize;
 
-use crate::args::{Delete, Encoding, Format, Get, Global, Increment, Put, ReadLevel, Scan};
+use crate::args::{Delete, Encoding, Format, Get, Global, Increment, Put, ReadLevel, Scan, Touch};
 use crate::encoding::{self, Text};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
@@ -55,6 +56,19 @@ struct CounterView {
     written: WrittenView,
 }
 
+#[derive(Serialize)]
+struct ReplacedView {
+    previous: Option<EntryView>,
+    #[serde(flatten)]
+    written: WrittenView,
+}
+
+#[derive(Serialize)]
+struct PageView {
+    items: Vec<EntryView>,
+    cursor: Option<String>,
+}
+
 impl WrittenView {
     fn of(key: &[u8], Written { version, served }: Written) -> WrittenView {
         WrittenView {
@@ -78,17 +92,35 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
     if let Some(ttl) = put.ttl {
         call = call.ttl(ttl);
     }
-    let outcome = if put.if_absent {
-        call.if_absent().await
+    if put.keep_ttl {
+        call = call.keep_ttl();
+    }
+    let call = if put.if_absent {
+        Left(call.if_absent())
+    } else if put.if_present {
+        Left(call.if_present())
     } else if let Some(version) = put.if_version {
-        call.if_version(Version(version)).await
+        Left(call.if_version(Version(version)))
     } else if let Some(value) = &put.if_value {
-        call.if_value(kv.bytes("--if-value", value)?).await
+        Left(call.if_value(kv.bytes("--if-value", value)?))
     } else {
-        call.await.map(Cas::Applied)
+        Right(call)
+    };
+    let what = format!("write {}", kv.quoted(&key));
+    if put.replaced {
+        let replaced = match call {
+            Left(call) => call.replaced().await,
+            Right(call) => call.replaced().await,
+        };
+        kv.save_session()?;
+        let replaced = replaced.map_err(|error| Failure::call(what.as_str(), &error))?;
+        return report_replaced(&what, &key, replaced, put.addressing.encoding, output);
+    }
+    let outcome = match call {
+        Left(call) => call.await,
+        Right(call) => call.await.map(Cas::Applied),
     };
     kv.save_session()?;
-    let what = format!("write {}", kv.quoted(&key));
     report_write(&what, &key, outcome, "written", output)
 }
 
@@ -102,27 +134,47 @@ pub async fn increment(
     let kv = KvContext::new(global, &increment.addressing, file).await?;
     let key = kv.bytes("KEY", &increment.key)?;
     let call = kv.keyspace.increment(key.clone(), increment.by);
-    let counter = match increment.ttl {
-        Some(ttl) => call.ttl(ttl).await,
-        None if increment.keep_ttl => call.keep_ttl().await,
-        None => call.await,
+    let call = match increment.ttl {
+        Some(ttl) => call.ttl(ttl),
+        None if increment.keep_ttl => call.keep_ttl(),
+        None => call,
+    };
+    let counter = match (increment.min, increment.max) {
+        (None, None) => call.await.map(Some),
+        (min, max) => call.within(min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX)).await,
     };
     kv.save_session()?;
     let what = || format!("increment {}", kv.quoted(&key));
     let counter = counter.map_err(|error| Failure::call(what(), &error))?;
+    let counter = counter.ok_or_else(|| {
+        Failure::new(Exit::Precondition, format!("did not {}: the sum is out of bounds", what()))
+            .next("coracle get KEY shows the counter")
+    })?;
     let value = counter.value.to_string();
     let written = WrittenView::of(&key, counter.written);
     let view = CounterView { value: Text::Utf8(value.clone()), written };
     output.item("Counter", &view, || value)
 }
 
+/// Runs `coracle touch`.
+pub async fn touch(touch: Touch, global: &Global, output: &Output) -> Result<(), Failure> {
+    let kv = KvContext::new(global, &touch.addressing, touch.session.file.as_deref()).await?;
+    let key = kv.bytes("KEY", &touch.key)?;
+    let outcome = kv.keyspace.touch(key.clone(), touch.ttl).await.transpose();
+    kv.save_session()?;
+    let outcome = outcome.ok_or_else(|| kv.not_found(std::slice::from_ref(&key)))?;
+    let what = format!("touch {}", kv.quoted(&key));
+    report_write(&what, &key, outcome.map(Cas::Applied), "touched", output)
+}
+
 /// Runs `coracle delete`.
 pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<(), Failure> {
     let kv = KvContext::new(global, &delete.addressing, delete.session.file.as_deref()).await?;
     let key = kv.bytes("KEY", &delete.key)?;
-    let is_conditional = delete.if_version.is_some() || delete.if_value.is_some();
+    let is_conditional =
+        delete.if_present || delete.if_version.is_some() || delete.if_value.is_some();
     // A delete does not report whether the key existed, but a user who mistyped it needs to know.
-    if !is_conditional && !output.is_json() {
+    if !is_conditional && !delete.replaced && !output.is_json() {
         let entry = kv.keyspace.get(key.clone()).await;
         let what = || format!("delete {}", kv.quoted(&key));
         if entry.map_err(|error| Failure::call(what(), &error))?.is_none() {
@@ -132,15 +184,33 @@ pub async fn delete(delete: Delete, global: &Global, output: &Output) -> Result<
         }
     }
     let call = kv.keyspace.delete(key.clone());
-    let outcome = if let Some(version) = delete.if_version {
-        call.if_version(Version(version)).await
+    let call = if delete.if_present {
+        Left(call.if_present())
+    } else if let Some(version) = delete.if_version {
+        Left(call.if_version(Version(version)))
     } else if let Some(value) = &delete.if_value {
-        call.if_value(kv.bytes("--if-value", value)?).await
+        Left(call.if_value(kv.bytes("--if-value", value)?))
     } else {
-        call.await.map(Cas::Applied)
+        Right(call)
+    };
+    let what = format!("delete {}", kv.quoted(&key));
+    if delete.replaced {
+        let replaced = match call {
+            Left(call) => call.replaced().await,
+            Right(call) => call.replaced().await,
+        };
+        kv.save_session()?;
+        let replaced = replaced.map_err(|error| Failure::call(what.as_str(), &error))?;
+        if replaced.previous.is_none() {
+            return Err(kv.not_found(std::slice::from_ref(&key)));
+        }
+        return report_replaced(&what, &key, replaced, delete.addressing.encoding, output);
+    }
+    let outcome = match call {
+        Left(call) => call.await,
+        Right(call) => call.await.map(Cas::Applied),
     };
     kv.save_session()?;
-    let what = format!("delete {}", kv.quoted(&key));
     report_write(&what, &key, outcome, "deleted", output)
 }
 
@@ -179,12 +249,16 @@ pub async fn get(get: Get, global: &Global, output: &Output) -> Result<(), Failu
         let view = view(KeyValue { key, value, version, expires_at_ms }, false);
         return output.item("Entry", &view, String::new);
     }
-    match get.addressing.encoding {
+    print_value(&value, get.addressing.encoding, output)
+}
+
+fn print_value(value: &[u8], encoding: Option<Encoding>, output: &Output) -> Result<(), Failure> {
+    match encoding {
         // Escape control characters on a terminal. A pipe gets the exact bytes.
-        None if output.is_terminal() => output.line(&encoding::escape(&value)),
-        None => output.data(&value),
+        None if output.is_terminal() => output.line(&encoding::escape(value)),
+        None => output.data(value),
         Some(encoding) => {
-            output.data(&encoding::encode(encoding, &value))?;
+            output.data(&encoding::encode(encoding, value))?;
             output.data(b"\n")
         }
     }
@@ -250,8 +324,12 @@ pub async fn scan(scan: Scan, global: &Global, output: &Output) -> Result<(), Fa
         call = call.at(Version(version));
     }
     let encoding = scan.addressing.encoding.unwrap_or(Encoding::Escape);
-    let mut pages = call.pages();
     let mut rows = Rows { keys_only: scan.keys_only, encoding, is_first: true, output };
+    if let Some((cursor, limit)) = scan.cursor.as_deref().zip(scan.limit) {
+        let listing = call.list(usize::try_from(limit).unwrap_or(usize::MAX), Some(cursor)).await;
+        return rows.page(listing.map_err(|error| Failure::call("scan", &error))?);
+    }
+    let mut pages = call.pages();
     rows.begin()?;
     while let Some(page) = pages.try_next().await.map_err(|error| Failure::call("scan", &error))? {
         for pair in page.entries {
@@ -271,6 +349,20 @@ struct Rows<'a> {
 }
 
 impl Rows<'_> {
+    /// Prints a whole page, and its cursor.
+    fn page(&mut self, Listing { entries, cursor }: Listing) -> Result<(), Failure> {
+        if self.output.is_json() {
+            let items = entries.into_iter().map(|pair| view(pair, self.keys_only)).collect();
+            return self.output.item("EntryPage", &PageView { items, cursor }, String::new);
+        }
+        entries.into_iter().try_for_each(|pair| self.row(pair))?;
+        self.output.flush()?;
+        if let Some(cursor) = cursor {
+            self.output.note(&format!("more keys follow: --cursor {cursor}"));
+        }
+        Ok(())
+    }
+
     fn begin(&self) -> Result<(), Failure> {
         match self.output.format() {
             Format::Json => self.output.list_begin("EntryList"),
@@ -342,16 +434,35 @@ fn report_write(
         Cas::Applied(written) => output.item("Written", &WrittenView::of(key, written), || {
             format!("{} {verb}, version {}", encoding::escape(key), written.version)
         }),
-        Cas::Mismatch { current, .. } => {
-            let current = match current {
-                Some(entry) => format!("its version is {}", entry.version),
-                None => "it does not exist".to_owned(),
-            };
-            let text = format!("did not {what}: condition failed, {current}");
-            Err(Failure::new(Exit::Precondition, text)
-                .next("coracle get KEY -o json shows the key"))
-        }
+        Cas::Mismatch { current, .. } => Err(mismatch(what, current)),
     }
+}
+
+fn report_replaced(
+    what: &str,
+    key: &Bytes,
+    Replaced { written, previous }: Replaced,
+    encoding: Option<Encoding>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let Some(written) = written else { return Err(mismatch(what, previous)) };
+    if !output.is_json() {
+        return previous.map_or(Ok(()), |entry| print_value(&entry.value, encoding, output));
+    }
+    let previous = previous.map(|Entry { value, version, expires_at_ms }| {
+        view(KeyValue { key: key.clone(), value, version, expires_at_ms }, false)
+    });
+    let replaced = ReplacedView { previous, written: WrittenView::of(key, written) };
+    output.item("Replaced", &replaced, String::new)
+}
+
+fn mismatch(what: &str, current: Option<Entry>) -> Failure {
+    let current = match current {
+        Some(entry) => format!("its version is {}", entry.version),
+        None => "it does not exist".to_owned(),
+    };
+    let text = format!("did not {what}: condition failed, {current}");
+    Failure::new(Exit::Precondition, text).next("coracle get KEY -o json shows the key")
 }
 
 fn view(pair: KeyValue, keys_only: bool) -> EntryView {

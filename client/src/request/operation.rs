@@ -1,5 +1,6 @@
 //! Defines the operations of batches and transactions.
 
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,26 @@ impl Operation {
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
         let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
         Operation::of(key, v1::operation::Kind::Put(put))
+    }
+
+    /// Writes a value. See [`Put::keep_ttl`](super::Put::keep_ttl).
+    pub fn put_keep_ttl(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
+        let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
+        Operation::of(key, v1::operation::Kind::PutKeepTtl(put))
+    }
+
+    /// Sets a key's TTL, or removes it with `None`. Fails like a condition if the key is absent. A
+    /// batch holds at most four. See [`Keyspace::touch`](crate::Keyspace::touch).
+    pub fn touch(key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Operation {
+        let ttl_ms = ttl_ms(ttl.into()).unwrap_or(u64::MAX);
+        Operation::of(key, v1::operation::Kind::Touch(v1::TouchOperation { ttl_ms }))
+    }
+
+    /// Returns the key's entry from before the batch, in
+    /// [`current`](crate::OperationOutcome::current), if the batch is applied. The batch must stay
+    /// within one entity.
+    pub fn get(key: impl Into<Bytes>) -> Operation {
+        Operation::of(key, v1::operation::Kind::Get(v1::GetOperation {}))
     }
 
     /// Deletes a key.
@@ -57,7 +78,7 @@ impl Operation {
         Operation { keyspace: Some(Arc::from(name)), ..self }
     }
 
-    /// Sets the TTL of a put. For an increment see [`Increment::ttl`](super::Increment::ttl).
+    /// Sets the TTL of a put or touch. For an increment see [`Increment::ttl`](super::Increment::ttl).
     /// Other operations ignore it.
     pub fn ttl(self, ttl: Duration) -> Operation {
         // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
@@ -65,7 +86,11 @@ impl Operation {
         let ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
         let mut operation = self.keep_ttl();
         match &mut operation.wire.kind {
-            Some(v1::operation::Kind::Put(put)) => put.ttl_ms = ttl_ms,
+            Some(v1::operation::Kind::Put(put) | v1::operation::Kind::PutKeepTtl(put)) => {
+                put.ttl_ms = ttl_ms
+            }
+            Some(v1::operation::Kind::Touch(touch)) => touch.ttl_ms = ttl_ms,
+            Some(v1::operation::Kind::IncrementWithin(increment)) => increment.ttl_ms = ttl_ms,
             Some(v1::operation::Kind::IncrementKeepTtl(increment)) => increment.ttl_ms = ttl_ms,
             _ => {}
         }
@@ -80,6 +105,35 @@ impl Operation {
             self.wire.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
         }
         self
+    }
+
+    /// Makes an increment fail like a condition if its sum is out of `bounds`. The counter keeps its
+    /// TTL. Other operations ignore it.
+    pub fn within(self, bounds: impl RangeBounds<i64>) -> Operation {
+        use v1::operation::Kind::{IncrementKeepTtl, IncrementWithin};
+        let mut operation = self.keep_ttl();
+        let (by, ttl_ms) = match &operation.wire.kind {
+            Some(IncrementKeepTtl(increment)) => (increment.by, increment.ttl_ms),
+            Some(IncrementWithin(increment)) => (increment.by, increment.ttl_ms),
+            _ => return operation,
+        };
+        let inclusive = |bound: Bound<&i64>, inward: i64, unbounded: i64| match bound {
+            Bound::Included(bound) => Some(*bound),
+            Bound::Excluded(bound) => bound.checked_add(inward),
+            Bound::Unbounded => Some(unbounded),
+        };
+        let min = inclusive(bounds.start_bound(), 1, i64::MIN);
+        let max = inclusive(bounds.end_bound(), -1, i64::MAX);
+        // A range that excludes every number stays empty, so that the node refuses it.
+        let (min, max) = min.zip(max).unwrap_or((1, 0));
+        let increment = v1::IncrementWithinOperation { by, ttl_ms, min: Some(min), max: Some(max) };
+        operation.wire.kind = Some(IncrementWithin(increment));
+        operation
+    }
+
+    /// Requires the key to exist.
+    pub fn if_present(self) -> Operation {
+        self.when(v1::condition::Kind::IfPresent(true))
     }
 
     /// Requires the key to be absent or expired.

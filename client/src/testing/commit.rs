@@ -64,6 +64,13 @@ impl Model {
         for item in &request.items {
             let keyspace = self.requested_keyspace(&item.keyspace)?;
             match &item.kind {
+                Some(Kind::Operation(v1::Operation {
+                    kind: Some(v1::operation::Kind::Get(_)),
+                    ..
+                })) => {
+                    let message = "a get is valid only in a batch within one entity";
+                    return Err(Fault::invalid("operation.get", message));
+                }
                 Some(Kind::Operation(operation)) => check_operation(operation)?,
                 Some(Kind::RangeCheck(range)) => {
                     let (start, end) =

@@ -158,40 +158,34 @@ impl Model {
             return Verdict::ConditionFailed(results);
         }
         let mut all: BTreeMap<KeyspaceId, BTreeMap<Bytes, KeyVersion>> = BTreeMap::new();
-        for (&(keyspace, operation), result) in operations.iter().zip(&mut results) {
-            let writes = all.entry(keyspace).or_default();
-            let before = || match writes.get(&operation.key) {
-                Some(stored) => stored.value.is_some().then(|| stored.clone()),
-                None => present(self, keyspace, &operation.key),
-            };
-            let mut count = |before: Option<&KeyVersion>, by, expires_at| {
-                result.counter = add(before.and_then(|stored| stored.value.as_deref()), by)?;
-                let value = Some(result.counter.to_string().into());
-                Ok(KeyVersion { version, value, expires_at })
-            };
-            let stored = match operation.kind.as_ref() {
-                Some(Kind::Put(put)) => Ok(KeyVersion {
-                    version,
-                    value: Some(put.value.clone()),
-                    expires_at: expiry(version, put.ttl_ms),
-                }),
-                Some(Kind::Delete(_)) => Ok(KeyVersion { version, value: None, expires_at: 0 }),
-                Some(Kind::Increment(increment)) => count(before().as_ref(), increment.by, 0),
-                Some(Kind::IncrementKeepTtl(increment)) => {
-                    let before = before();
-                    let kept = before.as_ref().map(|stored| stored.expires_at);
-                    let expires_at = kept.unwrap_or(expiry(version, increment.ttl_ms));
-                    count(before.as_ref(), increment.by, expires_at)
-                }
+        for (index, &(keyspace, operation)) in operations.iter().enumerate() {
+            let (writes, result) = (all.entry(keyspace).or_default(), &mut results[index]);
+            let found = present(self, keyspace, &operation.key);
+            let kind = match &operation.kind {
                 Some(Kind::Check(_)) | None => continue,
+                Some(Kind::Get(_)) => {
+                    result.current = found.map(|stored| stored.entry());
+                    continue;
+                }
+                Some(kind) => kind,
             };
-            let stored = match stored {
-                Ok(stored) => stored,
+            let before = writes.get(&operation.key).or(found.as_ref());
+            let before = before.filter(|stored| stored.value.is_some());
+            match changed(kind, before, version, &mut result.counter) {
+                Ok(Some(stored)) => {
+                    writes.insert(operation.key.clone(), stored);
+                }
+                Ok(None) => {
+                    let mut results = vec![v1::OperationResult::default(); operations.len()];
+                    results[index].condition_failed = true;
+                    results[index].current = found.map(|stored| stored.entry());
+                    return Verdict::ConditionFailed(results);
+                }
                 Err(why) => return Verdict::Invalid(why),
-            };
-            writes.insert(operation.key.clone(), stored);
+            }
         }
         all.into_iter().for_each(|(keyspace, writes)| self.put_all(keyspace, writes));
+        omit_values(&mut results);
         Verdict::Applied(results)
     }
 
@@ -228,9 +222,42 @@ impl Model {
     }
 }
 
+/// Returns what an operation that writes makes of a key, or `None` if it fails like a condition.
+fn changed(
+    kind: &Kind,
+    before: Option<&KeyVersion>,
+    version: u64,
+    counter: &mut i64,
+) -> Result<Option<KeyVersion>, &'static str> {
+    let value = before.and_then(|stored| stored.value.clone());
+    let kept = |ttl_ms| before.map_or(expiry(version, ttl_ms), |stored| stored.expires_at);
+    let stored = |value, expires_at| Ok(Some(KeyVersion { version, value, expires_at }));
+    let (by, expires_at, min, max) = match kind {
+        Kind::Put(put) => return stored(Some(put.value.clone()), expiry(version, put.ttl_ms)),
+        Kind::PutKeepTtl(put) => return stored(Some(put.value.clone()), kept(put.ttl_ms)),
+        Kind::Touch(_) if value.is_none() => return Ok(None),
+        Kind::Touch(touch) => return stored(value, expiry(version, touch.ttl_ms)),
+        Kind::Delete(_) => return stored(None, 0),
+        Kind::Increment(it) => (it.by, 0, None, None),
+        Kind::IncrementKeepTtl(it) => (it.by, kept(it.ttl_ms), None, None),
+        Kind::IncrementWithin(it) => (it.by, kept(it.ttl_ms), it.min, it.max),
+        Kind::Check(_) | Kind::Get(_) => unreachable!("these write nothing"),
+    };
+    *counter = add(value.as_deref(), by)?;
+    if !(min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX)).contains(&*counter) {
+        return Ok(None);
+    }
+    stored(Some(Bytes::from(counter.to_string())), expires_at)
+}
+
 /// Rejects a malformed operation.
 pub(super) fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
-    use condition::Kind::IfAbsent;
+    use condition::Kind::{IfAbsent, IfPresent};
+    if let Some(Kind::IncrementWithin(increment)) = &operation.kind
+        && increment.min.zip(increment.max).is_some_and(|(min, max)| min > max)
+    {
+        return Err(Fault::invalid("increment_within.min", "min is above max"));
+    }
     if operation.kind.is_none() {
         let message = "the operation kind is missing or unknown to this version";
         return Err(Fault::invalid("operations.kind", message));
@@ -238,6 +265,9 @@ pub(super) fn check_operation(operation: &v1::Operation) -> Result<(), Fault> {
     match operation.condition.as_ref().map(|condition| &condition.kind) {
         Some(Some(IfAbsent(false))) => {
             Err(Fault::invalid("condition.if_absent", "if_absent must be true or unset"))
+        }
+        Some(Some(IfPresent(false))) => {
+            Err(Fault::invalid("condition.if_present", "if_present must be true or unset"))
         }
         Some(None) => {
             let message = "the condition kind is missing or unknown to this version";
@@ -269,6 +299,7 @@ fn condition_holds(condition: Option<&v1::Condition>, current: Option<&KeyVersio
     match condition.and_then(|condition| condition.kind.as_ref()) {
         None => true,
         Some(condition::Kind::IfAbsent(_)) => current.is_none(),
+        Some(condition::Kind::IfPresent(_)) => current.is_some(),
         Some(condition::Kind::IfVersion(version)) => {
             current.is_some_and(|stored| stored.version == *version)
         }

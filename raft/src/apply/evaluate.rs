@@ -54,12 +54,37 @@ pub(super) fn write(
     let operations = request.operations.len() as u32;
     Ok(match effects(batch, request, version)? {
         Ok(effects) => {
+            let found = found_by_gets(batch, request, version)?;
             effects.write(batch, changes, request.keyspace, version);
-            Verdict::Applied { operations, counters: effects.counters }
+            match found.is_empty() {
+                true => Verdict::Applied { operations, counters: effects.counters },
+                false => Verdict::Fetched { operations, counters: effects.counters, found },
+            }
         }
         Err(Failure::Conditions(failed)) => Verdict::ConditionFailed { operations, failed },
         Err(Failure::Invalid(invalid)) => Verdict::Invalid(invalid),
     })
+}
+
+/// Returns the index of each get whose key is live, with the key's state.
+fn found_by_gets(
+    batch: &mut IndexedBatch,
+    request: &Write,
+    version: u64,
+) -> Result<Vec<(u32, FoundVersion)>, ApplyError> {
+    let mut found = Vec::new();
+    for (op_index, operation) in (0u32..).zip(&request.operations) {
+        if matches!(operation.change, Change::Get)
+            && let Some(live) = live_value(batch, request.keyspace, &operation.key, version)?
+        {
+            found.push((op_index, found_version(live)));
+        }
+    }
+    Ok(found)
+}
+
+fn found_version(found: Versioned) -> FoundVersion {
+    FoundVersion { version: found.version, expires_at: found.expires_at_version }
 }
 
 /// Evaluates operations at `version`, without changing anything.
@@ -75,35 +100,44 @@ pub(super) fn effects<'a>(
         return Ok(Err(Failure::Conditions(failed)));
     }
     for (op_index, operation) in (0u32..).zip(&request.operations) {
+        let key = &operation.key;
+        let mut before = || effects.live(batch, keyspace, key, version);
+        // `None` if the operation fails like a condition.
         let write = match &operation.change {
-            Change::Put { value, ttl_ms } => (Some(value.clone()), Lifetime::Ttl(*ttl_ms)),
-            Change::Delete => (None, Lifetime::Ttl(0)),
-            Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
-                let before = match effects.writes.get(&operation.key).cloned() {
-                    Some((value, lifetime)) => value.map(|value| (value, lifetime)),
-                    None => live_value(batch, keyspace, &operation.key, version)?.map(|found| {
-                        effects.depend_on(found.expires_at_version);
-                        (found.value, Lifetime::Until(found.expires_at_version))
-                    }),
+            Change::Put { value, ttl_ms } => Some((Some(value.clone()), Lifetime::Ttl(*ttl_ms))),
+            Change::PutKeepTtl { value, ttl_ms } => {
+                let lifetime = before()?.map_or(Lifetime::Ttl(*ttl_ms), |(_, kept)| kept);
+                Some((Some(value.clone()), lifetime))
+            }
+            Change::Touch { ttl_ms } => {
+                before()?.map(|(value, _)| (Some(value), Lifetime::Ttl(*ttl_ms)))
+            }
+            Change::Delete => Some((None, Lifetime::Ttl(0))),
+            Change::Increment { by }
+            | Change::IncrementKeepTtl { by, .. }
+            | Change::IncrementWithin { by, .. } => {
+                let (text, kept) = before()?.unzip();
+                let keep = |ttl_ms| kept.unwrap_or(Lifetime::Ttl(ttl_ms));
+                let (lifetime, bounds) = match operation.change {
+                    Change::IncrementWithin { ttl_ms, min, max, .. } => (keep(ttl_ms), min..=max),
+                    Change::IncrementKeepTtl { ttl_ms, .. } => (keep(ttl_ms), i64::MIN..=i64::MAX),
+                    _ => (Lifetime::Ttl(0), i64::MIN..=i64::MAX),
                 };
-                let (before, kept) = before.unzip();
-                let lifetime = match operation.change {
-                    Change::IncrementKeepTtl { ttl_ms, .. } => {
-                        kept.unwrap_or(Lifetime::Ttl(ttl_ms))
-                    }
-                    _ => Lifetime::Ttl(0),
-                };
-                let number = match increment(before.as_deref(), *by) {
+                let number = match increment(text.as_deref(), *by) {
                     Ok(number) => number,
                     Err(invalid) => return Ok(Err(Failure::Invalid(invalid))),
                 };
                 effects.counters.push((op_index, number));
-                (Some(Bytes::from(number.to_string())), lifetime)
+                bounds.contains(&number).then(|| (Some(Bytes::from(number.to_string())), lifetime))
             }
-            Change::Check | Change::CheckRange(_) => continue,
+            Change::Check | Change::CheckRange(_) | Change::Get => continue,
             Change::DeleteRange(_) => unreachable!("delete-ranges are evaluated separately"),
         };
-        effects.writes.insert(&operation.key, write);
+        let Some(write) = write else {
+            let found = live_value(batch, keyspace, key, version)?.map(found_version);
+            return Ok(Err(Failure::Conditions(vec![(op_index, found)])));
+        };
+        effects.writes.insert(key, write);
     }
     Ok(Ok(effects))
 }
@@ -121,6 +155,22 @@ impl Effects<'_> {
             write_key(batch, keyspace, key, value.as_deref(), *lifetime, version);
             changes.add(batch, keyspace, key, version);
         }
+    }
+
+    /// Returns the key's live value after the operations so far.
+    fn live(
+        &mut self,
+        batch: &mut IndexedBatch,
+        keyspace: u32,
+        key: &Bytes,
+        version: u64,
+    ) -> Result<Option<(Bytes, Lifetime)>, ApplyError> {
+        if let Some((value, lifetime)) = self.writes.get(key) {
+            return Ok(value.clone().map(|value| (value, *lifetime)));
+        }
+        let Some(found) = live_value(batch, keyspace, key, version)? else { return Ok(None) };
+        self.depend_on(found.expires_at_version);
+        Ok(Some((found.value, Lifetime::Until(found.expires_at_version))))
     }
 
     /// Returns the conditions and range checks that are false.
@@ -142,11 +192,7 @@ impl Effects<'_> {
             let found = live_value(batch, keyspace, key, version)?;
             self.depend_on(found.as_ref().map_or(0, |found| found.expires_at_version));
             if !condition_holds(condition, found.as_ref()) {
-                let to_version = |found: Versioned| FoundVersion {
-                    version: found.version,
-                    expires_at: found.expires_at_version,
-                };
-                failed.push((op_index, found.map(to_version)));
+                failed.push((op_index, found.map(found_version)));
             }
         }
         Ok(failed)
@@ -223,6 +269,7 @@ fn condition_holds(condition: &Condition, found: Option<&Versioned>) -> bool {
     match (condition, found) {
         _ if Mutant::IgnoresConditions.enabled() => true,
         (Condition::IfAbsent, found) => found.is_none(),
+        (Condition::IfPresent, found) => found.is_some(),
         (Condition::IfVersion(version), Some(found)) => found.version == *version,
         (Condition::IfValue(value), Some(found)) => found.value == *value,
         (Condition::IfVersion(_) | Condition::IfValue(_), None) => false,

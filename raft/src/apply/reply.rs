@@ -105,13 +105,14 @@ pub enum Outcome {
 pub struct OperationResult {
     /// Its condition did not hold.
     pub condition_failed: bool,
-    /// The key's state when its condition failed; also `None` if the key was absent.
+    /// The key's state before the write, if its condition failed or for an applied get; also `None`
+    /// if the key was absent.
     pub current: Option<CurrentValue>,
     /// The value after an increment.
     pub counter: Option<i64>,
 }
 
-/// The state of a key whose condition failed.
+/// The state of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CurrentValue {
     /// The key's version.

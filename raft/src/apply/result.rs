@@ -14,6 +14,7 @@ const VERDICT_INVALID: u8 = 3;
 const VERDICT_RANGE_DELETED: u8 = 4;
 const VERDICT_RANGE_TOO_LARGE: u8 = 5;
 const VERDICT_DECIDED: u8 = 6;
+const VERDICT_FETCHED: u8 = 7;
 
 /// Encoded size of a success without counters, the result of most writes.
 pub(super) const PLAIN_RESULT_BYTES: usize = 1 + 3 * 8 + 1 + 4 + 4;
@@ -22,7 +23,8 @@ pub(super) const PLAIN_RESULT_BYTES: usize = 1 + 3 * 8 + 1 + 4 + 4;
 const OPERATIONS_MAX: u32 = 1 << 21;
 
 /// The parts of a write's outcome that cannot be recomputed from the state. The value behind a
-/// failed condition is not stored: it is read again at the write's version.
+/// failed condition or a get is not stored, so that no result outlasts an erasure: it is read again
+/// from the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredResult {
     pub(super) term: u64,
@@ -55,9 +57,15 @@ pub(super) enum Verdict {
     },
     /// The result of a batch over several entities.
     Decided(Decision),
+    /// Like `Applied`, with the index of each get that found its key, and the key's earlier state.
+    Fetched {
+        operations: u32,
+        counters: Vec<(u32, i64)>,
+        found: Vec<(u32, FoundVersion)>,
+    },
 }
 
-/// The state of a key whose condition failed, without its value.
+/// The state of a key before the write, without its value.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct FoundVersion {
     pub(super) version: u64,
@@ -94,25 +102,21 @@ impl StoredResult {
         match &self.verdict {
             Verdict::Applied { operations, counters } => {
                 out.put_u8(VERDICT_APPLIED);
-                out.put_u32(*operations);
-                out.put_u32(counters.len() as u32);
-                for (op_index, number) in counters {
-                    out.put_u32(*op_index);
-                    out.put_i64(*number);
-                }
+                put_counters(&mut out, *operations, counters);
+            }
+            Verdict::Fetched { operations, counters, found } => {
+                out.put_u8(VERDICT_FETCHED);
+                put_counters(&mut out, *operations, counters);
+                put_details(&mut out, *operations, found, FoundVersion::put);
             }
             Verdict::ConditionFailed { operations, failed } => {
                 out.put_u8(VERDICT_CONDITION_FAILED);
-                out.put_u32(*operations);
-                out.put_u32(failed.len() as u32);
-                for (op_index, found) in failed {
-                    out.put_u32(*op_index);
+                put_details(&mut out, *operations, failed, |found, out| {
                     out.put_u8(u8::from(found.is_some()));
                     if let Some(found) = found {
-                        out.put_u64(found.version);
-                        out.put_u64(found.expires_at);
+                        found.put(out);
                     }
-                }
+                });
             }
             Verdict::Invalid(invalid) => {
                 out.put_u8(VERDICT_INVALID);
@@ -156,6 +160,15 @@ impl StoredResult {
                     get_details(&mut reader, |reader| Ok(reader.u64()? as i64))?;
                 Verdict::Applied { operations, counters }
             }
+            VERDICT_FETCHED => {
+                let (operations, counters) =
+                    get_details(&mut reader, |reader| Ok(reader.u64()? as i64))?;
+                let (repeated, found) = get_details(&mut reader, FoundVersion::get)?;
+                if repeated != operations {
+                    return Err(Malformed("two different operation counts"));
+                }
+                Verdict::Fetched { operations, counters, found }
+            }
             VERDICT_CONDITION_FAILED => {
                 let (operations, failed) =
                     get_details(&mut reader, |reader| reader.option(FoundVersion::get))?;
@@ -181,8 +194,32 @@ impl StoredResult {
 }
 
 impl FoundVersion {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u64(self.version);
+        out.put_u64(self.expires_at);
+    }
+
     fn get(reader: &mut Reader) -> Result<FoundVersion, Malformed> {
         Ok(FoundVersion { version: reader.u64()?, expires_at: reader.u64()? })
+    }
+}
+
+fn put_counters(out: &mut BytesMut, operations: u32, counters: &[(u32, i64)]) {
+    put_details(out, operations, counters, |number, out| out.put_i64(*number));
+}
+
+/// Encodes what [`get_details`] decodes.
+fn put_details<T>(
+    out: &mut BytesMut,
+    operations: u32,
+    details: &[(u32, T)],
+    put: impl Fn(&T, &mut BytesMut),
+) {
+    out.put_u32(operations);
+    out.put_u32(details.len() as u32);
+    for (op_index, detail) in details {
+        out.put_u32(*op_index);
+        put(detail, out);
     }
 }
 
@@ -220,7 +257,16 @@ mod tests {
     #[test]
     fn golden_bytes_of_results() {
         let head = b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03";
-        let golden: [(Verdict, &[u8]); 7] = [
+        let golden: [(Verdict, &[u8]); 8] = [
+            (
+                Verdict::Fetched {
+                    operations: 2,
+                    counters: Vec::new(),
+                    found: vec![(1, FoundVersion { version: 7, expires_at: 9 })],
+                },
+                b"\x07\0\0\0\x02\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\x01\
+                  \0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x09",
+            ),
             (
                 Verdict::Applied { operations: 2, counters: vec![(1, -2)] },
                 b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\xff\xff\xff\xff\xff\xff\xff\xfe",

@@ -98,7 +98,13 @@ fn is_cheap(store: &ReplicaState, group: &GroupState, entries: &[Entry]) -> bool
                     Change::Put { .. } | Change::Delete | Change::Check => {
                         operation.condition.is_some()
                     }
-                    Change::Increment { .. } | Change::IncrementKeepTtl { .. } => true,
+                    Change::Increment { .. }
+                    | Change::IncrementKeepTtl { .. }
+                    | Change::IncrementWithin { .. }
+                    | Change::PutKeepTtl { .. }
+                    | Change::Touch { .. } => true,
+                    // Its reply reads an older version, which the cache does not hold.
+                    Change::Get => return false,
                     Change::DeleteRange(_) | Change::CheckRange(_) => return false,
                 };
                 cost += usize::from(reads);

@@ -311,6 +311,10 @@ impl Model {
                 Change::Delete => (None, 0),
                 Change::DeleteRange(_) => unreachable!("a delete-range is handled above"),
                 Change::CheckRange(_) => unreachable!("the generator creates no steps"),
+                Change::Touch { .. }
+                | Change::PutKeepTtl { .. }
+                | Change::IncrementWithin { .. }
+                | Change::Get => unreachable!("`apply_small` tests these"),
                 Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
                     let live = cells.last().filter(|cell| {
                         cell.expires_ms.is_none_or(|expires_ms| version >> 16 < expires_ms)

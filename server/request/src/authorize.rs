@@ -209,9 +209,9 @@ fn part_needs<E>(
     part: &v1::Operation,
     check: &mut impl FnMut(Role, Keys<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    use v1::operation::Kind::{Check, Delete, Put};
-    let is_blind = matches!(part.kind, Some(Put(_) | Delete(_)));
-    let writes = !matches!(part.kind, Some(Check(_)));
+    use v1::operation::Kind::{Check, Delete, Get, Put, PutKeepTtl};
+    let is_blind = matches!(part.kind, Some(Put(_) | PutKeepTtl(_) | Delete(_)));
+    let writes = !matches!(part.kind, Some(Check(_) | Get(_)));
     key_needs(&part.key, writes, !is_blind || part.condition.is_some(), check)
 }
 
@@ -356,6 +356,14 @@ mod tests {
         let operations = vec![part("e", Kind::IncrementKeepTtl(Default::default()), None)];
         let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
         assert_eq!(needs(write), ["Write e", "Read e"]);
+        let operations = vec![
+            part("f", Kind::Get(Default::default()), None),
+            part("g", Kind::PutKeepTtl(Default::default()), None),
+            part("h", Kind::Touch(Default::default()), None),
+            part("i", Kind::IncrementWithin(Default::default()), None),
+        ];
+        let write = Operation::Write(v1::WriteRequest { operations, ..Default::default() });
+        assert_eq!(needs(write), ["Read f", "Write g", "Write h", "Read h", "Write i", "Read i"]);
     }
 
     #[test]

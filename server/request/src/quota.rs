@@ -45,7 +45,12 @@ fn batch_grows<'a>(
 }
 
 fn writes_value(part: &v1::Operation) -> bool {
-    matches!(part.kind, Some(Kind::Put(_) | Kind::Increment(_) | Kind::IncrementKeepTtl(_)))
+    use Kind::{Increment, IncrementKeepTtl, IncrementWithin, Put, PutKeepTtl};
+    // A touch adds no key and no live byte.
+    matches!(
+        part.kind,
+        Some(Put(_) | PutKeepTtl(_) | Increment(_) | IncrementKeepTtl(_) | IncrementWithin(_))
+    )
 }
 
 /// Counts the keys that exist if the batch is applied, and that it overwrites or deletes.

@@ -55,6 +55,15 @@ pub struct Put {
     /// Time to live, such as 30s, 12h or 7d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
+    /// Keep the time to live of an existing key; --ttl then applies only to a new key
+    #[arg(long)]
+    pub keep_ttl: bool,
+    /// Print the value that was replaced, if any
+    #[arg(long)]
+    pub replaced: bool,
+    /// Only if the key exists
+    #[arg(long, group = "condition")]
+    pub if_present: bool,
     /// Only if the key does not exist
     #[arg(long, group = "condition")]
     pub if_absent: bool,
@@ -100,6 +109,12 @@ pub struct Delete {
     /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,
+    /// Print the deleted value; exit with code 3 if there was none
+    #[arg(long)]
+    pub replaced: bool,
+    /// Only if the key exists
+    #[arg(long, group = "condition")]
+    pub if_present: bool,
     /// Only if the key has this version
     #[arg(long, value_name = "VERSION", group = "condition")]
     pub if_version: Option<u64>,
@@ -128,6 +143,31 @@ pub struct Increment {
     /// Keep the counter's time to live
     #[arg(long)]
     pub keep_ttl: bool,
+    /// Only if the sum is at least this; keeps the time to live
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_increment)]
+    pub min: Option<i64>,
+    /// Only if the sum is at most this; keeps the time to live
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_increment)]
+    pub max: Option<i64>,
+    /// Session file.
+    #[command(flatten)]
+    pub session: SessionFile,
+}
+
+/// See [`super::Command::Touch`].
+#[derive(Debug, Args)]
+pub struct Touch {
+    /// Key whose time to live changes
+    pub key: String,
+    /// Keyspace and encoding.
+    #[command(flatten)]
+    pub addressing: Addressing,
+    /// New time to live, such as 30s, 12h or 7d
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "no_ttl")]
+    pub ttl: Option<Duration>,
+    /// Remove the time to live
+    #[arg(long, conflicts_with = "ttl")]
+    pub no_ttl: bool,
     /// Session file.
     #[command(flatten)]
     pub session: SessionFile,
@@ -197,6 +237,9 @@ pub struct Scan {
     /// Maximum number of keys
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
+    /// Print one page of --limit keys after this cursor, and the next cursor; '' is the first page
+    #[arg(long, requires = "limit")]
+    pub cursor: Option<String>,
     /// Scan in descending order
     #[arg(long)]
     pub reverse: bool,

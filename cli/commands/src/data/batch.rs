@@ -19,7 +19,8 @@ use crate::output::Output;
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Syntax of an operation, for messages.
-const SYNTAX: &str = "put KEY VALUE, delete KEY, increment KEY [BY], check KEY or push QUEUE BODY";
+const SYNTAX: &str = "put KEY VALUE, delete KEY, increment KEY [BY], touch KEY --ttl TIME, \
+                      check KEY or push QUEUE BODY";
 
 #[derive(Serialize)]
 struct BatchView {
@@ -144,12 +145,15 @@ fn tokenize(text: &str) -> Result<Vec<Token<'_>>, String> {
 struct Flags<'a> {
     ttl: Option<Duration>,
     keep_ttl: bool,
+    min: Option<i64>,
+    max: Option<i64>,
     keyspace: Option<&'a str>,
     condition: Option<Condition<'a>>,
 }
 
 enum Condition<'a> {
     Absent,
+    Present,
     Version(Version),
     Value(&'a str),
 }
@@ -182,11 +186,17 @@ impl<'a> Flags<'a> {
                 self.keep_ttl = true;
                 return Ok(());
             }
+            "--min" | "--max" => {
+                let bound = if name == "--min" { &mut self.min } else { &mut self.max };
+                *bound = Some(parse_increment(value()?)?);
+                return Ok(());
+            }
             "-k" | "--keyspace" => {
                 self.keyspace = Some(value()?);
                 return Ok(());
             }
             "--if-absent" if inline_value.is_none() => Condition::Absent,
+            "--if-present" if inline_value.is_none() => Condition::Present,
             "--if-version" => {
                 let text = value()?;
                 let invalid = |_| format!("--if-version: {text:?} is not a version");
@@ -195,8 +205,9 @@ impl<'a> Flags<'a> {
             "--if-value" => Condition::Value(value()?),
             _ => {
                 return Err(format!(
-                    "unknown flag {flag:?}: expected -k, --ttl, --keep-ttl, --if-absent, \
-                     --if-version or --if-value; quote keys and values that start with --"
+                    "unknown flag {flag:?}: expected -k, --ttl, --keep-ttl, --min, --max, \
+                     --if-absent, --if-present, --if-version or --if-value; quote keys and values \
+                     that start with --"
                 ));
             }
         };
@@ -225,7 +236,15 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
     let (verb, key, operation) = match (verb, &*positional) {
         ("put" | "set", [key, value]) => {
             let key = bytes(key)?;
-            ("put", key.clone(), Operation::put(key, bytes(value)?))
+            let put = match flags.keep_ttl {
+                true => Operation::put_keep_ttl(key.clone(), bytes(value)?),
+                false => Operation::put(key.clone(), bytes(value)?),
+            };
+            ("put", key, put)
+        }
+        ("touch", [key]) if flags.ttl.is_some() => {
+            let key = bytes(key)?;
+            ("touch", key.clone(), Operation::touch(key, flags.ttl))
         }
         ("delete" | "del", [key]) => {
             let key = bytes(key)?;
@@ -246,7 +265,9 @@ fn parse_op(text: &str, encoding: Encoding) -> Result<ParsedOp, String> {
             Operation::push(*queue, bytes(body)?),
         ),
         ("check", [_]) => {
-            return Err("check needs --if-absent, --if-version or --if-value".to_owned());
+            return Err(
+                "check needs --if-absent, --if-present, --if-version or --if-value".to_owned()
+            );
         }
         _ => {
             return Err(format!(
@@ -272,20 +293,27 @@ fn with_flags(
         operation = operation.keyspace(keyspace);
     }
     if let Some(ttl) = flags.ttl {
-        if !matches!(verb, "put" | "increment") {
-            return Err("--ttl only applies to put and increment".to_owned());
+        if !matches!(verb, "put" | "increment" | "touch") {
+            return Err("--ttl only applies to put, increment and touch".to_owned());
         }
         operation = operation.ttl(ttl);
     }
     if flags.keep_ttl {
-        if verb != "increment" {
-            return Err("--keep-ttl only applies to increment".to_owned());
+        if !matches!(verb, "put" | "increment") {
+            return Err("--keep-ttl only applies to put and increment".to_owned());
         }
         operation = operation.keep_ttl();
+    }
+    if flags.min.is_some() || flags.max.is_some() {
+        if verb != "increment" {
+            return Err("--min and --max only apply to increment".to_owned());
+        }
+        operation = operation.within(flags.min.unwrap_or(i64::MIN)..=flags.max.unwrap_or(i64::MAX));
     }
     Ok(match flags.condition {
         None => operation,
         Some(Condition::Absent) => operation.if_absent(),
+        Some(Condition::Present) => operation.if_present(),
         Some(Condition::Version(version)) => operation.if_version(version),
         Some(Condition::Value(value)) => operation.if_value(encoding::decode(encoding, value)?),
     })
@@ -371,7 +399,8 @@ mod tests {
             ("put a b --ttl 0s", "zero"),
             ("put a b --if-version x", "not a version"),
             ("delete a --ttl 5s", "--ttl only applies to put"),
-            ("put a b --keep-ttl", "--keep-ttl only applies to increment"),
+            ("delete a --keep-ttl", "--keep-ttl only applies to put and increment"),
+            ("put a b --min 0", "only apply to increment"),
             ("increment a 1.5", "64-bit integer"),
             ("check a", "--if-version"),
             ("delete a -k", "needs a value"),

@@ -27,6 +27,18 @@ async fn counters_and_several_keys() {
     assert_eq!(expiry_after(&["increment", "rate", "--keep-ttl"]).await, first);
     assert_eq!(expiry_after(&["batch", "increment rate --keep-ttl"]).await, first);
     assert_eq!(expiry_after(&["batch", "increment rate --ttl 2h"]).await, first);
+    assert_eq!(expiry_after(&["put", "rate", "1", "--keep-ttl", "--if-present"]).await, first);
+    assert_eq!(expiry_after(&["increment", "rate", "-1", "--min", "0"]).await, first);
+    bench.expect(&["batch", "increment rate -1 --min 0"], 8).await;
+    assert!(expiry_after(&["touch", "rate", "--ttl", "3h"]).await > first);
+    bench.expect(&["touch", "token", "--no-ttl"], 3).await;
+    assert_eq!(bench.expect(&["put", "token", "once", "--replaced"], 0).await.0, "");
+    assert_eq!(bench.expect(&["delete", "token", "--replaced"], 0).await.0, "once");
+    bench.expect(&["delete", "token", "--replaced"], 3).await;
+    let page = json(&bench.expect(&["scan", "--limit=1", "--cursor=", "-o", "json"], 0).await.0);
+    let cursor = page["cursor"].as_str().expect("a key follows");
+    let (out, _) = bench.expect(&["scan", "--limit=1", "--cursor", cursor], 0).await;
+    assert_eq!(out, "visits\t-8\n");
     assert_eq!(expiry_after(&["increment", "rate"]).await, None);
     bench.expect(&["set", "name", "Ada\tL"], 0).await;
     let (_, err) = bench.expect(&["increment", "name"], 2).await;

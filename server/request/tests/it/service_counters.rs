@@ -1,4 +1,5 @@
-//! Tests increments that keep a TTL: the active version that they need, and full disks.
+//! Tests increments that keep a TTL, and the small operations: the active version that they need,
+//! and full disks.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,6 +39,31 @@ async fn node_that_proposes_needs_the_active_version() {
     *nodes.two.source.newer.lock() = Some(map_at(3, formats::COUNTER_TTL));
     nodes.one.execute(increment(&key, 60_000)).await.unwrap();
     assert_eq!(nodes.two.value(&key).await.as_deref(), Some("1"));
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_operations_need_the_active_version() {
+    use v1::operation::Kind;
+    let nodes = Nodes::start().await;
+    let if_present = Some(v1::Condition { kind: Some(v1::condition::Kind::IfPresent(true)) });
+    let cases = [
+        (Kind::PutKeepTtl(v1::PutOperation { value: "1".into(), ttl_ms: 0 }), None),
+        (Kind::Touch(Default::default()), None),
+        (Kind::IncrementWithin(Default::default()), None),
+        (Kind::Get(Default::default()), None),
+        (Kind::Check(Default::default()), if_present),
+    ];
+    for (epoch, active) in [(2, formats::CHANGE_LOG), (3, formats::FULLER_RECORDS)] {
+        nodes.one.map.update_from_proto(&map_at(epoch, active)).expect("a valid map");
+        for (kind, condition) in cases.clone() {
+            let operation = v1::Operation { key: key_on(1).into(), condition, kind: Some(kind) };
+            let write = v1::WriteRequest { operations: vec![operation], ..Default::default() };
+            let refusal = nodes.one.execute(Operation::Write(write)).await.err();
+            let expected = (active < formats::FULLER_RECORDS).then_some(Reason::Unsupported);
+            assert_eq!(refusal.map(|fault| fault.reason), expected);
+        }
+    }
     nodes.stop().await;
 }
 
