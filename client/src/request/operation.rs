@@ -78,8 +78,8 @@ impl Operation {
         Operation { keyspace: Some(Arc::from(name)), ..self }
     }
 
-    /// Sets the TTL of a put or touch. For an increment see [`Increment::ttl`](super::Increment::ttl).
-    /// Other operations ignore it.
+    /// Sets the TTL of a put or touch. For an increment see
+    /// [`Increment::ttl`](super::Increment::ttl). Other operations ignore it.
     pub fn ttl(self, ttl: Duration) -> Operation {
         // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
         // the limit check when the batch is sent.
@@ -107,8 +107,8 @@ impl Operation {
         self
     }
 
-    /// Makes an increment fail like a condition if its sum is out of `bounds`. The counter keeps its
-    /// TTL. Other operations ignore it.
+    /// Makes an increment fail like a condition if its sum is out of `bounds`. The counter keeps
+    /// its TTL. Other operations ignore it.
     pub fn within(self, bounds: impl RangeBounds<i64>) -> Operation {
         use v1::operation::Kind::{IncrementKeepTtl, IncrementWithin};
         let mut operation = self.keep_ttl();

@@ -1,4 +1,4 @@
-//! Checks touches, kept TTLs, replaced entries, bounded counters and lists, through the Rust client.
+//! Checks touches, kept TTLs, replaced entries, bounded counters and lists of the Rust client.
 
 use std::time::Duration;
 
