@@ -83,6 +83,7 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Increment(increment) => {
             run_request(data::increment(increment, &global, output), &global, output).await
         }
+        Command::Touch(it) => run_request(data::touch(it, &global, output), &global, output).await,
         Command::Delete(delete) => {
             run_request(data::delete(delete, &global, output), &global, output).await
         }

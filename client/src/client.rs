@@ -26,7 +26,7 @@ use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
 use crate::renewal::Renewal;
-use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put};
+use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put, Touch};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
 use crate::snapshot::Snapshot;
@@ -223,6 +223,11 @@ impl Client {
         self.default.delete(key)
     }
 
+    /// See [`Keyspace::touch`].
+    pub fn touch(&self, key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Touch {
+        self.default.touch(key, ttl)
+    }
+
     /// See [`Keyspace::increment`].
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
         self.default.increment(key, by)
@@ -312,6 +317,11 @@ impl Keyspace {
     /// [`Cas`](crate::Cas) if conditional.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
         Delete::new(self.context.clone(), key.into())
+    }
+
+    /// Sets a key's TTL, or removes it with `None`. The key keeps its value and gets a new version.
+    pub fn touch(&self, key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Touch {
+        Touch::new(self.context.clone(), key.into(), ttl.into())
     }
 
     /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).

@@ -20,9 +20,11 @@ use crate::session::Consistency;
 
 mod batch;
 mod operation;
+mod small;
 
 pub use batch::Batch;
 pub use operation::Operation;
+pub use small::{Replaced, Touch};
 
 /// The future of an awaited builder.
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
@@ -176,17 +178,23 @@ pub struct Put<C = Always> {
     key: Bytes,
     value: Bytes,
     ttl: Option<Duration>,
+    keeps_ttl: bool,
     condition: C,
 }
 
 impl Put {
     pub(crate) fn new(context: CallContext, key: Bytes, value: Bytes) -> Put {
-        Put { context, key, value, ttl: None, condition: Always(()) }
+        Put { context, key, value, ttl: None, keeps_ttl: false, condition: Always(()) }
     }
 
     /// Writes only if the key is absent or expired.
     pub fn if_absent(self) -> Put<When> {
         self.when(v1::condition::Kind::IfAbsent(true))
+    }
+
+    /// Writes only if the key exists.
+    pub fn if_present(self) -> Put<When> {
+        self.when(v1::condition::Kind::IfPresent(true))
     }
 
     /// Writes only if the key has this version.
@@ -200,8 +208,8 @@ impl Put {
     }
 
     fn when(self, condition: v1::condition::Kind) -> Put<When> {
-        let Put { context, key, value, ttl, .. } = self;
-        Put { context, key, value, ttl, condition: When(condition) }
+        let Put { context, key, value, ttl, keeps_ttl, .. } = self;
+        Put { context, key, value, ttl, keeps_ttl, condition: When(condition) }
     }
 }
 
@@ -219,6 +227,9 @@ impl<C> Put<C> {
     }
 
     async fn send(self, condition: Option<v1::condition::Kind>) -> Result<Cas, Error> {
+        if self.keeps_ttl {
+            return Box::pin(self.send_as_batch(condition)).await;
+        }
         let request = v1::PutRequest {
             keyspace: self.context.keyspace_name(),
             key: self.key.clone(),
@@ -268,6 +279,11 @@ pub struct Delete<C = Always> {
 impl Delete {
     pub(crate) fn new(context: CallContext, key: Bytes) -> Delete {
         Delete { context, key, condition: Always(()) }
+    }
+
+    /// Deletes only if the key exists, and so tells whether it did.
+    pub fn if_present(self) -> Delete<When> {
+        self.when(v1::condition::Kind::IfPresent(true))
     }
 
     /// Deletes only if the key has this version.

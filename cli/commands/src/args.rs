@@ -37,7 +37,7 @@ pub use cluster::{
 };
 pub use data::{
     Addressing, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan, SessionFile,
-    parse_increment,
+    Touch, parse_increment,
 };
 pub use doctor::DoctorArgs;
 pub use feed::{CreateSubscription, Feed, ListTasks, Queue, Subscription, Watch};
@@ -101,12 +101,18 @@ pub enum Command {
         alias = "incr",
         after_help = "Examples:\n  \
              coracle increment visits\n  \
-             coracle increment stock/7 -5\n  \
+             coracle increment stock/7 -5 --min 0\n  \
              coracle increment rate/ada --ttl 60s\n\nA missing key counts as 0. A value that \
              is not an integer is left unchanged (exit code 2).\nIncrementing a key removes \
              its time to live, unless --ttl or --keep-ttl is given."
     )]
     Increment(Increment),
+    /// Change a key's time to live
+    #[command(after_help = "Examples:\n  \
+         coracle touch session/7 --ttl 30m\n  \
+         coracle touch session/7 --no-ttl\n\nThe key keeps its value and gets a new version. \
+         Exits with code 3 if it does not exist.")]
+    Touch(Touch),
     /// Delete a key
     #[command(
         alias = "del",
@@ -120,15 +126,16 @@ pub enum Command {
          coracle batch -k orders 'put 7/state paid --if-value open' 'increment 7/events'\n  \
          coracle batch 'delete cart/7' 'put 17 paid -k orders --if-absent' 'push mails 17'\n  \
          coracle batch -k orders - <changes.txt\n\nOperations:\n  \
-         put KEY VALUE [--ttl TIME]\n  \
+         put KEY VALUE [--ttl TIME] [--keep-ttl]\n  \
+         touch KEY --ttl TIME\n  \
          delete KEY\n  \
-         increment KEY [BY] [--ttl TIME] [--keep-ttl]\n  \
+         increment KEY [BY] [--ttl TIME] [--keep-ttl] [--min N] [--max N]\n  \
          check KEY                   only checks a condition\n  \
          push QUEUE BODY             adds a task\n\nAll but push accept -k KEYSPACE and one \
          condition:\n\
-         --if-absent, --if-version VERSION or --if-value VALUE. If any\ncondition fails, \
-         nothing changes (exit code 8). Use '…' or \"…\" around arguments that \
-         contain\nspaces or start with -- or a quote. A batch is fastest if its keys have the same \
+         --if-absent, --if-present, --if-version VERSION or --if-value VALUE.\nIf any condition \
+         fails, nothing changes (exit code 8).\nUse '…' or \"…\" around arguments \
+         that contain\nspaces or start with -- or a quote. A batch is fastest if its keys have the same \
          entity: see\ncoracle keyspace create --help")]
     Batch(Batch),
     /// Delete a range of keys
@@ -618,7 +625,18 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Try it", &["demo"]),
     (
         "Key-value",
-        &["put", "get", "increment", "delete", "batch", "delete-range", "scan", "import", "export"],
+        &[
+            "put",
+            "get",
+            "increment",
+            "touch",
+            "delete",
+            "batch",
+            "delete-range",
+            "scan",
+            "import",
+            "export",
+        ],
     ),
     ("Coordination", &["lock"]),
     ("Change feed", &["watch", "subscription", "queue"]),

@@ -13,8 +13,19 @@ use crate::context::{EnvVars, replaced_auth, replaced_cluster};
 use crate::failure::Failure;
 
 /// Arguments for which the empty string has a meaning, or a more helpful error elsewhere.
-const MAY_BE_EMPTY: &[&str] =
-    &["key", "keys", "value", "if_value", "prefix", "start", "end", "endpoints", "context", "zone"];
+const MAY_BE_EMPTY: &[&str] = &[
+    "key",
+    "keys",
+    "value",
+    "if_value",
+    "prefix",
+    "start",
+    "end",
+    "endpoints",
+    "context",
+    "zone",
+    "cursor",
+];
 
 /// Commands that take a node's settings, which have their own validation.
 const TAKE_SETTINGS: &[&str] = &["server", "config", "doctor"];
@@ -30,6 +41,7 @@ const DESTROY: &[&str] =
 const CHANGE: &[&str] = &[
     "put",
     "increment",
+    "touch",
     "delete",
     "batch",
     "import",

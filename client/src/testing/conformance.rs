@@ -25,6 +25,7 @@ mod handle;
 mod harness;
 mod history;
 mod feed;
+mod small;
 
 pub use handle::{Call, Handle};
 pub use harness::KEYSPACE;
@@ -51,6 +52,14 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     feed::snapshots_span_keyspaces(kv).await;
     started("a watch continues its snapshot");
     feed::watches_continue_snapshots(kv).await;
+    started("a touch changes only the TTL, and a put can keep it");
+    small::ttls_change_apart_from_values(kv).await;
+    started("a write returns the entry that it replaced");
+    small::writes_return_the_replaced_entry(kv).await;
+    started("a counter stays within its bounds, also across entities");
+    small::counters_stay_within_bounds(kv).await;
+    started("a list pages in both directions");
+    small::lists_page_in_both_directions(kv).await;
 }
 
 /// Runs the checks of [`run`], except those of watches and snapshots, through `subject`, which is a

@@ -118,6 +118,10 @@ impl Footprint {
                 self.writes.insert(place.clone(), kind);
             }
             Some(Kind::Check(_)) => {}
+            Some(Kind::Touch(_) | Kind::PutKeepTtl(_) | Kind::Get(_)) => {
+                let message = "a transaction applies only put, delete, check and push";
+                return Err(Error::invalid(format!("{message}: use its own get, then put")));
+            }
             _ => return Err(Error::invalid("a transaction takes no increment: use get and put")),
         }
         self.conditions.extend(condition.map(|condition| (place, condition)));

@@ -30,7 +30,7 @@ pub struct RequestId {
 /// A condition on the key's current state; without one the write is unconditional.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    #[prost(oneof = "condition::Kind", tags = "1, 2, 3")]
+    #[prost(oneof = "condition::Kind", tags = "1, 2, 3, 4")]
     pub kind: ::core::option::Option<condition::Kind>,
 }
 /// Nested message and enum types in `Condition`.
@@ -40,12 +40,16 @@ pub mod condition {
         /// The key must be absent (or expired).
         #[prost(bool, tag = "1")]
         IfAbsent(bool),
-        /// The key's current version must be this one.
+        /// The key's current version must be this one. No key has version 0: use if_absent.
         #[prost(uint64, tag = "2")]
         IfVersion(u64),
         /// The key's current value must be these bytes.
         #[prost(bytes, tag = "3")]
         IfValue(::prost::bytes::Bytes),
+        /// The key must exist and not have expired. Needs the cluster's active version 4, or fails with
+        /// UNSUPPORTED. Nodes of earlier releases refuse it with INVALID_ARGUMENT.
+        #[prost(bool, tag = "4")]
+        IfPresent(bool),
     }
 }
 /// Consistency options of a read.
@@ -273,7 +277,7 @@ pub struct Operation {
     /// Optional condition. If any condition fails, the whole batch is not applied.
     #[prost(message, optional, tag = "2")]
     pub condition: ::core::option::Option<Condition>,
-    #[prost(oneof = "operation::Kind", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "operation::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub kind: ::core::option::Option<operation::Kind>,
 }
 /// Nested message and enum types in `Operation`.
@@ -296,6 +300,20 @@ pub mod operation {
         /// with UNSUPPORTED. A node of the first release refuses it with INVALID_ARGUMENT.
         #[prost(message, tag = "7")]
         IncrementKeepTtl(super::IncrementKeepTtlOperation),
+        /// Changes the key's TTL. This kind and the following need the cluster's active version 4, or
+        /// fail with UNSUPPORTED. Nodes of earlier releases refuse them with INVALID_ARGUMENT.
+        #[prost(message, tag = "8")]
+        Touch(super::TouchOperation),
+        /// Writes the value. A key that exists keeps its expiry, or stays without one. An absent or
+        /// expired key gets ttl_ms.
+        #[prost(message, tag = "9")]
+        PutKeepTtl(super::PutOperation),
+        /// Adds to a decimal counter, unless the sum is out of bounds.
+        #[prost(message, tag = "10")]
+        IncrementWithin(super::IncrementWithinOperation),
+        /// Returns the key's entry from before the batch.
+        #[prost(message, tag = "11")]
+        Get(super::GetOperation),
     }
 }
 /// Writes a value.
@@ -330,6 +348,40 @@ pub struct IncrementKeepTtlOperation {
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
 }
+/// Writes the key's value again with a new TTL, so the key gets a new version and watches see a put.
+/// If the key is absent or expired, the operation fails like a condition. It needs the roles read and
+/// write. A batch holds at most 4, because each may write 1 MiB.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TouchOperation {
+    /// TTL in milliseconds, counted from the write's version; 0 means no expiry.
+    #[prost(uint64, tag = "1")]
+    pub ttl_ms: u64,
+}
+/// Like IncrementKeepTtlOperation, but fails like a condition if the sum is below min or above max.
+/// The result's current entry is then the one from before the batch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncrementWithinOperation {
+    /// May be negative; overflow fails the batch with INVALID_ARGUMENT.
+    #[prost(sint64, tag = "1")]
+    pub by: i64,
+    /// TTL in milliseconds of a counter that this operation creates; 0 means no expiry.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+    /// The lowest sum allowed; absent means no bound.
+    #[prost(sint64, optional, tag = "3")]
+    pub min: ::core::option::Option<i64>,
+    /// The highest sum allowed, not below min; absent means no bound.
+    #[prost(sint64, optional, tag = "4")]
+    pub max: ::core::option::Option<i64>,
+}
+/// If the batch is applied, returns in OperationResult.current the key's entry from before the batch.
+/// With a put or delete of the same key, that is the replaced entry. It needs the role read. Valid in
+/// Write only: Commit refuses it with INVALID_ARGUMENT.
+///
+/// A retry returns the same entry. Stored results hold no values, so a retry that comes after the
+/// write has left the keyspace's history gets value_left_out.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOperation {}
 /// Only checks the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckOperation {}
@@ -355,14 +407,14 @@ pub struct OperationResult {
     /// With applied = false: whether this operation's condition failed.
     #[prost(bool, tag = "1")]
     pub condition_failed: bool,
-    /// The key's current entry, if the condition failed.
+    /// The key's entry from before the batch, if the condition failed or for a get that was applied.
     #[prost(message, optional, tag = "2")]
     pub current: ::core::option::Option<Entry>,
     /// The new value of an increment.
     #[prost(sint64, tag = "3")]
     pub counter: i64,
     /// The current entry has only its version and expiry, because the response's values would exceed
-    /// BATCH_CURRENT_BYTES_MAX.
+    /// BATCH_CURRENT_BYTES_MAX, or a late retry finds the write outside the keyspace's history.
     #[prost(bool, tag = "4")]
     pub value_left_out: bool,
 }

@@ -9,6 +9,7 @@ mod apply_range;
 mod apply_retention;
 mod apply_reshape;
 mod apply_rules;
+mod apply_small;
 mod apply_store;
 mod apply_harness;
 mod arc_reader;

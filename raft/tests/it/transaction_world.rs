@@ -365,6 +365,7 @@ impl World {
                 let found = self.read(key, at);
                 let holds = match condition {
                     Condition::IfAbsent => found.is_none(),
+                    Condition::IfPresent => found.is_some(),
                     Condition::IfVersion(version) => found.is_some_and(|it| it.0 == *version),
                     Condition::IfValue(value) => found.is_some_and(|it| it.1 == number(value)),
                 };
@@ -376,6 +377,10 @@ impl World {
                 }
                 Change::Delete => writes.push((key, (None, 0))),
                 Change::Check => {}
+                Change::Touch { .. }
+                | Change::PutKeepTtl { .. }
+                | Change::IncrementWithin { .. }
+                | Change::Get => unreachable!("`apply_small` tests these"),
                 Change::Increment { .. } => unreachable!("the tests' counters keep their expiry"),
                 Change::IncrementKeepTtl { by, ttl_ms } => {
                     let (_, before, kept) = self.read(key, at).unwrap_or((0, 0, expiry(*ttl_ms)));

@@ -364,8 +364,9 @@ fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, fault: Fault) -> Faul
 
 /// Returns whether a write needs no disk space.
 pub(super) fn only_deletes(write: &command::Write) -> bool {
-    let deletes =
-        |change: &Change| matches!(change, Change::Delete | Change::Check | Change::CheckRange(_));
+    let deletes = |change: &Change| {
+        matches!(change, Change::Delete | Change::Check | Change::CheckRange(_) | Change::Get)
+    };
     write.operations.iter().all(|operation| deletes(&operation.change))
 }
 

@@ -97,6 +97,13 @@ pub(super) fn check_open<'a>(
 
 fn convert(map: &ShardMap, keyspace: &Keyspace, item: &v1::CommitItem) -> Result<Operation, Fault> {
     let range = match &item.kind {
+        // A decision holds no values, and the home cannot read another shard's history.
+        Some(Kind::Operation(v1::Operation {
+            kind: Some(v1::operation::Kind::Get(_)), ..
+        })) => {
+            let message = "a get is valid only in a batch within one entity: use a transaction";
+            return Err(Fault::invalid("operation.get", message));
+        }
         Some(Kind::Operation(operation)) => return operation_of(map, operation),
         Some(Kind::RangeCheck(range)) => range,
         None => {
