@@ -1,6 +1,11 @@
-//! Defines the hooks that report write latencies, elections and read paths to the node's metrics.
+//! Defines the hooks that report write latencies, elections and read paths to the node's metrics
+//! and traces.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
+
+use coracle_storage::ReplicaId;
+use tokio::time::Instant;
 
 /// A stage of the write path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +33,15 @@ pub enum ReadPath {
     Bounded,
 }
 
+/// What every replica does with an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EntryWork {
+    /// Appending it to the log, until it is synced.
+    Sync,
+    /// Applying it.
+    Apply,
+}
+
 /// A receiver of group events. Called on the data path, so it must not block.
 pub trait Observer: Send + Sync + 'static {
     /// Records a stage's duration.
@@ -42,5 +56,21 @@ pub trait Observer: Send + Sync + 'static {
     /// Records how a number of reads got their read index.
     fn read_indexes(&self, path: ReadPath, reads: usize) {
         let _ = (path, reads);
+    }
+
+    /// Returns whether [`Observer::entries`] is wanted.
+    fn times_entries(&self) -> bool {
+        false
+    }
+
+    /// Records that a replica has just finished work on a range of indexes.
+    fn entries(
+        &self,
+        replica: ReplicaId,
+        work: EntryWork,
+        indexes: RangeInclusive<u64>,
+        began: Instant,
+    ) {
+        let _ = (replica, work, indexes, began);
     }
 }

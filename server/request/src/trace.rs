@@ -1,11 +1,14 @@
 //! Records the duration of each step of a request, and rate-limits the slow-request log.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
+use coracle_server_base::spans::{Tracer, Work};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -56,11 +59,40 @@ pub(crate) struct RequestTrace {
     pub(super) shard: Option<ShardId>,
     steps: Vec<(TraceStep, Duration)>,
     dropped: usize,
+    /// The parent of the steps' spans, if the request is sampled.
+    sampled: Option<(Arc<Tracer>, TraceContext)>,
 }
 
 impl RequestTrace {
-    /// Records a completed step.
+    pub(super) fn new(sampled: Option<(Arc<Tracer>, TraceContext)>) -> RequestTrace {
+        RequestTrace { shard: None, steps: Vec::new(), dropped: 0, sampled }
+    }
+
+    /// Returns the request's span, if this node records it.
+    pub(super) fn context(&self) -> Option<TraceContext> {
+        self.sampled.as_ref().map(|(_, context)| *context)
+    }
+
+    #[cold]
+    fn record_span(&self, step: TraceStep, took: Duration) {
+        let Some((tracer, parent)) = &self.sampled else { return };
+        let (name, peer) = match step {
+            // `Router::trace_write` records these, with their entry.
+            TraceStep::Queue | TraceStep::Replicate => return,
+            TraceStep::Read => ("read", None),
+            TraceStep::FailedAttempt => ("failed attempt", None),
+            TraceStep::Forward(node) => ("forward", Some(node)),
+            TraceStep::Backoff => ("pause", None),
+        };
+        let work = Work::step(name, self.shard, Instant::now() - took, took);
+        tracer.record_child(*parent, Work { peer, ..work });
+    }
+
+    /// Records a step that has just ended.
     pub(crate) fn add(&mut self, step: TraceStep, elapsed: Duration) {
+        if self.sampled.is_some() {
+            self.record_span(step, elapsed);
+        }
         if self.steps.len() == STEPS_MAX {
             self.steps.remove(0);
             self.dropped += 1;
@@ -97,6 +129,7 @@ impl RequestTrace {
             origin: origin.to_owned(),
             stages: self.steps.iter().map(stage).collect(),
             stages_omitted: self.dropped as u32,
+            trace_id: String::new(),
         }
     }
 }
