@@ -123,10 +123,10 @@ impl Tracer {
             }
             _ if !is_client || ratio == 0.0 => None,
             _ => {
-                let new_id = || u128::from(self.draw()) << 64 | u128::from(self.draw());
+                let new_id = || (u128::from(self.draw()) << 64) | u128::from(self.draw());
                 let id = parent.map_or_else(new_id, |it| u128::from_be_bytes(it.trace_id));
                 // The id decides, so that all nodes and all retries agree.
-                (id as u64 as f64 <= ratio * u64::MAX as f64).then_some(id.to_be_bytes())
+                ((id as u64 as f64) <= ratio * u64::MAX as f64).then_some(id.to_be_bytes())
             }
         };
         match trace_id.filter(|_| self.admits_request()) {
@@ -194,7 +194,7 @@ mod tests {
     const PARENT: TraceContext = TraceContext { trace_id: [1; 16], span_id: [2; 8], sampled: true };
 
     fn tracer(follows_parent: bool, ratio: f64) -> (Tracer, SpanQueue) {
-        let metrics = METRICS_NEW;
+        let metrics = Metrics::new(&crate::metrics::Build::default());
         let (sink, queue) = queue(&metrics);
         (Tracer::new(NodeId(1), Sampler { follows_parent, ratio }, 7, sink, &metrics).0, queue)
     }

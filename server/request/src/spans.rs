@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::trace_context::TraceContext;
-use WRITTEN_PATH;
+use coracle_raft::group::Written;
 use coracle_server_base::spans::{Tracer, Work};
 use tokio::time::Instant;
 

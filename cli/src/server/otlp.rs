@@ -1,0 +1,133 @@
+//! Exports a node's spans to an OpenTelemetry collector, over HTTP or gRPC.
+//!
+//! `settings` reads the variables, and `message` encodes the spans. Each export opens its own
+//! connection and is tried once: spans are not worth a backlog.
+
+mod message;
+mod settings;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_server::RunningNode;
+use coracle_server_base::spans::{SPANS_MAX, SpanQueue};
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::{http1, http2};
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use settings::{Settings, Variables};
+
+/// Pause after an export, in which the next one's spans gather. The queue holds more than that.
+const PAUSE: Duration = Duration::from_millis(250);
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Has the node record spans, and exports them until the process ends.
+pub(super) fn start(node: &RunningNode, variables: Variables<'_>) -> Result<(), String> {
+    let settings = Settings::read(variables)?;
+    tracing::info!(collector = %settings.address, sampler = ?settings.sampler, "exporting traces");
+    tokio::spawn(run(node.trace(settings.sampler), settings));
+    Ok(())
+}
+
+async fn run(mut queue: SpanQueue, settings: Settings) {
+    let (mut spans, mut was_failing) = (Vec::new(), false);
+    while queue.spans.recv_many(&mut spans, SPANS_MAX).await > 0 {
+        let body = message::encode(&settings.resource, &spans);
+        let failed = match timeout(settings.timeout, export(&settings, body)).await {
+            Ok(sent) => sent.err().map(|error| error.to_string()),
+            Err(_) => Some("no answer in time".to_owned()),
+        };
+        match &failed {
+            Some(error) if !was_failing => tracing::warn!(
+                collector = %settings.address, %error,
+                "cannot export spans, so they are dropped: check the collector and \
+                 OTEL_EXPORTER_OTLP_PROTOCOL"
+            ),
+            None if was_failing => tracing::info!("spans are exported again"),
+            _ => {}
+        }
+        was_failing = failed.is_some();
+        if was_failing {
+            queue.dropped.inc_by(spans.len() as u64);
+        }
+        spans.clear();
+        sleep(PAUSE).await;
+    }
+}
+
+async fn export(settings: &Settings, body: Vec<u8>) -> Result<(), Failure> {
+    let request = request(settings, body)?;
+    let stream = TcpStream::connect(settings.address.as_str()).await?;
+    stream.set_nodelay(true)?;
+    match &settings.tls {
+        Some((connector, name)) => {
+            let stream = connector.connect(name.clone(), stream).await?;
+            exchange(stream, request, settings.is_grpc).await
+        }
+        None => exchange(stream, request, settings.is_grpc).await,
+    }
+}
+
+fn request(settings: &Settings, mut body: Vec<u8>) -> Result<Request<Full<Bytes>>, Failure> {
+    if settings.is_grpc {
+        body = [&[0][..], &(body.len() as u32).to_be_bytes()[..], &body[..]].concat();
+    }
+    let mut request = Request::new(Full::new(Bytes::from(body)));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = settings.target.clone();
+    let headers = request.headers_mut();
+    headers.clone_from(&settings.headers);
+    if settings.is_grpc {
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    } else {
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+        headers.insert(header::HOST, HeaderValue::from_str(&settings.authority)?);
+    }
+    Ok(request)
+}
+
+/// Sends the request. The connection's task ends once the sender and the response are dropped.
+async fn exchange<S>(stream: S, request: Request<Full<Bytes>>, is_grpc: bool) -> Result<(), Failure>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let stream = TokioIo::new(stream);
+    if is_grpc {
+        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+        tokio::spawn(connection);
+        let response = sender.send_request(request).await?;
+        check(response, is_grpc).await
+    } else {
+        let (mut sender, connection) = http1::handshake(stream).await?;
+        tokio::spawn(connection);
+        let response = sender.send_request(request).await?;
+        check(response, is_grpc).await
+    }
+}
+
+async fn check(response: Response<hyper::body::Incoming>, is_grpc: bool) -> Result<(), Failure> {
+    let (head, mut body) = response.into_parts();
+    if !head.status.is_success() {
+        return Err(format!("HTTP {}", head.status).into());
+    }
+    if !is_grpc {
+        return Ok(());
+    }
+    // A refusal has its status in the headers.
+    let mut last = head.headers;
+    while let Some(frame) = body.frame().await {
+        last = frame?.into_trailers().unwrap_or(last);
+    }
+    let status = last.get("grpc-status");
+    match status.and_then(|status| status.to_str().ok()).unwrap_or("missing") {
+        "0" => Ok(()),
+        status => Err(format!("gRPC status {status}").into()),
+    }
+}
