@@ -66,7 +66,12 @@ pub struct Work {
 
 impl Work {
     /// Describes a step of a request.
-    pub fn step(name: &'static str, shard: Option<ShardId>, began: Instant, took: Duration) -> Work {
+    pub fn step(
+        name: &'static str,
+        shard: Option<ShardId>,
+        began: Instant,
+        took: Duration,
+    ) -> Work {
         Work { name, is_request: false, began, took, shard, index: None, peer: None, failed: None }
     }
 }

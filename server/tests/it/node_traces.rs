@@ -129,7 +129,9 @@ async fn a_sampled_put_is_traced_from_any_node_to_every_replica() {
         cluster.tree_with(parent(10 + at), LOCAL).await;
     }
     assert!(forwarded > 0, "one node cannot lead at all three addresses");
-    assert!(cluster.spans.iter().all(|span| span.context.trace_id[0] < 20 && span.parent.is_some()));
+    assert!(
+        cluster.spans.iter().all(|span| span.context.trace_id[0] < 20 && span.parent.is_some())
+    );
     assert!(!format!("{:?}", cluster.spans).contains("secret"));
     for node in &cluster.nodes {
         node.stop().await;

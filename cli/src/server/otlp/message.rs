@@ -112,7 +112,8 @@ fn convert(span: &spans::Span, start_unix_ns: u64) -> Span {
     attributes.extend(work.index.map(|index| number("coracle.index", index)));
     attributes.extend(work.peer.map(|peer| number("coracle.peer", peer.0)));
     if work.is_request {
-        attributes.extend([text("db.system.name", "coracle"), text("db.operation.name", work.name)]);
+        attributes
+            .extend([text("db.system.name", "coracle"), text("db.operation.name", work.name)]);
     }
     if let Some(reason) = work.failed {
         let names = ["error.type", "db.response.status_code"];

@@ -124,7 +124,9 @@ fn tls(
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {
-        return Err("no CA is trusted: name a PEM file in OTEL_EXPORTER_OTLP_CERTIFICATE".to_owned());
+        return Err(
+            "no CA is trusted: name a PEM file in OTEL_EXPORTER_OTLP_CERTIFICATE".to_owned()
+        );
     }
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
