@@ -154,13 +154,15 @@ def start_nodes(stack, program, http_port, grpc_port):
     clients, peers, https = free[:3], free[3:6], free[6:]
     base = {name: it for name, it in os.environ.items() if not name.startswith(("OTEL", "CORACLE"))}
     for at in range(3):
+        port = grpc_port if at == 1 else http_port
         env = base | {
-            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{grpc_port if at == 1 else http_port}",
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}",
             "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc" if at == 1 else "http/protobuf",
             "OTEL_RESOURCE_ATTRIBUTES": f"service.instance.id={at}",
         }
         command = [program, "server", "--data-dir", directory / str(at), "--join", peers[0]]
-        command += ["--listen", clients[at], "--peer-listen", peers[at], "--http", https[at]]
+        command += ["--listen", clients[at], "--peer-listen", peers[at]]
+        command += ["--http-listen", https[at]]
         nodes.append(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
         stack.callback(nodes[-1].wait)
         stack.callback(nodes[-1].kill)

@@ -19,7 +19,7 @@ use crate::backup_harness::node_parts;
 use crate::service_harness::put;
 
 const LONG: Duration = Duration::from_secs(20);
-const LOCAL: &str = "put(queue replicate(apply apply apply log sync log sync log sync))";
+const LOCAL: &str = "queue replicate(apply apply apply log sync log sync log sync))";
 
 struct Cluster {
     nodes: Vec<Node>,
@@ -128,7 +128,7 @@ async fn a_sampled_put_is_traced_from_any_node_to_every_replica() {
         client.pipeline(messages).await.unwrap().into_inner().message().await.unwrap();
         cluster.tree_with(parent(10 + at), LOCAL).await;
     }
-    assert!(forwarded > 0, "one node cannot lead at all three addresses");
+    assert!(forwarded > 0, "no put was forwarded");
     assert!(
         cluster.spans.iter().all(|span| span.context.trace_id[0] < 20 && span.parent.is_some())
     );

@@ -22,15 +22,18 @@ pub struct Options {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
+    super::block_on(check(opts))
+}
+
+async fn check(opts: &Options) -> Result<bool, String> {
     if let [seeds, parent] = &opts.put[..] {
-        let put = runtime.block_on(put(seeds, TraceContext::parse(parent)));
+        let put = put(seeds, TraceContext::parse(parent)).await;
         return put.map(|()| true).map_err(|error| error.to_string());
     }
     let harness = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut script = Mode::PythonThreads.script("traces");
     script.arg(binary(opts.program.clone())?).arg(harness);
-    let status = runtime.block_on(async { script.status().await });
+    let status = script.status().await;
     Ok(status.map_err(|error| format!("cannot run Python: {error}"))?.success())
 }
 
