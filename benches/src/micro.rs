@@ -222,6 +222,7 @@ fn put_request(choices: &mut Generator, id: u64) -> v1::PipelineRequest {
         timeout_ms: 1_000,
         needs: 0,
         keyspace_id: 0,
+        trace_context: Default::default(),
         operation: Some(Operation::Put(put)),
     }
 }

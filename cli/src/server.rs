@@ -19,6 +19,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::logging::{self, Log};
 use crate::notify::Notifier;
 
+#[cfg(feature = "otlp")]
+mod otlp;
 mod seeds;
 
 /// Time after `node.stop_delay` for transferring leaderships and finishing in-flight requests,
@@ -92,6 +94,7 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
             init_hint.iter().for_each(|text| log.print(text));
         }
     }
+    export_spans(&node);
     let notifier = Notifier::from_env();
     tokio::select! {
         () = notify_while_live(&node, &notifier) => Ok(()),
@@ -105,6 +108,25 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
         _ = interrupt.recv() => drain(&node, "SIGINT", &notifier, log, interrupt).await,
         // No drain is needed: the data is in the temporary directory of a demo that has exited.
         () = orphaned(parent) => Ok(()),
+    }
+}
+
+/// Starts the export of spans, if OpenTelemetry's variables ask for it. A wrong one does not stop
+/// the node, because platforms set them for every process.
+fn export_spans(node: &RunningNode) {
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let is = |name, word| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
+    let endpoints = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+    let is_off = is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none");
+    if is_off || endpoints.into_iter().all(|name| variable(name).is_none()) {
+        return;
+    }
+    #[cfg(feature = "otlp")]
+    let started = otlp::start(node, &variable);
+    #[cfg(not(feature = "otlp"))]
+    let (started, _) = (Err::<(), _>("this build lacks the feature otlp: install a package"), node);
+    if let Err(why) = started {
+        tracing::warn!("an OTLP endpoint is set, but no traces are exported: {why}");
     }
 }
 

@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
+use coracle_proto::trace_context::TraceContext;
 
 use crate::admin::Admin;
 use crate::cache_store::{CacheSettings, CacheStats};
@@ -30,6 +31,7 @@ use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Opera
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
 use crate::snapshot::Snapshot;
+use crate::span::ContextSource;
 use crate::stats::Stats;
 use crate::watch::Watch;
 
@@ -122,6 +124,7 @@ impl Client {
                 fresh_request_ids: false,
                 zone: None,
                 hedge_reads: true,
+                trace: None,
                 cache: CacheSettings::default(),
             },
             distance: Distance::from_environment(),
@@ -470,6 +473,17 @@ impl Builder {
     /// are. Default: enabled.
     pub fn hedge_reads(mut self, hedge: bool) -> Builder {
         self.settings.hedge_reads = hedge;
+        self
+    }
+
+    /// Turns on distributed traces. Each read and write then opens a `tracing` span at the level
+    /// `INFO`, and calls `current` inside it. The nodes record their spans below the ids that it
+    /// returns. Default: no spans.
+    pub fn trace_context(
+        mut self,
+        current: impl Fn() -> Option<TraceContext> + Send + Sync + 'static,
+    ) -> Builder {
+        self.settings.trace = Some(ContextSource(Arc::new(current)));
         self
     }
 

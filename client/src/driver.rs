@@ -32,6 +32,7 @@ use crate::retry::Failure;
 use crate::retry_budget::RetryBudget;
 use crate::route::{Leader, Route};
 use crate::session::{Consistency, OpenWrite};
+use crate::span::{CallSpan, ContextSource};
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
 
@@ -75,6 +76,8 @@ pub(crate) struct CallSettings {
     pub(crate) zone: Option<String>,
     /// Whether slow reads are hedged.
     pub(crate) hedge_reads: bool,
+    /// `None` if calls have no spans.
+    pub(crate) trace: Option<ContextSource>,
     pub(crate) cache: CacheSettings,
 }
 
@@ -130,11 +133,17 @@ impl Driver {
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
         let mut retry_loop = RetryLoop::new(self, call);
-        let Some(cache) = &self.cache else { return retry_loop.run().await };
-        let _write = cache.begin_write(&retry_loop.call.keyspace, &retry_loop.call.operation);
-        let answer = retry_loop.run().await?;
-        cache.observe_read(&retry_loop.call.keyspace, &retry_loop.call.operation, &answer);
-        Ok(answer)
+        let cache = self.cache.as_ref();
+        let _write = cache
+            .and_then(|it| it.begin_write(&retry_loop.call.keyspace, &retry_loop.call.operation));
+        let result = retry_loop.run().await;
+        if let (Some(cache), Ok(answer)) = (cache, &result) {
+            cache.observe_read(&retry_loop.call.keyspace, &retry_loop.call.operation, answer);
+        }
+        if let (Some(span), Err(error)) = (&retry_loop.span, &result) {
+            span.fail(error.reason(), &format!("{:?}", error.kind()));
+        }
+        result
     }
 
     /// Runs a task until it ends, the client is closed, or its last handle is dropped.
@@ -216,6 +225,7 @@ pub(crate) fn closed_error() -> Error {
 /// State of one call across its attempts.
 struct RetryLoop<'a> {
     driver: &'a Driver,
+    span: Option<Box<CallSpan>>,
     call: Call,
     began: Instant,
     deadline: Instant,
@@ -268,7 +278,9 @@ impl<'a> RetryLoop<'a> {
         );
         let timeout = call.timeout.unwrap_or(driver.operation_timeout());
         let any_replica = call.any_replica || call.consistency != Consistency::Linearizable;
+        let trace = driver.settings.trace.as_ref();
         RetryLoop {
+            span: trace.map(|it| it.begin_operation(&call.operation, &call.keyspace)),
             began: now,
             deadline: now + timeout.min(TIMEOUT_MAX),
             driver,

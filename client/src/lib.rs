@@ -15,6 +15,7 @@ mod replica_selector;
 mod hedge;
 mod stats;
 mod distance;
+mod span;
 mod route;
 mod credentials;
 mod tls;
@@ -53,6 +54,7 @@ pub use answer::{
 };
 pub use cache_store::CacheStats;
 pub use client::{Builder, Client, Keyspace};
+pub use coracle_proto::trace_context::TraceContext;
 pub use credentials::{Credentials, Token};
 pub use election::{Election, Leadership};
 pub use error::{Error, ErrorKind, Outcome};

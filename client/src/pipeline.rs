@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Outcome, Reason};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
 use coracle_proto::v1::{PipelineRequest, PipelineRequests, PipelineResponse, ShardMap};
@@ -222,6 +223,7 @@ impl Pipeline {
         mut slot: Slot,
         operation: Operation,
         timeout: Duration,
+        trace: Option<TraceContext>,
     ) -> InFlight {
         let (sender, answer) = oneshot::channel();
         if matches!(
@@ -244,6 +246,7 @@ impl Pipeline {
             timeout_ms,
             needs: 0,
             keyspace_id: 0,
+            trace_context: trace.map(TraceContext::encode).unwrap_or_default(),
             operation: Some(operation),
         };
         state.queued.insert(id, Queued { queued_at: slot.queued_at, request });
@@ -499,7 +502,7 @@ mod tests {
 
     async fn submit(pipeline: &Arc<Pipeline>) -> InFlight {
         let slot = pipeline.limiter().try_acquire(None).expect("room");
-        pipeline.submit(slot, Operation::Get(Default::default()), Duration::from_secs(1))
+        pipeline.submit(slot, Operation::Get(Default::default()), Duration::from_secs(1), None)
     }
 
     async fn next_ids(outgoing: &mut Outgoing) -> Vec<u64> {
@@ -518,7 +521,7 @@ mod tests {
         let mut in_flight = Vec::new();
         for bytes in [1, PIPELINE_FRAME_BYTES, 1] {
             let slot = pipeline.limiter().try_acquire(None).expect("room");
-            in_flight.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1)));
+            in_flight.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1), None));
         }
         assert_eq!(next_ids(&mut outgoing).await, [in_flight[0].id, in_flight[1].id]);
         assert_eq!(next_ids(&mut outgoing).await, [in_flight[2].id]);
@@ -568,7 +571,7 @@ mod tests {
             let (pipeline, shard) = (pipeline(1), ShardId(1));
             let slot = pipeline.limiter().try_acquire(Some(shard)).expect("room");
             let get = Operation::Get(Default::default());
-            let mut sent = pipeline.submit(slot, get, Duration::from_secs(1));
+            let mut sent = pipeline.submit(slot, get, Duration::from_secs(1), None);
             tokio::time::advance(Duration::from_millis(500)).await;
             let error = pipeline_response::Result::Error(Fault::new(reason, "").to_pipeline());
             pipeline.inner.deliver(PipelineResponse { id: sent.id, result: Some(error) });

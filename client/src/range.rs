@@ -304,10 +304,10 @@ impl Resumable for v1::DeleteRangeRequest {
     const NAMES: (&'static str, &'static str) = ("delete-range", "progress");
 
     async fn open(
-        self,
+        request: tonic::Request<Self>,
         connection: &Connection,
     ) -> Result<Response<Streaming<v1::DeleteRangeResponse>>, Status> {
-        connection.kv().delete_range(self).await
+        connection.kv().delete_range(request).await
     }
 
     fn range(&self) -> v1::ScanRequest {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
-use coracle_proto::v1;
+use coracle_proto::{trace_context, v1};
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster_header::Era;
 use crate::connection::{Connection, fault_of};
@@ -16,6 +16,7 @@ use crate::map_watcher::MapWatcher;
 use crate::pipeline::Pipeline;
 use crate::refusals::{AfterRefusal, Refusals};
 use crate::retry::{AttemptInfo, Decision, Failure, decide};
+use crate::span::CallSpan;
 
 /// Divisor from a part's timeout to that of its first attempt. Three attempts then fit, and the
 /// third gets half the time, enough for a 1 MiB page on any working disk.
@@ -31,7 +32,7 @@ pub(crate) trait Resumable: Clone + Send + Sync + 'static {
     const NAMES: (&'static str, &'static str);
 
     fn open(
-        self,
+        request: Request<Self>,
         connection: &Connection,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Part>>, Status>> + Send;
 
@@ -102,6 +103,19 @@ impl<R: Resumable> ResumingCall<R> {
         if self.done {
             return Ok(None);
         }
+        let span = self.driver.settings.trace.as_ref().map(|source| {
+            source.begin(&R::NAMES.0.replace('-', "_"), &self.request.range().keyspace, 1)
+        });
+        let result = self.retry(span.as_deref()).await;
+        match (&span, &result) {
+            (Some(span), Err(StreamError::Closed)) => span.fail(None, "Closed"),
+            (Some(span), Err(StreamError::Fault(it, _))) => span.fail(Some(it.reason.as_str()), ""),
+            _ => {}
+        }
+        result
+    }
+
+    async fn retry(&mut self, span: Option<&CallSpan>) -> Result<Option<R::Part>, StreamError> {
         let driver = self.driver.clone();
         let deadline = Instant::now() + self.timeout;
         let mut attempts = 0u32;
@@ -117,7 +131,7 @@ impl<R: Resumable> ResumingCall<R> {
             // A healthy node accepts a call immediately, however long its first part takes.
             let accept_by = Instant::now() + UNREACHABLE_AFTER.max(time_limit / 2);
             let until = deadline.min(Instant::now() + time_limit);
-            let (failure, fault) = match self.attempt(until.min(accept_by), until).await {
+            let (failure, fault) = match self.attempt(until.min(accept_by), until, span).await {
                 Ok(part) => return Ok(Some(part)),
                 Err(fault) => {
                     let keyspace = self.request.range().keyspace;
@@ -178,7 +192,12 @@ impl<R: Resumable> ResumingCall<R> {
     }
 
     /// Waits for one part. Opens a stream if needed, which the node must accept by `accept_by`.
-    async fn attempt(&mut self, accept_by: Instant, until: Instant) -> Result<R::Part, Fault> {
+    async fn attempt(
+        &mut self,
+        accept_by: Instant,
+        until: Instant,
+        span: Option<&CallSpan>,
+    ) -> Result<R::Part, Fault> {
         let started = Instant::now();
         // Count the node as failed until it delivers. This also covers a stream that broke while
         // the reader was idle.
@@ -196,7 +215,12 @@ impl<R: Resumable> ResumingCall<R> {
                 return Err(Fault::new(Reason::VersionGone, message));
             }
             record_failure(&mut self.failed_nodes, pipeline.connection().address());
-            let opening = self.request.clone().open(pipeline.connection());
+            let mut request = Request::new(self.request.clone());
+            if let Some(context) = span.and_then(|it| it.attempt(pipeline.connection().address())) {
+                let header = context.to_string().parse().expect("it is ASCII");
+                request.metadata_mut().insert(trace_context::HEADER, header);
+            }
+            let opening = R::open(request, pipeline.connection());
             let answer = match timeout_at(accept_by, opening).await {
                 Ok(answer) => answer.map_err(|status| {
                     let fault = status_fault(&pipeline, &status);

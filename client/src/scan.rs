@@ -254,10 +254,10 @@ impl Resumable for v1::ScanRequest {
     const NAMES: (&'static str, &'static str) = ("scan", "page");
 
     async fn open(
-        self,
+        request: tonic::Request<Self>,
         connection: &Connection,
     ) -> Result<Response<Streaming<v1::ScanResponse>>, Status> {
-        connection.scans().scan(self).await
+        connection.scans().scan(request).await
     }
 
     fn range(&self) -> v1::ScanRequest {

@@ -10,7 +10,7 @@ import source
 import toolchain
 from host import CACHE, CHECKOUT, expect, install, run, say
 
-FEATURES = ("cloud", "jemalloc")
+FEATURES = ("cloud", "jemalloc", "otlp")
 PROGRAM = CACHE / "programs" / "checkout"
 
 # libclang: bindgen reads RocksDB's header. make: jemalloc. binutils: ar and readelf.

@@ -14,7 +14,7 @@ use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::measure::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
     recover, regions, restart, saturation, scan, scan_reader, security, slow, standby, steps,
-    transactions, upgrade,
+    traces, transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -162,6 +162,8 @@ pub enum Command {
         coracle-jepsen regions --old ../old/target/debug/coracle\n  \
         coracle-jepsen regions --quick --round-trip-ms 70 --dir logs")]
     Regions(regions::Options),
+    /// Real processes: span trees from each language reach a collector, through a failover
+    Traces(traces::Options),
     /// The change feed: a reader that stops, and near caches while nodes fail
     #[command(subcommand)]
     Feed(crate::feed::Test),
@@ -254,6 +256,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Clients(cmd) => clients::run(&cmd),
         Command::Transactions(cmd) => transactions::run(&cmd),
         Command::Regions(cmd) => regions::run(&cmd),
+        Command::Traces(cmd) => traces::run(&cmd),
         Command::Feed(test) => crate::feed::run(&test),
         Command::Upgrade(cmd) => upgrade::run(&cmd),
     };

@@ -61,4 +61,6 @@ pub mod cluster;
 
 pub mod features;
 
+pub mod trace_context;
+
 pub mod credentials;

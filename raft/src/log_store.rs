@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::campaigns::Campaigns;
 use crate::entry::{decode_payload, encode_payload, get_log_id, get_vote, put_log_id, put_vote};
 use crate::job::blocking;
+use crate::observer::{EntryWork, Observer};
 use crate::types::{Entry, LogId, TypeConfig, Vote, id_bytes, id_from_bytes};
 use crate::wire::{Malformed, Reader};
 
@@ -45,11 +46,18 @@ pub(crate) struct LogStore {
     /// The last vote that this store has synced.
     synced_vote: Option<Vote>,
     campaigns: Option<Arc<Campaigns>>,
+    observer: Option<Arc<dyn Observer>>,
 }
 
 impl LogStore {
     pub(crate) fn new(log: Log, replica: ReplicaId, exec: Arc<dyn Exec>) -> Self {
-        Self { log, replica, exec, reports_committed: true, synced_vote: None, campaigns: None }
+        let (campaigns, observer) = (None, None);
+        Self { log, replica, exec, reports_committed: true, synced_vote: None, campaigns, observer }
+    }
+
+    /// Reports when entries are synced.
+    pub(crate) fn observed_by(self, observer: Arc<dyn Observer>) -> Self {
+        Self { observer: Some(observer), ..self }
     }
 
     /// Reports how long votes take to sync.
@@ -275,14 +283,22 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             id: id_bytes(&entry.log_id),
             payload: encode_payload(&entry),
         });
+        let entries: Vec<LogEntry> = entries.collect();
+        let timed = self.observer.as_ref().filter(|it| it.times_entries()).and_then(|observer| {
+            let indexes = entries.first()?.index..=entries.last()?.index;
+            Some((observer.clone(), indexes, Instant::now()))
+        });
         let (exec, replica) = (self.exec.clone(), self.replica);
         let done: Done = Box::new(move |result| {
+            if let Some((observer, indexes, began)) = timed {
+                observer.entries(replica, EntryWork::Sync, indexes, began);
+            }
             // If the failpoint kills the node, the append is not acknowledged.
             if exec.sync_failpoint(Failpoint::EntriesFlushed, replica.0).is_ok() {
                 callback.io_completed(result.map_err(io::Error::other));
             }
         });
-        self.log.append(self.replica, entries.collect(), done);
+        self.log.append(self.replica, entries, done);
         self.failpoint(Failpoint::EntriesQueued).await;
         Ok(())
     }

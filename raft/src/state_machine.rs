@@ -39,7 +39,7 @@ use crate::apply::{CHILD_START, SplitChild};
 use crate::command::AbsorbShard;
 use crate::job::blocking;
 use crate::network::snapshot::{CHECKPOINT_TTL, CheckpointDir, SnapshotData};
-use crate::observer::{Observer, Stage};
+use crate::observer::{EntryWork, Observer, Stage};
 use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
@@ -442,7 +442,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 std::mem::swap(&mut first.payload, &mut second.payload);
             }
             let started = Instant::now();
+            let indexes = batch[0].log_id.index()..=batch[batch.len() - 1].log_id.index();
             self.apply_all(batch, responders).await?;
+            self.parts.observer.entries(self.parts.replica, EntryWork::Apply, indexes, started);
             self.parts.observer.stage(Stage::Apply, started.elapsed());
         }
         Ok(())

@@ -9,6 +9,7 @@
 //! `diagnosis` collects what `coracle_server_diagnosis` judges. `recovery` rebuilds groups that
 //! have lost their majority.
 
+mod entry_times;
 mod adapters;
 mod catch_up;
 pub mod data_dir;
@@ -29,6 +30,7 @@ mod older_peers;
 mod problems;
 mod health;
 mod operator;
+mod traces;
 mod peer_handler;
 mod peer_statuses;
 mod alerts;

@@ -189,6 +189,7 @@ fn frame(choices: &mut Generator, frames: FrameOptions) -> v1::PipelineRequests 
             timeout_ms: 1_000,
             needs: 0,
             keyspace_id: 0,
+            trace_context: Default::default(),
             operation: Some(operation),
         }
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::scan::KeyRange;
-use coracle_client::{Consistency, Version};
+use coracle_client::{Consistency, TraceContext, Version};
 
 use crate::failure::Failure;
 
@@ -17,6 +17,8 @@ pub struct Call {
     pub keyspace: Option<Arc<str>>,
     /// Time from submission to the answer, retries included. `None` for the operation timeout.
     pub timeout: Option<Duration>,
+    /// The caller's span, which the nodes get as their parent.
+    pub trace: Option<TraceContext>,
     /// What to do.
     pub kind: Kind,
 }
@@ -228,7 +230,7 @@ pub enum DeleteMode {
 impl Call {
     /// Creates a call on the default keyspace, with the default timeout.
     pub fn new(kind: Kind) -> Call {
-        Call { keyspace: None, timeout: None, kind }
+        Call { keyspace: None, timeout: None, trace: None, kind }
     }
 
     /// Returns whether the call may change data.

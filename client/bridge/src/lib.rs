@@ -10,6 +10,7 @@ mod process;
 mod failure;
 pub mod options;
 mod call;
+mod trace;
 mod answer;
 mod settings;
 mod mailbox;
@@ -34,6 +35,7 @@ pub use coracle_client::{
     BatchOutcome, Consistency, DeleteProgress, Entry, ErrorKind, KeyValue, NodeId,
     OperationOutcome, Outcome, Page, Read, Served, ShardId, Stats, Version, WhenFull,
 };
+pub use coracle_proto::trace_context::TraceContext;
 pub use engine::Engine;
 pub use failure::{Details, Failure};
 pub use handle::Handle;

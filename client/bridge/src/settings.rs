@@ -120,6 +120,7 @@ impl Target {
         };
         builder = set(builder, settings.operation_timeout, Builder::operation_timeout);
         builder = set(builder, earlier, Builder::rejoin);
+        builder = builder.trace_context(crate::trace::current);
         builder = set(builder, settings.name, Builder::name);
         builder = set(builder, settings.attempt_timeout, Builder::attempt_timeout);
         let connect_timeout = settings.connect_timeout.map(|timeout| timeout.min(TIMEOUT_MAX));

@@ -21,6 +21,7 @@ use crate::failure::{Failure, interrupted};
 use crate::pending::{Next, PendingCalls, Queued};
 use crate::resume::Resumption;
 use crate::settings::{TIMEOUT_MAX, Target};
+use crate::trace::TRACE;
 
 /// The task that owns a handle's Rust client. However it ends, it answers all pending calls.
 pub(crate) struct Worker {
@@ -120,7 +121,7 @@ impl Worker {
             let caller = Caller { calls: &calls, id };
             let running =
                 pin!(execute(&client, &resumption, caller, keyspace, call.kind, deadline));
-            let result = catch_panic(running, is_write).await;
+            let result = catch_panic(TRACE.scope(call.trace, running), is_write).await;
             resumption.note_cluster(&client);
             calls.finish(id, result);
         });

@@ -7,6 +7,7 @@ const { setInterval } = require("node:timers");
 const { Reader, Writer } = require("./encoding.js");
 const { CoracleError } = require("./errors.js");
 const { callNative, load } = require("./native.js");
+const { beginSpan } = require("./tracing.js");
 
 /** @import { Fields } from "./checks.js" */
 /** @import { Failure } from "./errors.js" */
@@ -79,6 +80,14 @@ class Mailbox {
    * @returns {Promise<unknown>}
    */
   send(handle, fields, isWrite) {
+    const span = beginSpan(fields);
+    if (span) {
+      const traced = { ...fields, traceparent: span.traceparent };
+      return this.send(handle, traced, isWrite).then((answer) => {
+        span.end(answer instanceof Failed ? answer.failure : undefined);
+        return answer;
+      });
+    }
     /** @type {AbortSignal | undefined} */
     const signal = fields.signal;
     if (signal) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_bridge::{
     Acquire, Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind,
-    Operation, Range, ReadOptions, Scan, Secret, Settings, Step, Version, WhenFull,
+    Operation, Range, ReadOptions, Scan, Secret, Settings, Step, TraceContext, Version, WhenFull,
 };
 
 use crate::encoding::{Record, Value, malformed};
@@ -44,7 +44,8 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
     };
     let keyspace = fields.slice("keyspace").filter(|name| *name != b"default");
     let keyspace = keyspace.map(|name| Arc::from(String::from_utf8_lossy(name)));
-    Ok(Call { keyspace, timeout: fields.duration("timeoutMs"), kind })
+    let trace = fields.text("traceparent").and_then(|text| TraceContext::parse(&text));
+    Ok(Call { keyspace, timeout: fields.duration("timeoutMs"), trace, kind })
 }
 
 /// Builds the settings. The default consistency stays in JavaScript, where each keyspace has one.

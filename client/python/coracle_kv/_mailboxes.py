@@ -14,11 +14,14 @@ import posix  # Unlike `os`, gevent and eventlet leave it unpatched.
 import socket
 import weakref
 from collections.abc import Sequence
+from contextlib import ExitStack
+from sys import modules
 from typing import Any, TypeVar
 
 from ._errors import CoracleError, create_error
 from ._greenlets import HubMailbox, Library, library_of
 from ._native import Call, Failure, Mailbox, abandon, pause, resume, run_briefly
+from ._tracing import API, begin
 
 T = TypeVar("T")
 
@@ -40,6 +43,9 @@ _hubs: weakref.WeakKeyDictionary[Any, HubMailbox] = weakref.WeakKeyDictionary()
 
 def wait(call: Call[T]) -> T:
     """Makes a call, and blocks this thread or greenlet until it ends."""
+    if API in modules and (span := begin(call)):
+        with span:
+            return wait(call)
     # Looked up each time, because a program may patch after its first call.
     if library_of(socket.socket):
         [outcome] = wait_all([call])
@@ -63,6 +69,15 @@ def wait(call: Call[T]) -> T:
 
 def wait_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
     """Makes calls concurrently, and blocks until all have ended."""
+    if API in modules and any(spans := [begin(call) for call in calls]):
+        with ExitStack() as stack:
+            for span in filter(None, spans):
+                stack.enter_context(span)
+            outcomes = wait_all(calls)
+            for opened, outcome in zip(spans, outcomes, strict=True):
+                if opened and isinstance(outcome, CoracleError):
+                    opened.fail(outcome)
+        return outcomes
     library = library_of(socket.socket)
     shared = _hub_mailbox(library) if library else None
     results = shared.wait(calls) if shared else _block(calls)
@@ -74,6 +89,9 @@ def wait_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
 
 async def answer(call: Call[T]) -> T:
     """Makes a call, and suspends this task until it ends."""
+    if API in modules and (span := begin(call)):
+        with span:
+            return await answer(call)
     loop = asyncio.get_running_loop()
     reference = _loops.get(id(loop))
     mailbox = (reference and reference()) or _LoopMailbox(loop)

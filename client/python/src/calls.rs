@@ -74,6 +74,24 @@ impl Call {
         self.handle.cancel(self.id);
     }
 
+    /// Returns the operation, keyspace and number of items for the call's span. `None` if it gets
+    /// no span, or has one.
+    fn traced_as(&self) -> Option<(&'static str, String, usize)> {
+        let call = self.call.lock().unwrap_or_else(PoisonError::into_inner);
+        let call = call.as_ref().filter(|call| call.trace.is_none())?;
+        let (operation, items) = call.traced_as()?;
+        Some((operation, call.keyspace.as_deref().unwrap_or("default").to_owned(), items))
+    }
+
+    /// Sets the call's span. Returns false if `traceparent` is invalid.
+    fn set_trace(&self, traceparent: &str) -> bool {
+        let trace = bridge::TraceContext::parse(traceparent);
+        if let Some(call) = self.call.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+            call.trace = trace;
+        }
+        trace.is_some()
+    }
+
     /// Returns whether the lock that this call acquired is still held.
     fn is_held(&self) -> bool {
         self.handle.is_held(self.id)
@@ -319,14 +337,17 @@ impl Calls {
     /// operation sends none.
     fn timed(&self, kind: Kind, timeout: &Object<'_>) -> PyResult<Call> {
         let keyspace = Some(self.keyspace.clone());
-        let call =
-            bridge::Call { keyspace, timeout: optional("timeout", timeout, duration)?, kind };
+        let timeout = optional("timeout", timeout, duration)?;
+        let call = bridge::Call { keyspace, timeout, trace: None, kind };
         call.check().map_err(|failure| refused(timeout.py(), failure))?;
         Ok(self.prepare(call))
     }
 
     fn untimed(&self, kind: Kind) -> Call {
-        self.prepare(bridge::Call { keyspace: Some(self.keyspace.clone()), timeout: None, kind })
+        self.prepare(bridge::Call {
+            keyspace: Some(self.keyspace.clone()),
+            ..bridge::Call::new(kind)
+        })
     }
 
     fn prepare(&self, call: bridge::Call) -> Call {

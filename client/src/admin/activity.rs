@@ -98,6 +98,8 @@ pub struct SlowRequest {
     pub stages: Vec<SlowStage>,
     /// Number of stages before those.
     pub stages_omitted: u32,
+    /// The id of its distributed trace, in hexadecimal.
+    pub trace_id: Option<String>,
 }
 
 /// One stage of a slow request.
@@ -217,6 +219,7 @@ impl SlowRequest {
             origin: slow.origin,
             stages: slow.stages.into_iter().map(stage).collect(),
             stages_omitted: slow.stages_omitted,
+            trace_id: (!slow.trace_id.is_empty()).then_some(slow.trace_id),
         }
     }
 }

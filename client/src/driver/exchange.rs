@@ -140,7 +140,8 @@ impl RetryLoop<'_> {
         // Time spent queueing does not count against the attempt timeout.
         let started = Instant::now();
         let until = self.deadline.min(started + self.attempt_limit());
-        let mut in_flight = pipeline.submit(slot, operation, until - started);
+        let trace = self.span.as_ref().and_then(|it| it.attempt(pipeline.connection().address()));
+        let mut in_flight = pipeline.submit(slot, operation, until - started, trace);
         let routes = &self.driver.watcher.routes;
         let leader_changed = async {
             match route {

@@ -43,6 +43,7 @@ pub mod transactions;
 pub mod near_cache;
 pub mod upgrade;
 pub mod regions;
+pub mod traces;
 pub mod slow;
 pub mod everything;
 

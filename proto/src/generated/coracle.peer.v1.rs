@@ -237,7 +237,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -323,7 +323,23 @@ pub mod cluster_command {
         /// Asks the receiver to mark its data directory. The response is a VersionReport.
         #[prost(message, tag = "26")]
         MarkVersion(super::MarkVersion),
+        /// Asks the receiver for the spans of a log entry. The sender ignores the response.
+        #[prost(message, tag = "28")]
+        TracedEntry(super::TracedEntry),
     }
+}
+/// A committed log entry that holds a sampled write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TracedEntry {
+    /// The entry's shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Its index.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// The parent of the replicas' spans, as in coracle.v1.PipelineRequest.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub trace_context: ::prost::bytes::Bytes,
 }
 /// Succeeds once no program that lacks this version of formats can start on the receiver's data
 /// directory. Idempotent.

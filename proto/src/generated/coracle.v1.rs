@@ -680,6 +680,11 @@ pub struct PipelineRequest {
     /// a client's request.
     #[prost(uint32, tag = "13")]
     pub keyspace_id: u32,
+    /// The caller's span: 16 bytes of trace id, 8 of span id, and W3C's trace flags, whose lowest bit
+    /// means sampled. Anything else, or an id of zeros, is ignored. Outside pipelines, send the W3C
+    /// header "traceparent".
+    #[prost(bytes = "bytes", tag = "17")]
+    pub trace_context: ::prost::bytes::Bytes,
     #[prost(
         oneof = "pipeline_request::Operation",
         tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 14, 15, 16"
@@ -10679,6 +10684,9 @@ pub struct SlowRequest {
     /// Stages before those.
     #[prost(uint32, tag = "8")]
     pub stages_omitted: u32,
+    /// The id of its distributed trace in 32 hexadecimal digits; empty if it has none.
+    #[prost(string, tag = "9")]
+    pub trace_id: ::prost::alloc::string::String,
 }
 /// One stage of a slow request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -177,6 +177,7 @@ fn assert_request_fits(name: &str, operation: v1::pipeline_request::Operation) {
         timeout_ms: MOST,
         needs: MOST,
         keyspace_id: 0,
+        trace_context: Default::default(),
         operation,
     };
     let requests = vec![request(before), request(Some(operation))];

@@ -70,6 +70,7 @@ pub(super) async fn start_core(
     stop: &CancellationToken,
 ) -> Result<Raft, Error> {
     let mut log = LogStore::new(context.log.clone(), spec.replica, context.exec.clone())
+        .observed_by(context.observer.clone())
         .reporting_to(networks.campaigns.clone());
     let config = Arc::new(config);
     let mut startup = Arc::new(Startup::default());

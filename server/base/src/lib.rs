@@ -12,3 +12,4 @@ pub mod net;
 pub mod shard_map;
 pub mod load;
 pub mod activity;
+pub mod spans;

@@ -202,6 +202,8 @@ metrics! {
             "Reads, by how the local replica established freshness";
         slow_requests: Counter, "coracle_slow_requests_total", [],
             "Requests that took longer than observability.slow_request";
+        trace_spans_dropped: Counter, "coracle_trace_spans_dropped_total", [],
+            "Spans of sampled requests that a limit or a failed export has dropped";
         stage_duration_seconds: Family<Histogram, 1>, "coracle_stage_duration_seconds", ["stage"],
             "Duration of each stage of a request";
     }

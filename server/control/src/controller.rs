@@ -199,7 +199,7 @@ impl Controller {
             Kind::MarkVersion(mark) => {
                 self.handle_mark_version(mark).await.map(|it| it.encode_to_vec().into())
             }
-            Kind::NodeStatus(_) | Kind::Stopping(_) => {
+            Kind::NodeStatus(_) | Kind::Stopping(_) | Kind::TracedEntry(_) => {
                 Err("this command is for the node, not for its controller".to_owned())
             }
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),

@@ -65,7 +65,7 @@ impl Router {
             let keys = indexes.iter().map(|index| request.keys[*index].clone()).collect();
             let (keyspace, read) = (request.keyspace.clone(), request.read.clone());
             let part = Operation::BatchGet(v1::BatchGetRequest { keyspace, keys, read });
-            let mut trace = RequestTrace::default();
+            let mut trace = self.new_trace(ctx.trace);
             let response = self.execute_with_retries(&part, ctx, false, None, &mut trace).await;
             response.map(|response| (indexes, response, trace))
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use coracle_proto::credentials::ID_SECRET;
 use coracle_proto::reason::Fault;
+use coracle_proto::trace_context::{self, TraceContext};
 use coracle_proto::{features, limits};
 use coracle_server_security::access::{IdSecret, Rights};
 use tokio::time::Instant;
@@ -48,6 +49,8 @@ pub struct RequestContext {
     pub id_secret: Option<IdSecret>,
     /// Whether the request was charged to its limits already, as part of a batch that failed.
     pub is_charged: bool,
+    /// The span to which the request belongs, if it is part of a distributed trace.
+    pub trace: Option<TraceContext>,
 }
 
 impl RequestContext {
@@ -78,7 +81,9 @@ impl RequestContext {
         let may_forward = metadata.get(NO_FORWARD).is_none();
         let id_secret = metadata.get(ID_SECRET).map(|text| IdSecret::of(text.as_bytes()));
         let ctx = RequestContext::client(timeout);
-        Ok(RequestContext { may_forward, required_features, id_secret, ..ctx })
+        let trace = metadata.get(trace_context::HEADER);
+        let trace = trace.and_then(|text| TraceContext::parse(text.to_str().ok()?));
+        Ok(RequestContext { may_forward, required_features, id_secret, trace, ..ctx })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
@@ -96,6 +101,7 @@ impl RequestContext {
             keyspace_id: 0,
             id_secret: None,
             is_charged: false,
+            trace: None,
         }
     }
 
@@ -114,7 +120,14 @@ impl RequestContext {
     pub fn pipelined(self, timeout_ms: u64) -> RequestContext {
         let timeout = (timeout_ms > 0).then(|| with_margin(Duration::from_millis(timeout_ms)));
         let RequestContext { deadline, caller_deadline, .. } = RequestContext::client(timeout);
-        RequestContext { deadline, caller_deadline, ..self }
+        // A stream serves many traces, so its own header does not count.
+        RequestContext { deadline, caller_deadline, trace: None, ..self }
+    }
+
+    /// Sets the span from the field of a pipelined or forwarded operation.
+    #[inline]
+    pub fn with_trace(self, trace_context: &[u8]) -> RequestContext {
+        RequestContext { trace: TraceContext::decode(trace_context), ..self }
     }
 
     /// Adds the operation's required features to those of its stream.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -58,7 +59,9 @@ impl Router {
         let timeout_ms = (timeout.as_millis() as u64).max(1);
         let (needs, operation) = (ctx.required_features, Some(operation));
         let keyspace_id = ctx.keyspace_id;
-        let request = v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id, operation };
+        let trace_context = ctx.trace.map(TraceContext::encode).unwrap_or_default();
+        let request =
+            v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id, trace_context, operation };
         self.parts.metrics.forwarded_requests.inc();
         let body = Bytes::from(request.encode_to_vec());
         let forwarded = self.parts.forwarder.forward(to, body, remaining);

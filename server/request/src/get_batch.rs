@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_proto::shard_map::{KeyspaceId, ShardId};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_raft::group::Group;
@@ -87,6 +88,18 @@ impl Router {
         }
         let rest = open.into_values().flatten().filter(|gets| gets.indexes.len() > 1);
         full.into_iter().chain(rest).collect()
+    }
+
+    /// Records the spans of the sampled gets in a batch that was just served.
+    pub fn trace_gets(&self, batch: &GetBatch, requests: &[v1::PipelineRequest], began: Instant) {
+        if self.tracer.get().is_none() {
+            return;
+        }
+        for request in requests {
+            let parent = TraceContext::decode(&request.trace_context);
+            let span = self.begin_span(parent, Origin::Client);
+            self.end_span(&span, "get", began, None, Some(batch.shard));
+        }
     }
 
     /// Serves a charged batch of `bytes`, and returns the responses with their permit. On `None`,

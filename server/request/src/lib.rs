@@ -30,6 +30,7 @@ pub mod shard_request;
 mod target;
 mod retry;
 mod trace;
+mod spans;
 mod write_tracker;
 mod refresh_pacer;
 pub mod router;

@@ -92,9 +92,9 @@ impl Router {
                 Ok(Answer::ImportArc(v1::ImportArcResponse {}))
             }
             ShardOp::Commit(batch) => {
-                Box::pin(self.serve_commit(map, group, (batch, request.epoch), deadline)).await
+                Box::pin(self.serve_commit(map, group, (batch, request.epoch), ctx)).await
             }
-            ShardOp::Step(step) => Box::pin(self.serve_step(map, group, *step, deadline)).await,
+            ShardOp::Step(step) => Box::pin(self.serve_step(map, group, *step, ctx)).await,
             _ => Box::pin(self.serve_uncommon(map, group, request, ctx, trace)).await,
         }
     }
@@ -151,6 +151,7 @@ impl Router {
     ) -> Result<Reply, ServeError> {
         self.parts.loads.count(shard, 0, write.operations.len() as u64);
         let written = group.write(write, deadline).await?;
+        self.trace_write(trace.context(), shard, &written);
         trace.add(TraceStep::Queue, written.queued);
         trace.add(TraceStep::Replicate, written.replicated);
         Ok(written.reply)

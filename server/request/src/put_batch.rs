@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{KeyspaceId, ShardId, ShardMap};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -29,6 +30,7 @@ use super::context::RequestContext;
 use super::response::{self, WriteKind, payload_bytes};
 use super::router::Router;
 use super::shard_request::{self, ShardOp};
+use super::spans::RequestSpan;
 use super::trace::{RequestTrace, TraceStep};
 use super::write_tracker::Period;
 
@@ -92,6 +94,7 @@ struct AdmittedPut<T> {
     tag: T,
     operation: Operation,
     permit: Permit,
+    span: RequestSpan,
     _turn: Turn,
 }
 
@@ -153,7 +156,9 @@ impl<'a, T> PutBatch<'a, T> {
             write.id = first.id;
         }
         self.writes.push(write);
-        self.puts.push(AdmittedPut { tag: tag(&operation), operation, permit, _turn });
+        let parent = TraceContext::decode(&request.trace_context);
+        let span = self.router.begin_span(parent, self.ctx.origin);
+        self.puts.push(AdmittedPut { tag: tag(&operation), operation, permit, span, _turn });
         Ok(true)
     }
 
@@ -192,10 +197,11 @@ impl<'a, T> PutBatch<'a, T> {
         let is_slow = self.began.elapsed() >= router.parts.slow_threshold;
         let (mut ready, mut failed) = (Vec::with_capacity(results.len()), Vec::new());
         for (put, written) in std::mem::take(&mut self.puts).into_iter().zip(results) {
-            let mut trace = RequestTrace::default();
+            let mut trace = router.new_trace(put.span.context);
             trace.shard = Some(shard);
             let result = match written {
                 Ok(written) => {
+                    router.trace_write(put.span.context, shard, &written);
                     // A trace allocates, and only a slow request shows it.
                     if is_slow {
                         trace.add(TraceStep::Queue, written.queued);
@@ -233,7 +239,8 @@ impl<'a, T> PutBatch<'a, T> {
         mut trace: RequestTrace,
     ) -> (T, PutResult) {
         trace.add(TraceStep::FailedAttempt, self.began.elapsed());
-        let (operation, ctx) = (&put.operation, &self.ctx);
+        let ctx = RequestContext { trace: put.span.context, ..self.ctx };
+        let (operation, ctx) = (&put.operation, &ctx);
         let result =
             self.router.execute_with_retries(operation, ctx, false, Some(fault), &mut trace).await;
         self.finish(put, result, Some(trace))
@@ -246,10 +253,12 @@ impl<'a, T> PutBatch<'a, T> {
         result: Result<Answer, Fault>,
         trace: Option<RequestTrace>,
     ) -> (T, PutResult) {
+        let reason = result.as_ref().err().map(|fault| fault.reason);
+        self.router.end_span(&put.span, "put", self.began, reason, Some(self.group.shard()));
         if let Some(trace) = trace {
-            let reason = result.as_ref().err().map(|fault| fault.reason);
+            let ctx = RequestContext { trace: put.span.context, ..self.ctx };
             let key_bytes = shard_request::first_key(&put.operation).map_or(0, |(_, it)| it.len());
-            self.router.log_if_slow("put", self.began, reason, key_bytes, &self.ctx, &trace);
+            self.router.log_if_slow("put", self.began, reason, key_bytes, &ctx, &trace);
         }
         if let Ok(response) = &result {
             self.rights.charge_response(self.keyspace.0, (0, payload_bytes(response)));

@@ -5,7 +5,7 @@
 //! of times, within its deadline, and always with the same request id. The receiver never forwards
 //! it again, so stale shard maps cannot cause loops.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use coracle_server_base::activity::Activity;
 use coracle_server_base::load::Loads;
 use coracle_server_base::metrics::{Metrics, ReadCounters, Stage, Stages};
 use coracle_server_base::shard_map::{MapCache, MapSource};
+use coracle_server_base::spans::Tracer;
 use coracle_storage_env::Exec;
 use futures_util::future::BoxFuture;
 use prost::Message;
@@ -115,6 +116,8 @@ pub struct Router {
     pub(super) writes: WriteTracker,
     pub(super) pacer: RefreshPacer,
     pub(super) transactions: Transactions,
+    /// Set if the node exports spans.
+    pub(super) tracer: OnceLock<Arc<Tracer>>,
     activity: Arc<Activity>,
     slow_log: SlowLog,
     /// Serializes shard map refreshes; holds the start time of the last one.
@@ -137,6 +140,7 @@ impl Router {
                 request.map_err(|error| format!("invalid request from node {from}: {error}"))?;
             let ctx = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
             let ctx = RequestContext { keyspace_id: request.keyspace_id, ..ctx };
+            let ctx = ctx.with_trace(&request.trace_context);
             let result = match request.operation {
                 // The requests that fill this node may all be waiting for the lock that it ends.
                 Some(operation) if step::is_cleanup(&operation) => {
@@ -184,7 +188,6 @@ impl Router {
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
         let (began, name) = (Instant::now(), name_of(&operation));
-        let mut trace = RequestTrace::default();
         match &operation {
             Operation::Get(v1::GetRequest { read: Some(read), .. })
             | Operation::BatchGet(v1::BatchGetRequest { read: Some(read), .. }) => {
@@ -192,6 +195,9 @@ impl Router {
             }
             _ => {}
         }
+        let span = self.begin_span(ctx.trace, ctx.origin);
+        let ctx = &RequestContext { trace: span.context, ..*ctx };
+        let mut trace = self.new_trace(span.context);
         // Logs show only a key's length.
         let key_bytes = shard_request::first_key(&operation).map_or(0, |(_, key)| key.len());
         let result = match &mut operation {
@@ -212,6 +218,7 @@ impl Router {
             }
         };
         let reason = result.as_ref().err().map(|fault| fault.reason);
+        self.end_span(&span, name, began, reason, trace.shard);
         self.log_if_slow(name, began, reason, key_bytes, ctx, &trace);
         result
     }
@@ -521,6 +528,7 @@ impl Router {
             writes,
             pacer,
             transactions: Transactions::new(router.clone()),
+            tracer: OnceLock::new(),
             activity,
             slow_log,
             refreshing,
@@ -605,11 +613,15 @@ impl Router {
         let took = began.elapsed();
         if took >= self.parts.slow_threshold {
             self.parts.metrics.slow_requests.inc();
-            self.activity.add_slow(trace.to_slow(name, took, failed, ctx.origin, self.now_ms()));
+            let trace_id = ctx.trace.map(|context| context.trace_id_hex());
+            let mut slow = trace.to_slow(name, took, failed, ctx.origin, self.now_ms());
+            slow.trace_id = trace_id.clone().unwrap_or_default();
+            self.activity.add_slow(slow);
             let Some(left_out) = self.slow_log.take_line(Instant::now()) else { return };
             let (reason, origin) = (failed.map(|reason| reason.as_str()), ctx.origin);
             tracing::warn!(
-                name, ?took, reason, key_bytes, ?origin, steps = %trace, left_out, "slow request"
+                name, ?took, reason, key_bytes, ?origin, steps = %trace, left_out,
+                trace_id = trace_id.as_deref(), "slow request"
             );
         }
     }

@@ -1,6 +1,7 @@
 //! Implements the traits through which groups, router, controller and services reach the
 //! transport, the metrics and each other.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,10 +19,12 @@ use coracle_server_base::metrics::{Metrics, ReadCounters, ReadServed, Stage, Sta
 use coracle_server_control::{CommandError, CommandTarget, Controller, PeerCommands};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::router::{ForwardError, Forwarder};
+use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::entry_times::EntryTimes;
 use crate::rpc::cluster::Keyspaces;
 use crate::transport::PeerTransport;
 
@@ -64,10 +67,11 @@ impl Transport for GatedTransport {
     }
 }
 
-/// Observer that records group events as metrics.
+/// Observer that records group events as metrics, and for traces.
 pub(super) struct GroupMetrics {
     pub(super) stages: Stages,
     pub(super) reads: ReadCounters,
+    pub(super) entry_times: Arc<EntryTimes>,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -98,6 +102,20 @@ impl Observer for GroupMetrics {
             observer::ReadPath::Bounded => ReadServed::Bounded,
         };
         self.reads.count(served, reads as u64);
+    }
+
+    fn times_entries(&self) -> bool {
+        self.entry_times.is_enabled()
+    }
+
+    fn entries(
+        &self,
+        replica: ReplicaId,
+        work: observer::EntryWork,
+        indexes: RangeInclusive<u64>,
+        began: Instant,
+    ) {
+        self.entry_times.record(replica, work, indexes, began);
     }
 }
 

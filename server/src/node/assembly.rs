@@ -219,6 +219,7 @@ fn new_host(
         observer: Arc::new(GroupMetrics {
             stages: ctx.metrics.stages(),
             reads: ctx.metrics.reads(),
+            entry_times: ctx.entry_times.clone(),
             metrics: ctx.metrics.clone(),
         }),
         incarnation: start_count,

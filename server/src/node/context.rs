@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::adapters::CommandsOverTransport;
 use super::data_dir::DataDir;
+use super::entry_times::EntryTimes;
 use super::gossip::Gossip;
 use super::member::{Member, OpenLog};
 use super::planned_stops::PlannedStops;
@@ -81,6 +82,7 @@ pub(crate) struct NodeContext {
     pub(super) lateness: Arc<Lateness>,
     pub(super) vitals: Arc<Vitals>,
     pub(super) planned_stops: PlannedStops,
+    pub(super) entry_times: Arc<EntryTimes>,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) transport: PeerTransport,
     /// `None` on a node without credentials.
@@ -164,6 +166,7 @@ impl NodeContext {
             lateness,
             vitals,
             planned_stops: PlannedStops::default(),
+            entry_times: Arc::default(),
             gossip,
             transport,
             tls,

@@ -64,6 +64,10 @@ impl Inbound for PeerHandler {
                     ctx.planned_stops.record(&from, &ctx.transport.peers());
                     peer::CommandDone::default()
                 }
+                (_, Kind::TracedEntry(entry)) => {
+                    ctx.want_spans(tokio::time::Instant::now(), entry);
+                    peer::CommandDone::default()
+                }
                 (Some(member), command) => member.controller.handle_command(command).await,
                 (None, Kind::Adopt(adopt)) => {
                     let error = ctx.data_dir.adopt(&adopt).err().unwrap_or_default();

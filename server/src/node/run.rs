@@ -12,6 +12,7 @@ use coracle_server_base::clock::RealClock;
 use coracle_server_base::config::{self, Config};
 use coracle_server_base::identity::Locking;
 use coracle_server_base::net::RealNet;
+use coracle_server_base::spans::{Sampler, SpanQueue};
 use coracle_storage::state::{Engines, RocksEngines, StateOptions};
 use coracle_storage_env::Mutant;
 use coracle_storage_env::exec::{Exec, RealExec};
@@ -144,6 +145,11 @@ impl RunningNode {
     /// Returns the listeners' addresses.
     pub fn addresses(&self) -> &Addresses {
         self.node.addresses()
+    }
+
+    /// See [`Node::trace`].
+    pub fn trace(&self, sampler: Sampler) -> SpanQueue {
+        self.node.trace(sampler)
     }
 
     /// See [`Node::ready`].

@@ -290,6 +290,7 @@ async fn run_job(
         }
         return;
     };
+    pipeline.router.trace_gets(&gets, &requests, began);
     let ready =
         requests.iter().zip(responses).map(|(request, (response, reserved))| ReadyResponse {
             response: to_pipeline(request.id, Ok(Answer::Get(response))),
@@ -375,6 +376,9 @@ async fn serve_get_batch(
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
     let longest = pipeline.router.timing().stretch(Duration::from_millis(BATCH_TIMEOUT_MS), 2);
     let ctx = ctx.pipelined((shortest_ms / 2).clamp(1, longest.as_millis() as u64));
+    // A slow batch is logged once, with the first trace id.
+    let traced = requests.iter().find(|request| !request.trace_context.is_empty());
+    let ctx = traced.map_or(ctx, |request| ctx.with_trace(&request.trace_context));
     let timer = pipeline.metrics.start_batch_timer(requests.len());
     let served = pipeline.router.serve_get_batch(rights, gets, bytes, &ctx);
     let Some((responses, permit)) = served.await else {
@@ -426,6 +430,7 @@ async fn serve_one(
 ) -> Result<(Answer, Permit), Fault> {
     let size = request.encoded_len() as u64;
     let ctx = ctx.pipelined(request.timeout_ms).with_features(request.needs);
+    let ctx = ctx.with_trace(&request.trace_context);
     let operation = request.operation;
     let timer = operation.as_ref().map(|operation| pipeline.metrics.start_timer(operation));
     // The request permit accounts for the bytes from here on.

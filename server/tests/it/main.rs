@@ -18,6 +18,7 @@ mod node_pods;
 mod node_recovery;
 mod node_releases;
 mod node_starts;
+mod node_traces;
 mod node_upgrade;
 mod service_access;
 #[allow(dead_code, reason = "the tests of `request` use the rest")]

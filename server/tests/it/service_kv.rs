@@ -145,7 +145,7 @@ async fn client_of_another_cluster_is_refused_by_every_method() {
     let key = key_on(1);
     let write = || put(&key, "v");
     let operation = Some(Operation::Put(write()));
-    let request = v1::PipelineRequest { id: 1, timeout_ms: 0, needs: 0, keyspace_id: 0, operation };
+    let request = v1::PipelineRequest { id: 1, timeout_ms: 0, operation, ..Default::default() };
     let requests = stream::iter([v1::PipelineRequests { requests: vec![request] }]);
     let (scan, delete) = (v1::ScanRequest::default(), v1::DeleteRangeRequest::default());
     let refused = [
@@ -191,7 +191,7 @@ async fn pipeline_answers_every_operation_and_ends_when_the_node_drains() {
             0 => Some(Operation::Put(put(&key, "v"))),
             _ => Some(Operation::Get(get(&key))),
         };
-        v1::PipelineRequest { id, timeout_ms: 5_000, needs: 0, keyspace_id: 0, operation }
+        v1::PipelineRequest { id, timeout_ms: 5_000, operation, ..Default::default() }
     };
     // The request stream stays open; only the drain ends it.
     let batch =
@@ -368,7 +368,7 @@ async fn unread_pipeline_completes_requests_and_counts_responses() {
     nodes.one.put(put(&key, &"v".repeat(100 << 10))).await.unwrap();
     let operation = move |id: u64| {
         let operation = Some(Operation::Get(get(&key)));
-        v1::PipelineRequest { id, timeout_ms: 5_000, needs: 0, keyspace_id: 0, operation }
+        v1::PipelineRequest { id, timeout_ms: 5_000, operation, ..Default::default() }
     };
     let requests = v1::PipelineRequests { requests: (1..=COUNT).map(operation).collect() };
     let mut answers = kv.pipeline(stream::iter([requests])).await.unwrap().into_inner();

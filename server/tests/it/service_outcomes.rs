@@ -108,6 +108,7 @@ async fn change(
                 timeout_ms: TIMEOUT_MS,
                 needs: 0,
                 keyspace_id: 0,
+                trace_context: Default::default(),
                 operation,
             };
             let requests = v1::PipelineRequests { requests: vec![request] };

@@ -24,6 +24,7 @@ fn batch(first: u64, operations: impl Iterator<Item = Operation>) -> v1::Pipelin
         timeout_ms: 5_000,
         needs: 0,
         keyspace_id: 0,
+        trace_context: Default::default(),
         operation: Some(operation),
     };
     v1::PipelineRequests { requests: (first..).zip(operations).map(request).collect() }

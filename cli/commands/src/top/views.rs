@@ -208,6 +208,8 @@ pub(super) struct SlowView {
     reason: Option<String>,
     stages: Vec<SlowStage>,
     stages_omitted: u32,
+    /// `None` outside a distributed trace.
+    trace_id: Option<String>,
 }
 
 pub(super) const SLOW: &[Column<SlowView>] = &[
@@ -233,6 +235,7 @@ pub(super) fn slow(now: &Reading) -> Vec<SlowView> {
         reason: slow.reason.clone(),
         stages: slow.stages.clone(),
         stages_omitted: slow.stages_omitted,
+        trace_id: slow.trace_id.clone(),
     };
     let mut requests = Vec::new();
     for (node, activity) in now.activities() {

@@ -483,6 +483,7 @@ mod tests {
             timeout_ms: 1,
             needs: 0,
             keyspace_id: 0,
+            trace_context: Default::default(),
             operation: Some(operation),
         };
         assert!(is_write(&request(Operation::Write(Default::default()))));

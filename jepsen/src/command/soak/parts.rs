@@ -67,6 +67,7 @@ pub(super) const PARTS: &[Part] = &[
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),
     real("regions", "regions --quick --old OLD --dir DIR"),
+    real("traces", "traces"),
     real("near-cache", "feed near-cache --faults 2"),
     real("slow-reader", "feed slow-reader --pause 150"),
     real("upgrade", "upgrade --old OLD"),

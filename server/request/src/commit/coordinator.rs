@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_raft::command::{Action, Cause, Entity, Refusal, Step, StepOutcome, Vote, Write};
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::{Batch, Part, check_open};
 use super::{batch_name, decision};
-use crate::context::Origin;
+use crate::context::{Origin, RequestContext};
 use crate::error::{self, ServeError};
 use crate::local::only_deletes;
 use crate::router::Router;
@@ -52,9 +53,9 @@ impl Router {
         map: &ShardMap,
         group: &Group,
         (batch, epoch): (Batch, u64),
-        deadline: Instant,
+        ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let batch = Arc::new(batch);
+        let (batch, deadline) = (Arc::new(batch), ctx.deadline);
         // A home that can decide nothing must lock nothing.
         let confirmed = confirm_leadership(group, batch.home().entity(), epoch, deadline).await;
         confirmed.map_err(|error| self.to_api_error(map, group.shard(), group, error))?;
@@ -65,7 +66,7 @@ impl Router {
                 let shard = group.shard();
                 let own = self.parts.host.group(shard);
                 let own = own.ok_or_else(|| error::not_leader(Some(map), shard, None))?;
-                let mut pending = self.join_coordinator(own, batch.clone());
+                let mut pending = self.join_coordinator(own, batch.clone(), ctx.trace);
                 // After a timeout or a shutdown there is no reply.
                 let _ = timeout_at(deadline, pending.changed()).await;
                 let reply = pending.borrow().clone();
@@ -77,7 +78,12 @@ impl Router {
 
     /// Joins the batch's coordinator, or starts one. It outlives the caller, whose locks would
     /// otherwise last until their deadline.
-    fn join_coordinator(&self, group: Arc<Group>, batch: Arc<Batch>) -> Pending {
+    fn join_coordinator(
+        &self,
+        group: Arc<Group>,
+        batch: Arc<Batch>,
+        trace: Option<TraceContext>,
+    ) -> Pending {
         let name = batch_name(batch.home().entity(), &batch.home().id);
         let (sender, pending) = watch::channel(None);
         {
@@ -90,10 +96,10 @@ impl Router {
         let bytes: usize = batch.parts.iter().map(|part| part.write.size() + PART_BYTES).sum();
         let reserved = self.admission().force_reserve(bytes as u64);
         self.spawn("coordinator", move |router| async move {
-            let (reply, discards) = router.coordinate(&group, &batch).await;
+            let (reply, discards) = router.coordinate(&group, &batch, trace).await;
             router.transactions.running.lock().remove(&name);
             sender.send_replace(Some(reply));
-            router.discard(&discards).await;
+            router.discard(&discards, trace).await;
             drop(reserved);
         });
         pending
@@ -104,12 +110,13 @@ impl Router {
         &self,
         group: &Arc<Group>,
         batch: &Batch,
+        trace: Option<TraceContext>,
     ) -> (Result<Reply, Fault>, Vec<Step>) {
         self.failpoint(Failpoint::BatchBegun, group).await;
         let (home, until) = (batch.home(), Instant::now() + self.leases(PREPARE_LEASES));
         let mut prepares = Vec::new();
         for part in &batch.parts[1..] {
-            prepares.push(self.prepare(part, home.entity(), until));
+            prepares.push(self.prepare(part, home.entity(), until, trace));
         }
         let mut votes = join_all(prepares).await;
         self.failpoint(Failpoint::BatchPrepared, group).await;
@@ -117,7 +124,7 @@ impl Router {
             votes.retain(|vote| !matches!(vote, Err(Refusal { cause: Cause::Unanswered, .. })));
         }
         let mut discards = discards_of(home, &votes);
-        let reply = self.commit(group, batch, votes).await;
+        let reply = self.commit(group, batch, votes, trace).await;
         self.failpoint(Failpoint::BatchDecided, group).await;
         let decision = match &reply {
             Ok(Reply { outcome: Outcome::Step(StepOutcome::Decided(it)), .. }) => Some(it),
@@ -142,11 +149,17 @@ impl Router {
     }
 
     /// Asks a participant to prepare, until it has voted or the time is up.
-    async fn prepare(&self, part: &Part, home: Entity, until: Instant) -> Vote {
+    async fn prepare(
+        &self,
+        part: &Part,
+        home: Entity,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Vote {
         let span_ms = self.leases(LOCK_LEASES).as_millis() as u64;
         let step = Step { write: part.write.clone(), action: Action::Prepare { home, span_ms } };
         loop {
-            let fault = match self.send_step(&step, &part.keyspace, until).await {
+            let fault = match self.send_step(&step, &part.keyspace, until, trace).await {
                 Ok(StepOutcome::Voted(vote)) => return vote,
                 Ok(_) => error::mismatched(),
                 Err(fault) => fault,
@@ -165,6 +178,7 @@ impl Router {
         group: &Group,
         batch: &Batch,
         mut votes: Vec<Vote>,
+        trace: Option<TraceContext>,
     ) -> Result<Reply, Fault> {
         // Before the map is read: see `await_older_requests`.
         let _tracked = self.writes.begin();
@@ -179,7 +193,10 @@ impl Router {
         let step = Step { write: batch.home().clone(), action: Action::Commit { votes } };
         let deadline = Instant::now() + self.leases(LOCK_LEASES);
         match group.step(step, deadline).await {
-            Ok(written) => Ok(written.reply),
+            Ok(written) => {
+                self.trace_write(trace, group.shard(), &written);
+                Ok(written.reply)
+            }
             // The deadline is this task's, so the caller's may allow another attempt.
             Err(GroupError::Expired) => Err(error::no_quorum(Some(&*map), group.shard())),
             Err(error) => Err(self.to_api_error(&map, group.shard(), group, error.into())),
@@ -203,10 +220,10 @@ impl Router {
             .map_err(|fault| decision::refusal(home.entity(), &fault))
     }
 
-    async fn discard(&self, steps: &[Step]) {
+    async fn discard(&self, steps: &[Step], trace: Option<TraceContext>) {
         let (deadline, mut sent) = (Instant::now() + self.leases(DISCARD_LEASES), Vec::new());
         for step in steps {
-            sent.push(self.send_step(step, "", deadline));
+            sent.push(self.send_step(step, "", deadline, trace));
         }
         join_all(sent).await;
     }

@@ -118,7 +118,7 @@ impl Router {
         exists: &(dyn Fn(&Locks) -> bool + Sync),
     ) -> Option<StepOutcome> {
         while locks_to_tend(group).is_some_and(|locks| exists(&locks)) {
-            match self.send_step(step, "", Instant::now() + self.leases(STEP_LEASES)).await {
+            match self.send_step(step, "", Instant::now() + self.leases(STEP_LEASES), None).await {
                 Ok(outcome) => return Some(outcome),
                 Err(fault) => tracing::debug!(shard = group.shard().0, %fault, "a step has failed"),
             }

@@ -5,6 +5,7 @@
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -59,10 +60,12 @@ impl Router {
         step: &Step,
         keyspace: &str,
         deadline: Instant,
+        trace: Option<TraceContext>,
     ) -> Result<StepOutcome, Fault> {
         let (step, keyspace) = (step.encode(), keyspace.to_owned());
         let operation = Operation::Step(v1::StepRequest { step, keyspace, route: None });
         let ctx = RequestContext::internal(deadline.saturating_duration_since(Instant::now()));
+        let ctx = RequestContext { trace, ..ctx };
         match Box::pin(self.execute(operation, &ctx)).await? {
             Answer::Step(answer) => StepOutcome::decode(answer.outcome).map_err(|_| mismatched()),
             _ => Err(mismatched()),
@@ -75,8 +78,9 @@ impl Router {
         map: &ShardMap,
         group: &Group,
         step: Step,
-        deadline: Instant,
+        ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
+        let deadline = ctx.deadline;
         if !step.action.is_cleanup() {
             self.admit_part(map, group, &step.write, deadline).await?;
         }
@@ -86,6 +90,9 @@ impl Router {
             Action::Inquire { .. } | Action::Forget | Action::Write | Action::Commit { .. } => None,
         };
         let written = group.step(step, deadline).await;
+        if let Ok(written) = &written {
+            self.trace_write(ctx.trace, group.shard(), written);
+        }
         let written = written.map_err(|it| self.to_api_error(map, group.shard(), group, it.into()));
         let outcome = match written?.reply.outcome {
             Outcome::Step(outcome) => outcome.encode(),

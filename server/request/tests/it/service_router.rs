@@ -177,6 +177,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
         timeout_ms: 1_000,
         needs: 0,
         keyspace_id: 0,
+        trace_context: Default::default(),
         operation: Some(Operation::Get(get(&key))),
     };
     let body = request.encode_to_vec().into();
