@@ -203,7 +203,10 @@ pub fn nodes_abroad(map: &v1::ShardMap) -> BTreeSet<u64> {
 /// the shard closer to its layout, and must not let a single region commit writes.
 pub fn check_move(map: &v1::ShardMap, shard: u64, from: u64, to: u64) -> Result<(), String> {
     let (layout, source, target) = (of(map), region_of(map, from), region_of(map, to));
-    if to == 0 || (from != 0 && source == target) {
+    if to == 0 {
+        return check_removal(map, shard, source);
+    }
+    if from != 0 && source == target {
         return Ok(());
     }
     if nodes_abroad(map).contains(&to) {
@@ -226,6 +229,26 @@ pub fn check_move(map: &v1::ShardMap, shard: u64, from: u64, to: u64) -> Result<
     match goal(layout) == Survive::Region && was_spread && is_quorum {
         true => Err(format!("region {target} alone would be a majority of s{shard}")),
         false => Ok(()),
+    }
+}
+
+/// Checks the removal of a voter from a region that has too many. Its plan has counted on earlier
+/// moves, which may have failed.
+fn check_removal(map: &v1::ShardMap, shard: u64, source: &str) -> Result<(), String> {
+    let layout = of(map);
+    let entry = map.shards.iter().find(|it| it.id == shard);
+    let Some(entry) = entry.filter(|_| goal(layout) == Survive::Region) else { return Ok(()) };
+    let mut counts = voters_by_region(map, entry);
+    let before: u32 = counts.values().sum();
+    let was_spread = before >= 3 && counts.values().all(|voters| 2 * voters <= before);
+    let wanted = layout.get(rank(layout, source)).map_or(0, |it| it.voters);
+    match counts.get_mut(source) {
+        Some(voters) if was_spread && *voters > wanted => *voters -= 1,
+        _ => return Ok(()),
+    }
+    match counts.into_iter().find(|(_, voters)| 2 * voters > before - 1) {
+        Some((region, _)) => Err(format!("region {region} alone would be a majority of s{shard}")),
+        None => Ok(()),
     }
 }
 
@@ -306,6 +329,16 @@ mod tests {
         map.active_version = 3;
         assert!(check_region(&map, 7, "z1", "a").unwrap_err().contains("upgrade finalize"));
         assert_eq!(check_region(&map, 7, "z1", ""), Ok(()));
+    }
+
+    #[test]
+    fn a_removal_after_a_failed_move_makes_no_region_a_majority() {
+        for (voters, is_safe) in [([1, 2, 3, 5], false), ([1, 6, 3, 5], true)] {
+            let mut map = map_with(&voters);
+            map.nodes[5].region = "d".to_owned();
+            set(&mut map, resolve(&[], &options("a,b,d", Survive::Region, 3)).unwrap());
+            assert_eq!(check_move(&map, 1, 5, 0).is_ok(), is_safe, "{voters:?}");
+        }
     }
 
     #[test]
