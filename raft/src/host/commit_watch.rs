@@ -7,7 +7,8 @@
 //!
 //! A leader on a slow link stays if the link between its followers is no better: an election would
 //! only discard what it has sent. Any other leader stays while a voter catches up, however long
-//! that takes.
+//! that takes. Under a layout, links to other regions do not count as slow, because the next leader
+//! in this region would use them too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::Host;
 use crate::group::{CommitProgress, Group};
 use crate::network::transport::{LinkTest, SlowLink};
+use crate::successor::{LeaderRanks, leader_rank};
 use crate::types::{NodeId, Role};
 
 /// Interval between checks of the leaders.
@@ -56,10 +58,12 @@ struct Seen {
 }
 
 impl Seen {
-    async fn next(self, group: &Group, links: &[SlowLink]) -> Seen {
+    /// `near` are those of `links` that stay within this node's region.
+    async fn next(self, group: &Group, links: &[SlowLink], near: &[SlowLink]) -> Seen {
         let delayed_checks = if group.leads_over_slow_link() { self.delayed_checks + 1 } else { 0 };
         let (voters, slow) = (followers(group).len() + 1, slow_followers(group, links).len());
-        let congested_checks = if 2 * slow >= voters { self.congested_checks + 1 } else { 0 };
+        let is_congested = 2 * slow_followers(group, near).len() >= voters;
+        let congested_checks = if is_congested { self.congested_checks + 1 } else { 0 };
         // Its question may wait behind another shard's entry.
         let awaits_snapshot = timeout(CHECK_INTERVAL, group.awaits_snapshot());
         let waiting = match (group.commit_progress(), self.waiting) {
@@ -108,10 +112,12 @@ impl Host {
             let (mut checked, mut pairs) = (Vec::new(), Vec::new());
             for group in self.groups().into_iter().filter(|group| group.leads()) {
                 let seen = before.remove(&group.replica()).unwrap_or_default();
-                let seen = seen.next(&group, &links).await;
+                let own = group.status().members.get(&group.replica().0).map(|it| it.node);
+                let near = within_region(&links, own, &self.context.leader_ranks.lock());
+                let seen = seen.next(&group, &links, &near).await;
                 leaders.insert(group.replica(), seen);
                 if seen.is_congested() {
-                    pairs.extend(slow_followers(&group, &links).first_chunk::<2>().copied());
+                    pairs.extend(slow_followers(&group, &near).first_chunk::<2>().copied());
                 }
                 checked.push((group, seen));
             }
@@ -174,6 +180,12 @@ impl Host {
     }
 }
 
+/// Returns the links to nodes of the same rank as `own`: all of them without a layout.
+fn within_region(links: &[SlowLink], own: Option<NodeId>, ranks: &LeaderRanks) -> Vec<SlowLink> {
+    let is_near = |node| own.is_none_or(|own| leader_rank(ranks, own) == leader_rank(ranks, node));
+    links.iter().filter(|link| is_near(link.node)).copied().collect()
+}
+
 /// Returns the nodes of a leader's other voters.
 fn followers(group: &Group) -> Vec<NodeId> {
     let others = group.status().members.into_iter().filter(|(id, _)| *id != group.replica().0);
@@ -185,4 +197,19 @@ fn slow_followers(group: &Group, links: &[SlowLink]) -> Vec<NodeId> {
     let mut nodes = followers(group);
     nodes.retain(|node| links.iter().any(|link| link.node == *node));
     nodes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_link_to_another_region_is_no_reason_to_resign() {
+        let links = [2, 3, 4].map(|node| SlowLink { node: NodeId(node), bytes_per_second: 1 });
+        let near = |ranks: LeaderRanks| -> Vec<u64> {
+            within_region(&links, Some(NodeId(1)), &ranks).iter().map(|it| it.node.0).collect()
+        };
+        assert_eq!(near(LeaderRanks::new()), [2, 3, 4]);
+        assert_eq!(near([1, 2, 3, 4].map(NodeId).into_iter().zip([0, 0, 1, 1]).collect()), [2]);
+    }
 }
