@@ -98,6 +98,8 @@ pub(crate) struct Dialer {
     connect_timeout: Duration,
     /// Limit up to which that timeout doubles.
     pub(crate) connect_timeout_max: Duration,
+    /// The longest round trip that the map names.
+    pub(crate) round_trip: Arc<Mutex<Duration>>,
     /// `None` if the client has no credentials, and so uses plain text.
     renewal: Option<Arc<Renewal>>,
     /// The same on all connections, whatever their credentials.
@@ -158,6 +160,7 @@ impl Dialer {
             name: name.to_owned(),
             connect_timeout,
             connect_timeout_max: connect_timeout,
+            round_trip: Arc::default(),
             id_secret: renewal.is_some().then(|| sensitive_header(id_secret)),
             renewal,
             cluster_header: Mutex::default(),
@@ -228,7 +231,8 @@ impl Dialer {
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
         let (net, cluster) = (self.net.clone(), self.cluster_header());
-        let timeout = Arc::new(ConnectTimeout::new(self.connect_timeout, self.connect_timeout_max));
+        let (min, max) = (self.connect_timeout, self.connect_timeout_max);
+        let timeout = Arc::new(ConnectTimeout::new(min, max, self.round_trip.clone()));
         let mut connector =
             Connector { net, address: address.to_owned(), timeout, encryption: None };
         let (id_secret, any_role) = (self.id_secret.clone(), self.any_role);

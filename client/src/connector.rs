@@ -40,16 +40,20 @@ pub(crate) struct ConnectTimeout {
     min: Duration,
     max: Duration,
     next: Mutex<Duration>,
+    /// The cluster's longest, once a map has named it.
+    round_trip: Arc<Mutex<Duration>>,
 }
 
 impl ConnectTimeout {
-    pub(crate) fn new(min: Duration, max: Duration) -> ConnectTimeout {
-        ConnectTimeout { min, max: max.max(min), next: Mutex::new(min) }
+    pub(crate) fn new(min: Duration, max: Duration, round_trip: Arc<Mutex<Duration>>) -> Self {
+        ConnectTimeout { min, max: max.max(min), next: Mutex::new(min), round_trip }
     }
 
     /// Returns the result of `connecting`, or the timeout that has passed.
     async fn run<T>(&self, connecting: impl Future<Output = T>) -> Result<T, Duration> {
-        let (began, limit) = (Instant::now(), *self.next.lock());
+        // TCP and TLS take a round trip each. A call to one node has no second attempt.
+        let distant = self.max.min(self.min + *self.round_trip.lock() * 2);
+        let (began, limit) = (Instant::now(), distant.max(*self.next.lock()));
         let result = timeout(limit, connecting).await.map_err(|_| limit);
         *self.next.lock() = began.elapsed().saturating_mul(2).clamp(self.min, self.max);
         result
@@ -116,11 +120,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_timeout_doubles_until_a_distant_node_connects() {
         let ms = Duration::from_millis;
-        let limit = ConnectTimeout::new(ms(250), ms(2_000));
+        let limit = ConnectTimeout::new(ms(250), ms(2_000), Arc::default());
         let connect = |takes| limit.run(tokio::time::sleep(ms(takes)));
         assert_eq!(connect(400).await, Err(ms(250)));
         assert_eq!([connect(400).await, connect(400).await], [Ok(()); 2]);
         assert_eq!(connect(0).await, Ok(()));
         assert_eq!(connect(400).await, Err(ms(250)), "a near node gets the short timeout again");
+        assert_eq!(connect(0).await, Ok(()));
+        *limit.round_trip.lock() = ms(400);
+        assert_eq!(connect(400).await, Ok(()), "the map has named the distance");
     }
 }

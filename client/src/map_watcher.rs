@@ -524,6 +524,7 @@ impl MapWatcher {
         // Before the routes, which wake the calls that wait for a first map and need the time.
         if self.routes.table().cluster_id().is_none_or(|own| own == map.cluster_id) {
             self.session.observe_server_time(map.server_time_ms);
+            *self.pool.dialer().round_trip.lock() = Duration::from_millis(map.round_trip_ms.into());
         }
         self.routes.install(&map)?;
         let table = self.routes.table();
