@@ -312,7 +312,7 @@ impl Notifier {
             let request =
                 PollRequest { wait_ms: 0, confirm: true, fix_below: 0, ..request.clone() };
             let answer = ask(self.peers.clone(), *node, Arc::new(request), Default::default());
-            let answer = timeout(self.peers.router().timing().stretch(ROUND_INTERVAL, 2), answer);
+            let answer = timeout(self.peers.router().timing().stretch(ROUND_INTERVAL, 3), answer);
             self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Unconfirmed) }));
         }
         None

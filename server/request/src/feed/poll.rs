@@ -262,7 +262,8 @@ impl<'a> PolledArc<'a> {
 
 /// Waits until the change log is complete up to the batches that hold write locks now.
 async fn await_batches(group: &Group) -> Result<(), GroupError> {
-    let deadline = Instant::now() + LOCK_WAIT;
+    // A lock lasts for two more entries: the home's commit, and its own end.
+    let deadline = Instant::now() + group.timing().stretch(LOCK_WAIT, 2);
     group.await_release(&LockScope::Shard, Awaited::Writes(group.clock()), deadline).await?;
     // The clock has passed their commit versions, but a later lock may lie below those.
     group.await_release(&LockScope::Shard, Awaited::Writes(group.clock()), deadline).await
