@@ -348,10 +348,10 @@ pub struct Settings {
     /// Failure domain, such as a rack or an availability zone
     #[arg(long)]
     pub zone: Option<String>,
+    // The next three have the names and types of global options, which they therefore replace.
     /// Region that contains the zone; see coracle ring set
     #[arg(long)]
     pub region: Option<String>,
-    // The next two have the names and types of global options, which they therefore replace.
     /// This node's certificate, key and CA, from coracle cert new; turns on TLS
     #[arg(long, value_name = "FILE")]
     pub credentials: Option<PathBuf>,

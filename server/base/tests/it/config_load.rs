@@ -428,6 +428,14 @@ fn automatic_init_needs_enough_seeds() {
 }
 
 #[test]
+fn a_region_alone_changes_no_timeout() {
+    let raft = Config::load(&set(&[("node.region", "fra")])).expect("valid").raft;
+    let timeouts = [raft.heartbeat_interval, raft.election_timeout_min, raft.election_timeout_max];
+    assert_eq!(timeouts.map(|timeout| timeout.as_millis()), [100, 250, 500]);
+    assert!(raft.round_trip.is_zero());
+}
+
+#[test]
 fn the_round_trip_lengthens_the_raft_timeouts() {
     let raft = Config::load(&set(&[("raft.round_trip", "250ms")])).expect("valid").raft;
     let timeouts = [raft.heartbeat_interval, raft.election_timeout_min, raft.election_timeout_max];

@@ -105,6 +105,38 @@ mod tests {
     }
 
     #[test]
+    fn naming_one_region_changes_no_plan() {
+        let ((mut records, observed), now) = (world(), Instant::now());
+        let plans = ["", "a"].map(|region| {
+            records.map.nodes.iter_mut().for_each(|node| region.clone_into(&mut node.region));
+            make_plan(&records, &observed, Goal::Balance, now)
+        });
+        assert!(plans[0].copies() > 0);
+        assert_eq!(plans[0], plans[1]);
+    }
+
+    #[test]
+    fn surviving_a_zone_keeps_the_voters_at_home_and_read_replicas_in_their_region() {
+        let ((mut records, observed), now) = (world(), Instant::now());
+        let layout = Some(v1::LayoutOptions {
+            regions: vec!["a".to_owned()],
+            survive: v1::Survive::Zone.into(),
+            voters: 0,
+            read_replicas: vec![v1::RegionReplicas {
+                region: "c".to_owned(),
+                voters: 0,
+                read_replicas: 1,
+            }],
+        });
+        let request = v1::SetRingRequest { layout, ..Default::default() };
+        let preview = set_layout(&mut records, &observed, &request, now).unwrap();
+        assert_eq!(preview.new_regions, ["c"]);
+        assert_eq!(make_plan(&records, &observed, Goal::Balance, now).copies(), 0);
+        let added = plan_learners(&records, &Constraints::default()).add;
+        assert_eq!(added.iter().map(|(shard, on)| (shard.0, on.0)).collect::<Vec<_>>(), [(1, 5)]);
+    }
+
+    #[test]
     fn a_layout_is_previewed_and_followed_even_without_balancing() {
         let ((mut records, observed), now) = (world(), Instant::now());
         records.operations.balancing_off = true;
