@@ -7,6 +7,7 @@
 
 mod testbed;
 mod latency;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::checked_load::{CheckedLoad, LoadShape};
+use super::checked_load::CheckedLoad;
 use super::moves;
 use super::testbed::{binary, in_directory, until};
 use crate::chaos::workloads::{self, StartContext};
@@ -42,7 +43,7 @@ pub struct Options {
     /// Three voters on four nodes, instead of five on six
     #[arg(long)]
     pub quick: bool,
-    /// Binary of a release whose client must work too; repeatable
+    /// Binary of a release whose client must work too; repeatable. The last is also upgraded
     #[arg(long, value_name = "FILE")]
     pub old: Vec<PathBuf>,
     /// Keep logs, data and histories in this new or empty directory, even if the test passes
@@ -62,10 +63,16 @@ pub fn run(options: &Options) -> Result<bool, String> {
     }
     let round_trip = Duration::from_millis(options.round_trip_ms);
     let voters = if options.quick { 3 } else { 5 };
-    in_directory("regions", options.program.clone(), options.dir.as_deref(), async |operator| {
+    let (program, dir) = (&options.program, options.dir.as_deref());
+    let passed = in_directory("regions", program.clone(), dir, async |operator| {
         let mut testbed = testbed::start(operator, round_trip, voters).await?;
         let steps = run_under_load(&mut testbed, &old).await;
         Ok(testbed.finish(steps))
+    })?;
+    let Some(previous) = old.last().filter(|_| passed) else { return Ok(passed) };
+    let dir = dir.map(|dir| dir.join("upgrade"));
+    in_directory("regions-upgrade", program.clone(), dir.as_deref(), async |operator| {
+        upgrade::run(operator, previous, round_trip).await
     })
 }
 
@@ -88,10 +95,7 @@ async fn run_under_load(testbed: &mut Testbed, old: &[PathBuf]) -> Result<(), St
             tasks: &mut tasks,
         })?;
     }
-    // Ten leases, for which a default client retries.
-    let deadline = (Duration::from_millis(500) + testbed.extras.round_trip * 6) * 10;
-    let shape = LoadShape { keys: 200, rate: 10, deadline, ..LoadShape::LIGHT };
-    let load = CheckedLoad::start(&client, shape).await?;
+    let load = CheckedLoad::start(&client, testbed.load_shape()).await?;
     load.set_clients(vec![(SECOND, client.clone()), (THIRD, testbed.client_in(THIRD)?)]);
     let steps = run_phases(testbed, &load, old).await;
     testbed.stop_load(load).await;

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::operator::Operator;
 use crate::cluster::process::Setup;
+use crate::measure::checked_load::LoadShape;
 use crate::measure::moves;
 use crate::measure::testbed::{self, until};
 
@@ -22,11 +23,16 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) const BUCKET: &str = "backups";
 /// Bytes that a client can write before its link has read them.
 const BUFFER_BYTES: usize = 256 << 10;
+/// What the nodes' setting exceeds the relays' round trip by, and the most that a node accepts.
+const SETTING_MARGIN: Duration = Duration::from_millis(50);
+const SETTING_MAX: Duration = Duration::from_millis(400);
 
 /// The links between the regions.
 pub(super) struct Links {
     pub(super) distances: Distances,
     pub(super) round_trip: Duration,
+    /// The flag by which each node advertises its relay.
+    pub(super) advertise: Vec<String>,
     relays: JoinSet<()>,
 }
 
@@ -60,35 +66,58 @@ pub(super) fn region_of(at: usize) -> &'static str {
     REGIONS[at % REGIONS.len()]
 }
 
-/// Starts one node more than `voters`, so that a replica can move within its region.
-pub(super) async fn start(
+/// Returns the nodes' `--round-trip`. It allows for a busy machine, on which `init` and `ring set`
+/// would otherwise measure a longer one, and fail.
+fn setting(round_trip: Duration) -> Duration {
+    SETTING_MAX.min(round_trip + SETTING_MARGIN)
+}
+
+/// Returns the flags with which a node knows of the regions.
+pub(super) fn region_flags(at: usize, round_trip: Duration) -> Vec<String> {
+    let round_trip = format!("--round-trip={}ms", setting(round_trip).as_millis());
+    vec![format!("--region={}", region_of(at)), round_trip]
+}
+
+/// Starts the nodes of `setup` behind their relays, without a cluster. Each needs its `flags`.
+pub(super) async fn start_nodes(
     mut operator: Operator,
     round_trip: Duration,
-    voters: usize,
+    mut setup: Setup,
 ) -> Result<Testbed, String> {
-    let (nodes, bucket) = (voters + 1, operator.file(BUCKET));
-    std::fs::create_dir(&bucket).map_err(|error| format!("{}: {error}", bucket.display()))?;
     operator.timeout = Some(TIMEOUT);
-    let (mut listeners, mut flags) = (Vec::new(), Vec::new());
-    for at in 0..nodes {
+    let (mut listeners, mut advertise) = (Vec::new(), Vec::new());
+    for flags in &mut setup.flags {
         let listener = RealNet.listen("127.0.0.1:0").await;
         let listener = listener.map_err(|error| format!("listen for a relay: {error}"))?;
-        flags.push(vec![
-            format!("--region={}", region_of(at)),
-            format!("--round-trip={}ms", round_trip.as_millis()),
-            format!("--set=listen.advertise_peer={}", listener.local_address()),
-        ]);
+        let flag = format!("--set=listen.advertise_peer={}", listener.local_address());
+        flags.push(flag.clone());
+        advertise.push(flag);
         listeners.push(listener);
     }
-    let settings = vec![format!("backup.allow={}", bucket.display())];
-    let setup = Setup { nodes, flags, settings, stays_empty: true, ..Setup::default() };
-    let links = Links { distances: Distances::new(round_trip), round_trip, relays: JoinSet::new() };
+    setup.stays_empty = true;
+    let distances = Distances::new(round_trip);
+    let links = Links { distances, round_trip, advertise, relays: JoinSet::new() };
     let mut testbed = Testbed::start(operator, setup, links).await?;
     for (at, listener) in listeners.into_iter().enumerate() {
         let (target, region) = (testbed.cluster.peer(at).to_owned(), region_of(at).to_owned());
         let relay = testbed.extras.distances.clone().relay(listener, target, region);
         testbed.extras.relays.spawn(relay);
     }
+    Ok(testbed)
+}
+
+/// Starts one node more than `voters`, so that a replica can move within its region.
+pub(super) async fn start(
+    operator: Operator,
+    round_trip: Duration,
+    voters: usize,
+) -> Result<Testbed, String> {
+    let (nodes, bucket) = (voters + 1, operator.file(BUCKET));
+    std::fs::create_dir(&bucket).map_err(|error| format!("{}: {error}", bucket.display()))?;
+    let flags = (0..nodes).map(|at| region_flags(at, round_trip)).collect();
+    let settings = vec![format!("backup.allow={}", bucket.display())];
+    let setup = Setup { nodes, flags, settings, ..Setup::default() };
+    let mut testbed = start_nodes(operator, round_trip, setup).await?;
     let layout = format!("--regions {} --survive region --voters {voters}", REGIONS.join(","));
     testbed.operator.run(&format!("init --nodes {nodes} --shards 2 {layout}")).await?;
     for at in 0..nodes {
@@ -111,6 +140,13 @@ impl Testbed {
     /// Creates such a client.
     pub(super) fn client_in(&self, region: &'static str) -> Result<Client, String> {
         self.builder_in(region).connect_lazy().map_err(|error| error.to_string())
+    }
+
+    /// Returns the shape of the checked load. Its requests have ten leases, as those of a default
+    /// client.
+    pub(super) fn load_shape(&self) -> LoadShape {
+        let deadline = (Duration::from_millis(500) + setting(self.extras.round_trip) * 6) * 10;
+        LoadShape { keys: 200, rate: 10, deadline, ..LoadShape::LIGHT }
     }
 
     /// Returns the nodes of a region.
