@@ -339,11 +339,14 @@ impl Target {
         }
     }
 
-    fn builder(&self) -> Result<Builder, Failure> {
-        let builder = Client::builder()
+    fn builder(&self, global: &Global) -> Result<Builder, Failure> {
+        let mut builder = Client::builder()
             .seeds(self.endpoints.iter().cloned())
             .any_role()
             .name(concat!("coracle-cli/", env!("CARGO_PKG_VERSION")));
+        if let Some(region) = &global.region {
+            builder = builder.region(region.as_str());
+        }
         self.auth.apply(builder)
     }
 
@@ -352,7 +355,8 @@ impl Target {
         if let Some(pinned) = Pinned::current() {
             return Ok(pinned.client.clone());
         }
-        let builder = self.builder()?.operation_timeout(global.timeout.unwrap_or(TIMEOUT_DEFAULT));
+        let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
+        let builder = self.builder(global)?.operation_timeout(timeout);
         builder.connect_lazy().map_err(|error| {
             let mut next = format!("use addresses like 127.0.0.1:7400; got: {}", self.describe());
             if let Some(auth) = self.auth.describe() {
@@ -369,12 +373,17 @@ impl Target {
             return Ok(pinned.client.clone());
         }
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
-        let probe = Probe { builder: self.builder()?, timeout };
+        let probe = Probe { builder: self.builder(global)?, timeout };
         // A client has one timeout for all requests, so the connection probe needs a separate
         // client.
         let client = self.client_lazy(global)?;
-        let Err(error) = probe.connect().await else {
-            return self.choose_cluster(client, global).await;
+        let error = match probe.connect().await {
+            Ok(needed) if global.timeout.is_none() && needed > timeout => {
+                let global = Global { timeout: Some(needed), ..global.clone() };
+                return self.choose_cluster(self.client_lazy(&global)?, &global).await;
+            }
+            Ok(_) => return self.choose_cluster(client, global).await,
+            Err(error) => error,
         };
         Err(match self.uninitialized_endpoint(&client).await {
             Some(node) => no_cluster(&node),
@@ -441,15 +450,17 @@ struct Probe {
 
 impl Probe {
     /// Waits for a shard map. Uses the whole timeout only if a node asks for a retry, as it does
-    /// while the controller fetches an issuer's keys.
-    async fn connect(self) -> Result<(), coracle_client::Error> {
+    /// while the controller fetches an issuer's keys. Returns the library's default timeout for the
+    /// cluster, which outlasts a failover between its regions.
+    async fn connect(self) -> Result<Duration, coracle_client::Error> {
         let client = self.builder.connect_lazy()?;
-        match client.ready(self.timeout.min(CONNECT_TIMEOUT)).await {
+        let ready = match client.ready(self.timeout.min(CONNECT_TIMEOUT)).await {
             Err(error) if error.retry_after().is_some() && self.timeout > CONNECT_TIMEOUT => {
                 client.ready(self.timeout - CONNECT_TIMEOUT).await
             }
             result => result,
-        }
+        };
+        ready.map(|()| client.operation_timeout())
     }
 }
 

@@ -25,7 +25,10 @@ pub struct Global {
     /// DNS name in the nodes' certificates (default node.coracle.internal)
     #[arg(long, global = true, value_name = "NAME")]
     pub node_name: Option<String>,
-    /// Timeout of a request, including retries (default 10s)
+    /// Your region, whose nodes then serve the reads they can [env: CORACLE_REGION]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub region: Option<String>,
+    /// Timeout of a request, including retries (default 10s; more between regions)
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
     /// Output format

@@ -272,6 +272,7 @@ export interface Node {
   id: number;
   state: NodeState;
   recordedState: NodeState;
+  region?: string;
   answers: boolean;
   zone: string;
   address: string;

@@ -3,6 +3,7 @@
 use coracle_client::NodeId;
 use coracle_client::admin::PeerStatus;
 use coracle_client::topology::NodeState;
+use coracle_proto::layout;
 use serde::Serialize;
 
 use crate::args::{Format, Global, Node};
@@ -22,6 +23,8 @@ struct NodeView {
     recorded_state: String,
     answers: bool,
     zone: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    region: Option<String>,
     address: String,
     peer_address: String,
     http_address: String,
@@ -74,6 +77,8 @@ const COLUMNS: &[Column<NodeView>] = &[
     Column::number("WEIGHT", |node: &NodeView| node.weight.to_string()).wide(),
     Column::text("PEER-ADDR", |node: &NodeView| node.peer_address.clone()).wide(),
     Column::text("HTTP-ADDR", |node: &NodeView| node.http_address.clone()).wide(),
+    Column::text("REGION", |node: &NodeView| node.region.as_deref().unwrap_or("-").to_owned())
+        .wide(),
 ];
 
 fn stat(node: &NodeView, cell: impl FnOnce(&NodeStats) -> String) -> String {
@@ -110,12 +115,14 @@ fn views(cluster: &ClusterState) -> Vec<NodeView> {
             None if !node.state.has_left() => NodeState::Down,
             _ => cluster.state(node),
         };
+        let region = cluster.snapshot.map.as_ref().map(|map| layout::region_of(map, node.id.0));
         NodeView {
             id: node.id.0,
             state: state.to_string(),
             recorded_state: node.state.to_string(),
             answers: status.is_some(),
             zone: node.zone.clone(),
+            region: region.filter(|region| !region.is_empty()).map(str::to_owned),
             address: node.address.clone(),
             peer_address: node.peer_address.clone(),
             http_address: node.http_address.clone(),

@@ -54,7 +54,7 @@ impl Target {
         }
         self.refuse(answers.two_clusters(|it| it.is_primary))?;
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
-        let builder = self.builder()?.primary_only().operation_timeout(timeout);
+        let builder = self.builder(global)?.primary_only().operation_timeout(timeout);
         let failed = |error: coracle_client::Error| Failure::call("reach the primary", &error);
         let client = builder.connect_lazy().map_err(failed)?;
         // Until it has a map, a client would also send its calls to the standby.
