@@ -6,6 +6,7 @@ use coracle_client::{
 };
 
 use crate::failure::Failure;
+use crate::named::Value;
 
 /// The number of a call, and its result.
 pub type Reply = (u64, Result<Answer, Failure>);
@@ -45,6 +46,8 @@ pub enum Answer {
     Begun(u64),
     /// Whether the function must run again. If not, the caller returns its result or its error.
     Again(bool),
+    /// The result of a call by name.
+    Value(Value),
 }
 
 /// An acquired lock.

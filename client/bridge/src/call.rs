@@ -9,6 +9,8 @@ use coracle_client::scan::KeyRange;
 use coracle_client::{Consistency, Version};
 
 use crate::failure::Failure;
+use crate::named::Named;
+use crate::operations;
 
 /// One call to a client.
 #[derive(Clone, Debug)]
@@ -64,6 +66,9 @@ pub enum Kind {
         /// Whether the function raised an error. The run's reads are then only validated.
         has_failed: bool,
     },
+    /// Runs a call by name. Answers `Value`. A stream, delivery or task stays with the handle under
+    /// the number of this call, until that is cancelled.
+    Named(Named),
     /// Answers `SessionMark`.
     SessionMark,
     /// Merges another client's session mark. Answers `Done`.
@@ -140,6 +145,15 @@ pub enum Action {
         /// `None` for no expiry.
         ttl: Option<Duration>,
     },
+    /// Stores a value, and keeps the key's TTL.
+    PutKeepTtl {
+        /// The value.
+        value: Bytes,
+        /// TTL of a key that was absent.
+        ttl: Option<Duration>,
+    },
+    /// Sets the TTL of a present key; `None` for no expiry.
+    Touch(Option<Duration>),
     /// Deletes the key.
     Delete,
     /// Adds to a decimal counter.
@@ -162,6 +176,8 @@ pub enum Action {
 pub enum Condition {
     /// The key is absent or expired.
     Absent,
+    /// The key is present.
+    Present,
     /// The key has this version.
     Version(Version),
     /// The key has this value.
@@ -233,6 +249,9 @@ impl Call {
 
     /// Returns whether the call may change data.
     pub fn is_write(&self) -> bool {
+        if let Kind::Named(named) = &self.kind {
+            return operations::is_write(named);
+        }
         matches!(
             self.kind,
             Kind::Write(_)
@@ -299,6 +318,8 @@ impl Operation {
     fn check(&self) -> Result<(), Failure> {
         match self.action {
             Action::Put { ttl: Some(Duration::ZERO), .. }
+            | Action::PutKeepTtl { ttl: Some(Duration::ZERO), .. }
+            | Action::Touch(Some(Duration::ZERO))
             | Action::Increment { ttl: Some(Duration::ZERO), .. } => {
                 Err(Failure::invalid("ttl is zero: omit it for no expiry"))
             }

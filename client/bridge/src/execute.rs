@@ -18,7 +18,7 @@ use crate::failure::{Failure, interrupted};
 use crate::pending::PendingCalls;
 use crate::resume::{NextStep, OpenDelete, Resumption};
 use crate::settings::set;
-use crate::{locks, transaction};
+use crate::{locks, operations, transaction};
 
 /// Time after the deadline at which a call of several requests is stopped. Until then the Rust
 /// client can report its own, more precise error.
@@ -88,6 +88,9 @@ pub(crate) async fn execute(
         Kind::ScanIn(step, scan) => Box::pin(transaction::scan(caller, keyspace, step, scan)).await,
         Kind::Finish { step, has_failed } => {
             Box::pin(transaction::finish(caller, step, has_failed)).await
+        }
+        Kind::Named(named) => {
+            Box::pin(operations::run(client, caller, keyspace, named, deadline)).await
         }
         Kind::Connect => {
             Box::pin(client.ready(timeout)).await?;
@@ -160,6 +163,7 @@ async fn write(
             match condition {
                 None => Cas::Applied(put.await?),
                 Some(Condition::Absent) => put.if_absent().await?,
+                Some(Condition::Present) => put.if_present().await?,
                 Some(Condition::Version(version)) => put.if_version(version).await?,
                 Some(Condition::Value(value)) => put.if_value(value).await?,
             }
@@ -195,6 +199,10 @@ pub(crate) fn batch_operation(
     use coracle_client::Operation;
     let operation = match action {
         Action::Put { value, ttl } => set(Operation::put(key, value), ttl, Operation::ttl),
+        Action::PutKeepTtl { value, ttl } => {
+            set(Operation::put(key, value).keep_ttl(), ttl, Operation::ttl)
+        }
+        Action::Touch(ttl) => Operation::touch(key, ttl),
         Action::Delete => Operation::delete(key),
         Action::Increment { by, keep_ttl: false, .. } => Operation::increment(key, by),
         Action::Increment { by, ttl, keep_ttl: true } => {
@@ -207,6 +215,7 @@ pub(crate) fn batch_operation(
     match condition {
         None => operation,
         Some(Condition::Absent) => operation.if_absent(),
+        Some(Condition::Present) => operation.if_present(),
         Some(Condition::Version(version)) => operation.if_version(version),
         Some(Condition::Value(value)) => operation.if_value(value),
     }

@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::pending::Holding;
 
 /// Pause of a waiter after a failed attempt, which the client has already retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// An acquired lock, shared by the handle and the task that will release it.
 pub(crate) struct KeptLock {
@@ -185,7 +185,7 @@ async fn first_value(
 
 /// Returns whether a waiter outlasts this error. Unlike a caller's write, an attempt with an
 /// unknown outcome may be repeated: the client removes what it may have written.
-fn is_passing(error: &Error) -> bool {
+pub(crate) fn is_passing(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Unavailable

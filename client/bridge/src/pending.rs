@@ -1,5 +1,5 @@
-//! Tracks a client's calls from submission to answer, and the locks and transactions that outlast
-//! their calls. Callers and the engine's thread share it.
+//! Tracks a client's calls from submission to answer, and the locks, transactions and streams that
+//! outlast their calls. Callers and the engine's thread share it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_client::{ErrorKind, Outcome};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::answer::Answer;
 use crate::call::{Call, Kind};
 use crate::failure::{Failure, interrupted};
+use crate::feed::Request;
 use crate::locks::KeptLock;
 use crate::mailbox::Inbox;
 use crate::process::lock;
@@ -48,6 +49,8 @@ pub(crate) struct PendingCalls {
 pub(crate) enum Holding {
     Lock(Arc<KeptLock>),
     Transaction(Arc<KeptTransaction>),
+    /// The only sender to the owner of a stream, a delivery or a queue's task.
+    Feed(mpsc::UnboundedSender<Request>),
 }
 
 /// A call that has not started.
@@ -162,8 +165,9 @@ impl PendingCalls {
             return Err(Failure::closed(Outcome::NotApplied));
         }
         if state.holdings.len() >= PENDING_MAX {
-            let message =
-                format!("the client has {PENDING_MAX} locks and transactions: end some first");
+            let message = format!(
+                "the client has {PENDING_MAX} locks, transactions, streams and tasks: end some first"
+            );
             return Err(Failure::new(ErrorKind::Overloaded, Outcome::NotApplied, message));
         }
         state.holdings.insert(id, holding);
@@ -173,14 +177,21 @@ impl PendingCalls {
     pub(crate) fn kept_lock(&self, id: u64) -> Option<Arc<KeptLock>> {
         match lock(&self.state).holdings.get(&id)? {
             Holding::Lock(kept) => Some(kept.clone()),
-            Holding::Transaction(_) => None,
+            _ => None,
         }
     }
 
     pub(crate) fn kept_transaction(&self, id: u64) -> Option<Arc<KeptTransaction>> {
         match lock(&self.state).holdings.get(&id)? {
             Holding::Transaction(kept) => Some(kept.clone()),
-            Holding::Lock(_) => None,
+            _ => None,
+        }
+    }
+
+    /// Hands a request to the owner with this number, or drops it if there is none.
+    pub(crate) fn pass(&self, id: u64, request: Request) {
+        if let Some(Holding::Feed(owner)) = lock(&self.state).holdings.get(&id) {
+            drop(owner.send(request));
         }
     }
 
@@ -190,7 +201,7 @@ impl PendingCalls {
         drop(holding);
     }
 
-    /// Gives up all locks, and fails the calls that would acquire one.
+    /// Gives up all locks, streams and tasks, and fails the calls that would acquire a lock.
     pub(crate) fn give_up_locks(&self) {
         let mut wake_ups = Vec::new();
         let mut state = lock(&self.state);

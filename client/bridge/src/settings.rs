@@ -62,6 +62,9 @@ pub struct Settings {
     pub idle_timeout: Option<Duration>,
 }
 
+/// Limit of a client's near cache, which stays empty until the first cached read.
+const NEAR_CACHE_BYTES: usize = 32 << 20;
+
 /// Credentials or a token.
 #[derive(Clone)]
 pub enum Secret {
@@ -124,6 +127,7 @@ impl Target {
             None => settings.network_builder(),
         };
         builder = builder.operation_timeout(self.operation_timeout());
+        builder = builder.near_cache(NEAR_CACHE_BYTES);
         builder = set(builder, earlier, Builder::rejoin);
         builder = set(builder, settings.name, Builder::name);
         builder = set(builder, settings.attempt_timeout, Builder::attempt_timeout);

@@ -1,6 +1,6 @@
 //! Encodes the bridge's answers in the shapes that `lib/results.js` and `lib/errors.js` declare.
 
-use coracle_bridge::{Answer, Failure, Grant, OperationOutcome, Reply, Stats, WriteResult};
+use coracle_bridge::{Answer, Failure, Grant, OperationOutcome, Reply, Stats, Value, WriteResult};
 
 use crate::encoding::{Encode, Writer};
 
@@ -52,6 +52,29 @@ impl Encode for Answer {
             Answer::Leader(value) => value.encode(out),
             Answer::Begun(number) => number.encode(out),
             Answer::Lost(flag) | Answer::Again(flag) => flag.encode(out),
+            Answer::Value(value) => value.encode(out),
+        }
+    }
+}
+
+impl Encode for Value {
+    fn encode(&self, out: &mut Writer) {
+        match self {
+            Value::Null => out.null(),
+            Value::Flag(flag) => flag.encode(out),
+            Value::Count(count) => count.encode(out),
+            Value::Counter(counter) => counter.encode(out),
+            Value::Version(version) => version.encode(out),
+            Value::Duration(span) => span.encode(out),
+            Value::Text(text) => text.encode(out),
+            Value::Bytes(bytes) => bytes.encode(out),
+            Value::Entry(entry) => entry.encode(out),
+            Value::Item(item) => item.encode(out),
+            Value::List(items) => items.encode(out),
+            Value::Record(fields) => {
+                let fields = fields.iter().map(|(name, value)| (*name, value as &dyn Encode));
+                out.record(&fields.collect::<Vec<_>>());
+            }
         }
     }
 }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_bridge::{
-    Acquire, Action, Call, Condition, Consistency, DeleteMode, DeleteRange, Failure, Kind,
-    Operation, Range, ReadOptions, Scan, Secret, Settings, Step, Version, WhenFull,
+    self as bridge, ARGUMENTS, Acquire, Action, Call, Condition, Consistency, DeleteMode,
+    DeleteRange, Failure, Kind, Named, Operation, Range, ReadOptions, Scan, Secret, Settings, Step,
+    Type, Version, WhenFull,
 };
 
 use crate::encoding::{Record, Value, malformed};
@@ -14,7 +15,7 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
     let kind = match fields.slice("kind").unwrap_or_default() {
         b"get" => Kind::Get(fields.bytes("key").unwrap_or_default(), read_options(fields)?),
         b"multiGet" => Kind::MultiGet(keys(fields)?, read_options(fields)?),
-        b"put" | b"delete" | b"increment" => Kind::Write(operation(fields)?),
+        b"put" | b"delete" | b"increment" | b"touch" => Kind::Write(operation(fields)?),
         b"batch" => Kind::Batch(operations(fields)?),
         b"scanPage" => Kind::ScanPage(scan(fields)?),
         b"deleteRange" => Kind::DeleteRange(delete_range(fields, DeleteMode::Whole)),
@@ -34,6 +35,7 @@ pub(crate) fn call(fields: &Record) -> Result<Call, Failure> {
             let has_failed = fields.flag("hasFailed").unwrap_or_default();
             Kind::Finish { step: step(fields)?, has_failed }
         }
+        b"named" => Kind::Named(named(fields)?),
         b"connect" => Kind::Connect,
         b"sessionMark" => Kind::SessionMark,
         b"takeIn" => Kind::TakeIn(fields.bytes("mark").unwrap_or_default()),
@@ -74,6 +76,23 @@ pub(crate) fn settings(fields: &Record) -> Result<Settings, Failure> {
         address_map: addresses.collect::<Result<_, _>>()?,
         idle_timeout: fields.duration("idleTimeoutMs"),
     })
+}
+
+fn named(fields: &Record) -> Result<Named, Failure> {
+    let mut arguments = Vec::new();
+    for &(name, field, kind) in ARGUMENTS {
+        let value = match kind {
+            Type::Flag => fields.flag(field).map(bridge::Value::Flag),
+            Type::Count => fields.number(field).map(|count| bridge::Value::Count(count as u64)),
+            Type::Counter => fields.decimal(field)?.map(bridge::Value::Counter),
+            Type::Version => fields.decimal(field)?.map(Version).map(bridge::Value::Version),
+            Type::Duration => fields.duration(field).map(bridge::Value::Duration),
+            Type::Text => fields.text(field).map(bridge::Value::Text),
+            Type::Bytes => fields.bytes(field).map(bridge::Value::Bytes),
+        };
+        arguments.extend(value.map(|value| (name, value)));
+    }
+    Ok(Named { call: fields.text("call").unwrap_or_default(), arguments })
 }
 
 fn read_options(fields: &Record) -> Result<ReadOptions, Failure> {
@@ -122,6 +141,10 @@ fn operations(fields: &Record) -> Result<Vec<Operation>, Failure> {
 fn operation(fields: &Record) -> Result<Operation, Failure> {
     let ttl = fields.duration("ttlMs");
     let action = match fields.slice("kind").unwrap_or_default() {
+        b"put" if fields.flag("keepTtl") == Some(true) => {
+            Action::PutKeepTtl { value: fields.bytes("value").unwrap_or_default(), ttl }
+        }
+        b"touch" => Action::Touch(ttl),
         b"put" => Action::Put { value: fields.bytes("value").unwrap_or_default(), ttl },
         b"delete" => Action::Delete,
         b"increment" => Action::Increment {
@@ -138,6 +161,8 @@ fn operation(fields: &Record) -> Result<Operation, Failure> {
         fields.decimal("ifVersion")?.map(Version),
         fields.bytes("ifValue"),
     )?;
+    let is_present = fields.flag("ifPresent") == Some(true);
+    let condition = condition.or(is_present.then_some(Condition::Present));
     // A transaction's handle gives its keyspace to all operations, but a queue has its own.
     let keyspace = fields.text("inKeyspace").filter(|_| !matches!(action, Action::Push(_)));
     Ok(Operation { keyspace, key: fields.bytes("key").unwrap_or_default(), action, condition })

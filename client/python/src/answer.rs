@@ -1,9 +1,9 @@
 //! Converts the bridge's answers. Tuples follow the fields of the classes in `_results.py`.
 
-use coracle_bridge::{self as bridge, Answer, BatchOutcome, Page, Stats, WriteResult};
+use coracle_bridge::{self as bridge, Answer, BatchOutcome, Page, Stats, Value, WriteResult};
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyList};
+use pyo3::types::{PyBytes, PyList, PyTuple};
 
 use crate::entry::{Entry, Item};
 use crate::failure::Failure;
@@ -51,6 +51,30 @@ pub(crate) fn convert(
         Ok(Answer::Leader(Some(value))) => PyBytes::new(py, &value).into_py_any(py),
         Ok(Answer::Begun(number)) => number.into_py_any(py),
         Ok(Answer::Lost(flag) | Answer::Again(flag)) => flag.into_py_any(py),
+        Ok(Answer::Value(answer)) => value(py, answer),
+    }
+}
+
+fn value(py: Python<'_>, answer: Value) -> PyResult<Py<PyAny>> {
+    match answer {
+        Value::Null => Ok(py.None()),
+        Value::Flag(flag) => flag.into_py_any(py),
+        Value::Count(count) => count.into_py_any(py),
+        Value::Counter(counter) => counter.into_py_any(py),
+        Value::Version(version) => version.0.into_py_any(py),
+        Value::Duration(span) => span.as_secs_f64().into_py_any(py),
+        Value::Text(text) => text.into_py_any(py),
+        Value::Bytes(bytes) => PyBytes::new(py, &bytes).into_py_any(py),
+        Value::Entry(entry) => Entry::of(py, entry).into_py_any(py),
+        Value::Item(pair) => Item::of(py, pair)?.into_py_any(py),
+        Value::List(items) => {
+            let items = items.into_iter().map(|item| value(py, item));
+            items.collect::<PyResult<Vec<_>>>()?.into_py_any(py)
+        }
+        Value::Record(fields) => {
+            let fields = fields.into_iter().map(|(_, field)| value(py, field));
+            PyTuple::new(py, fields.collect::<PyResult<Vec<_>>>()?)?.into_py_any(py)
+        }
     }
 }
 

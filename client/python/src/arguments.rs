@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_bridge::{Condition, Consistency, Range, Version, options};
+use coracle_bridge::{ARGUMENTS, Condition, Consistency, Range, Type, Value, Version, options};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView, PyString};
@@ -124,6 +124,7 @@ pub(crate) fn condition(when: When<'_>) -> PyResult<Option<Condition>> {
     let Some((keyword, argument)) = when else { return Ok(None) };
     Ok(Some(match keyword.to_str()? {
         "if_absent" => Condition::Absent,
+        "if_present" => Condition::Present,
         name @ "if_version" => Condition::Version(version(name, &argument)?),
         name => Condition::Value(data(name, &argument)?),
     }))
@@ -136,6 +137,23 @@ pub(crate) fn range((start, end, prefix): &Bounds<'_>) -> PyResult<Range> {
         end: optional("end", end, data)?,
         prefix: optional("prefix", prefix, data)?.unwrap_or_default(),
     })
+}
+
+/// Converts an argument of a call by name.
+pub(crate) fn named(name: &str, object: &Object<'_>) -> PyResult<(&'static str, Value)> {
+    let Some(&(name, _, kind)) = ARGUMENTS.iter().find(|(known, ..)| *known == name) else {
+        return Err(PyTypeError::new_err(format!("no argument {name}: reinstall coracle-kv")));
+    };
+    let value = match kind {
+        Type::Flag => Value::Flag(flag(name, object)?),
+        Type::Count => Value::Count(integer(name, object)?),
+        Type::Counter => Value::Counter(integer(name, object)?),
+        Type::Version => Value::Version(version(name, object)?),
+        Type::Duration => Value::Duration(duration(name, object)?),
+        Type::Text => Value::Text(text(name, object)?),
+        Type::Bytes => Value::Bytes(data(name, object)?),
+    };
+    Ok((name, value))
 }
 
 fn wrong_type(name: &str, expected: &str, object: &Object<'_>) -> PyErr {

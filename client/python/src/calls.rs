@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_bridge::{
-    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation,
+    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Named, Operation,
     ReadOptions, Scan, Step,
 };
 use pyo3::exceptions::PyTypeError;
@@ -134,17 +134,6 @@ impl Calls {
         self.timed(Kind::MultiGet(keys, self.read(&read, None)?), timeout)
     }
 
-    fn put(
-        &self,
-        key: &Object<'_>,
-        value: &Object<'_>,
-        ttl: &Object<'_>,
-        when: When<'_>,
-        timeout: &Object<'_>,
-    ) -> PyResult<Call> {
-        self.timed(Kind::Write(operation(key, put(value, ttl)?, when)?), timeout)
-    }
-
     fn delete(&self, key: &Object<'_>, when: When<'_>, timeout: &Object<'_>) -> PyResult<Call> {
         self.timed(Kind::Write(operation(key, Action::Delete, when)?), timeout)
     }
@@ -162,6 +151,21 @@ impl Calls {
 
     fn batch(&self, parts: Vec<Part<'_>>, timeout: &Object<'_>) -> PyResult<Call> {
         self.timed(Kind::Batch(operations(parts)?), timeout)
+    }
+
+    /// Prepares a single write from its description in a batch.
+    fn write(&self, part: Part<'_>, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::Write(operations(vec![part])?.remove(0)), timeout)
+    }
+
+    fn named(
+        &self,
+        call: String,
+        given: Vec<(String, Object<'_>)>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let given = given.iter().map(|(name, object)| arguments::named(name, object));
+        self.timed(Kind::Named(Named { call, arguments: given.collect::<PyResult<_>>()? }), timeout)
     }
 
     fn scan_page(
@@ -355,6 +359,11 @@ fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
     let operations =
         parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when, keyspace)| {
             let action = match kind.to_str()? {
+                "put" if flag("keep_ttl", &keep_ttl)? => Action::PutKeepTtl {
+                    value: data("value", &argument)?,
+                    ttl: optional("ttl", &ttl, duration)?,
+                },
+                "touch" => Action::Touch(optional("ttl", &ttl, duration)?),
                 "put" => put(&argument, &ttl)?,
                 "increment" => increment(&argument, &ttl, &keep_ttl)?,
                 "delete" => Action::Delete,

@@ -1,0 +1,274 @@
+//! Keeps watches, members, queue workers, deliveries and tasks between calls.
+//!
+//! A task owns each, and serves the requests for its number until that is given up. Streams are
+//! read only on request, so a slow consumer holds one batch and the Rust client's own buffers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_client::queue::Retries;
+use coracle_client::subscription::{Delivery, Member, Message};
+use coracle_client::watch::Watch;
+use coracle_client::{
+    Client, Error, ErrorKind, Event, Keyspace, Outcome, Queue, Task, WatchStream,
+};
+use futures_util::{FutureExt, StreamExt};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use crate::execute::Caller;
+use crate::failure::Failure;
+use crate::locks::{RETRY_PAUSE, is_passing};
+use crate::named::{Named, Value};
+use crate::pending::{Holding, PendingCalls};
+use crate::settings::set;
+
+/// Events at which a watch's batch ends, so that converting it stalls no event loop.
+const BATCH_EVENTS_MAX: usize = 1_024;
+
+/// Bytes of keys and values at which it ends likewise.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// Default time for which a task outlasts a dead worker.
+const LEASE_DEFAULT: Duration = Duration::from_secs(30);
+
+/// Shortest lease. Each third of a lease costs a write.
+const LEASE_MIN: Duration = Duration::from_secs(1);
+
+/// Longest wait of a leaving member for its deliveries, which a program may never answer.
+const LEAVE_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// A call for an owner. Pending calls bound their number.
+pub(crate) struct Request {
+    named: Named,
+    calls: Arc<PendingCalls>,
+    id: u64,
+    reply: oneshot::Sender<Result<Value, Failure>>,
+}
+
+type Requests = mpsc::UnboundedReceiver<Request>;
+
+/// Runs `watch`, `subscribe` or `consume`. Answers the stream's number.
+pub(crate) fn open(
+    client: &Client,
+    caller: Caller<'_>,
+    keyspace: &Keyspace,
+    named: &Named,
+) -> Result<Value, Failure> {
+    let Caller { calls, id } = caller;
+    match named.call.as_str() {
+        "watch" => {
+            let range = named.range();
+            let mut watch = keyspace.watch(&range).prefix(range.prefix);
+            watch = set(watch, named.version("after"), Watch::after);
+            watch = if named.flag("with_snapshot") { watch.with_snapshot() } else { watch };
+            watch = if named.flag("with_before") { watch.with_before() } else { watch };
+            watch = if named.flag("keys_only") { watch.keys_only() } else { watch };
+            keep(calls, id, |requests| own_watch(watch.stream(), requests))
+        }
+        "subscribe" => {
+            let member = client.subscribe(named.text("name")).stream();
+            keep(calls, id, |requests| own_member(member, requests))
+        }
+        _ => {
+            let lease = named.duration("lease").unwrap_or(LEASE_DEFAULT);
+            if lease < LEASE_MIN {
+                let message = format!("the lease is {lease:?}, must be at least {LEASE_MIN:?}");
+                return Err(Failure::invalid(message));
+            }
+            let queue = client.queue(named.text("name"));
+            let queue = queue.visibility_timeout(lease).retries(retries(named));
+            keep(calls, id, |requests| own_queue(queue, lease, requests))
+        }
+    }
+}
+
+/// Runs `next` for a stream, or `done`, `fail` or `extend` for a delivery or task. The last three
+/// answer false if that has ended.
+pub(crate) async fn ask(caller: Caller<'_>, named: Named) -> Result<Value, Failure> {
+    let (number, is_next) = (named.count("number").unwrap_or_default(), named.call == "next");
+    let (reply, replied) = oneshot::channel();
+    caller.calls.pass(number, Request { named, calls: caller.calls.clone(), id: caller.id, reply });
+    replied.await.unwrap_or_else(|_| if is_next { Err(ended()) } else { Ok(Value::Flag(false)) })
+}
+
+pub(crate) fn retries(named: &Named) -> Retries {
+    let default = Retries::default();
+    let attempts = named.count("attempts").map(|it| u32::try_from(it).unwrap_or(Retries::FOREVER));
+    Retries {
+        attempts: attempts.unwrap_or(default.attempts),
+        backoff_min: named.duration("backoff_min").unwrap_or(default.backoff_min),
+        backoff_max: named.duration("backoff_max").unwrap_or(default.backoff_max),
+    }
+}
+
+/// Starts an owner under a call's number, and returns that. If the call has ended, the owner finds
+/// itself given up. A closing client waits briefly for it.
+fn keep<F: Future<Output = ()> + Send + 'static>(
+    calls: &PendingCalls,
+    id: u64,
+    owner: impl FnOnce(Requests) -> F,
+) -> Result<Value, Failure> {
+    let (sender, requests) = mpsc::unbounded_channel();
+    let (owner, keeper) = (owner(requests), calls.keepers.subscribe());
+    tokio::spawn(async move {
+        owner.await;
+        drop(keeper);
+    });
+    calls.hold(id, Holding::Feed(sender)).map(|()| Value::Count(id))
+}
+
+/// Waits for a stream's next item. Returns `None`, which ends the stream, if the request is
+/// cancelled or the stream given up. So no consumer goes on after an item that it never got.
+async fn wanted<T>(
+    request: &mut Request,
+    requests: &mut Requests,
+    next: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        () = request.reply.closed() => None,
+        _ = requests.recv() => None,
+        item = next => Some(item),
+    }
+}
+
+/// Answers lists of changes and resolved versions.
+async fn own_watch(mut events: WatchStream, mut requests: Requests) {
+    while let Some(mut request) = requests.recv().await {
+        let mut next = wanted(&mut request, &mut requests, events.next()).await.flatten();
+        if next.is_none() {
+            return;
+        }
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(Ok(event)) = next.take_if(|next| next.is_ok()) {
+            batch.push(match event {
+                Event::Resolved(version) => Value::Version(version),
+                Event::Change(change) => {
+                    let entries = change.entry.iter().chain(&change.before);
+                    bytes += change.key.len() + entries.map(|it| it.value.len()).sum::<usize>();
+                    Value::change(change)
+                }
+            });
+            if batch.len() < BATCH_EVENTS_MAX && bytes < BATCH_BYTES_MAX {
+                next = events.next().now_or_never().flatten();
+            }
+        }
+        drop(request.reply.send(Ok(Value::List(batch))));
+        if let Some(Err(error)) = next {
+            if let Some(request) = requests.recv().await {
+                drop(request.reply.send(Err(error.into())));
+            }
+            return;
+        }
+    }
+}
+
+/// Answers deliveries and gaps, and leaves at the end.
+async fn own_member(mut member: Member, mut requests: Requests) {
+    while let Some(mut request) = requests.recv().await {
+        let Some(Some(next)) = wanted(&mut request, &mut requests, member.next()).await else {
+            break;
+        };
+        let answer = match next {
+            Err(error) => Err(Failure::from(error)),
+            Ok(Message::Gap { partition, after, oldest }) => Ok(Value::Record(vec![
+                ("partition", Value::Count(partition.into())),
+                ("after", Value::Version(after)),
+                ("oldest", Value::Version(oldest)),
+            ])),
+            Ok(Message::Change(delivery)) => {
+                let fields = vec![
+                    ("number", Value::Count(request.id)),
+                    ("change", Value::change(delivery.change().clone())),
+                    ("attempt", Value::Count(delivery.attempt().into())),
+                    ("isDeadLetter", Value::Flag(delivery.is_dead_letter())),
+                ];
+                keep(&request.calls, request.id, |requests| own_delivery(delivery, requests))
+                    .map(|_| Value::Record(fields))
+            }
+        };
+        drop(request.reply.send(answer));
+    }
+    drop(requests);
+    if let Ok(Err(error)) = timeout(LEAVE_WAIT_MAX, member.leave()).await {
+        tracing::debug!(%error, "a member has not left, and is left to expire");
+    }
+}
+
+/// A delivery that is given up fails.
+async fn own_delivery(delivery: Delivery, mut requests: Requests) {
+    while let Some(Request { named, reply, .. }) = requests.recv().await {
+        if named.call == "extend" {
+            let is_held = delivery.extend(named.duration("lease").unwrap_or_default());
+            drop(reply.send(Ok(Value::Flag(is_held))));
+            continue;
+        }
+        match named.call == "done" {
+            true => delivery.ack(),
+            false => delivery.fail(),
+        }
+        drop(reply.send(Ok(Value::Flag(true))));
+        return;
+    }
+}
+
+/// Answers tasks. It takes none ahead, which other workers could have had.
+async fn own_queue(queue: Queue, lease: Duration, mut requests: Requests) {
+    while let Some(mut request) = requests.recv().await {
+        let Some(taken) = wanted(&mut request, &mut requests, take(&queue)).await else { return };
+        let answer = taken.map_err(Failure::from).and_then(|task| {
+            let fields = vec![
+                ("number", Value::Count(request.id)),
+                ("id", Value::Text(task.id().to_string())),
+                ("body", Value::Bytes(task.body().clone())),
+                ("attempt", Value::Count(task.attempt().into())),
+            ];
+            keep(&request.calls, request.id, |requests| own_task(task, lease, requests))
+                .map(|_| Value::Record(fields))
+        });
+        drop(request.reply.send(answer));
+    }
+}
+
+/// Takes a task, and waits out outages.
+async fn take(queue: &Queue) -> Result<Task, Error> {
+    loop {
+        match queue.take().await {
+            Err(error) if is_passing(&error) => sleep(RETRY_PAUSE).await,
+            result => return result,
+        }
+    }
+}
+
+/// Extends the lease until the task is answered. A task that is given up fails.
+async fn own_task(mut task: Task, lease: Duration, mut requests: Requests) {
+    let request = loop {
+        match timeout(lease / 3, requests.recv()).await {
+            Ok(request) => break request,
+            // After an error the lease may still hold. The next round tells.
+            Err(_) => {
+                if matches!(task.extend(lease).await, Ok(false)) {
+                    return;
+                }
+            }
+        }
+    };
+    let Some(Request { named, reply, .. }) = request else {
+        if let Err(error) = task.fail().await {
+            tracing::debug!(%error, "a task was not handed back, and waits for its lease to end");
+        }
+        return;
+    };
+    let result = match named.duration("delay") {
+        _ if named.call == "done" => task.done().await,
+        Some(delay) => task.retry_after(delay).await,
+        None => task.fail().await,
+    };
+    drop(reply.send(result.map(Value::Flag).map_err(Failure::from)));
+}
+
+fn ended() -> Failure {
+    let message = "this stream has ended, or belongs to the parent process: open a new one";
+    Failure::new(ErrorKind::Closed, Outcome::NotApplied, message)
+}

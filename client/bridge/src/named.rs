@@ -1,0 +1,161 @@
+//! Defines calls that consist of a name and arguments, and their results. Both native modules
+//! convert these without knowing the call, so a new one needs no code in either.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_client::{Change, Entry, KeyValue, Version};
+
+use crate::call::Range;
+
+/// The type of an argument.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Type {
+    /// [`Value::Flag`].
+    Flag,
+    /// [`Value::Count`].
+    Count,
+    /// [`Value::Counter`].
+    Counter,
+    /// [`Value::Version`].
+    Version,
+    /// [`Value::Duration`].
+    Duration,
+    /// [`Value::Text`].
+    Text,
+    /// [`Value::Bytes`].
+    Bytes,
+}
+
+/// All arguments: the name here and in Python, the name in JavaScript, and the type.
+pub const ARGUMENTS: &[(&str, &str, Type)] = &[
+    ("number", "number", Type::Count),
+    ("name", "name", Type::Text),
+    ("id", "id", Type::Text),
+    ("key", "key", Type::Bytes),
+    ("value", "value", Type::Bytes),
+    ("body", "body", Type::Bytes),
+    ("start", "start", Type::Bytes),
+    ("end", "end", Type::Bytes),
+    ("prefix", "prefix", Type::Bytes),
+    ("after", "after", Type::Version),
+    ("with_snapshot", "withSnapshot", Type::Flag),
+    ("with_before", "withBefore", Type::Flag),
+    ("keys_only", "keysOnly", Type::Flag),
+    ("reverse", "reverse", Type::Flag),
+    ("limit", "limit", Type::Count),
+    ("cursor", "cursor", Type::Text),
+    ("by", "by", Type::Counter),
+    ("min", "min", Type::Counter),
+    ("max", "max", Type::Counter),
+    ("entity", "entity", Type::Text),
+    ("attempts", "attempts", Type::Count),
+    ("ttl", "ttlMs", Type::Duration),
+    ("cached", "cachedMs", Type::Duration),
+    ("delay", "delayMs", Type::Duration),
+    ("history", "historyMs", Type::Duration),
+    ("keep", "keepMs", Type::Duration),
+    ("lease", "leaseMs", Type::Duration),
+    ("ack_timeout", "ackTimeoutMs", Type::Duration),
+    ("backoff_min", "backoffMinMs", Type::Duration),
+    ("backoff_max", "backoffMaxMs", Type::Duration),
+];
+
+/// An argument or a result.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value {
+    /// Nothing.
+    Null,
+    /// True or false.
+    Flag(bool),
+    /// A count or a time, far below 2⁵³.
+    Count(u64),
+    /// The value of a counter.
+    Counter(i64),
+    /// A version.
+    Version(Version),
+    /// A span of time.
+    Duration(Duration),
+    /// Text.
+    Text(String),
+    /// Bytes.
+    Bytes(Bytes),
+    /// An entry.
+    Entry(Entry),
+    /// An entry with its key.
+    Item(KeyValue),
+    /// A list.
+    List(Vec<Value>),
+    /// An object with these names in JavaScript, and a tuple in Python.
+    Record(Vec<(&'static str, Value)>),
+}
+
+/// A call by name. `operations.rs` and `feed.rs` list the names.
+#[derive(Clone, Debug)]
+pub struct Named {
+    /// The call's name.
+    pub call: String,
+    /// The arguments that were given, by their first name in [`ARGUMENTS`].
+    pub arguments: Vec<(&'static str, Value)>,
+}
+
+impl Named {
+    pub(crate) fn flag(&self, name: &str) -> bool {
+        matches!(self.get(name), Some(Value::Flag(true)))
+    }
+
+    pub(crate) fn count(&self, name: &str) -> Option<u64> {
+        if let Value::Count(count) = self.get(name)? { Some(*count) } else { None }
+    }
+
+    pub(crate) fn counter(&self, name: &str) -> Option<i64> {
+        if let Value::Counter(counter) = self.get(name)? { Some(*counter) } else { None }
+    }
+
+    pub(crate) fn version(&self, name: &str) -> Option<Version> {
+        if let Value::Version(version) = self.get(name)? { Some(*version) } else { None }
+    }
+
+    pub(crate) fn duration(&self, name: &str) -> Option<Duration> {
+        if let Value::Duration(span) = self.get(name)? { Some(*span) } else { None }
+    }
+
+    /// Returns a text; empty if it was not given.
+    pub(crate) fn text(&self, name: &str) -> &str {
+        if let Some(Value::Text(text)) = self.get(name) { text.as_str() } else { "" }
+    }
+
+    /// Returns bytes; empty if they were not given.
+    pub(crate) fn bytes(&self, name: &str) -> Bytes {
+        if let Some(Value::Bytes(bytes)) = self.get(name) { bytes.clone() } else { Bytes::new() }
+    }
+
+    pub(crate) fn range(&self) -> Range {
+        let end = self.get("end").map(|_| self.bytes("end"));
+        Range { start: self.bytes("start"), end, prefix: self.bytes("prefix") }
+    }
+
+    pub(crate) fn limit(&self) -> usize {
+        usize::try_from(self.count("limit").unwrap_or_default()).unwrap_or(usize::MAX)
+    }
+
+    fn get(&self, name: &str) -> Option<&Value> {
+        self.arguments.iter().find(|(found, _)| *found == name).map(|(_, value)| value)
+    }
+}
+
+impl Value {
+    pub(crate) fn entry(entry: Option<Entry>) -> Value {
+        entry.map_or(Value::Null, Value::Entry)
+    }
+
+    pub(crate) fn change(change: Change) -> Value {
+        Value::Record(vec![
+            ("key", Value::Bytes(change.key)),
+            ("version", Value::Version(change.version)),
+            ("entry", Value::entry(change.entry)),
+            ("before", Value::entry(change.before)),
+            ("beforeLeftOut", Value::Flag(change.before_left_out)),
+        ])
+    }
+}

@@ -1,0 +1,195 @@
+//! Runs the calls by name that leave nothing open.
+
+use std::time::Duration;
+
+use coracle_client::admin::NewKeyspace;
+use coracle_client::near_cache::CachedGet;
+use coracle_client::queue::{DeadTask, TaskId};
+use coracle_client::request::{Delete, Increment, Put};
+use coracle_client::scan::Scan;
+use coracle_client::subscription::{DeadLetter, NewSubscription};
+use coracle_client::{Client, ErrorKind, Keyspace, Outcome};
+
+use crate::answer::Answer;
+use crate::execute::{Caller, Deadline};
+use crate::failure::Failure;
+use crate::named::{Named, Value};
+use crate::settings::set;
+use crate::{feed, options};
+
+/// The calls that change nothing, so that their outcome is never unknown.
+const READS: &str =
+    "cachedGet list snapshot queueInfo deadTasks deadLetters watch subscribe consume next extend";
+
+pub(crate) fn is_write(named: &Named) -> bool {
+    !READS.split(' ').any(|read| read == named.call)
+}
+
+/// Runs [`Kind::Named`](crate::Kind::Named). Without a timeout, each request has the client's.
+pub(crate) async fn run(
+    client: &Client,
+    caller: Caller<'_>,
+    keyspace: Keyspace,
+    named: Named,
+    deadline: Deadline,
+) -> Result<Answer, Failure> {
+    let is_write = is_write(&named);
+    let running = async move {
+        let value = match named.call.as_str() {
+            "watch" | "subscribe" | "consume" => feed::open(client, caller, &keyspace, &named),
+            "next" | "done" | "fail" | "extend" => feed::ask(caller, named).await,
+            "cachedGet" | "getAndPut" | "getAndDelete" | "incrementWithin" | "list" => {
+                on_keys(&keyspace, &named, deadline.explicit()).await
+            }
+            "snapshot" => Ok(Value::Version(client.snapshot().await?.version())),
+            "createKeyspace" => create_keyspace(client, &named).await,
+            "createSubscription" | "removeSubscription" | "deadLetters" | "redeliver" => {
+                on_subscription(client, &keyspace, &named).await
+            }
+            _ => on_queue(client, &named).await,
+        };
+        value.map(Answer::Value)
+    };
+    if deadline.is_explicit { deadline.enforce(is_write, running).await } else { running.await }
+}
+
+async fn on_keys(
+    keyspace: &Keyspace,
+    named: &Named,
+    timeout: Option<Duration>,
+) -> Result<Value, Failure> {
+    let (key, ttl) = (named.bytes("key"), named.duration("ttl"));
+    if ttl == Some(Duration::ZERO) {
+        return Err(Failure::invalid("ttl is zero: omit it for no expiry"));
+    }
+    Ok(match named.call.as_str() {
+        "cachedGet" => {
+            let get = keyspace.get(key).cached(named.duration("cached").unwrap_or_default());
+            Value::entry(set(get, timeout, CachedGet::timeout).await?)
+        }
+        "getAndPut" => {
+            let put = set(keyspace.put(key, named.bytes("value")), ttl, Put::ttl);
+            Value::entry(set(put, timeout, Put::timeout).replaced().await?.previous)
+        }
+        "getAndDelete" => {
+            let delete: Delete = set(keyspace.delete(key), timeout, Delete::timeout);
+            Value::entry(delete.replaced().await?.previous)
+        }
+        "incrementWithin" => {
+            let min = named.counter("min").unwrap_or(i64::MIN);
+            let max = named.counter("max").unwrap_or(i64::MAX);
+            let increment = keyspace.increment(key, named.counter("by").unwrap_or(1));
+            let increment = set(set(increment, ttl, Increment::ttl), timeout, Increment::timeout);
+            increment.within(min..=max).await?.map_or(Value::Null, |it| Value::Counter(it.value))
+        }
+        _ => {
+            let range = named.range();
+            let mut scan = keyspace.scan(&range).prefix(range.prefix);
+            scan = if named.flag("reverse") { scan.reverse() } else { scan };
+            scan = if named.flag("keys_only") { scan.keys_only() } else { scan };
+            scan = set(scan, timeout, Scan::timeout);
+            let cursor = Some(named.text("cursor")).filter(|cursor| !cursor.is_empty());
+            let page = scan.list(named.limit(), cursor).await?;
+            Value::Record(vec![
+                ("items", Value::List(page.entries.into_iter().map(Value::Item).collect())),
+                ("cursor", page.cursor.map_or(Value::Null, Value::Text)),
+            ])
+        }
+    })
+}
+
+/// Answers whether the keyspace was missing. Looking first spares a running service the role
+/// `admin`.
+async fn create_keyspace(client: &Client, named: &Named) -> Result<Value, Failure> {
+    let (admin, name) = (client.admin(), named.text("name"));
+    let entity_rule = options::entity_rule(named.text("entity"))?;
+    let existing = admin.map().await?.keyspaces.into_iter().find(|it| it.name == name);
+    match existing {
+        Some(info) if info.entity_rule == entity_rule => Ok(Value::Flag(false)),
+        Some(_) => {
+            let message = format!(
+                "keyspace {name:?} exists with another entity rule, which cannot change: see \
+                 `coracle keyspace ls`, or use another name"
+            );
+            Err(Failure::new(ErrorKind::Conflict, Outcome::NotApplied, message))
+        }
+        None => {
+            let history = named.duration("history");
+            let new = NewKeyspace { entity_rule, history, ..NewKeyspace::new(name) };
+            admin.create_keyspace(new).await?;
+            Ok(Value::Flag(true))
+        }
+    }
+}
+
+async fn on_subscription(
+    client: &Client,
+    keyspace: &Keyspace,
+    named: &Named,
+) -> Result<Value, Failure> {
+    let subscription = client.subscribe(named.text("name"));
+    Ok(match named.call.as_str() {
+        "createSubscription" => {
+            let mut new = NewSubscription::new(keyspace.name()).prefix(named.bytes("prefix"));
+            new = set(new, named.duration("keep"), NewSubscription::keep);
+            new = set(new, named.duration("ack_timeout"), NewSubscription::ack_timeout);
+            new = set(new, named.version("after"), NewSubscription::after);
+            new = if named.flag("with_snapshot") { new.with_snapshot() } else { new };
+            new = if named.flag("with_before") { new.with_before() } else { new };
+            Value::Flag(subscription.create(new.retries(feed::retries(named))).await?)
+        }
+        "removeSubscription" => Value::Flag(subscription.remove().await?),
+        "deadLetters" => {
+            let letters = subscription.dead_letters(named.limit()).await?;
+            Value::List(letters.into_iter().map(dead_letter).collect())
+        }
+        _ => subscription.redeliver().await.map(|()| Value::Null)?,
+    })
+}
+
+async fn on_queue(client: &Client, named: &Named) -> Result<Value, Failure> {
+    let queue = client.queue(named.text("name"));
+    Ok(match named.call.as_str() {
+        "createQueue" => queue.create().await.map(|()| Value::Null)?,
+        "removeQueue" => Value::Flag(queue.remove().await?),
+        "enqueue" => {
+            let delay = named.duration("delay").unwrap_or_default();
+            Value::Text(queue.push_after(named.bytes("body"), delay).await?.to_string())
+        }
+        "queueInfo" => {
+            let info = queue.info().await?;
+            let counts = [("due", info.due), ("later", info.later), ("dead", info.dead)];
+            Value::Record(counts.map(|(name, count)| (name, Value::Count(count))).into())
+        }
+        "deadTasks" => {
+            Value::List(queue.dead(named.limit()).await?.into_iter().map(dead_task).collect())
+        }
+        "retryDead" | "discardDead" => {
+            let id: TaskId = named.text("id").parse()?;
+            Value::Flag(match named.call == "retryDead" {
+                true => queue.retry_dead(id).await?,
+                false => queue.discard_dead(id).await?,
+            })
+        }
+        other => return Err(Failure::invalid(format!("no call {other:?}: reinstall coracle-kv"))),
+    })
+}
+
+fn dead_task(task: DeadTask) -> Value {
+    Value::Record(vec![
+        ("id", Value::Text(task.id.to_string())),
+        ("body", Value::Bytes(task.body)),
+        ("attempts", Value::Count(task.attempts.into())),
+        ("createdMs", Value::Count(task.created_ms)),
+    ])
+}
+
+fn dead_letter(letter: DeadLetter) -> Value {
+    Value::Record(vec![
+        ("id", Value::Text(letter.id.to_string())),
+        ("keyBytes", Value::Bytes(letter.key)),
+        ("version", Value::Version(letter.version)),
+        ("createdMs", Value::Count(letter.created_ms)),
+        ("change", letter.change.map_or(Value::Null, Value::change)),
+    ])
+}
