@@ -103,10 +103,10 @@ function version(value, name) {
  * Returns the amount of an increment as decimal text.
  * @param {unknown} by
  */
-function amount(by) {
+function amount(by, name = "the amount of an increment") {
   if (Number.isSafeInteger(by)) return String(by);
   if (typeof by === "bigint" && BigInt.asIntN(64, by) === by) return String(by);
-  throw refuse("the amount of an increment", "a safe integer or a 64-bit bigint", by);
+  throw refuse(name, "a safe integer or a 64-bit bigint", by);
 }
 
 /** @type {Check} */
@@ -158,6 +158,17 @@ const bound = (value, name) => own(bytes(value, name));
 /** @type {Check} A mark often comes from a cookie, so anything else counts as a damaged one. */
 const afterWrite = (value) => (typeof value === "string" ? value : "");
 
+/** @type {Check} */
+function callback(value, name) {
+  if (typeof value !== "function") throw refuse(name, "a function", value);
+  return value;
+}
+
+/** @type {Check} False is a put's default, so it excludes no other option. */
+const keptTtl = (value, name) => flag(value, name) || undefined;
+/** @type {Check} */
+const cursor = (value, name) => (value === null ? undefined : text(value, name));
+
 const CALL = { timeoutMs: positiveDuration, signal };
 const FRESHNESS = {
   consistency: oneOf("linearizable", "session", "any"),
@@ -165,6 +176,7 @@ const FRESHNESS = {
   anyReplica: flag,
 };
 const IF_PRESENT = {
+  ifPresent: required((value, name) => flag(value, name) || undefined),
   ifVersion: required(version),
   ifValue: required((value, name) => own(storable(value, name))),
 };
@@ -182,22 +194,50 @@ const SCAN = {
   resume,
 };
 
+const PAGE = { limit: whole(1, 10_000), cursor, reverse: flag, keysOnly: flag };
+const RANGE = { prefix: bound, start: bound, end: bound };
+const FEED = { prefix: bound, after: version, withSnapshot: flag, withBefore: flag };
+const RETRIES = {
+  attempts: whole(1, 2 ** 32 - 1),
+  backoffMinMs: positiveDuration,
+  backoffMaxMs: positiveDuration,
+};
+
 const RULES = {
   call: rules(CALL),
   keyspace: rules(FRESHNESS),
   lock: rules({ ...CALL, ttlMs: positiveDuration }),
   expiry: rules({ ttlMs: positiveDuration }),
   signal: rules({ signal }),
-  get: rules({ ...CALL, ...FRESHNESS, at: version }, { afterWrite }),
+  get: rules({ ...CALL, ...FRESHNESS, at: version, cachedMs: positiveDuration }, { afterWrite }),
   multiGet: rules({ ...CALL, ...FRESHNESS, at: version }),
-  put: rules({ ...CALL, ttlMs: positiveDuration }, CONDITION),
+  put: rules({ ...CALL, ttlMs: positiveDuration, keepTtl: keptTtl }, CONDITION),
   delete: rules(CALL, IF_PRESENT),
   increment: rules({ ...CALL, ...COUNTER }),
-  putOperation: rules({ ttlMs: positiveDuration, keyspace: text }, CONDITION),
+  putOperation: rules({ ttlMs: positiveDuration, keepTtl: keptTtl, keyspace: text }, CONDITION),
   incrementOperation: rules({ ...COUNTER, keyspace: text }, CONDITION),
   condition: rules({ keyspace: text }, CONDITION),
   scanIn: rules({ limit: SCAN.limit, reverse: flag, prefix: bound, start: bound, end: bound }),
   scan: rules({ ...CALL, ...SCAN, at: version, prefix: bound, start: bound, end: bound }),
+  place: rules({ keyspace: text }),
+  getAndPut: rules({ ...CALL, ttlMs: positiveDuration }),
+  incrementWithin: rules({ ...CALL, ttlMs: positiveDuration, min: amount, max: amount }),
+  list: rules({ ...CALL, ...RANGE, ...PAGE }),
+  limited: rules({ ...CALL, limit: SCAN.limit }),
+  newKeyspace: rules({ ...CALL, entity: text, historyMs: duration }),
+  watch: rules({ ...RANGE, ...FEED, keysOnly: flag, signal }),
+  subscription: rules({
+    ...CALL,
+    ...FEED,
+    ...RETRIES,
+    keepMs: positiveDuration,
+    ackTimeoutMs: positiveDuration,
+  }),
+  member: rules({ signal, onGap: callback }),
+  extend: rules({}, { leaseMs: positiveDuration }),
+  push: rules({ ...CALL, delayMs: duration }),
+  delay: rules({ delayMs: duration }),
+  consume: rules({ ...RETRIES, signal, leaseMs: positiveDuration }),
   deleteRange: rules(
     { ...CALL, ...STEPS },
     { prefix: required(bound), start: required(bound), end: required(bound) },
@@ -224,8 +264,8 @@ const RULES = {
 
 /** Groups of options of which a call takes at most one. */
 const EXCLUSIVE = [
-  ["ifAbsent", "ifVersion", "ifValue"],
-  ["consistency", "maxStalenessMs", "at", "afterWrite"],
+  ["ifAbsent", "ifPresent", "ifVersion", "ifValue"],
+  ["consistency", "maxStalenessMs", "at", "afterWrite", "cachedMs"],
   ["credentials", "credentialsPem"],
   ["token", "tokenFile"],
 ];

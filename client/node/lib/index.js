@@ -3,10 +3,12 @@
 
 const { Client } = require("./client.js");
 const { CoracleError } = require("./errors.js");
+const { Delivery, Queue, Subscription, Task } = require("./feed.js");
 const { Keyspace } = require("./keyspace.js");
 const { Election, Lock } = require("./locks.js");
-const { Check, Delete, Increment, Push, Put } = require("./operations.js");
-const { Entry, KeyValue } = require("./results.js");
+const { Check, Delete, Increment, Push, Put, Touch } = require("./operations.js");
+const { Change, Entry, KeyValue } = require("./results.js");
+const { Snapshot } = require("./snapshot.js");
 const { Transaction } = require("./transaction.js");
 
 /** @typedef {import("./errors.js").ErrorKind} ErrorKind */
@@ -27,6 +29,18 @@ const { Transaction } = require("./transaction.js");
 /** @typedef {import("./options.js").ScanOptions} ScanOptions */
 /** @typedef {import("./options.js").Value} Value */
 /** @typedef {import("./options.js").WaitOptions} WaitOptions */
+/** @typedef {import("./options.js").ConsumeOptions} ConsumeOptions */
+/** @typedef {import("./options.js").KeyspaceOptions} KeyspaceOptions */
+/** @typedef {import("./options.js").ListOptions} ListOptions */
+/** @typedef {import("./options.js").MemberOptions} MemberOptions */
+/** @typedef {import("./options.js").SubscriptionOptions} SubscriptionOptions */
+/** @typedef {import("./options.js").WatchOptions} WatchOptions */
+/** @typedef {import("./results.js").DeadLetter} DeadLetter */
+/** @typedef {import("./results.js").DeadTask} DeadTask */
+/** @typedef {import("./results.js").Gap} Gap */
+/** @typedef {import("./results.js").Listing} Listing */
+/** @typedef {import("./results.js").QueueInfo} QueueInfo */
+/** @typedef {import("./results.js").Resolved} Resolved */
 /** @typedef {import("./results.js").BatchResult} BatchResult */
 /** @typedef {import("./results.js").DeletedRange} DeletedRange */
 /** @typedef {import("./results.js").OperationResult} OperationResult */
@@ -35,10 +49,12 @@ const { Transaction } = require("./transaction.js");
 /** @typedef {import("./results.js").WriteResult} WriteResult */
 
 module.exports = {
+  Change,
   Check,
   Client,
   CoracleError,
   Delete,
+  Delivery,
   Election,
   Entry,
   Increment,
@@ -47,5 +63,10 @@ module.exports = {
   Lock,
   Push,
   Put,
+  Queue,
+  Snapshot,
+  Subscription,
+  Task,
+  Touch,
   Transaction,
 };

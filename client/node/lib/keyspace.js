@@ -1,11 +1,14 @@
 // Defines the calls on the keys of one keyspace.
 "use strict";
 
-const { RULES, bytes, list, own, storable, text, withOptions } = require("./checks.js");
+const { RULES, bytes, list, own, positiveDuration, storable } = require("./checks.js");
+const { text, withOptions } = require("./checks.js");
 const { CoracleError, invalid } = require("./errors.js");
+const { Queue, Subscription, named, watch } = require("./feed.js");
 const { Election, acquire } = require("./locks.js");
 const { mailbox, unwrap } = require("./mailbox.js");
 const { incrementFields, operationFields } = require("./operations.js");
+const { Snapshot } = require("./snapshot.js");
 const { transact } = require("./transaction.js");
 
 /** @import { Fields } from "./checks.js" */
@@ -16,6 +19,8 @@ const { transact } = require("./transaction.js");
 /** @import { GetOptions, IncrementOptions, Key, MultiGetOptions } from "./options.js" */
 /** @import { LockExpiry, LockOptions, PutOptions, ScanOptions, Value } from "./options.js" */
 /** @import { BatchResult, DeletedRange, Entry, KeyValue, Page, WriteResult } from "./results.js" */
+/** @import { Bounds, Expiry, KeyspaceOptions, ListOptions, WatchOptions } from "./options.js" */
+/** @import { Change, Listing, Resolved } from "./results.js" */
 /** @import { Transaction } from "./transaction.js" */
 
 /**
@@ -70,7 +75,9 @@ class Keyspace {
    */
   async get(key, options) {
     const fields = { kind: "get", keyspace: this.#name, key: bytes(key, "the key") };
-    return unwrap(await this.#read(withOptions(fields, options, RULES.get)));
+    withOptions(fields, options, RULES.get);
+    if ("cachedMs" in fields) return this.#named("cachedGet", fields, false);
+    return unwrap(await this.#read(fields));
   }
 
   /**
@@ -241,6 +248,125 @@ class Keyspace {
   }
 
   /**
+   * Sets a key's time to live. The key keeps its value, and gets a new version.
+   * @param {Key} key
+   * @param {number | null} ttlMs Null removes the expiry.
+   * @param {CallOptions} [options]
+   * @returns {Promise<WriteResult>} Not applied if the key is absent.
+   */
+  async touch(key, ttlMs, options) {
+    const expiry = ttlMs === null ? {} : { ttlMs: positiveDuration(ttlMs, "ttlMs") };
+    const fields = { kind: "touch", key: bytes(key, "the key"), ...expiry };
+    return unwrap(await this.#send(withOptions(fields, options, RULES.call), true));
+  }
+
+  /**
+   * Writes like `put`, and returns the entry that it replaced.
+   * @param {Key} key
+   * @param {Value} value
+   * @param {CallOptions & Expiry} [options]
+   * @returns {Promise<Entry | null>}
+   */
+  async getAndPut(key, value, options) {
+    const fields = { key: bytes(key, "the key"), value: storable(value, "the value") };
+    return this.#named("getAndPut", withOptions(fields, options, RULES.getAndPut), true);
+  }
+
+  /**
+   * Deletes a key, and returns its entry. Of concurrent callers, only one gets it.
+   * @param {Key} key
+   * @param {CallOptions} [options]
+   * @returns {Promise<Entry | null>}
+   */
+  async getAndDelete(key, options) {
+    const fields = { key: bytes(key, "the key") };
+    return this.#named("getAndDelete", withOptions(fields, options, RULES.call), true);
+  }
+
+  /**
+   * Adds like `increment`, unless the sum would be below `min` or above `max`.
+   * @example
+   * if ((await kv.incrementWithin("stock", -1, { min: 0 })) === null) soldOut();
+   * @param {Key} key
+   * @param {number | bigint} by
+   * @param {CallOptions & Bounds} options
+   * @returns {Promise<number | null>} The new value; null if nothing changed.
+   */
+  async incrementWithin(key, by, options) {
+    const fields = incrementFields(by, options, RULES.incrementWithin);
+    fields.key = bytes(key, "the key");
+    const counter = await this.#named("incrementWithin", fields, true);
+    return counter === null ? null : exact(counter);
+  }
+
+  /**
+   * Reads one page of a range, at the newest version.
+   * @example
+   * const { items, cursor } = await kv.list({ prefix: "order/", limit: 50, cursor: query.next });
+   * @param {ListOptions} options
+   * @returns {Promise<Listing>}
+   */
+  async list(options) {
+    return this.#named("list", withOptions({}, options, RULES.list), false);
+  }
+
+  /**
+   * Yields the changes of a range, and the versions up to which all have arrived. The watch opens
+   * when you iterate, and the first "resolved" names its start. It waits out outages, after which
+   * changes above the last "resolved" may come again. Leaving the loop ends it.
+   * @example
+   * for await (const event of kv.watch({ prefix: "user/", signal })) {
+   *   if (event.type === "change") console.log(event.key, event.entry?.text);
+   * }
+   * @param {WatchOptions} [options]
+   * @returns {AsyncGenerator<Change | Resolved, void, undefined>}
+   */
+  watch(options) {
+    const fields = { call: "watch", keyspace: this.#name };
+    return watch(this.#handle, withOptions(fields, options, RULES.watch));
+  }
+
+  /**
+   * Returns a subscription, to create or to iterate over. The name is checked on use.
+   * @param {string} name
+   * @returns {Subscription}
+   */
+  subscribe(name) {
+    return new Subscription(this.#handle, { keyspace: this.#name, name: text(name, "the name") });
+  }
+
+  /**
+   * Returns a queue, to create, to push to or to iterate over. The name is checked on use.
+   * @param {string} name
+   * @returns {Queue}
+   */
+  queue(name) {
+    return new Queue(this.#handle, text(name, "the name"));
+  }
+
+  /**
+   * Fixes a version that includes every acknowledged write, for reads of any keyspaces.
+   * @param {CallOptions} [options]
+   * @returns {Promise<Snapshot>}
+   */
+  async snapshot(options) {
+    const version = await this.#named("snapshot", withOptions({}, options, RULES.call), false);
+    return new Snapshot(this, version);
+  }
+
+  /**
+   * Creates a keyspace, which needs the role "admin". Rejects with "Conflict" if it exists with
+   * another entity rule.
+   * @param {string} name
+   * @param {KeyspaceOptions} [options]
+   * @returns {Promise<boolean>} False if it exists.
+   */
+  async createKeyspace(name, options) {
+    const fields = { name: text(name, "the keyspace's name"), entity: "whole" };
+    return this.#named("createKeyspace", withOptions(fields, options, RULES.newKeyspace), true);
+  }
+
+  /**
    * Estimates the cluster time, by which keys expire. May be slightly behind.
    * @returns {Promise<number>} Milliseconds since 1970.
    */
@@ -263,6 +389,15 @@ class Keyspace {
       fields.resume = answer.resumeToken;
       yield { ...answer, resumeToken: answer.resumeToken?.toString("base64url") ?? null };
     } while (fields.resume);
+  }
+
+  /**
+   * @param {string} call
+   * @param {Fields} fields
+   * @param {boolean} isWrite
+   */
+  #named(call, fields, isWrite) {
+    return named(this.#handle, { ...fields, call, keyspace: this.#name }, isWrite);
   }
 
   /** @param {Fields} fields */

@@ -1,10 +1,12 @@
 // Defines the operations of an atomic batch.
 "use strict";
 
-const { RULES, amount, bytes, own, storable, text, withOptions } = require("./checks.js");
+const { RULES, amount, bytes, own, positiveDuration, storable } = require("./checks.js");
+const { text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 
-/** @import { Condition, CounterExpiry, Expiry, Key, Place, Value } from "./options.js" */
+/** @import { Condition, CounterExpiry, Expiry, KeepTtl } from "./options.js" */
+/** @import { Key, Place, Value } from "./options.js" */
 
 /** @type {(operation: unknown) => Record<string, unknown> | undefined} */
 let readFields;
@@ -34,7 +36,7 @@ class Put extends Operation {
   /**
    * @param {Key} key
    * @param {Value} value
-   * @param {Condition & Expiry & Place} [options]
+   * @param {Condition & Expiry & KeepTtl & Place} [options]
    */
   constructor(key, value, options) {
     const fields = { kind: "put", value: own(storable(value, "the value")) };
@@ -74,14 +76,27 @@ class Check extends Operation {
    */
   constructor(key, condition) {
     const fields = withOptions({ kind: "check" }, condition, RULES.condition);
-    if (!("ifAbsent" in fields || "ifVersion" in fields || "ifValue" in fields)) {
+    if (!["ifAbsent", "ifPresent", "ifVersion", "ifValue"].some((name) => name in fields)) {
       throw invalid("a Check needs a condition: give ifAbsent, ifVersion or ifValue");
     }
     super(key, fields);
   }
 }
 
-/** Adds a task to a queue in a batch. `coracle queue create` must have made the queue. */
+/** Sets a key's time to live in a batch, which fails if the key is absent. */
+class Touch extends Operation {
+  /**
+   * @param {Key} key
+   * @param {number | null} ttlMs Null removes the expiry.
+   * @param {Place} [options]
+   */
+  constructor(key, ttlMs, options) {
+    const expiry = ttlMs === null ? {} : { ttlMs: positiveDuration(ttlMs, "ttlMs") };
+    super(key, withOptions({ kind: "touch", ...expiry }, options, RULES.place));
+  }
+}
+
+/** Adds a task to a queue in a batch. The queue must have been created. */
 class Push extends Operation {
   /**
    * @param {string} queue
@@ -117,6 +132,7 @@ module.exports = {
   Operation,
   Push,
   Put,
+  Touch,
   incrementFields,
   operationFields,
 };

@@ -47,6 +47,7 @@
  * make the write unconditional.
  * @typedef {object} Condition
  * @property {boolean} [ifAbsent] Only if the key is absent or expired.
+ * @property {boolean} [ifPresent] Only if the key is present.
  * @property {string} [ifVersion] Only if the key has this version.
  * @property {Value} [ifValue] Only if the key has this value.
  */
@@ -112,10 +113,100 @@
  * @property {AbortSignal | undefined} [signal] Ends the wait.
  */
 
+/**
+ * A read from memory.
+ * @typedef {object} Cached
+ * @property {number | undefined} [cachedMs] Allows an answer from this process's memory, which
+ *   lacks no write older than this (at least 1,000) and none of this client. The first such read
+ *   opens a watch of the keyspace, which needs the role "scan".
+ */
+
+/**
+ * A put that keeps the expiry.
+ * @typedef {object} KeepTtl
+ * @property {boolean | undefined} [keepTtl] `ttlMs` then applies only if the key was absent.
+ */
+
+/**
+ * Limits of a counter.
+ * @typedef {object} Bounds
+ * @property {number | bigint | undefined} [min] Lowest sum, inclusive.
+ * @property {number | bigint | undefined} [max] Highest sum, inclusive.
+ * @property {number | undefined} [ttlMs] Time to live of a counter that this increment creates.
+ */
+
+/**
+ * One page of a list.
+ * @typedef {object} ListShape
+ * @property {number} limit Greatest number of keys, from 1 to 10,000.
+ * @property {boolean | undefined} [reverse] Descending key order.
+ * @property {boolean | undefined} [keysOnly] Omit the values.
+ * @property {string | null | undefined} [cursor] That of the previous page. It does not expire.
+ */
+
+/**
+ * Settings of a new keyspace.
+ * @typedef {object} NewKeyspace
+ * @property {string | undefined} [entity] The part of a key that selects its shard: "whole"
+ *   (default), "delimiter:/" or "prefix:8".
+ * @property {number | undefined} [historyMs] How long old versions stay readable.
+ */
+
+/**
+ * The changes of a watch or a subscription.
+ * @typedef {object} Changes
+ * @property {Key} [prefix] Only keys with this prefix.
+ * @property {string | undefined} [after] Start above this version, instead of now.
+ * @property {boolean | undefined} [withSnapshot] Start with the existing entries, as puts.
+ * @property {boolean | undefined} [withBefore] Also report the entry that each change replaced.
+ */
+
+/**
+ * The attempts at a task or a change.
+ * @typedef {object} Retries
+ * @property {number | undefined} [attempts] Attempts after which it is dead. Default 10.
+ * @property {number | undefined} [backoffMinMs] First wait, which then doubles. Default 100.
+ * @property {number | undefined} [backoffMaxMs] Longest wait. Default 30,000.
+ */
+
+/**
+ * Time limits of a subscription.
+ * @typedef {object} SubscriptionTimes
+ * @property {number | undefined} [keepMs] How long unacknowledged changes are kept. Default a day.
+ * @property {number | undefined} [ackTimeoutMs] Time for a delivery's answer. Default 30,000.
+ */
+
+/**
+ * Options of a subscription's member.
+ * @typedef {object} MemberOptions
+ * @property {AbortSignal | undefined} [signal] Ends the loop, which rejects with "Aborted".
+ * @property {((gap: import("./results.js").Gap) => void) | undefined} [onGap] Called, and not
+ *   awaited, if changes were lost. Without it, a gap ends the loop with "VersionGone".
+ */
+
+/**
+ * Options of a queue's worker.
+ * @typedef {object} Worker
+ * @property {AbortSignal | undefined} [signal] Ends the loop, which rejects with "Aborted".
+ * @property {number | undefined} [leaseMs] Time for which a task outlasts a dead worker. Default
+ *   30,000; at least 1,000.
+ */
+
+/**
+ * The wait of a task.
+ * @typedef {object} Delay
+ * @property {number | undefined} [delayMs] Time until it is due.
+ */
+
+/** @typedef {Worker & Retries} ConsumeOptions */
+/** @typedef {CallOptions & NewKeyspace} KeyspaceOptions */
+/** @typedef {CallOptions & Changes & Retries & SubscriptionTimes} SubscriptionOptions */
+/** @typedef {Range & Changes & Pick<ScanOptions, "keysOnly" | "signal">} WatchOptions */
+/** @typedef {CallOptions & Range & ListShape} ListOptions */
 /** @typedef {WaitOptions & LockExpiry} LockOptions */
-/** @typedef {CallOptions & Freshness & History & AfterWrite} GetOptions */
+/** @typedef {CallOptions & Freshness & History & AfterWrite & Cached} GetOptions */
 /** @typedef {CallOptions & Freshness & History} MultiGetOptions */
-/** @typedef {CallOptions & Condition & Expiry} PutOptions */
+/** @typedef {CallOptions & Condition & Expiry & KeepTtl} PutOptions */
 /** @typedef {CallOptions & Omit<Condition, "ifAbsent">} DeleteOptions */
 /** @typedef {CallOptions & CounterExpiry} IncrementOptions */
 /** @typedef {CallOptions & Range & History & ScanShape} ScanOptions */

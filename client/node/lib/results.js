@@ -90,6 +90,33 @@ class KeyValue extends Entry {
   }
 }
 
+/** A put or a deletion. Those of one entity come in order. Expiry is no change. */
+class Change {
+  /** @param {Record<string, any>} fields */
+  constructor(fields) {
+    /** Tells it from a watch's other events. @type {"change"} */
+    this.type = "change";
+    /** The key's bytes. @type {Buffer} */
+    this.keyBytes = fields.key;
+    /** Version of the write. All changes of a batch share it. @type {string} */
+    this.version = fields.version;
+    /** The new entry; null for a deletion. @type {Entry | null} */
+    this.entry = fields.entry;
+    /** The replaced entry, if `withBefore` asked for it and there was one. @type {Entry | null} */
+    this.before = fields.before;
+    /** Whether `before` lacks its value, as in a very large response. @type {boolean} */
+    this.beforeLeftOut = fields.beforeLeftOut;
+  }
+
+  /**
+   * The key as text. Throws a TypeError unless it is UTF-8.
+   * @returns {string}
+   */
+  get key() {
+    return decode(this.keyBytes, "key", "keyBytes");
+  }
+}
+
 /**
  * @param {Buffer} bytes
  * @param {string} what
@@ -166,4 +193,53 @@ function utf8(bytes) {
  * @property {number} queuedMs Total time that requests waited before they were sent.
  */
 
-module.exports = { Entry, KeyValue };
+/**
+ * One page of `list`.
+ * @typedef {object} Listing
+ * @property {KeyValue[]} items Entries in key order.
+ * @property {string | null} cursor URL-safe text for the next page; null if no key follows.
+ */
+
+/**
+ * A watch's report that every change up to a version has arrived.
+ * @typedef {object} Resolved
+ * @property {"resolved"} type Tells it from a change.
+ * @property {string} version Pass it as `after` to resume.
+ */
+
+/**
+ * Changes that a subscription may have lost. Receiving a gap acknowledges it.
+ * @typedef {object} Gap
+ * @property {number} partition From 0 to 63. Each reports its own gap.
+ * @property {string} after The lost changes lie above this version.
+ * @property {string} oldest Deliveries go on above this version.
+ */
+
+/**
+ * The numbers of a queue's tasks.
+ * @typedef {object} QueueInfo
+ * @property {number} due Tasks that wait for a worker.
+ * @property {number} later Tasks that are delayed or taken.
+ * @property {number} dead Tasks that have used up their attempts.
+ */
+
+/**
+ * A task that has used up its attempts.
+ * @typedef {object} DeadTask
+ * @property {string} id The id that `push` returned.
+ * @property {Buffer} body The body, as pushed.
+ * @property {number} attempts How often it was taken.
+ * @property {number} createdMs When it was pushed, in milliseconds since 1970.
+ */
+
+/**
+ * A change that has used up its attempts.
+ * @typedef {object} DeadLetter
+ * @property {string} id The id of its task in the queue `NAME-failed`.
+ * @property {Buffer} keyBytes The change's key.
+ * @property {string} version The change's version.
+ * @property {number} createdMs When the member gave up, in milliseconds since 1970.
+ * @property {Change | null} change Null if its value has nearly 1 MiB, or 0.2.0 gave up.
+ */
+
+module.exports = { Change, Entry, KeyValue };

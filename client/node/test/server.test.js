@@ -27,6 +27,7 @@ test("the README's examples run", async (t) => {
     "true 1",
     "2 true null",
     "host-1",
+    "order/1 null",
     "tea",
     "link/b",
     "link/c",

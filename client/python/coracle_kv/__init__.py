@@ -11,6 +11,7 @@
 
 from ._async_client import AsyncClient
 from ._client import Client
+from ._described import Async, Blocking
 from ._errors import (
     ClosedError,
     ConditionFailedError,
@@ -29,16 +30,24 @@ from ._errors import (
     UnavailableError,
     VersionGoneError,
 )
+from ._feed import Delivery, Queue, Snapshot, Subscription, Task
 from ._locks import AsyncElection, AsyncLock, Election, Lock, PendingLock
 from ._native import Entry, Item
 from ._native import __version__ as __version__
-from ._operations import Check, Delete, Increment, Operation, Push, Put
+from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch
 from ._results import (
     BatchResult,
+    Change,
+    DeadLetter,
+    DeadTask,
     DeletedRange,
     DeleteProgress,
+    Gap,
+    Listing,
     OperationResult,
     Page,
+    QueueInfo,
+    Resolved,
     Stats,
     Written,
 )
@@ -46,11 +55,14 @@ from ._transactions import AsyncTransaction, Transaction
 from ._types import Consistency, Data, Duration, Outcome
 
 __all__ = [
+    "Async",
     "AsyncClient",
     "AsyncElection",
     "AsyncLock",
     "AsyncTransaction",
     "BatchResult",
+    "Blocking",
+    "Change",
     "Check",
     "Client",
     "ClosedError",
@@ -58,16 +70,21 @@ __all__ = [
     "Consistency",
     "CoracleError",
     "Data",
+    "DeadLetter",
+    "DeadTask",
     "Delete",
     "DeleteProgress",
     "DeletedRange",
+    "Delivery",
     "DiskFullError",
     "Duration",
     "Election",
     "Entry",
+    "Gap",
     "Increment",
     "InvalidArgumentError",
     "Item",
+    "Listing",
     "Lock",
     "NotAllowedError",
     "NotFoundError",
@@ -79,11 +96,18 @@ __all__ = [
     "PendingLock",
     "Push",
     "Put",
+    "Queue",
+    "QueueInfo",
     "QuotaExceededError",
     "RateLimitedError",
+    "Resolved",
+    "Snapshot",
     "Stats",
+    "Subscription",
+    "Task",
     "TimedOutError",
     "TooLargeError",
+    "Touch",
     "Transaction",
     "TransactionConflictError",
     "UnauthenticatedError",

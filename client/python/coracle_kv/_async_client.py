@@ -3,21 +3,32 @@
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from typing import Any, Literal, Self, TypeVar, overload
 
-from ._base import BaseClient, add_results, batch_call, batch_result, key_list, pipeline_calls
+from ._base import (
+    BaseClient,
+    add_results,
+    batch_call,
+    batch_result,
+    cached_call,
+    key_list,
+    pipeline_calls,
+)
+from ._described import Async, run_async
 from ._errors import CoracleError, note_earlier_steps
+from ._feed import Snapshot
 from ._locks import AsyncElection, AsyncLock, PendingLock
 from ._mailboxes import answer, answer_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
+from ._shared import SharedCalls
 from ._transactions import AsyncTransaction, transact_async
 from ._types import UNSET, Consistency, Data, Duration, Unset
 
 T = TypeVar("T")
 
 
-class AsyncClient(BaseClient):
+class AsyncClient(BaseClient, SharedCalls[Async]):
     """A client of a Coracle cluster for asyncio.
 
     Create one and share it among tasks, event loops and forked processes. It connects at the
@@ -28,6 +39,8 @@ class AsyncClient(BaseClient):
     error reports the outcome.
     """
 
+    _mode = Async
+
     async def get(
         self,
         key: Data,
@@ -37,6 +50,7 @@ class AsyncClient(BaseClient):
         any_replica: bool | None = None,
         at: int | None = None,
         after_write: str | Unset | None = UNSET,
+        cached: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Entry | None:
         """Reads a key. Returns `None` if it is absent or expired.
@@ -50,10 +64,15 @@ class AsyncClient(BaseClient):
                 that has it answers. With `None` or a damaged mark, the leader does. It replaces
                 the client's consistency. Marks are not signed: an old or forged one allows a
                 read as stale as `"any"`, so pass no user's mark when reading their permissions.
+            cached: Instead of all those: allows an answer from this process's memory, which lacks
+                no write older than this (at least 1 s) and none of this client. The first such
+                read opens a watch of the keyspace, which needs the role `scan`.
             timeout: Replaces the client's timeout, retries included.
         """
         options = (consistency, max_staleness, any_replica, at)
         mark = None if after_write is UNSET else after_write or ""
+        if cached is not None:
+            return await answer(cached_call(self._calls, key, cached, (*options, mark), timeout))
         return await answer(self._calls.get(key, options, mark, timeout))
 
     async def multi_get(
@@ -79,7 +98,9 @@ class AsyncClient(BaseClient):
         value: Data,
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = False,
         if_absent: bool = False,
+        if_present: bool = False,
         if_version: int | Unset = UNSET,
         if_value: Data | Unset = UNSET,
         timeout: Duration | None = None,
@@ -88,18 +109,22 @@ class AsyncClient(BaseClient):
 
         Args:
             ttl: Time until the key expires. Without it, the key no longer expires.
+            keep_ttl: Keeps the key's TTL. `ttl` then applies only if the key was absent.
             if_absent: Writes only if the key is absent or expired.
+            if_present: Writes only if the key is present.
             if_version: Writes only if the key has this version.
             if_value: Writes only if the key has this value.
             timeout: Replaces the client's timeout, retries included.
         """
-        when = condition(if_absent, if_version, if_value)
-        return Written(*await answer(self._calls.put(key, value, ttl, when, timeout)))
+        when = condition(if_absent, if_version, if_value, if_present)
+        put = ("put", key, value, ttl, keep_ttl, when, None)
+        return Written(*await answer(self._calls.write(put, timeout)))
 
     async def delete(
         self,
         key: Data,
         *,
+        if_present: bool = False,
         if_version: int | Unset = UNSET,
         if_value: Data | Unset = UNSET,
         timeout: Duration | None = None,
@@ -108,7 +133,7 @@ class AsyncClient(BaseClient):
 
         Without a condition the result is true even if the key was absent.
         """
-        when = condition(False, if_version, if_value)
+        when = condition(False, if_version, if_value, if_present)
         return Written(*await answer(self._calls.delete(key, when, timeout)))
 
     async def increment(
@@ -351,6 +376,10 @@ class AsyncClient(BaseClient):
             may_have_deleted = has_token
             deleted += count
             yield DeleteProgress(deleted, version, resume, done)
+
+    async def snapshot(self, *, timeout: Duration | None = None) -> Snapshot[Async]:
+        """Fixes a version that includes every acknowledged write, for reads of any keyspaces."""
+        return await run_async(self._snapshot(timeout))
 
     async def connect(self, *, timeout: Duration | None = None) -> None:
         """Connects now instead of at the first call, to find wrong seeds or credentials early."""

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar
 
 from ._errors import CoracleError, InvalidArgumentError
-from ._native import Call, Calls, Handle
-from ._operations import Check, Delete, Increment, Operation, Push, Put, condition_of
+from ._native import Call, Calls, Entry, Handle
+from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch, condition_of
 from ._results import BatchResult, OperationResult, Written
 from ._types import Consistency, Data, Duration
 
@@ -31,22 +31,25 @@ _INSTEAD = {
     "decrby": "use increment(key, -by)",
     "exists": "use get(key) is not None",
     "unlink": "use delete(key)",
-    "getdel": "get the entry, then delete(key, if_version=entry.version)",
-    "getset": "get the entry, then put(key, value, if_version=entry.version)",
-    "expire": "get the entry, then put(key, entry.value, ttl=seconds, if_version=entry.version)",
-    "persist": "get the entry, then put(key, entry.value, if_version=entry.version)",
+    "getdel": "use get_and_delete(key)",
+    "getset": "use get_and_put(key, value)",
+    "expire": "use touch(key, seconds)",
+    "persist": "use touch(key, None)",
     "ttl": "get the entry, and read entry.expires_at_ms",
     "keys": "use scan(prefix=..., keys_only=True)",
     "scan_iter": "use scan(prefix=...)",
     "flushdb": "use delete_range(all=True)",
-    "watch": "pass if_version=entry.version to the write",
     "transaction": "use transact(function)",
     "ping": "use connect()",
     "aclose": "use close()",
     **dict.fromkeys(["hset", "hget", "hgetall"], f"Coracle has no hashes; {_JSON}"),
-    **dict.fromkeys(["lpush", "rpush", "lrange"], f"Coracle has no lists; {_JSON}"),
+    **dict.fromkeys(
+        ["lpush", "rpush", "lrange"], f"Coracle has no lists; use queue(name), or {_JSON}"
+    ),
     **dict.fromkeys(["sadd", "zadd"], "Coracle has no sets; use one key per member, and scan"),
-    **dict.fromkeys(["publish", "pubsub"], "Coracle has no pub/sub"),
+    **dict.fromkeys(
+        ["publish", "pubsub"], "put keys, and use watch(prefix=...) or subscribe(name)"
+    ),
     "eval": "Coracle runs no scripts; use transact(function)",
 }
 
@@ -231,6 +234,15 @@ def key_list(keys: Iterable[Data]) -> list[Data]:
     return list(keys)
 
 
+def cached_call(
+    calls: Calls, key: Data, cached: Duration, others: tuple[object, ...], timeout: object
+) -> Call[Entry | None]:
+    """Prepares a cached read. `others` are the options of `get` that exclude it."""
+    if any(option is not None for option in others):
+        raise InvalidArgumentError("a cached read takes no other option than timeout: omit them")
+    return calls.named("cachedGet", [("key", key), ("cached", cached)], timeout)
+
+
 def batch_call(calls: Calls, operations: Iterable[Operation], timeout: object) -> Call[Any]:
     """Prepares a batch."""
     return calls.batch([batch_part(operation) for operation in operations], timeout)
@@ -241,7 +253,9 @@ def batch_part(operation: object, keyspace: str | None = None) -> tuple[Any, ...
     change: tuple[Any, ...]
     match operation:
         case Put():
-            change = ("put", operation.key, operation.value, operation.ttl, False)
+            change = ("put", operation.key, operation.value, operation.ttl, operation.keep_ttl)
+        case Touch():
+            change = ("touch", operation.key, None, operation.ttl, False)
         case Increment():
             change = ("increment", operation.key, operation.by, operation.ttl, operation.keep_ttl)
         case Delete():
@@ -252,7 +266,9 @@ def batch_part(operation: object, keyspace: str | None = None) -> tuple[Any, ...
             return ("push", operation.queue, operation.body, None, False, None, None)
         case _:
             found = type(operation).__name__
-            raise TypeError(f"a batch takes Put, Delete, Increment, Check and Push, not {found}")
+            raise TypeError(
+                f"a batch takes Put, Delete, Increment, Check and Push, or Touch, not {found}"
+            )
     own = operation.keyspace
     return (*change, condition_of(operation), keyspace if own is None else own)
 
@@ -278,8 +294,8 @@ def _single_call(calls: Calls, operation: object, timeout: object) -> Call[Any]:
         calls = calls.in_keyspace(operation.keyspace)
     match operation:
         case Put():
-            when = condition_of(operation)
-            return calls.put(operation.key, operation.value, operation.ttl, when, timeout)
+            # `calls` has the keyspace. Naming it again would make the put a batch.
+            return calls.write((*batch_part(operation)[:-1], None), timeout)
         case Delete():
             return calls.delete(operation.key, condition_of(operation), timeout)
         case Increment() if condition_of(operation) is None:

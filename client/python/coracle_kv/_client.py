@@ -3,27 +3,40 @@
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, Literal, Self, TypeVar, cast, overload
 
-from ._base import BaseClient, add_results, batch_call, batch_result, key_list, pipeline_calls
+from ._base import (
+    BaseClient,
+    add_results,
+    batch_call,
+    batch_result,
+    cached_call,
+    key_list,
+    pipeline_calls,
+)
+from ._described import Blocking, run
 from ._errors import CoracleError, note_earlier_steps
+from ._feed import Snapshot
 from ._locks import Election, Lock, acquire
 from ._mailboxes import wait, wait_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
+from ._shared import SharedCalls
 from ._transactions import Transaction, transact
 from ._types import UNSET, Consistency, Data, Duration, Unset
 
 T = TypeVar("T")
 
 
-class Client(BaseClient):
+class Client(BaseClient, SharedCalls[Blocking]):
     """A blocking client of a Coracle cluster.
 
     Create one and share it among threads, greenlets and forked processes. It connects at the
     first call, and retries each call through failovers until its timeout. A write is applied at
     most once. A failed call raises `CoracleError`.
     """
+
+    _mode = Blocking
 
     def get(
         self,
@@ -34,6 +47,7 @@ class Client(BaseClient):
         any_replica: bool | None = None,
         at: int | None = None,
         after_write: str | Unset | None = UNSET,
+        cached: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Entry | None:
         """Reads a key. Returns `None` if it is absent or expired.
@@ -47,10 +61,15 @@ class Client(BaseClient):
                 that has it answers. With `None` or a damaged mark, the leader does. It replaces
                 the client's consistency. Marks are not signed: an old or forged one allows a
                 read as stale as `"any"`, so pass no user's mark when reading their permissions.
+            cached: Instead of all those: allows an answer from this process's memory, which lacks
+                no write older than this (at least 1 s) and none of this client. The first such
+                read opens a watch of the keyspace, which needs the role `scan`.
             timeout: Replaces the client's timeout, retries included.
         """
         options = (consistency, max_staleness, any_replica, at)
         mark = None if after_write is UNSET else after_write or ""
+        if cached is not None:
+            return wait(cached_call(self._calls, key, cached, (*options, mark), timeout))
         return wait(self._calls.get(key, options, mark, timeout))
 
     def multi_get(
@@ -76,7 +95,9 @@ class Client(BaseClient):
         value: Data,
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = False,
         if_absent: bool = False,
+        if_present: bool = False,
         if_version: int | Unset = UNSET,
         if_value: Data | Unset = UNSET,
         timeout: Duration | None = None,
@@ -85,18 +106,22 @@ class Client(BaseClient):
 
         Args:
             ttl: Time until the key expires. Without it, the key no longer expires.
+            keep_ttl: Keeps the key's TTL. `ttl` then applies only if the key was absent.
             if_absent: Writes only if the key is absent or expired.
+            if_present: Writes only if the key is present.
             if_version: Writes only if the key has this version.
             if_value: Writes only if the key has this value.
             timeout: Replaces the client's timeout, retries included.
         """
-        when = condition(if_absent, if_version, if_value)
-        return Written(*wait(self._calls.put(key, value, ttl, when, timeout)))
+        when = condition(if_absent, if_version, if_value, if_present)
+        put = ("put", key, value, ttl, keep_ttl, when, None)
+        return Written(*wait(self._calls.write(put, timeout)))
 
     def delete(
         self,
         key: Data,
         *,
+        if_present: bool = False,
         if_version: int | Unset = UNSET,
         if_value: Data | Unset = UNSET,
         timeout: Duration | None = None,
@@ -105,7 +130,7 @@ class Client(BaseClient):
 
         Without a condition the result is true even if the key was absent.
         """
-        when = condition(False, if_version, if_value)
+        when = condition(False, if_version, if_value, if_present)
         return Written(*wait(self._calls.delete(key, when, timeout)))
 
     def increment(
@@ -342,6 +367,10 @@ class Client(BaseClient):
             may_have_deleted = has_token
             deleted += count
             yield DeleteProgress(deleted, version, resume, done)
+
+    def snapshot(self, *, timeout: Duration | None = None) -> Snapshot[Blocking]:
+        """Fixes a version that includes every acknowledged write, for reads of any keyspaces."""
+        return run(self._snapshot(timeout))
 
     def connect(self, *, timeout: Duration | None = None) -> None:
         """Connects now instead of at the first call, to find wrong seeds or credentials early."""

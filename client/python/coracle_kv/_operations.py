@@ -9,14 +9,17 @@ Condition: TypeAlias = tuple[str, object] | None
 """A condition as the native module takes it: the keyword and its argument."""
 
 
-def condition(if_absent: object, if_version: object, if_value: object) -> Condition:
+def condition(
+    if_absent: object, if_version: object, if_value: object, if_present: object
+) -> Condition:
     """Returns the one condition that the keywords give, if any."""
-    if if_version is UNSET and if_value is UNSET:
+    if if_version is UNSET and if_value is UNSET and if_present is False:
         if if_absent is False:
             return None
         if if_absent is True:
             return ("if_absent", True)
     given = [("if_absent", if_absent)] if if_absent is not False else []
+    given += [("if_present", if_present)] if if_present is not False else []
     given += [("if_version", if_version)] if if_version is not UNSET else []
     given += [("if_value", if_value)] if if_value is not UNSET else []
     for name, argument in given:
@@ -25,8 +28,9 @@ def condition(if_absent: object, if_version: object, if_value: object) -> Condit
                 f"{name} is None, and ignoring it would make the write unconditional: "
                 "leave it out, or pass if_absent=True to require that the key is absent"
             )
-    if not isinstance(if_absent, bool):
-        raise TypeError(f"if_absent must be True or False, not {type(if_absent).__name__}")
+    for name, flag in [("if_absent", if_absent), ("if_present", if_present)]:
+        if not isinstance(flag, bool):
+            raise TypeError(f"{name} must be True or False, not {type(flag).__name__}")
     if len(given) > 1:
         names = " and ".join(name for name, _ in given)
         raise TypeError(f"a write takes one condition, but got {names}")
@@ -41,7 +45,9 @@ class Put:
     value: Data
     _: KW_ONLY
     ttl: Duration | None = None
+    keep_ttl: bool = False
     if_absent: bool = False
+    if_present: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
     keyspace: str | None = None
@@ -56,6 +62,7 @@ class Delete:
 
     key: Data
     _: KW_ONLY
+    if_present: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
     keyspace: str | None = None
@@ -74,6 +81,7 @@ class Increment:
     ttl: Duration | None = None
     keep_ttl: bool = True
     if_absent: bool = False
+    if_present: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
     keyspace: str | None = None
@@ -89,6 +97,7 @@ class Check:
     key: Data
     _: KW_ONLY
     if_absent: bool = False
+    if_present: bool = False
     if_version: int | Unset = UNSET
     if_value: Data | Unset = UNSET
     keyspace: str | None = None
@@ -99,18 +108,30 @@ class Check:
 
 
 @dataclass(frozen=True, slots=True)
+class Touch:
+    """Sets a key's TTL like `Client.touch`. The batch fails if the key is absent."""
+
+    key: Data
+    ttl: Duration | None
+    _: KW_ONLY
+    keyspace: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Push:
-    """Adds a task to a queue in a batch. `coracle queue create` must have made the queue."""
+    """Adds a task to a queue in a batch. The queue must have been created."""
 
     queue: str
     body: Data
 
 
-Operation: TypeAlias = Put | Delete | Increment | Check | Push
+Operation: TypeAlias = Put | Delete | Increment | Check | Touch | Push
 """One operation of a batch. Without `keyspace`, its key is in the keyspace of the client."""
 
 
-def condition_of(operation: Put | Delete | Increment | Check) -> Condition:
+def condition_of(operation: Put | Delete | Increment | Check | Touch) -> Condition:
     """Returns an operation's condition, if any."""
+    if isinstance(operation, Touch):
+        return None
     if_absent = False if isinstance(operation, Delete) else operation.if_absent
-    return condition(if_absent, operation.if_version, operation.if_value)
+    return condition(if_absent, operation.if_version, operation.if_value, operation.if_present)

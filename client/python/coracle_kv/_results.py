@@ -110,3 +110,96 @@ class Stats:
     """Hedged requests that finished first."""
     queued: float
     """Total seconds that sent requests waited for the concurrency limit and the connection."""
+
+
+@dataclass(slots=True)
+class Listing:
+    """One page of `list`."""
+
+    items: list[Item]
+    """The items in key order."""
+    cursor: str | None
+    """URL-safe text that continues after this page; `None` if no key follows."""
+
+
+@dataclass(slots=True)
+class Change:
+    """A put or a deletion. Those of one entity come in order. Expiry is no change."""
+
+    key_bytes: bytes
+    """The key, as stored."""
+    version: int
+    """Version of the write. All changes of a batch share it."""
+    entry: Entry | None
+    """The new entry; `None` for a deletion."""
+    before: Entry | None
+    """The replaced entry, if `with_before` asked for it and the key was present."""
+    before_left_out: bool
+    """Whether `before` lacks its value, because the response would have been too large."""
+
+    @property
+    def key(self) -> str:
+        """The key, decoded as UTF-8. For binary keys use `key_bytes`."""
+        return self.key_bytes.decode()
+
+
+@dataclass(slots=True)
+class Resolved:
+    """A watch's report that every change up to a version has arrived."""
+
+    version: int
+    """Pass it as `after` to resume."""
+
+
+@dataclass(slots=True)
+class Gap:
+    """Changes that a subscription may have lost. Receiving a gap acknowledges it."""
+
+    partition: int
+    """The partition, from 0 to 63. Each reports its own gap."""
+    after: int
+    """The lost changes lie above this version."""
+    oldest: int
+    """Deliveries go on above this version."""
+
+
+@dataclass(slots=True)
+class QueueInfo:
+    """The numbers of a queue's tasks."""
+
+    due: int
+    """Tasks that wait for a worker."""
+    later: int
+    """Tasks that are delayed or taken."""
+    dead: int
+    """Tasks that have used up their attempts."""
+
+
+@dataclass(slots=True)
+class DeadTask:
+    """A task that has used up its attempts."""
+
+    id: str
+    """The id that `push` returned."""
+    body: bytes
+    """The body, as pushed."""
+    attempts: int
+    """How often it was taken."""
+    created_ms: int
+    """When it was pushed, in milliseconds since 1970."""
+
+
+@dataclass(slots=True)
+class DeadLetter:
+    """A change that has used up its attempts."""
+
+    id: str
+    """The id of its task in the queue `NAME-failed`."""
+    key_bytes: bytes
+    """The change's key."""
+    version: int
+    """The change's version."""
+    created_ms: int
+    """When the member gave up, in milliseconds since 1970."""
+    change: Change | None
+    """The change; `None` if its value has nearly 1 MiB, or a member of 0.2.0 gave up."""

@@ -23,6 +23,7 @@ OUTPUTS = {
     "seat/7": 'reserved\n1\nuser/42 {"name": "Ada", "admin": true}\n',
     "asyncio.run": "True ['7/events', '7/state']\n",
     "def sell": "2\nTrue None\nb'host-1'\n",
+    "thumbnails": "order/1\nb'order/1' None\n",
     "link/": "['link/b', 'link/c']\n",
     "except CoracleError": "",
     "after_write": "Entry(value=b'2 books'",

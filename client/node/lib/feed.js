@@ -1,0 +1,408 @@
+// Defines watches, queues and subscriptions. The native module keeps their streams and leases.
+"use strict";
+
+const { RULES, storable, text, withOptions } = require("./checks.js");
+const { CoracleError } = require("./errors.js");
+const { mailbox, unwrap } = require("./mailbox.js");
+const { Change } = require("./results.js");
+
+/** @import { Fields } from "./checks.js" */
+/** @import { Handle } from "./native.js" */
+/** @import { CallOptions, ConsumeOptions, Delay, MemberOptions } from "./options.js" */
+/** @import { SubscriptionOptions, Value } from "./options.js" */
+/** @import { DeadLetter, DeadTask, QueueInfo, Resolved } from "./results.js" */
+
+/**
+ * Fails a task or delivery that the program has dropped without an answer.
+ * @type {FinalizationRegistry<{ handle: Handle, number: number }>}
+ */
+const forgotten = new FinalizationRegistry(({ handle, number }) => handle.cancel(number));
+
+/**
+ * Makes a call by name.
+ * @param {Handle} handle
+ * @param {Fields} fields
+ * @param {boolean} isWrite
+ * @returns {Promise<any>}
+ */
+async function named(handle, fields, isWrite) {
+  return unwrap(await mailbox().send(handle, { ...fields, kind: "named" }, isWrite));
+}
+
+/**
+ * Opens a stream, yields the items of each answer, and gives the stream up at the end.
+ * @template T
+ * @param {Handle} handle
+ * @param {Fields} fields
+ * @param {(answer: any) => T[]} convert
+ * @returns {AsyncGenerator<T, void, undefined>}
+ */
+async function* follow(handle, fields, convert) {
+  mailbox().releaseLocksAtExit();
+  const { signal } = fields;
+  const number = await named(handle, fields, false);
+  const next = { call: "next", number, ...(signal && { signal }) };
+  const end = () => handle.cancel(number);
+  // The program may abort between two items, and never ask for another.
+  signal?.addEventListener("abort", end);
+  try {
+    for (;;) {
+      for (const item of convert(await named(handle, next, false))) {
+        yield item;
+        if (signal?.aborted) break;
+      }
+    }
+  } finally {
+    signal?.removeEventListener("abort", end);
+    end();
+  }
+}
+
+/**
+ * @param {Handle} handle
+ * @param {Fields} fields
+ * @returns {AsyncGenerator<Change | Resolved, void, undefined>}
+ */
+function watch(handle, fields) {
+  /** @type {(event: any) => Change | Resolved} */
+  const convert = (event) =>
+    typeof event === "string" ? { type: "resolved", version: event } : new Change(event);
+  return follow(handle, fields, (batch) => batch.map(convert));
+}
+
+/** @type {(work: Work, fields: Fields) => Promise<boolean>} */
+let ask;
+
+/** What a task and a delivery share: they take one answer. Dropping one without it fails it. */
+class Work {
+  #handle;
+  #number;
+
+  /**
+   * Not for applications: iterate over a queue or a subscription.
+   * @param {Handle} handle
+   * @param {{ number: number, attempt: number }} taken
+   */
+  constructor(handle, { number, attempt }) {
+    this.#handle = handle;
+    this.#number = number;
+    /** The number of this attempt, from 1. @type {number} */
+    this.attempt = attempt;
+    forgotten.register(this, { handle, number }, this);
+  }
+
+  /**
+   * Runs a function, and answers with success. If it throws, fails the attempt and rethrows. An
+   * answer that cannot be stored is no error: the work then comes again.
+   * @template T
+   * @param {() => T | PromiseLike<T>} body
+   * @returns {Promise<T>}
+   */
+  async run(body) {
+    let call = "fail";
+    try {
+      const result = await body();
+      call = "done";
+      return result;
+    } finally {
+      await ask(this, { call }).catch(() => {});
+    }
+  }
+
+  /**
+   * Fails the attempt for `await using`, unless it has had an answer. It never rejects.
+   * @returns {Promise<void>}
+   */
+  async [Symbol.asyncDispose]() {
+    await ask(this, { call: "fail" }).catch(() => {});
+  }
+
+  static {
+    ask = async (work, fields) => {
+      const isAnswer = fields.call !== "extend";
+      try {
+        return await named(work.#handle, { ...fields, number: work.#number }, isAnswer);
+      } finally {
+        if (isAnswer && forgotten.unregister(work)) work.#handle.cancel(work.#number);
+      }
+    };
+  }
+}
+
+/** A task that this worker has taken. A native thread extends its lease until it has an answer. */
+class Task extends Work {
+  /**
+   * Not for applications: iterate over a queue.
+   * @param {Handle} handle
+   * @param {{ number: number, attempt: number, id: string, body: Buffer }} taken
+   */
+  constructor(handle, taken) {
+    super(handle, taken);
+    /** The id that `push` returned. @type {string} */
+    this.id = taken.id;
+    /** The body, as pushed. @type {Buffer} */
+    this.body = taken.body;
+  }
+
+  /**
+   * Deletes the task.
+   * @returns {Promise<boolean>} False if it has had an answer, or its lease is lost.
+   */
+  async done() {
+    return ask(this, { call: "done" });
+  }
+
+  /**
+   * Makes the task due after the delay or the backoff, or dead after its last attempt.
+   * @param {Delay} [options]
+   * @returns {Promise<boolean>} False if it has had an answer, or its lease is lost.
+   */
+  async fail(options) {
+    return ask(this, withOptions({ call: "fail" }, options, RULES.delay));
+  }
+}
+
+/** One attempt to deliver a change. The entity's next change waits for its answer. */
+class Delivery extends Work {
+  /**
+   * Not for applications: iterate over a subscription.
+   * @param {Handle} handle
+   * @param {{ number: number, attempt: number, change: any, isDeadLetter: boolean }} taken
+   */
+  constructor(handle, taken) {
+    super(handle, taken);
+    /** The put or deletion. @type {Change} */
+    this.change = new Change(taken.change);
+    /** Whether `redeliver` asked for it. Later changes may have come before. @type {boolean} */
+    this.isDeadLetter = taken.isDeadLetter;
+  }
+
+  /**
+   * Acknowledges the change, which the member stores within 2 s.
+   * @returns {Promise<void>}
+   */
+  async ack() {
+    await ask(this, { call: "done" });
+  }
+
+  /**
+   * Has the change come again after the backoff, or makes it a dead letter at the last attempt.
+   * @returns {Promise<void>}
+   */
+  async fail() {
+    await ask(this, { call: "fail" });
+  }
+
+  /**
+   * Allows this time from now for the answer.
+   * @param {number} leaseMs
+   * @returns {Promise<boolean>} False if it is too late.
+   */
+  async extend(leaseMs) {
+    return ask(this, withOptions({ call: "extend" }, { leaseMs }, RULES.extend));
+  }
+}
+
+/** A work queue. Iterating over it is `consume()`. Each task is handed out at least once. */
+class Queue {
+  #handle;
+  #name;
+
+  /**
+   * Not for applications: use `queue()`.
+   * @param {Handle} handle
+   * @param {string} name
+   */
+  constructor(handle, name) {
+    this.#handle = handle;
+    this.#name = name;
+  }
+
+  /**
+   * Creates the queue unless it exists. A cluster's first one needs the role "admin".
+   * @param {CallOptions} [options]
+   * @returns {Promise<void>}
+   */
+  async create(options) {
+    await this.#call({ call: "createQueue" }, options, true);
+  }
+
+  /**
+   * Adds a task that is due now, or after `delayMs`.
+   * @param {Value} body
+   * @param {CallOptions & Delay} [options]
+   * @returns {Promise<string>} Its id.
+   */
+  async push(body, options) {
+    const fields = { call: "enqueue", body: storable(body, "the body") };
+    return this.#call(fields, options, true, RULES.push);
+  }
+
+  /**
+   * Takes one task at a time, as you iterate. It waits for tasks and through outages.
+   * @example
+   * for await (const task of queue.consume({ signal })) await task.run(() => shrink(task.body));
+   * @param {ConsumeOptions} [options]
+   * @returns {AsyncGenerator<Task, void, undefined>}
+   */
+  consume(options) {
+    const fields = withOptions({ call: "consume", name: this.#name }, options, RULES.consume);
+    return follow(this.#handle, fields, (taken) => [new Task(this.#handle, taken)]);
+  }
+
+  /** @returns {AsyncGenerator<Task, void, undefined>} */
+  [Symbol.asyncIterator]() {
+    return this.consume();
+  }
+
+  /**
+   * Counts the tasks, by reading all their keys.
+   * @param {CallOptions} [options]
+   * @returns {Promise<QueueInfo>}
+   */
+  async info(options) {
+    return this.#call({ call: "queueInfo" }, options, false);
+  }
+
+  /**
+   * Returns the first tasks that have used up their attempts; 100 by default.
+   * @param {CallOptions & { limit?: number }} [options]
+   * @returns {Promise<DeadTask[]>}
+   */
+  async dead(options) {
+    return this.#call({ call: "deadTasks", limit: 100 }, options, false, RULES.limited);
+  }
+
+  /**
+   * Makes a dead task due, with all its attempts.
+   * @param {string} id
+   * @param {CallOptions} [options]
+   * @returns {Promise<boolean>} False if no such task is dead.
+   */
+  async retryDead(id, options) {
+    return this.#call({ call: "retryDead", id: text(id, "the id") }, options, true);
+  }
+
+  /**
+   * Deletes a dead task.
+   * @param {string} id
+   * @param {CallOptions} [options]
+   * @returns {Promise<boolean>} False if no such task is dead.
+   */
+  async discardDead(id, options) {
+    return this.#call({ call: "discardDead", id: text(id, "the id") }, options, true);
+  }
+
+  /**
+   * Deletes the queue with all its tasks.
+   * @param {CallOptions} [options]
+   * @returns {Promise<boolean>} False if it does not exist.
+   */
+  async remove(options) {
+    return this.#call({ call: "removeQueue" }, options, true);
+  }
+
+  /**
+   * @param {Fields} fields
+   * @param {unknown} options
+   * @param {boolean} isWrite
+   */
+  #call(fields, options, isWrite, allowed = RULES.call) {
+    fields.name = this.#name;
+    return named(this.#handle, withOptions(fields, options, allowed), isWrite);
+  }
+}
+
+/** A group whose members share the changes of a keyspace. Iterating over it is `consume()`. */
+class Subscription {
+  #handle;
+  #fields;
+
+  /**
+   * Not for applications: use `subscribe()`.
+   * @param {Handle} handle
+   * @param {{ keyspace: string, name: string }} fields
+   */
+  constructor(handle, fields) {
+    this.#handle = handle;
+    this.#fields = fields;
+  }
+
+  /**
+   * Subscribes to the keyspace on which `subscribe()` was called. A cluster's first subscription
+   * needs the role "admin".
+   * @param {SubscriptionOptions} [options]
+   * @returns {Promise<boolean>} False, without any change, if it exists.
+   */
+  async create(options) {
+    return this.#call({ call: "createSubscription" }, options, true, RULES.subscription);
+  }
+
+  /**
+   * Joins as a member, and yields its share of the changes. It leaves when the loop ends.
+   * @param {MemberOptions} [options]
+   * @returns {AsyncGenerator<Delivery, void, undefined>}
+   */
+  consume(options) {
+    const given = withOptions({ ...this.#fields, call: "subscribe" }, options, RULES.member);
+    const { onGap, ...fields } = given;
+    return follow(this.#handle, fields, (answer) => {
+      if ("change" in answer) return [new Delivery(this.#handle, answer)];
+      if (!onGap) {
+        const message =
+          `subscription "${fields.name}" has lost changes (${JSON.stringify(answer)}): rebuild ` +
+          "what depends on them from a snapshot, and pass onGap to consume() to go on after a gap";
+        throw new CoracleError({ kind: "VersionGone", message });
+      }
+      onGap(answer);
+      return [];
+    });
+  }
+
+  /** @returns {AsyncGenerator<Delivery, void, undefined>} */
+  [Symbol.asyncIterator]() {
+    return this.consume();
+  }
+
+  /**
+   * Returns the oldest changes that have used up their attempts; 100 by default.
+   * @param {CallOptions & { limit?: number }} [options]
+   * @returns {Promise<DeadLetter[]>}
+   */
+  async deadLetters(options) {
+    const fields = { call: "deadLetters", limit: 100 };
+    /** @type {any[]} */
+    const all = await this.#call(fields, options, false, RULES.limited);
+    return all.map((letter) => ({ ...letter, change: letter.change && new Change(letter.change) }));
+  }
+
+  /**
+   * Asks the members to deliver each present dead letter once more.
+   * @param {CallOptions} [options]
+   * @returns {Promise<void>}
+   */
+  async redeliver(options) {
+    await this.#call({ call: "redeliver" }, options, true);
+  }
+
+  /**
+   * Removes the subscription, which ends its members.
+   * @param {CallOptions} [options]
+   * @returns {Promise<boolean>} False if it does not exist.
+   */
+  async remove(options) {
+    return this.#call({ call: "removeSubscription" }, options, true);
+  }
+
+  /**
+   * @param {Fields} fields
+   * @param {unknown} options
+   * @param {boolean} isWrite
+   */
+  #call(fields, options, isWrite, allowed = RULES.call) {
+    const all = withOptions({ ...this.#fields, ...fields }, options, allowed);
+    return named(this.#handle, all, isWrite);
+  }
+}
+
+module.exports = { Delivery, Queue, Subscription, Task, Work, named, watch };

@@ -1,0 +1,158 @@
+"""Describes the calls that `Client` and `AsyncClient` inherit."""
+
+from typing import Any
+
+from ._described import Described, Items, Mode, Steps, call, stream
+from ._feed import Queue, Snapshot, Subscription, follow
+from ._native import Call, Entry
+from ._results import Change, Listing, Resolved, Written
+from ._types import Data, Duration
+
+
+def _events(_: Call[Any], batch: list[Any]) -> list[Change | Resolved]:
+    return [Resolved(event) if isinstance(event, int) else Change(*event) for event in batch]
+
+
+class SharedCalls(Described[Mode]):
+    """The feed, the setup of a service, and the small operations."""
+
+    @stream
+    def watch(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        after: int | None = None,
+        with_snapshot: bool = False,
+        with_before: bool = False,
+        keys_only: bool = False,
+    ) -> Items[Change | Resolved]:
+        """Yields the changes of a range, and the versions up to which all have arrived.
+
+        The watch opens when you iterate, and the first `Resolved` names its start. It waits out
+        outages, after which changes above the last `Resolved` may come again. Leaving the loop or
+        cancelling its wait ends it.
+
+        Args:
+            prefix: Restricts the range to keys that begin with it.
+            start: The first key of the range.
+            end: The first key after the range.
+            after: Starts above this version instead of now, within the keyspace's history.
+            with_snapshot: Instead of `after`: starts with the range's entries, as changes.
+            with_before: Also reports the entry that each change replaced.
+            keys_only: Leaves the values empty.
+        """
+        flags: dict[str, object] = {
+            "with_snapshot": with_snapshot,
+            "with_before": with_before,
+            "keys_only": keys_only,
+        }
+        watch = self._named("watch", None, flags, prefix=prefix, start=start, end=end, after=after)
+        return follow(self._calls, watch, _events)
+
+    def subscribe(self, name: str) -> Subscription[Mode]:
+        """Returns a subscription, to create or to iterate over. The name is checked on use."""
+        return Subscription(self._calls, self._mode, name)
+
+    def queue(self, name: str) -> Queue[Mode]:
+        """Returns a queue, to create, to push to or to iterate over. The name is checked on use."""
+        return Queue(self._calls, self._mode, name)
+
+    def _snapshot(self, timeout: Duration | None) -> Steps[Snapshot[Mode]]:
+        version = yield self._named("snapshot", timeout, {})
+        return Snapshot(self._calls, self._mode, version)
+
+    @call
+    def create_keyspace(
+        self,
+        name: str,
+        *,
+        entity: str = "whole",
+        history: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Steps[bool]:
+        """Creates a keyspace, which needs the role `admin`. Returns false if it exists.
+
+        Args:
+            entity: The part of a key that selects its shard: `whole`, `delimiter:/` or `prefix:8`.
+                An existing keyspace with another rule raises an error.
+            history: How long old versions stay readable, if this call creates it.
+            timeout: The timeout of the whole call. Without it, each step has the client's.
+        """
+        arguments: dict[str, object] = {"name": name, "entity": entity}
+        return bool((yield self._named("createKeyspace", timeout, arguments, history=history)))
+
+    @call
+    def touch(
+        self, key: Data, ttl: Duration | None, *, timeout: Duration | None = None
+    ) -> Steps[Written]:
+        """Sets a key's TTL, or removes it with `None`. The result is false if the key is absent.
+
+        The key keeps its value, and gets a new version.
+        """
+        touch = ("touch", key, None, ttl, False, None, None)
+        return Written(*(yield self._calls.write(touch, timeout)))
+
+    @call
+    def get_and_put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Steps[Entry | None]:
+        """Writes like `put`, and returns the entry that it replaced."""
+        arguments: dict[str, object] = {"key": key, "value": value}
+        replaced: Entry | None = yield self._named("getAndPut", timeout, arguments, ttl=ttl)
+        return replaced
+
+    @call
+    def get_and_delete(self, key: Data, *, timeout: Duration | None = None) -> Steps[Entry | None]:
+        """Deletes a key, and returns its entry. Of concurrent callers, only one gets it."""
+        deleted: Entry | None = yield self._named("getAndDelete", timeout, {"key": key})
+        return deleted
+
+    @call
+    def increment_within(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Steps[int | None]:
+        """Adds like `increment`, unless the sum would be below `min` or above `max`.
+
+        Returns the new value, or `None` if nothing changed. Test with `is None`, since 0 is false.
+        """
+        arguments: dict[str, object] = {"key": key, "by": by}
+        adding = self._named("incrementWithin", timeout, arguments, min=min, max=max, ttl=ttl)
+        counter: int | None = yield adding
+        return counter
+
+    @call
+    def list(
+        self,
+        *,
+        limit: int,
+        cursor: str | None = None,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        timeout: Duration | None = None,
+    ) -> Steps[Listing]:
+        """Reads one page of a range, at the newest version. See `scan` for the other arguments.
+
+        Args:
+            limit: The most items to return, from 1 to 10,000.
+            cursor: The `cursor` of the previous page. It does not expire.
+        """
+        shape: dict[str, object] = {"limit": limit, "reverse": reverse, "keys_only": keys_only}
+        keys = {"prefix": prefix, "start": start, "end": end}
+        return Listing(*(yield self._named("list", timeout, shape, cursor=cursor, **keys)))

@@ -1,0 +1,166 @@
+"""Tests the feed, queues and the small operations, in memory and on a real node."""
+
+import asyncio
+import contextlib
+import itertools
+import time
+
+import pytest
+from coracle_kv import (
+    AsyncClient,
+    Change,
+    Client,
+    ClosedError,
+    CoracleError,
+    InvalidArgumentError,
+    Put,
+    Resolved,
+    Touch,
+)
+from programs import run, until
+
+NAMES = (f"feed-{number}" for number in itertools.count())
+
+
+@pytest.fixture(params=["memory", "node"])
+def clients(request, coracle):
+    """A blocking client and one for asyncio, in a new keyspace."""
+    if request.param == "memory":
+        pair = coracle.client(), coracle.async_client()
+    else:
+        seeds = request.getfixturevalue("server").seeds
+        pair = Client(seeds, timeout=30), AsyncClient(seeds, timeout=30)
+    name = next(NAMES)
+    assert pair[0].create_keyspace(name, entity="delimiter:/")
+    yield pair[0].keyspace(name), pair[1].keyspace(name), name
+    pair[0].close()
+    asyncio.run(pair[1].close())
+
+
+def test_a_keyspace_is_created_once_and_keeps_its_rule(clients):
+    kv, _, name = clients
+    assert not kv.create_keyspace(name, entity="delimiter:/")
+    with pytest.raises(CoracleError, match="another entity rule"):
+        kv.create_keyspace(name)
+
+
+def test_a_watch_continues_a_snapshot_through_several_batches(clients):
+    kv, _, _ = clients
+    kv.put("a/old", "1")
+    snapshot = kv.snapshot()
+    keys = [f"a/{number:04}" for number in range(1500)]
+    for part in (keys[:750], keys[750:]):
+        kv.batch([Put(key, "v") for key in part])
+    kv.delete("a/old")
+    assert snapshot.get("a/old").text == "1"
+    assert [item.key for item in snapshot.scan(prefix="a/")] == ["a/old"]
+    events = kv.watch(prefix="a/", after=snapshot.version, with_before=True)
+    *puts, last = itertools.islice((it for it in events if isinstance(it, Change)), 1501)
+    assert sorted(change.key for change in puts) == keys
+    assert (last.key, last.entry, last.before.text) == ("a/old", None, "1")
+
+
+def test_cancelling_ends_a_watch_and_closing_ends_a_worker(clients):
+    _, kv, name = clients
+
+    async def drain(source):
+        async for _ in source:
+            pass
+
+    async def main():
+        events = kv.watch()
+        assert isinstance(await anext(events), Resolved)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(drain(events), 0.05)
+        assert await anext(events, None) is None
+        await kv.queue(name).create()
+        worker = asyncio.create_task(drain(kv.queue(name)))
+        await kv.put("k", "v")
+        await kv.close()
+        with pytest.raises(ClosedError):
+            await worker
+
+    asyncio.run(main())
+
+
+def test_a_task_outlasts_its_lease_dies_and_is_retried(clients):
+    kv, _, name = clients
+    queue = kv.queue(name)
+    queue.create()
+    pushed = queue.push("job")
+    tasks = queue.consume(lease=1, attempts=1)
+    with contextlib.suppress(LookupError), next(tasks) as task:
+        assert (task.id, task.body, task.attempt) == (pushed, b"job", 1)
+        time.sleep(1.2)
+        until(lambda: queue.info().later == 1)
+        raise LookupError
+    assert [dead.id for dead in queue.dead()] == [pushed]
+    assert queue.retry_dead(pushed)
+    task = next(tasks)
+    assert (task.done(), task.done()) == (True, False)
+    info = queue.info()
+    assert (info.due, info.later, info.dead) == (0, 0, 0)
+
+
+def test_a_failed_delivery_comes_again(clients):
+    _, kv, name = clients
+
+    async def main():
+        assert await kv.subscribe(name).create(prefix="a/")
+        await kv.put("a/1", "v")
+        seen = []
+        async for delivery in kv.subscribe(name):
+            seen.append((delivery.key, delivery.attempt))
+            with contextlib.suppress(LookupError):
+                async with delivery:
+                    if delivery.attempt == 1:
+                        raise LookupError
+                    break
+        assert seen == [("a/1", 1), ("a/1", 2)]
+        assert await kv.subscribe(name).dead_letters() == []
+
+    asyncio.run(main())
+
+
+def test_small_operations_and_cached_reads(clients):
+    kv, _, _ = clients
+    assert not kv.touch("k", 60)
+    assert not kv.put("k", "0", if_present=True)
+    assert kv.get_and_put("k", "1") is None
+    assert kv.get("k", cached=1).text == "1"
+    assert kv.touch("k", 600)
+    assert kv.put("k", "2", keep_ttl=True, if_present=True)
+    assert kv.get("k", cached=1).text == "2"
+    assert kv.get("k").expires_at_ms is not None
+    assert kv.batch([Touch("k", None)])
+    assert kv.get("k").expires_at_ms is None
+    assert [kv.increment_within("k", -2, min=0) for _ in range(2)] == [0, None]
+    assert (kv.get_and_delete("k").text, kv.get_and_delete("k")) == ("0", None)
+    kv.batch([Put(f"a/{letter}", "") for letter in "xyz"])
+    first = kv.list(prefix="a/", limit=2, reverse=True)
+    last = kv.list(prefix="a/", limit=2, reverse=True, cursor=first.cursor)
+    assert [item.key for item in first.items + last.items] == ["a/z", "a/y", "a/x"]
+    assert last.cursor is None
+    with pytest.raises(InvalidArgumentError, match="cached read"):
+        kv.get("k", cached=1, consistency="any")
+
+
+def test_a_child_has_no_streams_and_the_programs_end_hands_a_task_back(server):
+    queue = Client(server.seeds, timeout=30).queue("at-exit")
+    queue.create()
+    queue.push("job")
+    source = """
+        import sys
+        import pytest
+        from coracle_kv import Client, ClosedError
+        from programs import fork, join
+        tasks = Client(sys.argv[1], timeout=30).queue("at-exit").consume(lease=3600)
+        task = next(tasks)
+        def child():
+            assert not task.done()
+            with pytest.raises(ClosedError):
+                next(tasks)
+        join(fork(child))
+    """
+    run(source, server.seeds)
+    until(lambda: queue.info().due == 1)
