@@ -9,18 +9,31 @@ const { stripVTControlCharacters } = require("node:util");
 const { Client } = require("coracle-kv");
 const { PACKAGE, realNode, runModule } = require("./support.js");
 
-test("the README's examples run", async (t) => {
+/** Runs examples as one program against a new node, and returns the lines of its output. */
+async function runExamples(t, blocks) {
   const { directory, seeds, coracle } = await realNode(t, { secured: false });
   await coracle("keyspace create orders --entity delimiter:/");
   await coracle("cert new 127.0.0.1");
   await coracle("cert client checkout");
   // The example creates its secured clients without connecting them.
   fs.writeFileSync(path.join(directory, "ci.token"), "header.claims.signature");
-  const readme = fs.readFileSync(path.join(PACKAGE, "README.md"), "utf8");
-  const blocks = [...readme.matchAll(/^```js\n([^]*?)^```/gm)].map((match) => match[1]);
   const source = ['const [app, secret] = [{ use() {} }, "secret"];', ...blocks].join("\n");
   const { stdout } = await runModule(directory, source.replaceAll("localhost:7400", seeds));
-  assert.deepEqual(stripVTControlCharacters(stdout).trim().split("\n"), [
+  return stripVTControlCharacters(stdout).trim().split("\n");
+}
+
+test("the examples of 0.2.0 still run", async (t) => {
+  const source = fs.readFileSync(path.join(__dirname, "examples-0.2.0.txt"), "utf8");
+  assert.deepEqual(await runExamples(t, [source]), [
+    ...["{ name: 'Ada' }", "true 1", 'user/42 {"name":"Ada"}', "true 1", "tea", "link/b", "link/c"],
+    ...["Aborted not_applied", "{ name: 'Ada' }", "1", "null"],
+  ]);
+});
+
+test("the README's examples run", async (t) => {
+  const readme = fs.readFileSync(path.join(PACKAGE, "README.md"), "utf8");
+  const blocks = [...readme.matchAll(/^```js\n([^]*?)^```/gm)].map((match) => match[1]);
+  assert.deepEqual(await runExamples(t, blocks), [
     "{ name: 'Ada' }",
     "true 1",
     'user/42 {"name":"Ada"}',

@@ -38,7 +38,7 @@ class Described(Generic[Mode]):
     def _named(
         self, call: str, timeout: object, required: dict[str, object], /, **optional: object
     ) -> Call[Any]:
-        given = [pair for pair in optional.items() if pair[1] is not None]
+        given: list[tuple[str, object]] = [it for it in optional.items() if it[1] is not None]
         return self._calls.named(call, [*required.items(), *given], timeout)
 
 

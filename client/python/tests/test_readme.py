@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from conftest import start_server
 from programs import PACKAGES, run
 
 README = (Path(__file__).parent.parent / "README.md").read_text()
@@ -38,6 +39,16 @@ def test_every_example_has_a_test():
 @pytest.mark.parametrize("word", OUTPUTS)
 def test_an_example_runs(server, word):
     assert OUTPUTS[word] in run(example(word).replace("127.0.0.1:7400", server.seeds))
+
+
+def test_the_examples_of_the_last_release_still_run(tmp_path):
+    examples = (Path(__file__).parent / "examples-0.2.0.txt").read_text().split("# ---\n")
+    # A node of their own, because today's examples use the same keys.
+    with start_server(tmp_path, secured=False) as node:
+        node.run("keyspace", "create", "orders", "--entity", "delimiter:/")
+        output = "".join(run(source.replace("127.0.0.1:7400", node.seeds)) for source in examples)
+    assert 'locked\n1\nuser/42 {"name": "Ada", "admin": true}\n' in output
+    assert all(OUTPUTS[word] in output for word in ["asyncio.run", "link/", "after_write"])
 
 
 def test_the_tls_example_runs(secured_server):
