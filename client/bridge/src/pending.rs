@@ -166,7 +166,7 @@ impl PendingCalls {
         }
         if state.holdings.len() >= PENDING_MAX {
             let message = format!(
-                "the client has {PENDING_MAX} locks, transactions, streams and tasks: end some first"
+                "the client has {PENDING_MAX} locks, transactions and streams: end some first"
             );
             return Err(Failure::new(ErrorKind::Overloaded, Outcome::NotApplied, message));
         }
