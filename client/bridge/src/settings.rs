@@ -61,6 +61,9 @@ pub struct Settings {
     pub idle_timeout: Option<Duration>,
 }
 
+/// Limit of a client's near cache, which stays empty until the first cached read.
+const NEAR_CACHE_BYTES: usize = 32 << 20;
+
 /// Credentials or a token.
 #[derive(Clone)]
 pub enum Secret {
@@ -119,6 +122,7 @@ impl Target {
             None => settings.network_builder(),
         };
         builder = set(builder, settings.operation_timeout, Builder::operation_timeout);
+        builder = builder.near_cache(NEAR_CACHE_BYTES);
         builder = set(builder, earlier, Builder::rejoin);
         builder = builder.trace_context(crate::trace::current);
         builder = set(builder, settings.name, Builder::name);
