@@ -13,6 +13,10 @@ pub const HEADER: &str = "coracle-cluster";
 /// that got such a map would stay with that cluster.
 pub const ANY_ROLE: &str = "coracle-any-role";
 
+/// Header with the epoch of the caller's shard map, in decimal digits. It allows a node to answer
+/// with a [`MapDelta`](crate::v1::MapDelta).
+pub const HAVE_EPOCH: &str = "coracle-have-epoch";
+
 /// Key of the metadata that has the number of the role, in an error of [`check_primary`].
 pub const ROLE: &str = "cluster_role";
 

@@ -27,14 +27,18 @@ use crate::reason::Fault;
 use crate::ring::{self, Arc, Position};
 use crate::{cluster, formats, layout, v1};
 
+mod delta;
 mod descriptor;
+mod marked;
 
+pub use delta::DeltaError;
 use descriptor::check_count;
 pub use descriptor::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Epoch, Keyspace, KeyspaceId,
     META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica, ReplicaId, ReplicaRole,
     SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError, fenced_name, split_fence,
 };
+pub use marked::MarkedMap;
 
 /// Fence of a default keyspace that starts closed. Restores draw higher ones.
 pub const FIRST_FENCE: u64 = 1;
@@ -161,12 +165,22 @@ impl ShardMap {
     /// Converts to the wire form: shard 0 first, then ring order.
     pub fn to_proto(&self) -> v1::ShardMap {
         v1::ShardMap {
-            cluster_id: self.cluster_id.clone(),
-            hash_seed: self.hash_seed,
-            epoch: self.epoch.0,
             shards: self.all_shards().map(Shard::to_proto).collect(),
             nodes: self.nodes.values().map(Node::to_proto).collect(),
             keyspaces: self.keyspaces.values().map(Keyspace::to_proto).collect(),
+            ..self.own_fields()
+        }
+    }
+
+    /// Converts to the wire form, without shards, nodes and keyspaces.
+    fn own_fields(&self) -> v1::ShardMap {
+        v1::ShardMap {
+            cluster_id: self.cluster_id.clone(),
+            hash_seed: self.hash_seed,
+            epoch: self.epoch.0,
+            shards: Vec::new(),
+            nodes: Vec::new(),
+            keyspaces: Vec::new(),
             losses: self.losses.clone(),
             server_time_ms: self.server_time_ms,
             read_replicas: self.read_replicas.iter().map(rule_to_proto).collect(),
