@@ -1,5 +1,6 @@
 //! Keeps the cached shard map current: watches one node's `WatchMap` stream, switches nodes when it
-//! breaks, and fetches a map when a call finds its route stale.
+//! breaks, and fetches a map when a call finds its route stale. After the first map, a node sends only
+//! what has changed.
 //!
 //! If an address belongs to a cluster that continues the client's, the watcher switches to that
 //! cluster. It does so even while nodes of the old one still respond: they may be all that is left.
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest};
+use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest, WatchMapResponse};
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -25,6 +26,10 @@ use crate::distance::Distance;
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
 use crate::session::Session;
+
+mod install;
+
+use install::with_epoch;
 
 /// Initial and maximum backoff after no node returned a map. The maximum bounds how long a client
 /// takes to notice that its cluster is up.
@@ -353,7 +358,8 @@ impl MapWatcher {
     async fn watch_stream(&self, pipeline: &Pipeline, got_map: &mut bool) -> Status {
         // Epoch 0 gets a map immediately, which proves the node alive and names the leaders.
         let mut client = pipeline.connection().cluster();
-        let opening = client.watch_map(WatchMapRequest { from_epoch: 0 });
+        let have = self.routes.table().epoch().unwrap_or(0);
+        let opening = client.watch_map(with_epoch(WatchMapRequest { from_epoch: 0 }, Some(have)));
         let mut maps = match timeout(self.attempt_timeout(), opening).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return status,
@@ -377,6 +383,13 @@ impl MapWatcher {
                 },
             };
             match next {
+                Ok(Some(WatchMapResponse { delta: Some(delta), .. })) => {
+                    pipeline.connection().record_response();
+                    let until = Instant::now() + self.attempt_timeout();
+                    if let Err(status) = self.apply(&delta, pipeline, until).await {
+                        return status;
+                    }
+                }
                 Ok(Some(response)) => {
                     let Some(map) = response.map else { continue };
                     pipeline.connection().record_response();
@@ -488,53 +501,6 @@ impl MapWatcher {
             true => self.fetch_once(address, until).await,
             false => result,
         }
-    }
-
-    async fn fetch_once(&self, address: &str, until: Instant) -> Result<(), Status> {
-        let pipeline = self.pipeline(address)?;
-        let mut client = pipeline.connection().cluster();
-        let until = until.min(Instant::now() + self.attempt_timeout());
-        match timeout_at(until, client.get_map(GetMapRequest {})).await {
-            Ok(Ok(response)) => {
-                pipeline.connection().record_response();
-                self.install(response.into_inner().map.unwrap_or_default())
-            }
-            Ok(Err(status)) => {
-                tracing::debug!(node = address, %status, "cannot fetch the shard map");
-                Err(status)
-            }
-            Err(_) => {
-                pipeline.connection().mark_down();
-                Err(Status::deadline_exceeded("no answer"))
-            }
-        }
-    }
-
-    fn install(&self, map: ShardMap) -> Result<(), Status> {
-        let _no_switch = self.era.read();
-        // A node that is not initialized accepts any header, and may then join another cluster.
-        if let Some(KnownCluster { id, .. }) = self.rejoining()
-            && !map.cluster_id.is_empty()
-            && map.cluster_id != *id
-        {
-            let other = &map.cluster_id;
-            let message = format!("the node belongs to cluster {other}, this client to {id}");
-            return Err(Status::failed_precondition(message));
-        }
-        // Before the routes, which wake the calls that wait for a first map and need the time.
-        if self.routes.table().cluster_id().is_none_or(|own| own == map.cluster_id) {
-            self.session.observe_server_time(map.server_time_ms);
-        }
-        self.routes.install(&map)?;
-        let table = self.routes.table();
-        if let Some(cluster_id) = table.cluster_id() {
-            self.session.set_cluster(cluster_id);
-            self.pool.dialer().cluster_header().set(cluster_id);
-        }
-        self.pool.retain(|address| {
-            table.has_address(address) || self.seeds.iter().any(|seed| seed == address)
-        });
-        Ok(())
     }
 
     /// Completes when a round over all nodes has brought a rejection and no map, and the files hold

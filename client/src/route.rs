@@ -17,6 +17,8 @@ use crate::distance::ROUND_TRIP_MAX;
 use crate::replica_selector::ReadableReplica;
 use crate::topology::{ClusterMap, NodeId, ShardId};
 
+mod delta;
+
 /// The route cache. Readers load the current table without a lock.
 pub(crate) struct Routes {
     table: ArcSwap<RouteTable>,
@@ -234,6 +236,12 @@ impl RouteTable {
                 cached.cluster_id()
             )));
         }
+        self.adopt(map);
+        Ok(())
+    }
+
+    /// Takes the leaders from a map of the client's cluster, and the rest unless it is older.
+    fn adopt(&mut self, map: ShardMap) {
         for shard in map.all_shards() {
             if let Some(node) = shard.leader {
                 self.learn_leader(shard.id, node, shard.leader_term, false);
@@ -251,7 +259,6 @@ impl RouteTable {
             });
             self.map = Some(Arc::new(map));
         }
-        Ok(())
     }
 
     fn learn_leader(&mut self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
@@ -460,7 +467,7 @@ mod tests {
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
 
-    fn map(cluster: &str, epoch: u64, leader: NodeId, term: u64) -> v1::ShardMap {
+    pub(super) fn map(cluster: &str, epoch: u64, leader: NodeId, term: u64) -> v1::ShardMap {
         let shard = |id: u64| v1::Shard {
             id,
             epoch,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use coracle_proto::peer::Elected;
-use coracle_proto::shard_map::{NodeId, ShardId, ShardMap, ShardMapError};
+use coracle_proto::shard_map::{DeltaError, MarkedMap, NodeId, ShardId, ShardMap, ShardMapError};
 use coracle_proto::v1;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -36,6 +36,8 @@ pub trait MapSource: Send + Sync + 'static {
 pub struct MapCache {
     /// `None` before init.
     map: ArcSwapOption<ShardMap>,
+    /// The same map, with what has changed when.
+    marked: ArcSwapOption<MarkedMap>,
     /// Serializes updates.
     update_lock: Mutex<()>,
     changes: watch::Sender<u64>,
@@ -52,6 +54,11 @@ impl MapCache {
     /// The newest map that this node has seen; `None` before init.
     pub fn current(&self) -> Option<Arc<ShardMap>> {
         self.map.load_full()
+    }
+
+    /// The newest map in the form that makes deltas; `None` before init.
+    pub fn marked(&self) -> Option<Arc<MarkedMap>> {
+        self.marked.load_full()
     }
 
     /// Merges a map into the cache: the higher epoch wins, and per shard the leader with the higher
@@ -73,6 +80,20 @@ impl MapCache {
     /// Validates a map in wire format and passes it to [`MapCache::update`].
     pub fn update_from_proto(&self, map: &v1::ShardMap) -> Result<(), ShardMapError> {
         self.update(ShardMap::from_proto(map)?).map(drop)
+    }
+
+    /// Applies a delta from another node. After an error the cache is unchanged, and needs the whole
+    /// map.
+    pub fn apply(&self, delta: &v1::MapDelta) -> Result<(), DeltaError> {
+        let current = self.current().ok_or(DeltaError::Cluster)?;
+        if let Some(map) = current.apply(delta)? {
+            self.update(map)?;
+        } else {
+            let hints = delta.all_leaders();
+            let leaders = hints.map(|it| Elected { shard: it.shard, term: it.term, node: it.node });
+            self.observe_leaders(&leaders.collect::<Vec<_>>());
+        }
+        Ok(())
     }
 
     /// Records a leader hint from a group's status. Returns whether it was new.
@@ -141,7 +162,14 @@ impl MapCache {
     }
 
     fn publish(&self, map: ShardMap) {
-        self.map.store(Some(Arc::new(map)));
+        let map = Arc::new(map);
+        let marked = match self.marked() {
+            Some(earlier) => earlier.next(map.clone()),
+            None => MarkedMap::new(map.clone()),
+        };
+        // In this order, no watcher gets an older map than the one that a request has seen.
+        self.marked.store(Some(Arc::new(marked)));
+        self.map.store(Some(map));
         self.changes.send_modify(|changes| *changes += 1);
     }
 }
@@ -214,6 +242,22 @@ mod tests {
         assert!(!second.observe_leaders(&first.leader_changes()), "already known");
         tokio::time::advance(GOSSIP_TTL / 2).await;
         assert_eq!((first.leader_changes(), second.leader_changes()), (vec![], vec![]));
+    }
+
+    #[test]
+    fn delta_brings_another_cache_up_to_date() {
+        let [ahead, behind, older] = [MapCache::new(), MapCache::new(), MapCache::new()];
+        ahead.update(map(2, 1, 3)).unwrap();
+        ahead.update(map(4, 1, 3)).unwrap();
+        ahead.observe_leader(ShardId(1), 5, NodeId(2));
+        let delta = ahead.marked().unwrap().since_epoch(2).unwrap();
+        assert_eq!(behind.apply(&delta), Err(DeltaError::Cluster), "it has no map");
+        behind.update(map(2, 1, 3)).unwrap();
+        assert_eq!(behind.apply(&delta), Ok(()));
+        assert_eq!(behind.current(), ahead.current());
+        older.update(map(1, 1, 3)).unwrap();
+        assert_eq!(older.apply(&delta), Err(DeltaError::Gap { have: 1, since: 2 }));
+        assert_eq!(older.epoch(), 1);
     }
 
     #[test]

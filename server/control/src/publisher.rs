@@ -1,4 +1,5 @@
-//! Sends the shard map to the nodes, and tracks which map each has acknowledged.
+//! Sends the shard map to the nodes, and tracks which map each has acknowledged. A node that takes
+//! deltas gets only what has changed since then.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{MarkedMap, NodeId};
 use coracle_proto::v1;
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_server_base::shard_map::MapCache;
@@ -26,6 +27,9 @@ use super::records::Records;
 /// must not delay the caller for long.
 pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The body with which a node acknowledges a map if it takes deltas. That of 0.2.0 is empty.
+const TAKES_DELTAS: &[u8] = &[1];
+
 /// The part of a controller that distributes the shard map.
 pub(super) struct Publisher {
     records: Arc<Records>,
@@ -43,6 +47,7 @@ struct AckedMap {
     /// The node's start count at that time.
     start: u64,
     epoch: u64,
+    takes_deltas: bool,
     /// Names by keyspace id.
     keyspaces: Arc<BTreeMap<u32, String>>,
 }
@@ -99,12 +104,27 @@ impl Publisher {
         let (epoch, bytes) = (map.epoch, Bytes::from(map.encode_to_vec()));
         let names = map.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
         let keyspaces: Arc<BTreeMap<u32, String>> = Arc::new(names.collect());
+        // The cache may be ahead of a map that a quorum has confirmed.
+        let marked = self.map.marked().filter(|marked| marked.map().epoch().0 == epoch);
         let send_map = nodes.into_iter().map(|(id, start)| {
-            let sent = AckedMap { start, epoch, keyspaces: keyspaces.clone() };
-            let kind = Kind::Map(bytes.clone());
-            let call = self.commands.command(CommandTarget::Node(NodeId(id)), kind, timeout);
+            let delta = marked.as_ref().and_then(|marked| self.delta_for(id, start, marked));
+            let (keyspaces, whole) = (keyspaces.clone(), bytes.clone());
+            let send = move |kind: Kind| {
+                self.commands.command(CommandTarget::Node(NodeId(id)), kind, timeout)
+            };
+            let is_delta = delta.is_some();
+            let call = send(delta.map_or_else(|| Kind::Map(whole.clone()), Kind::MapDelta));
             async move {
-                if call.await.is_ok_and(|done| done.error.is_empty()) {
+                let mut result = call.await;
+                if is_delta && result.as_ref().is_ok_and(|done| !done.error.is_empty()) {
+                    tracing::debug!(node = id, "the node refused a delta and gets the whole map");
+                    result = send(Kind::Map(whole)).await;
+                }
+                if let Ok(done) = result
+                    && done.error.is_empty()
+                {
+                    let takes_deltas = done.body == TAKES_DELTAS;
+                    let sent = AckedMap { start, epoch, takes_deltas, keyspaces };
                     let mut acked_maps = self.acked_maps.lock();
                     // An older map may still be in flight.
                     let acked = acked_maps.entry(id).or_default();
@@ -117,6 +137,14 @@ impl Publisher {
             .boxed()
         });
         send_map.collect()
+    }
+
+    /// Returns the encoded delta from the map that the node has acknowledged since its start, or
+    /// `None` if it needs the whole map.
+    fn delta_for(&self, node: u64, start: u64, marked: &MarkedMap) -> Option<Bytes> {
+        let acked = self.acked_maps.lock().get(&node).cloned();
+        let acked = acked.filter(|acked| acked.start == start && acked.takes_deltas)?;
+        Some(marked.since_epoch(acked.epoch)?.encode_to_vec().into())
     }
 
     /// Sends the map to the nodes that lack it, if a deletion is pending. The error is retryable.
@@ -148,4 +176,18 @@ impl Publisher {
             stale.find(|(node, start)| may_know_name(*node, *start) && is_reachable(*node));
         unaware.map(|(node, _)| node)
     }
+}
+
+/// Applies an encoded map from the controller, and returns the body of the acknowledgement.
+pub(super) fn receive_map(cache: &MapCache, bytes: Bytes) -> Result<Bytes, String> {
+    let map = v1::ShardMap::decode(bytes).map_err(|error| error.to_string())?;
+    cache.update_from_proto(&map).map_err(|error| error.to_string())?;
+    Ok(Bytes::from_static(TAKES_DELTAS))
+}
+
+/// Like [`receive_map`], for an encoded delta.
+pub(super) fn receive_delta(cache: &MapCache, bytes: Bytes) -> Result<Bytes, String> {
+    let delta = v1::MapDelta::decode(bytes).map_err(|error| error.to_string())?;
+    cache.apply(&delta).map_err(|error| error.to_string())?;
+    Ok(Bytes::from_static(TAKES_DELTAS))
 }

@@ -7,7 +7,7 @@ use coracle_proto::entity::EntityRule;
 use coracle_proto::feed::check_log_off;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
-    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME, ShardMap,
+    DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Keyspace, SYSTEM_KEYSPACE_NAME,
 };
 use coracle_proto::v1::Role;
 use coracle_proto::v1::cluster_service_server::ClusterService;
@@ -18,10 +18,13 @@ use coracle_server_request::router::Router;
 use coracle_server_security::access::{ALL_KEYSPACES, Caller, Keys, Need};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::close_signal::CloseSignal;
+
+mod map_watch;
+
+use map_watch::{MapWatcher, Pacer, map_or_delta};
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
@@ -55,12 +58,13 @@ pub trait Keyspaces: Send + Sync + 'static {
 pub struct ClusterApi {
     router: Arc<Router>,
     keyspaces: Arc<dyn Keyspaces>,
+    pacer: Arc<Pacer>,
 }
 
 impl ClusterApi {
     /// Creates the service on a router's shard map cache.
     pub fn new(router: Arc<Router>, keyspaces: Arc<dyn Keyspaces>) -> ClusterApi {
-        ClusterApi { router, keyspaces }
+        ClusterApi { router, keyspaces, pacer: Arc::default() }
     }
 
     /// Returns what changing a keyspace needs: the caller's role on the cluster if that suffices,
@@ -102,16 +106,19 @@ impl ClusterService for ClusterApi {
         let caller = Caller::of(&request)?.clone();
         let is_any_role = request.metadata().contains_key(cluster::ANY_ROLE);
         self.check_role(is_any_role)?;
-        let (router, from_epoch) = (self.router.clone(), request.into_inner().from_epoch);
-        let watcher = MapWatcher { changes: router.map().watch(), router, from_epoch, sent: None };
+        let (from_epoch, takes_deltas) =
+            (request.get_ref().from_epoch, have_epoch(&request).is_some());
+        let watcher =
+            MapWatcher::new(self.router.clone(), self.pacer.clone(), from_epoch, takes_deltas);
         let maps = stream::unfold(watcher, |mut watcher| async move {
-            let map = watcher.next().await?;
-            Some((v1::WatchMapResponse { map: Some(map) }, watcher))
+            let response = watcher.next().await?;
+            Some((response, watcher))
         });
         // The credential may have been revoked since the previous map. An error ends the stream.
         let maps = maps.map(move |map: v1::WatchMapResponse| {
             caller.rights()?.check_known(caller.action())?;
-            if let Some(map) = map.map.as_ref().filter(|_| !is_any_role) {
+            let changed = map.delta.as_ref().and_then(|delta| delta.changed.as_ref());
+            if let Some(map) = map.map.as_ref().or(changed).filter(|_| !is_any_role) {
                 cluster::check_primary(map.role(), &map.cluster_id)?;
             }
             Ok(map)
@@ -127,7 +134,10 @@ impl ClusterService for ClusterApi {
         if !request.metadata().contains_key(cluster::ANY_ROLE) {
             map.check_primary()?;
         }
-        Ok(Response::new(v1::GetMapResponse { map: Some(with_server_time(&self.router, &map)) }))
+        let marked = self.router.map().marked().filter(|it| Arc::ptr_eq(it.map(), &map));
+        let delta = marked.zip(have_epoch(&request)).and_then(|(it, have)| it.since_epoch(have));
+        let v1::WatchMapResponse { map, delta } = map_or_delta(&self.router, &map, delta);
+        Ok(Response::new(v1::GetMapResponse { map, delta }))
     }
 
     async fn list_keyspaces(
@@ -210,42 +220,9 @@ impl ClusterService for ClusterApi {
     }
 }
 
-/// One subscriber to the shard map.
-struct MapWatcher {
-    router: Arc<Router>,
-    changes: watch::Receiver<u64>,
-    from_epoch: u64,
-    /// The map that the subscriber has, shared with the cache until that changes.
-    sent: Option<Arc<ShardMap>>,
-}
-
-impl MapWatcher {
-    /// Returns the first map after `from_epoch`, then each changed map. Changes between two calls
-    /// are coalesced.
-    async fn next(&mut self) -> Option<v1::ShardMap> {
-        loop {
-            self.changes.borrow_and_update();
-            if let Some(map) = self.router.map().current() {
-                let is_new = match &self.sent {
-                    None => self.from_epoch == 0 || map.epoch().0 > self.from_epoch,
-                    Some(sent) => !Arc::ptr_eq(sent, &map),
-                };
-                // From now on, leader changes within the subscriber's epoch are sent too.
-                self.sent = Some(map.clone());
-                if is_new {
-                    return Some(with_server_time(&self.router, &map));
-                }
-            }
-            self.changes.changed().await.ok()?;
-        }
-    }
-}
-
-/// Converts the map to wire format and adds cluster time, which a client needs for its first
-/// request ids.
-fn with_server_time(router: &Router, map: &ShardMap) -> v1::ShardMap {
-    let round_trip_ms = router.timing().round_trip.as_millis() as u32;
-    v1::ShardMap { server_time_ms: router.now_ms(), round_trip_ms, ..map.to_proto() }
+/// Returns the epoch of the caller's map, if the caller takes deltas.
+fn have_epoch<T>(request: &Request<T>) -> Option<u64> {
+    request.metadata().get(cluster::HAVE_EPOCH)?.to_str().ok()?.parse().ok()
 }
 
 /// Validates a create request, independently of existing keyspaces.
