@@ -165,3 +165,6 @@ impl SumInput {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
