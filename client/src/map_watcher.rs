@@ -1,6 +1,6 @@
 //! Keeps the cached shard map current: watches one node's `WatchMap` stream, switches nodes when it
-//! breaks, and fetches a map when a call finds its route stale. After the first map, a node sends only
-//! what has changed.
+//! breaks, and fetches a map when a call finds its route stale. After the first map, a node sends
+//! only what has changed.
 //!
 //! If an address belongs to a cluster that continues the client's, the watcher switches to that
 //! cluster. It does so even while nodes of the old one still respond: they may be all that is left.
@@ -423,8 +423,8 @@ impl MapWatcher {
         }
     }
 
-    /// Fetches a map, unless more than `maps_seen` maps have arrived by now. Asks `preferred` first: the
-    /// node that reported the stale route has a newer one.
+    /// Fetches a map, unless more than `maps_seen` maps have arrived by now. Asks `preferred`
+    /// first: the node that reported the stale route has a newer one.
     pub(crate) async fn refresh(&self, maps_seen: u64, preferred: Option<&str>, until: Instant) {
         let Ok(_guard) = timeout_at(until, self.refresh_lock.lock()).await else {
             return;

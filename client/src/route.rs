@@ -127,7 +127,8 @@ impl Routes {
         .expect("replacing the table cannot fail");
     }
 
-    /// Records that `node` leads the shard in `term`. `confirmed` means it just responded as leader.
+    /// Records that `node` leads the shard in `term`. `confirmed` means it just responded as
+    /// leader.
     pub(crate) fn observe_leader(&self, shard: ShardId, node: NodeId, term: u64, confirmed: bool) {
         let cached = self.table.load().leader(shard);
         if cached.is_older_than(node, term, confirmed) {

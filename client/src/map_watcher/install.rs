@@ -9,7 +9,8 @@ use tonic::{Request, Status};
 use super::{KnownCluster, MapWatcher};
 use crate::pipeline::Pipeline;
 
-/// Builds a request that a node may answer with a delta, if `have` is the epoch of the client's map.
+/// Builds a request that a node may answer with a delta, if `have` is the epoch of the client's
+/// map.
 pub(super) fn with_epoch<T>(message: T, have: Option<u64>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(epoch) = have {

@@ -1,5 +1,5 @@
-//! Applies a delta to a shard map, and checks the result against the sender's sum. So a delta yields
-//! the sender's map or an error, whatever the history of either copy.
+//! Applies a delta to a shard map, and checks the result against the sender's sum. So a delta
+//! yields the sender's map or an error, whatever the history of either copy.
 
 use std::collections::BTreeSet;
 

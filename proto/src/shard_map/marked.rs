@@ -1,8 +1,8 @@
 //! Marks each entry of a copy of the shard map with the change that last touched it, and makes
 //! deltas from the marks.
 //!
-//! A copy finds the changes by comparing each map with the one before. So the marks are in no record
-//! and no message, and it does not matter which version or which procedure wrote a map.
+//! A copy finds the changes by comparing each map with the one before. So the marks are in no
+//! record and no message, and it does not matter which version or which procedure wrote a map.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -82,8 +82,8 @@ impl MapCache {
         self.update(ShardMap::from_proto(map)?).map(drop)
     }
 
-    /// Applies a delta from another node. After an error the cache is unchanged, and needs the whole
-    /// map.
+    /// Applies a delta from another node. After an error the cache is unchanged, and needs the
+    /// whole map.
     pub fn apply(&self, delta: &v1::MapDelta) -> Result<(), DeltaError> {
         let current = self.current().ok_or(DeltaError::Cluster)?;
         if let Some(map) = current.apply(delta)? {

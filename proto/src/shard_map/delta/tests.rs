@@ -1,5 +1,5 @@
-//! Tests that copies of any age reach the recorded map by deltas, that a defective delta is refused,
-//! and what a change costs.
+//! Tests that copies of any age reach the recorded map by deltas, that a defective delta is
+//! refused, and what a change costs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
