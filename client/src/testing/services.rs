@@ -306,7 +306,7 @@ impl ClusterService for FakeNode {
         _: Request<v1::WatchMapRequest>,
     ) -> Result<Response<Self::WatchMapStream>, Status> {
         let maps = WatchStream::new(self.cluster.published.subscribe());
-        let maps = maps.map(|map| Ok(v1::WatchMapResponse { map: Some(map) }));
+        let maps = maps.map(|map| Ok(v1::WatchMapResponse { map: Some(map), delta: None }));
         Ok(Response::new(Box::pin(maps)))
     }
 
@@ -315,7 +315,7 @@ impl ClusterService for FakeNode {
         _: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapResponse>, Status> {
         let map = Some(self.cluster.state.lock().model.wire_map());
-        Ok(Response::new(v1::GetMapResponse { map }))
+        Ok(Response::new(v1::GetMapResponse { map, delta: None }))
     }
 
     async fn list_keyspaces(

@@ -237,7 +237,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28"
+        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -260,6 +260,10 @@ pub mod cluster_command {
         /// The latest coracle.v1.ShardMap, pushed by the controller.
         #[prost(bytes, tag = "6")]
         Map(::prost::bytes::Bytes),
+        /// A coracle.v1.MapDelta, only for a node whose response to `map` had the body 0x01, as has the
+        /// response to this. After an error, the whole map follows.
+        #[prost(bytes, tag = "29")]
+        MapDelta(::prost::bytes::Bytes),
         /// The first map of a new cluster, for the controller to write. Idempotent.
         #[prost(bytes, tag = "7")]
         FirstMap(::prost::bytes::Bytes),

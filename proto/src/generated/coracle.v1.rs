@@ -2804,6 +2804,42 @@ pub struct ReadReplicas {
     #[prost(uint32, tag = "2")]
     pub learners: u32,
 }
+/// What has changed in the shard map. A receiver whose map is older than since_epoch, or gets
+/// another sum, must fetch the whole map. One whose map is newer than the delta takes only the
+/// leaders.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MapDelta {
+    /// The oldest epoch that the delta fits.
+    #[prost(uint64, tag = "1")]
+    pub since_epoch: u64,
+    /// The new map, without the shards, nodes and keyspaces that have not changed. A shard replaces
+    /// the one with its id and all that it overlaps.
+    #[prost(message, optional, tag = "2")]
+    pub changed: ::core::option::Option<ShardMap>,
+    /// Whether `changed` has all nodes and keyspaces, because one was removed.
+    #[prost(bool, tag = "3")]
+    pub lists_all: bool,
+    /// The new leaders of shards that are not in `changed`.
+    #[prost(message, repeated, tag = "4")]
+    pub leaders: ::prost::alloc::vec::Vec<LeaderHint>,
+    /// A checksum of all entries of the new map, without leaders. `ShardMap::sum` in the crate
+    /// coracle-proto defines it.
+    #[prost(fixed64, tag = "5")]
+    pub sum: u64,
+}
+/// The last known leader of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderHint {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The leader's node.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// Its term: the higher term wins.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+}
 /// See ClusterService.WatchMap.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchMapRequest {
@@ -2814,9 +2850,12 @@ pub struct WatchMapRequest {
 /// See ClusterService.WatchMap. Also sent, with the same epoch, when only leaders changed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchMapResponse {
-    /// The whole map.
+    /// The whole map, unless there is a delta.
     #[prost(message, optional, tag = "1")]
     pub map: ::core::option::Option<ShardMap>,
+    /// What has changed. Only for a call with the header `coracle-have-epoch`.
+    #[prost(message, optional, tag = "2")]
+    pub delta: ::core::option::Option<MapDelta>,
 }
 /// See ClusterService.GetMap.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2824,9 +2863,12 @@ pub struct GetMapRequest {}
 /// See ClusterService.GetMap.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetMapResponse {
-    /// The whole map.
+    /// The whole map, unless there is a delta.
     #[prost(message, optional, tag = "1")]
     pub map: ::core::option::Option<ShardMap>,
+    /// What has changed. Only for a call with the header `coracle-have-epoch`.
+    #[prost(message, optional, tag = "2")]
+    pub delta: ::core::option::Option<MapDelta>,
 }
 /// See ClusterService.ListKeyspaces.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3127,7 +3169,8 @@ pub mod cluster_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Streams the current map and then every newer one.
+        /// Streams the current map and then every newer one. With the header `coracle-have-epoch`,
+        /// whatever its number, the messages after the first may be deltas.
         pub async fn watch_map(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchMapRequest>,
@@ -3152,7 +3195,8 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("coracle.v1.ClusterService", "WatchMap"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns the current map.
+        /// Returns the current map. With the header `coracle-have-epoch`, the epoch of the caller's map in
+        /// decimal digits, the response may be a delta.
         pub async fn get_map(
             &mut self,
             request: impl tonic::IntoRequest<super::GetMapRequest>,
@@ -3295,12 +3339,14 @@ pub mod cluster_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams the current map and then every newer one.
+        /// Streams the current map and then every newer one. With the header `coracle-have-epoch`,
+        /// whatever its number, the messages after the first may be deltas.
         async fn watch_map(
             &self,
             request: tonic::Request<super::WatchMapRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchMapStream>, tonic::Status>;
-        /// Returns the current map.
+        /// Returns the current map. With the header `coracle-have-epoch`, the epoch of the caller's map in
+        /// decimal digits, the response may be a delta.
         async fn get_map(
             &self,
             request: tonic::Request<super::GetMapRequest>,

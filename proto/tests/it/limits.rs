@@ -350,5 +350,5 @@ fn the_largest_map_fits_into_a_message() {
         round_trip_ms: u32::MAX,
         rings: Vec::new(),
     };
-    assert_fits("map", &v1::WatchMapResponse { map: Some(map) });
+    assert_fits("map", &v1::WatchMapResponse { map: Some(map), delta: None });
 }

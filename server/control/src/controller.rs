@@ -45,7 +45,7 @@ use super::interfaces::{DataPlane, IdentityStore, PeerCommands};
 use super::node_backup::Uploader;
 use super::nodes::run_on_peer;
 use super::parts::ControllerParts;
-use super::publisher::Publisher;
+use super::publisher::{Publisher, receive_delta, receive_map};
 use super::records::Records;
 use super::reply::{records_failure, refused, refused_for};
 use super::reporter::Reporter;
@@ -162,7 +162,8 @@ impl Controller {
         let result = match command {
             Kind::Adopt(adopt) => self.identity_store.adopt(&adopt).map(|()| Bytes::new()),
             Kind::Create(create) => self.create_replica(create).await.map(|()| Bytes::new()),
-            Kind::Map(bytes) => self.handle_map(bytes).map(|()| Bytes::new()),
+            Kind::Map(bytes) => receive_map(&self.map, bytes),
+            Kind::MapDelta(bytes) => receive_delta(&self.map, bytes),
             Kind::FirstMap(bytes) => return self.reply(self.handle_first_map(bytes).await),
             Kind::Join(join) => return self.handle_join(join).await,
             Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
@@ -240,11 +241,6 @@ impl Controller {
             group.initialize(members).await.map_err(|error| error.to_string())?;
         }
         Ok(())
-    }
-
-    fn handle_map(&self, bytes: Bytes) -> Result<(), String> {
-        let map = v1::ShardMap::decode(bytes).map_err(|error| error.to_string())?;
-        self.map.update_from_proto(&map).map_err(|error| error.to_string())
     }
 
     /// Admits a node under a new id. A retry gets the same id.

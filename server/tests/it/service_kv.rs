@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::cluster::HEADER;
+use coracle_proto::cluster::{HAVE_EPOCH, HEADER};
 use coracle_proto::feed::UNREAD_MAX;
 use coracle_proto::limits::{MESSAGE_BYTES_MAX, SCAN_PAGE_BYTES};
 use coracle_proto::reason::{Fault, Outcome, Reason};
@@ -268,6 +268,28 @@ async fn map_is_watched_with_its_leaders() {
 
     let create = v1::CreateKeyspaceRequest { name: "UPPER".into(), ..Default::default() };
     assert_eq!(cluster.create_keyspace(create).await.unwrap_err().code(), Code::InvalidArgument);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn caller_that_names_its_epoch_gets_deltas() {
+    let nodes = Nodes::start().await;
+    let (channel, _) = serve(&nodes).await;
+    let mut cluster = ClusterServiceClient::new(channel);
+    let watch = with_header(v1::WatchMapRequest { from_epoch: 0 }, HAVE_EPOCH, "0");
+    let mut watched = cluster.watch_map(watch).await.unwrap().into_inner();
+    assert_eq!(watched.next().await.unwrap().unwrap().map.unwrap().epoch, 1);
+    assert!(nodes.one.map.observe_leader(ShardId(3), 4, NodeId(2)));
+    let response = watched.next().await.unwrap().unwrap();
+    let (map, delta) = (response.map, response.delta.unwrap());
+    assert!(delta.leaders.contains(&v1::LeaderHint { shard: 3, node: 2, term: 4 }), "{delta:?}");
+    let changed = delta.changed.unwrap();
+    assert!(map.is_none() && changed.shards.is_empty() && changed.server_time_ms > 0);
+    for (have, is_delta) in [("1", true), ("0", false), ("none", false)] {
+        let request = with_header(v1::GetMapRequest {}, HAVE_EPOCH, have);
+        let response = cluster.get_map(request).await.unwrap().into_inner();
+        assert_eq!((response.delta.is_some(), response.map.is_none()), (is_delta, is_delta));
+    }
     nodes.stop().await;
 }
 
