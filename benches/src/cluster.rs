@@ -118,6 +118,11 @@ impl Cluster {
         self.nodes.iter().map(|node| node.process.written_bytes()).sum()
     }
 
+    /// Kills one node, and waits for it to exit.
+    pub async fn kill(&mut self, at: usize) {
+        self.nodes[at].process.stop().await;
+    }
+
     /// Kills the nodes, waits for them to exit, and removes their data.
     pub async fn stop(mut self) {
         for node in &mut self.nodes {

@@ -158,7 +158,8 @@ impl Quota {
         if is_v2 {
             write(&root.join("cgroup.subtree_control"), "+cpu")?;
         }
-        let group = root.join(format!("coracle-bench-{}", std::process::id()));
+        let name = pids.first().copied().unwrap_or_else(std::process::id);
+        let group = root.join(format!("coracle-bench-{name}"));
         fs::create_dir(&group).map_err(Failure::of(format!("make {}", group.display())))?;
         let quota = Quota { group: group.clone(), root };
         let quota_us = (PERIOD_US as f64 * cores) as u64;

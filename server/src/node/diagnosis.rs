@@ -14,7 +14,8 @@ use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1::{self, NodeState};
 use coracle_server_base::activity::Activity;
-use coracle_server_diagnosis::{Snapshot, diagnose};
+use coracle_server_diagnosis::{Problem, Snapshot, diagnose};
+use coracle_server_planner::size;
 use futures_util::FutureExt;
 use futures_util::future::{Shared, join, join_all};
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ use crate::rpc::http::Probe;
 
 /// Interval of the periodic diagnosis. A problem is exported after two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// Rounds per complete snapshot on the controller of a large cluster, where one has megabytes.
+const LARGE_ROUNDS: u64 = 3;
 /// Time for which callers share one collection, so that their number does not load the cluster.
 const SHARED_FOR: Duration = Duration::from_secs(2);
 
@@ -67,7 +70,8 @@ impl NodeDiagnosis {
     fn collect(&self) -> Collection {
         let (ctx, (sender, receiver)) = (self.ctx.clone(), oneshot::channel());
         let collect = async move {
-            if let Some(snapshot) = ctx.stop.run_until_cancelled(ctx.cluster_snapshot()).await {
+            let complete = ctx.complete(ctx.local_snapshot());
+            if let Some(snapshot) = ctx.stop.run_until_cancelled(complete).await {
                 let _ = sender.send(diagnose(&snapshot).to_response());
             }
         };
@@ -109,27 +113,43 @@ impl NodeContext {
     pub(super) async fn watch_problems(self: Arc<Self>) {
         let mut alerts = Alerts::new(self.metrics.problem.clone());
         let rounds = async {
-            loop {
+            let mut problems = Vec::new();
+            for round in 0_u64.. {
                 tokio::time::sleep(ROUND_INTERVAL).await;
                 self.vitals.sample();
                 self.vitals.sample_links(&self.transport.slow_links());
-                let snapshot = match self.member() {
-                    Some(member) if member.controller.leads_meta() => self.cluster_snapshot().await,
-                    _ => self.local_snapshot(),
-                };
+                let mut snapshot = self.local_snapshot();
+                let leads = self.member().is_some_and(|member| member.controller.leads_meta());
+                let is_large = snapshot.map.as_ref().is_some_and(size::is_large);
+                // A skipped round leaves the alerts as they are.
+                let is_skipped = leads && is_large && !round.is_multiple_of(LARGE_ROUNDS);
+                if leads && !is_skipped {
+                    snapshot = self.complete(snapshot).await;
+                }
+                let snapshot = Arc::new(snapshot);
                 let found = match self.is_opening() {
-                    true => Vec::new(),
-                    false => diagnose(&snapshot).alerts(),
+                    true => Some(Vec::<(Problem, String, u64)>::new()),
+                    false if is_skipped => None,
+                    false if is_large => {
+                        let (snapshot, (sender, receiver)) = (snapshot.clone(), oneshot::channel());
+                        let judge = move || drop(sender.send(diagnose(&snapshot).alerts()));
+                        self.parts.exec.background(Box::new(judge));
+                        receiver.await.ok()
+                    }
+                    false => Some(diagnose(&snapshot).alerts()),
                 };
+                if let Some(found) = &found {
+                    problems = found.iter().map(|it| it.0.name()).collect();
+                }
                 let status = snapshot.observer.and_then(|node| snapshot.nodes.get(&node));
                 if let Some((member, status)) = self.member().zip(status) {
-                    let problems: Vec<_> = found.iter().map(|it| it.0.name()).collect();
                     member.router.activity().observe(
                         self.gossip.clocks.cluster_ms(),
                         status,
                         &problems,
                     );
                 }
+                let Some(found) = found else { continue };
                 let cluster_id = self.data_dir.node_identity().map(|identity| identity.cluster_id);
                 alerts.export(&cluster_id.unwrap_or_default(), found);
             }
@@ -166,10 +186,9 @@ impl NodeContext {
         }
     }
 
-    /// Takes a snapshot with the statuses of all nodes and the controller's records, as far as they
-    /// arrive in time.
-    async fn cluster_snapshot(&self) -> Snapshot {
-        let mut snapshot = self.local_snapshot();
+    /// Adds the statuses of all nodes and the controller's records to a local snapshot, as far as
+    /// they arrive in time.
+    async fn complete(&self, mut snapshot: Snapshot) -> Snapshot {
         let Some(map) = &snapshot.map else { return snapshot };
         let (commands, mut asked) = (self.commands(), Vec::new());
         for node in &map.nodes {

@@ -25,6 +25,7 @@ mod liveness;
 mod schedule;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeId;
@@ -37,6 +38,7 @@ use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use coracle_server_planner::replica_status::is_lost_role;
+use coracle_server_planner::size;
 use futures_util::{FutureExt, StreamExt};
 use peer::MemberChange;
 use peer::cluster_command::Kind;
@@ -97,9 +99,12 @@ impl Controller {
     }
 
     async fn reconcile_round<'a>(&'a self, state: &mut Reconciler, turns: &mut ShardTurns<'a>) {
-        let loaded = self.records.load().await;
+        let loaded = self.records.load_shared().await;
         self.note_round("read the cluster's records", &loaded);
         let Ok(records) = loaded else { return };
+        if state.is_resting(records.version, Instant::now()) {
+            return;
+        }
         self.observed.lock().note_settings(&records.operations);
         self.refresh_observed(&records.map, state);
         state.forget_gone(&records.leaving);
@@ -113,7 +118,7 @@ impl Controller {
             joining.collect()
         };
         state.backoff.track(Instant::now(), &joining);
-        let planned = self.record_plan(records, state).await;
+        let planned = self.record_plan(Arc::unwrap_or_clone(records), state).await;
         self.note_round("record repairs and moves", &planned);
         let records = match planned {
             Ok(records) => records,
@@ -125,6 +130,11 @@ impl Controller {
         let jobs = self.next_jobs(&records, state);
         state.in_flight.extend(jobs.iter().map(|job| job.shard.id));
         let ShardTurns { working, publishing } = turns;
+        let is_idle = state.in_flight.is_empty()
+            && publishing.is_empty()
+            && records.operations.active().next().is_none();
+        let may_rest = is_idle && size::is_large(&records.map);
+        state.rests_from = may_rest.then(|| (records.version, Instant::now()));
         working.extend(jobs.into_iter().map(|job| self.reconcile_shard(job).boxed()));
         let mut round_end = std::pin::pin!(tokio::time::sleep(ROUND_MAX));
         while !(working.is_empty() && publishing.is_empty()) {
@@ -151,7 +161,7 @@ impl Controller {
     /// Records the replicas to add and remove. Returns the updated records.
     async fn record_plan(
         &self,
-        records: RecordSet,
+        mut records: RecordSet,
         state: &mut Reconciler,
     ) -> Result<RecordSet, RecordsError> {
         let uploading = self.backup.departing_uploaders(&records.map).await;
@@ -178,19 +188,21 @@ impl Controller {
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };
-        let apply = |records: &mut RecordSet| {
+        let apply = Arc::new(move |records: &mut RecordSet| {
             let learners = apply_plan(records, &constraints);
             let started = balance_due && balancer::schedule(records, &observed, now, now_ms);
             operations::advance(records, &reach, now_ms) | started | learners
-        };
-        let mut records = records;
-        let changed = apply(&mut records);
+        });
+        let (is_long, first) = (balance_due && size::is_large(&records.map), apply.clone());
+        let planned = self.run_planner(is_long, move || (first(&mut records), records));
+        let (changed, records) = planned.await?;
         state.balanced_at =
             if balance_due { Some((now, now.elapsed())) } else { state.balanced_at };
         if !changed {
             return Ok(records);
         }
         let mut before = Operations::default();
+        // A large cluster finds its plans in the cache, unless the records have changed meanwhile.
         let applied = self.records.change_all(|records| {
             before.clone_from(&records.operations);
             Ok(apply(records))
@@ -234,7 +246,10 @@ impl Controller {
             outcome.changes.push(change);
             return outcome;
         }
-        for (replica, node, recorded) in candidates(&job, &group) {
+        let open = candidates(&job, &group);
+        let agrees = open.is_empty() && !group.joint && group.epoch == shard.epoch;
+        outcome.agreed = agrees.then_some(shard.epoch);
+        for (replica, node, recorded) in open {
             let member = group.members.iter().find(|member| member.replica == replica);
             outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
             let member_state =

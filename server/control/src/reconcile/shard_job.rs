@@ -37,6 +37,8 @@ pub(super) struct ShardOutcome {
     /// Leaving replicas that are no longer members.
     pub(super) removed: Vec<u64>,
     pub(super) changes: Vec<ReplicaChange>,
+    /// The epoch, if the group has just the voters in the map and no other members.
+    pub(super) agreed: Option<u64>,
 }
 
 impl ShardJob {

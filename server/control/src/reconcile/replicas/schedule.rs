@@ -1,6 +1,7 @@
 //! Schedules the shards to reconcile next and picks the node to contact for each.
 //!
-//! A shard without pending work still gets a periodic audit.
+//! A shard without pending work still gets a periodic audit. It costs no message if the shard's
+//! leader reports the epoch at which the last turn found the group as recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,6 +27,8 @@ const SHARDS_AT_ONCE: usize = 16;
 const AUDITS_AT_ONCE: usize = 4;
 /// Interval between audits of an idle shard, which detect delayed commands.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after which a group is questioned even if its reports agree with the map.
+const AGREED_FOR: Duration = Duration::from_secs(600);
 
 /// Maximum wait for a round's turns before the next round, since a hung node delays each of its
 /// turns.
@@ -56,6 +59,7 @@ impl Controller {
             return Vec::new();
         }
         let now = Instant::now();
+        self.audit_by_reports(&records.map, state, now);
         let unreachable: BTreeSet<u64> = state.unreachable.keys().copied().collect();
         let (full, stranded) = {
             let observed = self.observed.lock();
@@ -69,10 +73,6 @@ impl Controller {
                 && (leaving.contains(&shard.id)
                     || shard.replicas.iter().any(|replica| replica.joining || replica.goes))
         };
-        let audit_due = |shard: &v1::Shard| {
-            let last_turn = state.last_turn.get(&shard.id);
-            last_turn.is_none_or(|at| now.duration_since(*at) >= AUDIT_INTERVAL)
-        };
         // A split or merge manages its shards' arcs, epochs and members itself.
         let shards = records.map.shards.iter().filter(|shard| {
             is_formed(shard)
@@ -80,7 +80,7 @@ impl Controller {
                 && !state.in_flight.contains(&shard.id)
         });
         let mut due: Vec<&v1::Shard> =
-            shards.filter(|shard| has_work(shard) || audit_due(shard)).collect();
+            shards.filter(|shard| has_work(shard) || is_audit_due(state, shard, now)).collect();
         due.sort_by_key(|shard| state.last_turn.get(&shard.id).copied());
         let due = select_round(due.into_iter().partition(|shard| has_work(shard)));
         let grace = self.failpoints.grace(GRACE);
@@ -109,6 +109,24 @@ impl Controller {
         jobs
     }
 
+    /// Passes the due audits of the shards whose leaders report no change.
+    fn audit_by_reports(&self, map: &v1::ShardMap, state: &mut Reconciler, now: Instant) {
+        let Some(hints) = self.map.current() else { return };
+        let observed = self.observed.lock();
+        for shard in &map.shards {
+            // The hint has the highest term. A deposed leader may not know it, and report as before.
+            let still_leads = |leader: NodeId| {
+                hints.shard(ShardId(shard.id)).and_then(|it| it.leader) == Some(leader)
+                    && observed.leads_as_recorded(leader.0, shard, now)
+            };
+            if is_audit_due(state, shard, now)
+                && agreed_leader(state, shard, now).is_some_and(still_leads)
+            {
+                state.last_turn.insert(shard.id, now);
+            }
+        }
+    }
+
     /// Returns the last known leader or, after a failure, the next voter, which can redirect.
     fn presumed_leader(&self, shard: &v1::Shard, state: &Reconciler) -> NodeId {
         let failures = state.failures.get(&shard.id).copied().unwrap_or(0);
@@ -119,6 +137,20 @@ impl Controller {
         let fallback = voters[failures % voters.len()];
         reported.or_else(|| hint().filter(|_| failures == 0)).unwrap_or(fallback)
     }
+}
+
+fn is_audit_due(state: &Reconciler, shard: &v1::Shard, now: Instant) -> bool {
+    state.last_turn.get(&shard.id).is_none_or(|at| now.duration_since(*at) >= AUDIT_INTERVAL)
+}
+
+/// Returns the leader that recently confirmed the members that the map has now. Only a turn tells
+/// whether a read replica is lost, so a shard with one has none.
+fn agreed_leader(state: &Reconciler, shard: &v1::Shard, now: Instant) -> Option<NodeId> {
+    let (epoch, at) = *state.agreed.get(&shard.id)?;
+    let is_current = epoch == shard.epoch
+        && now.duration_since(at) < AGREED_FOR
+        && shard.replicas.iter().all(|replica| is_voter(replica) && !replica.goes);
+    state.leaders.get(&shard.id).copied().filter(|_| is_current)
 }
 
 /// Returns whether a quorum may be reachable. A joining replica may already vote before the map
@@ -143,6 +175,23 @@ fn select_round<T>((mut work, mut audits): (Vec<T>, Vec<T>)) -> Vec<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_other_turn_or_change_of_the_map_ends_an_agreement() {
+        let (mut state, shard) = (Reconciler::default(), coracle_server_planner::testing::shard(5));
+        let leader = Some(NodeId(2));
+        let turn = |agreed| ShardOutcome { shard: 5, leader, agreed, ..ShardOutcome::default() };
+        state.apply_outcome(turn(Some(1)));
+        let now = Instant::now();
+        assert_eq!(agreed_leader(&state, &shard, now), leader);
+        assert_eq!(agreed_leader(&state, &shard, now + AGREED_FOR), None);
+        assert_eq!(agreed_leader(&state, &v1::Shard { epoch: 2, ..shard.clone() }, now), None);
+        let mut moving = shard.clone();
+        moving.replicas[0].goes = true;
+        assert_eq!(agreed_leader(&state, &moving, now), None);
+        state.apply_outcome(turn(None));
+        assert_eq!(agreed_leader(&state, &shard, now), None);
+    }
 
     #[test]
     fn work_precedes_audits_without_starving_them() {

@@ -17,6 +17,8 @@ use crate::reconcile::shard_job::ShardOutcome;
 const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum of that interval in multiples of the last run's duration: large clusters plan slowly.
 const BALANCE_IDLE_FACTOR: u32 = 20;
+/// Interval between the rounds of a large cluster that has no work and whose records stay the same.
+const REST: Duration = Duration::from_secs(1);
 /// Time for which a joining replica's node may be unreachable before another node is tried.
 pub(super) const GRACE: Duration = Duration::from_secs(60);
 
@@ -29,6 +31,10 @@ pub(super) struct Reconciler {
     pub(super) leaders: BTreeMap<u64, NodeId>,
     /// Start of each shard's last turn.
     pub(super) last_turn: BTreeMap<u64, Instant>,
+    /// Shards whose last turn found them as recorded, with their epoch and the time.
+    pub(super) agreed: BTreeMap<u64, (u64, Instant)>,
+    /// Version of the records and end of the last round, if the next ones may be skipped.
+    pub(super) rests_from: Option<(u64, Instant)>,
     /// Shards with a turn in flight.
     pub(super) in_flight: BTreeSet<u64>,
     /// Nodes unreachable from this node, and since when.
@@ -49,6 +55,8 @@ impl Reconciler {
     pub(super) fn apply_outcome(&mut self, outcome: ShardOutcome) -> Vec<ReplicaChange> {
         let (now, shard) = (Instant::now(), outcome.shard);
         self.in_flight.remove(&shard);
+        self.agreed.remove(&shard);
+        self.agreed.extend(outcome.agreed.map(|epoch| (shard, (epoch, now))));
         outcome.created.iter().for_each(|replica| self.backoff.note_create(now, *replica, false));
         outcome.refused.iter().for_each(|replica| self.backoff.note_create(now, *replica, true));
         for (replica, matched, lag) in outcome.matched {
@@ -70,6 +78,11 @@ impl Reconciler {
             }
         }
         outcome.changes
+    }
+
+    /// Returns whether to skip a round that has read this version of the records.
+    pub(super) fn is_resting(&self, version: u64, now: Instant) -> bool {
+        self.rests_from.is_some_and(|(seen, at)| seen == version && now.duration_since(at) < REST)
     }
 
     /// Returns whether the balancer is due. A new controller waits for node reports, to learn which

@@ -1,0 +1,62 @@
+//! Derives the limits that follow the size of a cluster.
+
+use coracle_proto::v1;
+
+use crate::record_set::RecordSet;
+
+/// Nodes up to which a cluster never saves processor time at the cost of a later reaction.
+const SMALL_NODES_MAX: usize = 10;
+/// Product of nodes and shards from which a plan takes long enough to delay requests.
+const LARGE_FROM: usize = 10_000;
+/// Nodes for each concurrent move. A move occupies two, so it leaves three quarters undisturbed.
+const NODES_PER_MOVE: usize = 8;
+/// Most concurrent moves by default. Each needs several of the controller's turns.
+const MOVES_MAX: usize = 64;
+/// One in this many nodes may be missing while the others are balanced. In a large cluster, some
+/// node is nearly always down.
+pub(crate) const MISSING_ONE_IN: usize = 50;
+
+/// Returns whether work that visits every shard is too costly to repeat several times a second, or
+/// to run on a thread that serves requests.
+pub fn is_large(map: &v1::ShardMap) -> bool {
+    let nodes = active_nodes(map);
+    nodes > SMALL_NODES_MAX && nodes * map.shards.len() >= LARGE_FROM
+}
+
+/// Returns the limit on concurrent moves: the operator's, or else one that grows with the cluster.
+pub fn moves_at_a_time(records: &RecordSet) -> u32 {
+    let limit = records.operations.moves_at_a_time();
+    match records.operations.moves_at_a_time {
+        0 => limit.max((active_nodes(&records.map) / NODES_PER_MOVE).min(MOVES_MAX) as u32),
+        _ => limit,
+    }
+}
+
+fn active_nodes(map: &v1::ShardMap) -> usize {
+    map.nodes.iter().filter(|node| node.state() == v1::NodeState::Active).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn moves_grow_with_the_nodes_unless_they_are_set() {
+        let moves = |nodes, set| {
+            let mut records = testing::records(std::iter::empty(), nodes);
+            records.operations.moves_at_a_time = set;
+            moves_at_a_time(&records)
+        };
+        assert_eq!([3, 39, 100, 900].map(|nodes| moves(nodes, 0)), [4, 4, 12, 64]);
+        assert_eq!(moves(100, 2), 2);
+    }
+
+    #[test]
+    fn ten_nodes_are_never_large() {
+        let large = |shards, nodes| {
+            is_large(&testing::records((0..shards).map(testing::shard), nodes).map)
+        };
+        assert_eq!([large(4_096, 10), large(16, 100), large(100, 100)], [false, false, true]);
+    }
+}
