@@ -54,9 +54,8 @@ mod tests {
 
     #[test]
     fn ten_nodes_are_never_large() {
-        let large = |shards, nodes| {
-            is_large(&testing::records((0..shards).map(testing::shard), nodes).map)
-        };
+        let large =
+            |shards, nodes| is_large(&testing::records((0..shards).map(testing::shard), nodes).map);
         assert_eq!([large(4_096, 10), large(16, 100), large(100, 100)], [false, false, true]);
     }
 }

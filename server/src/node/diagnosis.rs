@@ -15,7 +15,6 @@ use coracle_proto::shard_map::NodeId;
 use coracle_proto::v1::{self, NodeState};
 use coracle_server_base::activity::Activity;
 use coracle_server_diagnosis::{Problem, Snapshot, diagnose};
-use coracle_server_planner::size;
 use futures_util::FutureExt;
 use futures_util::future::{Shared, join, join_all};
 use parking_lot::Mutex;
@@ -120,7 +119,7 @@ impl NodeContext {
                 self.vitals.sample_links(&self.transport.slow_links());
                 let mut snapshot = self.local_snapshot();
                 let leads = self.member().is_some_and(|member| member.controller.leads_meta());
-                let is_large = snapshot.map.as_ref().is_some_and(size::is_large);
+                let is_large = snapshot.map.as_ref().is_some_and(coracle_server_control::is_large);
                 // A skipped round leaves the alerts as they are.
                 let is_skipped = leads && is_large && !round.is_multiple_of(LARGE_ROUNDS);
                 if leads && !is_skipped {

@@ -33,7 +33,8 @@ impl ObservedState {
     pub fn leads_as_recorded(&self, node: u64, shard: &v1::Shard, now: Instant) -> bool {
         let epoch = self.reported_shards.get(&node).and_then(|shards| *shards.get(&shard.id)?);
         let at = self.reported_at.get(&node);
-        epoch == Some(shard.epoch) && at.is_some_and(|at| now.duration_since(*at) < UNREACHABLE_AFTER)
+        epoch == Some(shard.epoch)
+            && at.is_some_and(|at| now.duration_since(*at) < UNREACHABLE_AFTER)
     }
 }
 
