@@ -246,10 +246,8 @@ impl Controller {
             outcome.changes.push(change);
             return outcome;
         }
-        let open = candidates(&job, &group);
-        let agrees = open.is_empty() && !group.joint && group.epoch == shard.epoch;
-        outcome.agreed = agrees.then_some(shard.epoch);
-        for (replica, node, recorded) in open {
+        outcome.agreed = agreed_epoch(&job, &group);
+        for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
             outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
             let member_state =
@@ -473,6 +471,12 @@ fn candidates(job: &ShardJob, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorde
     let strays = strays.map(|member| (member.replica, member.node, Recorded::Unknown));
     let strays: Vec<_> = strays.collect();
     listed.into_iter().chain(strays).collect()
+}
+
+/// Returns the epoch of a group with the recorded voters, if it needs no step and no new record.
+fn agreed_epoch(job: &ShardJob, group: &v1::GroupStatus) -> Option<u64> {
+    let agrees = !group.joint && group.epoch == job.shard.epoch;
+    (agrees && candidates(job, group).is_empty()).then_some(group.epoch)
 }
 
 /// Returns the map change needed to match the group's quorum-confirmed voters.
