@@ -33,6 +33,7 @@ use coracle_benches::report::{self, Row};
 use coracle_benches::report_run::{self, ReportOptions};
 use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
+use coracle_benches::scale::{self, ScaleOptions};
 use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
 use coracle_benches::suite::{Suite, Timing};
@@ -106,6 +107,8 @@ enum Command {
     Watch(WatchOptions),
     /// Compares batches with puts, and transfers with etcd's; fails if an aim is missed
     Transactions(TransactionsOptions),
+    /// Measures 10,000 idle clients, and the rates of 3, 6 and 9 nodes; requires root
+    Scale(ScaleOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -332,6 +335,7 @@ fn main() -> ExitCode {
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
         Command::Transactions(opts) => runtime.block_on(transactions::run(opts, &progress)),
+        Command::Scale(opts) => runtime.block_on(scale::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

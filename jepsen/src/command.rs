@@ -103,6 +103,8 @@ pub enum Command {
     Table(chaos::TableOptions),
     /// Checks random crash histories of the shared log against a model
     LogHistories(LogHistories),
+    /// Checks deltas of the shard map with 10 to 500 nodes, and counts what the controller costs
+    Scale(crate::scale::Options),
     /// Real processes: repeatedly kills the leader of a shard under load
     Failover(failover::Options),
     /// Real processes: checks that maximum load causes no election
@@ -230,6 +232,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Doctor(cmd) => doctor::run(&cmd),
         Command::Table(cmd) => chaos::table(&cmd.dir, &cmd.out),
         Command::LogHistories(histories) => Ok(log_histories(&histories)),
+        Command::Scale(cmd) => crate::scale::run(&cmd),
         Command::Failover(cmd) => failover::run(&cmd),
         Command::Saturation(cmd) => saturation::run(&cmd),
         Command::Slow(cmd) => slow::run(&cmd),

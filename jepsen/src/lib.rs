@@ -11,4 +11,5 @@ pub mod minimize;
 pub mod sweep;
 mod reclaim_store;
 pub mod feed;
+pub mod scale;
 pub mod command;

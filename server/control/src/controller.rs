@@ -26,6 +26,7 @@ use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordsError;
+use coracle_server_planner::size;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
@@ -348,7 +349,10 @@ impl Controller {
             let Some(records) = self.records.load_local().await else {
                 continue;
             };
-            let cached = self.map.update_from_proto(&records.map);
+            // Validating a large map takes milliseconds.
+            let is_cached = size::is_large(&records.map)
+                && self.map.current().is_some_and(|map| map.epoch().0 == records.map.epoch);
+            let cached = if is_cached { Ok(()) } else { self.map.update_from_proto(&records.map) };
             self.rounds.record("use the recorded shard map", &cached);
             if let Err(error) = cached {
                 tracing::error!(%error, "recorded shard map is invalid");

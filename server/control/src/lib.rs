@@ -33,6 +33,7 @@ mod access;
 mod restore;
 mod backup;
 mod controller;
+mod planning;
 mod compare;
 mod standby;
 mod bootstrap;
@@ -46,6 +47,7 @@ pub use access::AccessControl;
 pub use backup::{BackupControl, ChangeFeed, FeedPlace, KeyspaceArc};
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt, store_new_plan};
 pub use controller::Controller;
+pub use coracle_server_planner::size::is_large;
 pub use failpoints::{Failpoint, Failpoints};
 pub use interfaces::{
     CommandError, CommandTarget, DataPlane, FixedArc, FixedRing, IdentityStore, PeerCommands,

@@ -14,6 +14,8 @@
 //! All four change in one batch, conditional on the version of `map` that was read. So controllers
 //! never overwrite each other, and an epoch identifies exactly one map.
 
+mod decoded;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,6 +34,7 @@ use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError};
+use decoded::Decoded;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -57,12 +60,14 @@ pub struct Records {
     sequence: AtomicU64,
     /// See [`Records::set_withheld`].
     withheld: AtomicBool,
+    decoded: Arc<Decoded>,
 }
 
 impl Records {
     /// Creates the accessor. `client` is the random client id for writes until the node restarts.
     pub fn new(host: Arc<Host>, clock: Arc<dyn Clock>, client: u64) -> Self {
-        Self { host, clock, client, sequence: AtomicU64::new(1), withheld: AtomicBool::new(false) }
+        let (sequence, withheld) = (AtomicU64::new(1), AtomicBool::new(false));
+        Self { host, clock, client, sequence, withheld, decoded: Arc::default() }
     }
 
     /// Hides the records from all but a recovery, or shows them again. A rebuilt meta group's
@@ -106,15 +111,22 @@ impl Records {
     }
 
     /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
-    pub async fn load_local(&self) -> Option<RecordSet> {
-        let group = self.group().ok()?;
+    pub async fn load_local(&self) -> Option<Arc<RecordSet>> {
+        let (group, decoded) = (self.group().ok()?, self.decoded.clone());
         let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let read = move |state: &ReadView| decoded.read(state);
         group.read_local(0, deadline, read).await.ok()?.ok()
     }
 
     /// Reads the latest records. Works only on the meta group's leader.
     pub async fn load(&self) -> Result<RecordSet, RecordsError> {
-        self.read_as_leader(read).await
+        self.load_shared().await.map(Arc::unwrap_or_clone)
+    }
+
+    /// Like [`Records::load`], but without a copy.
+    pub(super) async fn load_shared(&self) -> Result<Arc<RecordSet>, RecordsError> {
+        let decoded = self.decoded.clone();
+        self.read_as_leader(move |state: &ReadView| decoded.read(state)).await
     }
 
     /// Runs `read` on the latest state. Works only on the meta group's leader.

@@ -5,6 +5,8 @@ pub mod placement;
 pub mod replica_status;
 pub mod operations_record;
 pub mod record_set;
+pub mod size;
+pub mod plan_cache;
 pub mod observed;
 pub mod decide;
 pub mod testing;

@@ -3,18 +3,23 @@
 //!
 //! Node reports update it; the balancer reads it.
 
+mod reported_shards;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::{peer, v1};
 use prost::Message;
+pub use reported_shards::ReportedShards;
 use tokio::time::Instant;
 use v1::NodeState;
 
 use super::operations_record::Operations;
 use super::replica_status::{is_damaged_voter, is_lost_role};
 use crate::placement::model::{Disk, NodeRole};
+use crate::plan_cache::PlanCache;
 use crate::record_set::RecordSet;
+use crate::size::MISSING_ONE_IN;
 
 /// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
 /// one by one. All nodes must also be reachable.
@@ -79,6 +84,10 @@ pub struct ObservedState {
     pub damaged_voting: BTreeSet<u64>,
     /// Lost replicas in each node's last report.
     pub reported_lost: BTreeMap<u64, BTreeSet<u64>>,
+    /// The shards in each node's last report.
+    pub reported_shards: BTreeMap<u64, ReportedShards>,
+    /// The latest plans of a large cluster.
+    pub plans: PlanCache,
     /// Nodes that get no new replicas for now.
     pub avoided_nodes: BTreeSet<u64>,
     /// The (shard, node) pairs that get no new replicas for now.
@@ -127,7 +136,7 @@ impl ObservedState {
             };
         }
         let (mut led_terms, mut lost) = (BTreeMap::new(), BTreeSet::new());
-        self.loads.retain(|(_, at), _| *at != node);
+        let mut shards = Vec::with_capacity(report.replicas.len());
         for replica in &report.replicas {
             let Ok(replica) = v1::GroupStatus::decode(replica.clone()) else { continue };
             match is_damaged_voter(&replica) {
@@ -142,6 +151,7 @@ impl ObservedState {
             self.damaged.remove(&replica.replica);
             let load = replica.reads_per_second.saturating_add(replica.writes_per_second);
             self.loads.insert((replica.shard, node), load);
+            shards.push(reported_shards::entry(&replica));
             if replica.role == "leader" {
                 led_terms.insert(replica.shard, replica.term);
                 self.bytes.insert(replica.shard, replica.state_bytes);
@@ -151,6 +161,7 @@ impl ObservedState {
                 };
             }
         }
+        self.note_shards(node, shards);
         // A freshly started node may briefly report the child of a pending split as absent.
         let before = self.reported_lost.insert(node, lost.clone()).unwrap_or_default();
         for replica in before.difference(&lost) {
@@ -187,6 +198,7 @@ impl ObservedState {
         self.last_contact.retain(|node, _| is_node(node));
         self.missed_at.retain(|node, _| is_node(node));
         self.reported_lost.retain(|node, _| is_node(node));
+        self.reported_shards.retain(|node, _| is_node(node));
         self.starting.retain(|node, _| is_node(node));
         self.bytes.retain(|shard, _| is_shard(shard));
         self.cleaned.retain(is_shard);
@@ -393,17 +405,25 @@ impl ObservedState {
         expected.filter(move |node| self.unreachable.contains_key(node))
     }
 
-    /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
+    /// Returns whether the cluster is stable enough to reshape: the node set is unchanged for a
     /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
     pub(crate) fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
+        self.missing_nodes(records, now).next().is_none() && self.may_balance(records, now)
+    }
+
+    /// Like [`Self::is_stable`], but one node in [`MISSING_ONE_IN`] may be unreachable.
+    pub(crate) fn may_balance(&self, records: &RecordSet, now: Instant) -> bool {
+        let missing_max = self.expected_nodes(records, now).count() / MISSING_ONE_IN;
+        let is_known =
+            |id: u64| self.reported_at.contains_key(&id) || self.unreachable.contains_key(&id);
         let since = self.nodes.as_ref().map(|(_, since)| *since);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
         since.is_some_and(|at| now.duration_since(at) >= STABLE_AFTER)
-            && self.missing_nodes(records, now).next().is_none()
+            && self.missing_nodes(records, now).count() <= missing_max
             && self.damaged.is_empty()
             && records.map.shards.iter().all(sized)
-            && self.expected_nodes(records, now).all(|node| self.reported_at.contains_key(&node.id))
+            && self.expected_nodes(records, now).all(|node| is_known(node.id))
     }
 }
 

@@ -112,7 +112,7 @@ impl Operations {
         }
     }
 
-    /// Returns the limit on concurrent moves in the cluster.
+    /// Returns the limit on concurrent moves in a small cluster; `size` has that of any.
     pub fn moves_at_a_time(&self) -> u32 {
         if self.moves_at_a_time == 0 { MOVES_AT_A_TIME } else { self.moves_at_a_time }
     }

@@ -93,6 +93,7 @@ const EDGES: &Edges = &[
             "raft",
             "server",
             "server-base",
+            "server-planner",
             "storage",
             "storage-env",
         ],

@@ -355,7 +355,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.connections",
         kind: Kind::Count(16, 1_000_000),
-        default_value: DefaultValue::Fixed("4096"),
+        default_value: DefaultValue::Fixed("20000"),
         doc: "Maximum number of client connections. Further connections are closed \
              immediately, as are new ones while three quarters of the process's file \
              descriptors are in use. Where TLS is required, unauthenticated connections get a \

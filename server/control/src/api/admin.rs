@@ -99,7 +99,9 @@ impl Controller {
         let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
         let jobs = self.jobs(request.id).await.map_err(|fault| self.fault_reply(fault))?;
         let observed = self.observed.lock().clone();
-        let balancing = balancer_status(&records, &observed, Instant::now());
+        let (is_long, now) = (coracle_server_planner::size::is_large(&records.map), Instant::now());
+        let status = self.run_planner(is_long, move || balancer_status(&records, &observed, now));
+        let balancing = status.await.map_err(|error| self.reply(Err(error)))?;
         encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing), jobs })
     }
 

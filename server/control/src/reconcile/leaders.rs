@@ -80,7 +80,7 @@ impl Controller {
                 attempts = TransferAttempts::default();
                 continue;
             }
-            let Ok(records) = self.records.load().await else { continue };
+            let Ok(records) = self.records.load_shared().await else { continue };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.transfer_round(&records, &mut attempts) => {}

@@ -13,6 +13,7 @@ use coracle_server_planner::decide::reshape::{Action, Precondition, ReshapeChang
 use coracle_server_planner::decide::{merge_step, reshape_records, reshape_step};
 use coracle_server_planner::operations_record::has_ended;
 use coracle_server_planner::record_set::RecordSet;
+use coracle_server_planner::size;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -31,6 +32,8 @@ use crate::publisher::PUBLISH_TIMEOUT;
 
 /// Interval between reconciliation rounds.
 const RESHAPE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between checks for automatic splits and merges in a large cluster.
+const LARGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Poll interval within a step. Short, because stale routes are refused meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Wait for each node to prepare the child's store. It usually takes a fifth of this.
@@ -48,6 +51,8 @@ const HOPS_MAX: usize = 3;
 #[derive(Default)]
 struct ReshapeState {
     automatic: AutoReshape,
+    /// Time of the last check for automatic splits and merges.
+    checked_at: Option<Instant>,
     /// By operation.
     histories: BTreeMap<u64, CommandHistory>,
     /// Operations with a turn in flight, and [`ORPHANS`].
@@ -109,8 +114,12 @@ impl Controller {
     }
 
     async fn begin_turns<'a>(&'a self, state: &mut ReshapeState) -> Vec<Turn<'a>> {
-        let Ok(records) = self.records.load().await else { return Vec::new() };
-        self.auto_reshape(&records, &mut state.automatic).await;
+        let Ok(records) = self.records.load_shared().await else { return Vec::new() };
+        let is_early = state.checked_at.is_some_and(|at| at.elapsed() < LARGE_CHECK_INTERVAL);
+        if !(is_early && size::is_large(&records.map)) {
+            state.checked_at = Some(Instant::now());
+            self.auto_reshape(&records, &mut state.automatic).await;
+        }
         let reshapes = |op: &&v1::ClusterOperation| op.split.is_some() || op.merge.is_some();
         let ids: BTreeSet<u64> =
             records.operations.active().filter(reshapes).map(|op| op.id).collect();

@@ -58,8 +58,8 @@ pub fn schedule(
             .missed_at
             .keys()
             .all(|node| observed.unreachable.contains_key(node) || observed.is_steady(*node, now));
-    if is_idle && is_steady && !records.operations.balancing_off && observed.is_stable(records, now)
-    {
+    let is_on = !records.operations.balancing_off;
+    if is_idle && is_steady && is_on && observed.may_balance(records, now) {
         changed |= balance(records, observed, now, now_ms);
     }
     changed
@@ -158,7 +158,7 @@ pub fn balancer_status(
         }
     } else if operations.balancing_off {
         v1::BalancerState::Off
-    } else if !observed.is_stable(records, now) {
+    } else if !observed.may_balance(records, now) {
         reasons.extend(
             observed.missing_nodes(records, now).map(|node| format!("n{node} is unreachable")),
         );
@@ -181,7 +181,7 @@ pub fn balancer_status(
         state: state.into(),
         reasons,
         automatic: !operations.balancing_off,
-        moves_at_a_time: operations.moves_at_a_time(),
+        moves_at_a_time: crate::size::moves_at_a_time(records),
         down_after_ms: operations.down_after_ms(),
         disk_fill_max: operations.disk_fill_max(),
         threshold: operations.threshold,

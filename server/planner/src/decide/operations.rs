@@ -386,7 +386,7 @@ fn update_move(records: &mut RecordSet, step: &mut v1::OperationMove, cancelling
 
 /// Starts moves up to the concurrency limit: repairs first, then older operations.
 fn start_moves(records: &mut RecordSet, reach: &Reachability) {
-    let mut slots = records.operations.moves_at_a_time() as usize;
+    let mut slots = crate::size::moves_at_a_time(records) as usize;
     let mut inbound: BTreeMap<u64, usize> = BTreeMap::new();
     // A shard's voters change one at a time, and never during a split or merge.
     let shards = records.map.shards.iter().map(|shard| shard.id);

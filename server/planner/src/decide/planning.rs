@@ -8,12 +8,13 @@ use tokio::time::Instant;
 
 use super::operations;
 use crate::observed::ObservedState;
-use crate::placement;
 use crate::placement::model::{
     ClusterView, Goal, NodeRole, NodeView, PlacementPlan, PlanSettings, ShardView, Stall, Voter,
     WEIGHT_ONE,
 };
+use crate::plan_cache::PlanInputs;
 use crate::record_set::{RecordSet, is_voter};
+use crate::{placement, size};
 
 /// Free space that suffices on a disk of any size, subject to [`FREE_SHARDS`].
 const FREE_ENOUGH: u64 = 8 << 30;
@@ -113,13 +114,30 @@ pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> Pl
         goal,
         fill_max: records.operations.disk_fill_max(),
         free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
-        moves_at_a_time: records.operations.moves_at_a_time() as usize,
+        moves_at_a_time: size::moves_at_a_time(records) as usize,
         ..PlanSettings::default()
     }
 }
 
-/// Plans from the records and the observed state.
+/// Plans from the records and the observed state. A large cluster reuses its latest plans.
 pub fn make_plan(
+    records: &RecordSet,
+    observed: &ObservedState,
+    goal: Goal,
+    now: Instant,
+) -> PlacementPlan {
+    if !size::is_large(&records.map) {
+        return plan_anew(records, observed, goal, now);
+    }
+    let inputs = PlanInputs {
+        view: view(records, observed, now, false),
+        settings: settings(records, observed, goal),
+        threshold: threshold(records),
+    };
+    observed.plans.get_or_plan(inputs, now, || plan_anew(records, observed, goal, now))
+}
+
+fn plan_anew(
     records: &RecordSet,
     observed: &ObservedState,
     goal: Goal,
