@@ -1,0 +1,361 @@
+// Checks the client against real nodes. `coracle-jepsen clients` has the conformance list.
+
+package coracle_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"coracle"
+	"coracle/coracletest"
+)
+
+var ctx = context.Background()
+
+// patient outlasts the pauses of a busy machine.
+var patient = coracle.Config{Timeout: time.Minute}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func check(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+func equal(t *testing.T, got, want any) {
+	t.Helper()
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		t.Fatalf("got %v, want %v", got, want)
+	}
+}
+
+func fails(t *testing.T, err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) {
+		t.Fatalf("got %v, want %v", err, want)
+	}
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func keysOf(entries []*coracle.Entry) (keys []string) {
+	for _, entry := range entries {
+		keys = append(keys, entry.Key)
+	}
+	return keys
+}
+
+// together runs work on several goroutines, and waits for them.
+func together(count int, work func(i int)) {
+	var all sync.WaitGroup
+	for i := range count {
+		all.Add(1)
+		go func() {
+			defer all.Done()
+			work(i)
+		}()
+	}
+	all.Wait()
+}
+
+func TestOneNode(t *testing.T) {
+	node := coracletest.StartNode(t)
+	node.Run("init", "--nodes", "1", "--shards", "4")
+	client := node.Connect(patient)
+	for name, test := range map[string]func(*testing.T, *coracle.Client, *coracletest.Node){
+		"list": testList, "small": testSmallOperations, "watch": testWatch, "lock": testLock,
+		"election": testElection, "queue": testQueue, "subscription": testSubscription,
+		"batch": testBatch, "transfers": testTransfers, "conflicts": testConflicts, "ranges": testRanges,
+	} {
+		t.Run(name, func(t *testing.T) {
+			defer func() {
+				if problem := recover(); problem != nil {
+					t.Fatal(problem)
+				}
+			}()
+			test(t, must(client.CreateKeyspace(ctx, name, coracle.KeyspaceOptions{Delimiter: '/'})), node)
+		})
+	}
+}
+
+func testList(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	for _, key := range []string{"a", "b", "c", "d"} {
+		must(kv.Put(ctx, key, nil))
+	}
+	list := func(cursor string, options ...coracle.ReadOption) string {
+		entries, next, err := kv.List(ctx, coracle.All(), 2, cursor, options...)
+		return fmt.Sprint(keysOf(entries), next, err)
+	}
+	equal(t, list(""), "[a b]AQBi<nil>")
+	equal(t, list("AQBi"), "[c d]<nil>")
+	equal(t, list("", coracle.Reverse()), "[d c]AQFj<nil>")
+	equal(t, list("AQFj", coracle.Reverse()), "[b a]<nil>")
+	equal(t, strings.Contains(list("AQFj"), "other direction"), true)
+	fails(t, errorOf(kv.DeleteRange(ctx, coracle.Prefix(""))), coracle.InvalidArgument)
+	equal(t, must(kv.DeleteRange(ctx, coracle.All())).Keys, 4)
+}
+
+func testSmallOperations(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	expiry := func() time.Time { return must(kv.Get(ctx, "k")).ExpiresAt }
+	fails(t, errorOf(kv.Delete(ctx, "k", coracle.TTL(time.Hour))), coracle.InvalidArgument)
+	fails(t, errorOf(kv.Touch(ctx, "k", time.Hour)), coracle.ConditionFailed)
+	fails(t, errorOf(kv.Put(ctx, "k", nil, coracle.IfPresent())), coracle.ConditionFailed)
+	must(kv.Put(ctx, "k", []byte("1")))
+	end := must(kv.Touch(ctx, "k", time.Hour)).Version.Time().Add(time.Hour)
+	equal(t, expiry(), end)
+	replaced := must(kv.Put(ctx, "k", []byte("2"), coracle.KeepTTL(), coracle.IfPresent(), coracle.Replaced()))
+	equal(t, string(replaced.Current.Value), "1")
+	fails(t, errorOf(kv.Increment(ctx, "k", -3, coracle.AtLeast(0))), coracle.ConditionFailed)
+	equal(t, must(kv.Increment(ctx, "k", -2, coracle.AtLeast(0))), 0)
+	equal(t, expiry(), end)
+	must(kv.Touch(ctx, "k", 0))
+	equal(t, expiry().IsZero(), true)
+	equal(t, string(must(kv.Delete(ctx, "k", coracle.Replaced())).Current.Value), "0")
+	equal(t, must(kv.Delete(ctx, "k", coracle.Replaced())).Current == nil, true)
+}
+
+func testWatch(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	must(kv.Put(ctx, "a/1", []byte("old")))
+	before := must(kv.Snapshot(ctx))
+	var seen []string
+	for event, err := range kv.Watch(ctx, coracle.Prefix("a/"), coracle.WatchOptions{WithSnapshot: true, WithBefore: true}) {
+		if check(err); event.Resolved == 0 {
+			seen = append(seen, fmt.Sprint(event.Key, event.Entry != nil, event.Before != nil))
+		} else if must(kv.Get(ctx, "b/1")) == nil {
+			must(kv.Put(ctx, "b/1", nil))
+			must(kv.Put(ctx, "a/2", nil))
+			must(kv.Delete(ctx, "a/1"))
+		}
+		if len(seen) == 3 {
+			break
+		}
+	}
+	equal(t, seen, "[a/1true false a/2true false a/1false true]")
+	equal(t, string(must(kv.Get(ctx, "a/1", coracle.At(before))).Value), "old")
+	limited, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var last error
+	for _, last = range kv.Watch(limited, coracle.All(), coracle.WatchOptions{}) {
+		cancel()
+	}
+	fails(t, last, context.Canceled)
+}
+
+func testLock(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	first := must(kv.Lock(ctx, "a/lock", 9*time.Second))
+	equal(t, regexp.MustCompile(`^[0-9a-f]{32}:$`).Match(must(kv.Get(ctx, "a/lock")).Value), true)
+	equal(t, must(kv.TryLock(ctx, "a/lock", time.Minute)) == nil, true)
+	limited, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+	defer cancel()
+	fails(t, errorOf(kv.Lock(limited, "a/lock", time.Minute)), context.DeadlineExceeded)
+	for must(kv.Get(ctx, "a/lock")).Version == first.Token() {
+		time.Sleep(100 * time.Millisecond)
+	}
+	must(kv.Batch(ctx, first.Guard(), coracle.Put("a/k", nil)))
+	time.AfterFunc(100*time.Millisecond, func() { must(kv.Delete(ctx, "a/lock")) })
+	second := must(kv.Lock(ctx, "a/lock", time.Minute))
+	equal(t, second.Token() > first.Token(), true)
+	fails(t, errorOf(kv.Batch(ctx, first.Guard(), coracle.Put("a/k", nil))), coracle.ConditionFailed)
+	<-first.Context().Done()
+	fails(t, first.Release(ctx), coracle.ConditionFailed)
+	check(second.Release(ctx))
+}
+
+func testElection(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	var seen []string
+	var lock *coracle.Lock
+	for leader, err := range kv.Observe(ctx, "e") {
+		check(err)
+		if seen = append(seen, string(leader)); len(seen) == 3 {
+			break
+		} else if leader == nil {
+			lock = must(kv.Campaign(ctx, "e", []byte("n1:80"), time.Minute))
+		} else {
+			equal(t, must(kv.Leader(ctx, "e")), leader)
+			check(lock.Release(ctx))
+		}
+	}
+	equal(t, seen, []string{"", "n1:80", ""})
+}
+
+// The command line reads the keys with the Rust client.
+func testQueue(t *testing.T, kv *coracle.Client, node *coracletest.Node) {
+	queue := kv.Queue("jobs")
+	queue.Retries.Attempts, queue.VisibilityTimeout = 3, 200*time.Millisecond
+	check(queue.Create(ctx))
+	equal(t, must(queue.TryTake(ctx)) == nil, true)
+	id := must(queue.PushAfter(ctx, []byte("hello"), 100*time.Millisecond))
+	lost, again := must(queue.Take(ctx)), must(queue.Take(ctx))
+	equal(t, []any{again.ID, string(again.Body), again.Attempt}, []any{id, "hello", 2})
+	fails(t, lost.Done(ctx), coracle.ConditionFailed)
+	check(again.Extend(ctx, time.Minute))
+	equal(t, must(queue.TryTake(ctx)) == nil, true)
+	check(again.Fail(ctx))
+	check(must(queue.Take(ctx)).Fail(ctx))
+	dead := node.Run("queue", "dead", "jobs", "-o", "json")
+	equal(t, strings.Contains(dead, id) && strings.Contains(dead, "hello"), true)
+	node.Run("queue", "retry", "jobs", id)
+	task := must(queue.Take(ctx))
+	equal(t, []any{task.ID, task.Attempt}, []any{id, 1})
+	check(task.Done(ctx))
+}
+
+func testSubscription(t *testing.T, kv *coracle.Client, node *coracletest.Node) {
+	options := coracle.SubscriptionOptions{Prefix: "order/", WithSnapshot: true}
+	equal(t, must(kv.CreateSubscription(ctx, "mailer", options)), true)
+	equal(t, must(kv.CreateSubscription(ctx, "mailer", options)), false)
+	listed := node.Run("subscription", "ls", "-o", "json")
+	equal(t, strings.Contains(listed, "mailer") && strings.Contains(listed, "order/"), true)
+}
+
+func testBatch(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	check(kv.Queue("mails").Create(ctx))
+	ops := []coracle.Op{
+		coracle.Push("mails", []byte("hi")), coracle.Increment("a/n", 2),
+		coracle.Put("batch", nil, coracle.IfAbsent()).In("default"),
+	}
+	done := must(kv.Batch(ctx, ops...))
+	equal(t, []any{done.Ops[1].Counter, must(kv.Keyspace("").Get(ctx, "batch")).Version}, []any{2, done.Version})
+	refused, err := kv.Batch(ctx, ops...)
+	fails(t, err, coracle.ConditionFailed)
+	equal(t, refused.Ops[2].ConditionFailed, true)
+	equal(t, must(kv.Queue("mails").TryTake(ctx)).Body, []byte("hi"))
+	equal(t, must(kv.Queue("mails").TryTake(ctx)) == nil, true)
+}
+
+func balance(tx *coracle.Tx, account int) int {
+	if entry, _ := tx.Get(fmt.Sprint(account, "/balance")); entry != nil {
+		return must(strconv.Atoi(string(entry.Value)))
+	}
+	return 0
+}
+
+func testTransfers(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	sums := make([]int, 6)
+	together(len(sums), func(i int) {
+		for range 3 {
+			check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+				from, to := i%3, (i+1)%3
+				tx.Put(fmt.Sprint(from, "/balance"), []byte(strconv.Itoa(balance(tx, from)-i)))
+				tx.Put(fmt.Sprint(to, "/balance"), []byte(strconv.Itoa(balance(tx, to)+i)))
+				return nil
+			}))
+		}
+		check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+			sums[i] = balance(tx, 0) + balance(tx, 1) + balance(tx, 2)
+			return nil
+		}))
+	})
+	equal(t, sums, make([]int, 6))
+	equal(t, string(must(kv.Get(ctx, "0/balance")).Value), 3*(2+5-3))
+}
+
+func testConflicts(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	runs, poor := 0, errors.New("poor")
+	check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+		sum := balance(tx, 1) + balance(tx, 2)
+		if runs++; runs == 1 {
+			must(kv.Increment(ctx, "2/balance", 5))
+		}
+		if sum == 0 {
+			return poor // It rests on an old read, so the transaction runs again.
+		}
+		return nil
+	}))
+	equal(t, runs, 2)
+	fails(t, kv.Transact(ctx, func(tx *coracle.Tx) error {
+		tx.Put("1/balance", []byte("9"))
+		return poor
+	}), poor)
+	fails(t, kv.Transact(ctx, func(tx *coracle.Tx) error {
+		tx.Put("1/balance", []byte("9"))
+		tx.Apply(coracle.Check("2/balance", coracle.IfAbsent()))
+		return nil
+	}), coracle.ConditionFailed)
+	equal(t, must(kv.Get(ctx, "1/balance")) == nil, true)
+}
+
+func testRanges(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	must(kv.Batch(ctx, coracle.Put("a/1", nil), coracle.Put("a/3", nil), coracle.Put("a/5", nil)))
+	var seen [][]string
+	check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+		tx.Delete("a/1")
+		tx.Put("a/4", nil)
+		entries, err := tx.Scan(coracle.Prefix("a/"), coracle.Limit(2))
+		// The first key lies within the part that was read, and the second beyond it.
+		must(kv.Put(ctx, []string{"a/2", "a/6"}[min(len(seen), 1)], nil))
+		seen = append(seen, keysOf(entries))
+		return err
+	}))
+	equal(t, seen, "[[a/3 a/4] [a/2 a/3]]")
+}
+
+func TestTLSAndTokens(t *testing.T) {
+	dir := t.TempDir()
+	file := func(name string) string { return filepath.Join(dir, name) }
+	coracletest.StartNode(t).Run("cert", "new", "--dir", dir)
+	node := coracletest.StartNode(t, "--credentials", file("node.pem"))
+	admin := func(arguments ...string) string {
+		return node.Run(append(arguments, "--credentials", file("node.pem"))...)
+	}
+	admin("init", "--nodes", "1", "--shards", "1")
+	must(node.Connect(coracle.Config{Credentials: file("node.pem")}).Put(ctx, "k", nil))
+	check(os.WriteFile(file("token"), []byte(admin("access", "token", "new", "shop")), 0o600))
+	admin("access", "grant", "shop", "read", "--keyspace", "default")
+	kv := node.Connect(coracle.Config{Credentials: file("ca.pem"), TokenFile: file("token")})
+	must(kv.Get(ctx, "k"))
+	fails(t, errorOf(kv.Put(ctx, "k", nil)), coracle.NotAllowed)
+	wrong := coracle.Config{Credentials: file("ca.pem"), Token: "wrong"}
+	fails(t, errorOf(wrong.Connect(ctx, node.Address)), coracle.Unauthenticated)
+	fails(t, errorOf(coracle.Config{Token: "secret"}.Connect(ctx, node.Address)), coracle.InvalidArgument)
+}
+
+func TestCountersWatchesAndQueuesSurviveACrash(t *testing.T) {
+	first := coracletest.StartNode(t)
+	coracletest.StartNode(t, "--join", first.PeerAddress)
+	coracletest.StartNode(t, "--join", first.PeerAddress)
+	first.Run("init", "--nodes", "3", "--shards", "3")
+	kv := first.Connect(patient)
+	queue, start := kv.Queue("work"), must(kv.Snapshot(ctx))
+	check(queue.Create(ctx))
+	const workers, rounds = 6, 20
+	var calls atomic.Int64
+	together(workers+1, func(i int) {
+		if i == workers {
+			seen := map[string]bool{}
+			for event, err := range kv.Watch(ctx, coracle.All(), coracle.WatchOptions{After: start}) {
+				if check(err); event.Entry != nil {
+					seen[event.Key+"="+string(event.Entry.Value)] = true
+				}
+				if len(seen) == workers*rounds {
+					return
+				}
+			}
+		}
+		for round := range rounds {
+			if calls.Add(1) == workers*rounds/3 {
+				first.Kill()
+			}
+			must(queue.Push(ctx, nil))
+			if sum := must(kv.Increment(ctx, strconv.Itoa(i), 1)); sum != int64(round+1) {
+				t.Errorf("increment %d gave %d", round+1, sum)
+			}
+			check(must(queue.Take(ctx)).Done(ctx))
+		}
+	})
+	equal(t, must(kv.Queue("work").TryTake(ctx)) == nil, true)
+}

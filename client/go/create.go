@@ -1,0 +1,165 @@
+// Creates keyspaces and subscriptions, so that a service can set itself up.
+
+package coracle
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	v1 "coracle/v1"
+)
+
+const (
+	subscriptionsKeyspace = "subscriptions"
+	// Nodes hold history for at most this many subscriptions, each with this many partitions.
+	subscriptionsMax, partitions = 256, 64
+	day                          = 24 * time.Hour
+)
+
+// KeyspaceOptions has the settings of a new keyspace. By default each key is an entity of its own.
+type KeyspaceOptions struct {
+	Delimiter    byte          // If not 0, an entity is a key's part up to and including this byte.
+	PrefixBytes  uint32        // If not 0, an entity is this many of a key's first bytes.
+	History      time.Duration // How long old versions stay readable. Default 60 s.
+	ChangeLogOff bool          // Writes cost less, but there are no watches or subscriptions.
+}
+
+// CreateKeyspace creates a keyspace and returns a view of it. It fails with [Conflict] if one of
+// this name has other settings. It needs the role admin.
+func (c *Client) CreateKeyspace(ctx context.Context, name string, options KeyspaceOptions) (*Client, error) {
+	request := &v1.CreateKeyspaceRequest{Name: name, HistoryMs: millis(options.History)}
+	switch request.ChangeLogOff = options.ChangeLogOff; {
+	case options.Delimiter != 0 && options.PrefixBytes != 0:
+		return nil, refusal(InvalidArgument, "set either Delimiter or PrefixBytes")
+	case options.Delimiter != 0:
+		request.EntityRule = &v1.EntityRule{Kind: &v1.EntityRule_Delimiter{Delimiter: uint32(options.Delimiter)}}
+	case options.PrefixBytes != 0:
+		request.EntityRule = &v1.EntityRule{Kind: &v1.EntityRule_Prefix{Prefix: options.PrefixBytes}}
+	}
+	err := c.cluster.retry(ctx, &call{isWrite: true}, func(ctx context.Context, n *node) error {
+		_, err := v1.NewClusterServiceClient(n).CreateKeyspace(ctx, request)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	c.lookUp(ctx, name)
+	return c.Keyspace(name), nil
+}
+
+// lookUp returns a keyspace's settings, or nil. A new one takes a moment to reach every map.
+func (c *Client) lookUp(ctx context.Context, name string) (info *v1.Keyspace) {
+	ctx, cancel := context.WithTimeout(ctx, c.cluster.attemptTimeout())
+	defer cancel()
+	_ = c.cluster.retry(ctx, &call{}, func(ctx context.Context, n *node) error {
+		err := c.cluster.fetchMap(ctx, n)
+		if info = c.cluster.routes.Load().keyspaces[name]; info != nil {
+			return nil
+		}
+		return cmp.Or(err, error(refusal(Overloaded, "no keyspace %q yet", name)))
+	})
+	return info
+}
+
+// ensureStore creates the keyspace of queues or subscriptions, each of which is one entity.
+func (c *Client) ensureStore(ctx context.Context, name string) error {
+	info := c.cluster.routes.Load().keyspaces[name]
+	if info == nil {
+		_, err := c.CreateKeyspace(ctx, name, KeyspaceOptions{Delimiter: '/'})
+		return err
+	}
+	if info.EntityRule.GetDelimiter() != '/' {
+		return refusal(Conflict, "keyspace %q exists with another entity rule than the delimiter "+
+			`"/": move its keys elsewhere and delete it`, name)
+	}
+	return nil
+}
+
+// SubscriptionOptions has the settings of a new subscription. A zero field has its default.
+type SubscriptionOptions struct {
+	Prefix       string        // Only keys that begin with it.
+	After        Version       // Start above this version. Default now.
+	WithSnapshot bool          // First deliver the keys that exist at the start.
+	WithBefore   bool          // Also deliver the entry that each change replaced.
+	Keep         time.Duration // For unacknowledged changes. Default one day, at most seven.
+	AckTimeout   time.Duration // Default 30 s, at most a day.
+	Retries      Retries
+}
+
+// CreateSubscription creates a consumer group for the changes of this keyspace. It returns false,
+// and changes nothing, if one of this name exists. Its members run in Rust, Python or Node.js.
+func (c *Client) CreateSubscription(ctx context.Context, name string, options SubscriptionOptions) (bool, error) {
+	record, err := c.subscriptionRecord(ctx, options)
+	if err := cmp.Or(checkName("subscription", name, 57), err); err != nil {
+		return false, err
+	}
+	if err := cmp.Or(c.ensureStore(ctx, subscriptionsKeyspace), c.ensureStore(ctx, queuesKeyspace)); err != nil {
+		return false, err
+	}
+	store, count := c.Keyspace(subscriptionsKeyspace), 0
+	if entry, err := store.Get(ctx, name+"/settings"); entry != nil || err != nil {
+		old := &v1.SubscriptionRecord{}
+		if err == nil && proto.Unmarshal(entry.Value, old) == nil && old.KeyspaceId != record.KeyspaceId {
+			err = refusal(Conflict, "subscription %q belongs to another or a deleted keyspace: run "+
+				"`coracle subscription rm %s`", name, name)
+		}
+		return false, err
+	}
+	for entry, err := range store.Scan(ctx, All(), KeysOnly()) {
+		if err != nil {
+			return false, err
+		} else if strings.HasSuffix(entry.Key, "/settings") {
+			count++
+		}
+	}
+	if count >= subscriptionsMax {
+		return false, refusal(TooLarge, "the cluster has %d subscriptions: remove one", count)
+	}
+	now, err := c.Snapshot(ctx)
+	if err != nil {
+		return false, err
+	} else if options.After.Time().After(now.Time().Add(time.Second)) {
+		return false, refusal(InvalidArgument, "version %d is ahead of the cluster's %d", options.After, now)
+	}
+	ops := []Op{Put(name+"/settings", encode(record), IfAbsent())}
+	for i := range uint64(partitions) {
+		arc := &v1.ArcVersion{Start: i << 58, End: (i + 1) << 58, Version: uint64(cmp.Or(options.After, now))}
+		partition := &v1.PartitionRecord{Cursors: []*v1.ArcVersion{arc}}
+		if options.WithSnapshot {
+			guard := &v1.ArcVersion{Start: arc.Start, End: arc.End, Version: 1<<64 - 1}
+			partition.Existing, partition.Cursors = &v1.ExistingKeys{}, append(partition.Cursors, guard)
+		}
+		ops = append(ops, Put(fmt.Sprintf("%s/partitions/%02d", name, i), encode(partition)))
+	}
+	if _, err = store.Batch(ctx, ops...); errors.Is(err, ConditionFailed) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+func (c *Client) subscriptionRecord(ctx context.Context, options SubscriptionOptions) (*v1.SubscriptionRecord, error) {
+	info, retries := c.lookUp(ctx, c.keyspace), options.Retries.orDefaults()
+	keep, ack := cmp.Or(options.Keep, day), cmp.Or(options.AckTimeout, 30*time.Second)
+	switch {
+	case info == nil:
+		return nil, refusal(NotFound, "no node knows a keyspace %q", c.keyspace)
+	case info.ChangeLogOff || info.HistoryMs < 60_000:
+		return nil, refusal(InvalidArgument, "a subscription needs the change log and a history of "+
+			"at least a minute: run `coracle keyspace set %s`", c.keyspace)
+	case min(keep, ack, retries.BackoffMin) < 0 || retries.BackoffMin > retries.BackoffMax ||
+		keep > 7*day || max(ack, retries.BackoffMax) > day:
+		return nil, refusal(InvalidArgument, "Keep must be at most seven days, AckTimeout and "+
+			"BackoffMax at most one, BackoffMin at most BackoffMax, and none negative")
+	}
+	return &v1.SubscriptionRecord{
+		Keyspace: info.Name, KeyspaceId: info.Id, Prefix: []byte(options.Prefix), KeepMs: millis(keep),
+		AckTimeoutMs: millis(ack), WithBefore: options.WithBefore, AttemptsMax: retries.Attempts,
+		BackoffMinMs: millis(retries.BackoffMin), BackoffMaxMs: millis(retries.BackoffMax),
+	}, nil
+}

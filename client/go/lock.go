@@ -1,0 +1,225 @@
+// Provides locks and elections. Their keys are those of the other clients: the value is a random id
+// of 32 hexadecimal digits, a colon, and a payload. docs/transactions.md has the guarantees.
+
+package coracle
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"math/rand/v2"
+	"regexp"
+	"sync"
+	"time"
+)
+
+const (
+	// lockTTLMin lets the validity outlast a failover.
+	lockTTLMin = 5 * time.Second
+	// clockMargin is four clock bounds: the leaders that write a key and judge its expiry may each
+	// be two off.
+	clockMargin = 2 * time.Second
+	// watchedPollInterval is the pause between reads of a watched key. A watch stalls silently.
+	watchedPollInterval = 2 * time.Second
+)
+
+var holderID = regexp.MustCompile(`^[0-9a-fA-F]{32}:`)
+
+func randomID() string { return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64()) }
+
+// Lock is an acquired lock or a won election. The client renews it until it is released or lost.
+type Lock struct {
+	client *Client
+	key    string
+	value  []byte
+	ttl    time.Duration
+	token  Version
+	ctx    context.Context
+	end    context.CancelFunc
+
+	mu   sync.Mutex
+	sent time.Time // When the last successful write was first sent. Its TTL began no earlier.
+}
+
+// Lock waits for the lock that is the key name, also through outages, until the context ends. If
+// its holder dies, a lock is free after ttl, which is at least 5 s; 30 s suits most.
+func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Lock, error) {
+	return c.Campaign(ctx, name, nil, ttl)
+}
+
+// TryLock takes the lock if it is free, and returns nil if it is held.
+func (c *Client) TryLock(ctx context.Context, name string, ttl time.Duration) (*Lock, error) {
+	return c.claim(ctx, name, nil, ttl)
+}
+
+// Campaign waits like [Client.Lock] to lead an election. Observers then see value, such as an
+// address. Release the lock to resign.
+func (c *Client) Campaign(ctx context.Context, name string, value []byte, ttl time.Duration) (*Lock, error) {
+	lock, err := c.claim(ctx, name, value, ttl)
+	if lock != nil || err != nil && !isPassing(err) {
+		return lock, err
+	}
+	// Reading first keeps the waiters' failed attempts out of the shard's log.
+	for holder, err := range c.poll(ctx, name) {
+		if holder == nil && err == nil {
+			lock, err = c.claim(ctx, name, value, ttl)
+		}
+		if lock != nil || err != nil && !isPassing(err) {
+			return lock, err
+		}
+	}
+	return nil, ended(ctx, fmt.Sprintf("the lock %q", name))
+}
+
+// Leader returns the value of an election's leader, or nil if it has none.
+func (c *Client) Leader(ctx context.Context, name string) ([]byte, error) {
+	holder, err := c.Get(ctx, name)
+	return payloadOf(holder), err
+}
+
+// Observe yields what [Client.Leader] returns, at once and after each change of leader. It may skip
+// leaders but never goes back, and it waits out outages.
+func (c *Client) Observe(ctx context.Context, name string) iter.Seq2[[]byte, error] {
+	return func(yield func([]byte, error) bool) {
+		last, isFirst := []byte(nil), true
+		for holder, err := range c.poll(ctx, name) {
+			var value []byte
+			if holder != nil {
+				value = holder.Value
+			}
+			if isPassing(err) || err == nil && !isFirst && bytes.Equal(value, last) {
+				continue
+			}
+			if last, isFirst = value, false; !yield(payloadOf(holder), err) || err != nil {
+				return
+			}
+		}
+		yield(nil, ended(ctx, "a new leader"))
+	}
+}
+
+func payloadOf(holder *Entry) []byte {
+	if holder == nil {
+		return nil
+	}
+	return append([]byte{}, holder.Value[len(holderID.Find(holder.Value)):]...)
+}
+
+// poll reads a key whenever it may have changed or expired, until the context ends.
+func (c *Client) poll(ctx context.Context, key string) iter.Seq2[*Entry, error] {
+	return func(yield func(*Entry, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		for w := (&waiter{client: c, keys: Key(key)}); ctx.Err() == nil; {
+			entry, err := c.Get(ctx, key)
+			if !yield(entry, err) {
+				return
+			}
+			limit := watchedPollInterval
+			if err != nil {
+				limit = pollInterval
+			} else if entry != nil && !entry.ExpiresAt.IsZero() {
+				left := entry.ExpiresAt.Sub(time.UnixMilli(int64(c.cluster.nowMs())))
+				limit = min(limit, max(left, 20*time.Millisecond))
+			}
+			w.wait(ctx, limit)
+		}
+	}
+}
+
+// claim makes one attempt under a new id, so that a delayed write of an earlier one revives no guard.
+func (c *Client) claim(ctx context.Context, name string, payload []byte, ttl time.Duration) (*Lock, error) {
+	if ttl < lockTTLMin {
+		return nil, refusal(InvalidArgument, "the ttl of a lock is %v, must be at least %v", ttl, lockTTLMin)
+	}
+	l := &Lock{client: c, key: name, value: append([]byte(randomID()+":"), payload...), ttl: ttl}
+	l.ctx, l.end = context.WithCancel(c.cluster.ctx)
+	result, err := l.put(ctx, IfAbsent())
+	isWritten := err == nil || err.(*Error).Outcome != NotApplied
+	if err == nil && l.untilRenewal() <= 0 {
+		_, err = l.put(ctx, IfValue(l.value))
+	}
+	if err == nil && !l.IsHeld() {
+		err = refusal(TimedOut, "the cluster answers too slowly to hold a lock for %v: raise its ttl", ttl)
+	}
+	if err == nil {
+		l.token = result.Version
+		go l.renew()
+		go l.lapse()
+		return l, nil
+	}
+	if l.end(); isWritten {
+		go l.Release(context.Background())
+	}
+	if errors.Is(err, ConditionFailed) {
+		return nil, nil
+	}
+	return nil, err
+}
+
+func (l *Lock) put(ctx context.Context, condition WriteOption) (Result, error) {
+	sent := time.Now()
+	result, err := l.client.Put(ctx, l.key, l.value, TTL(l.ttl), condition)
+	if err == nil {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.sent = sent
+	}
+	return result, err
+}
+
+// validity is how long a write lets the holder rely on the lock. Its clock may lose 1 %.
+func (l *Lock) validity() time.Duration { return l.ttl - l.ttl/100 - clockMargin }
+
+// age also asks the wall clock, because the monotonic one stands still while a machine is suspended.
+func (l *Lock) age() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return max(time.Since(l.sent), time.Since(l.sent.Round(0)))
+}
+
+// untilRenewal leaves two thirds of the validity for a renewal's retries.
+func (l *Lock) untilRenewal() time.Duration { return l.validity()/3 - l.age() }
+
+func (l *Lock) renew() {
+	for sleep(l.ctx, max(l.untilRenewal(), pollInterval)) && l.IsHeld() {
+		if _, err := l.put(l.ctx, IfValue(l.value)); errors.Is(err, ConditionFailed) {
+			l.end()
+		}
+	}
+}
+
+func (l *Lock) lapse() {
+	for l.IsHeld() {
+		sleep(l.ctx, min(l.validity()-l.age(), time.Second))
+	}
+}
+
+// IsHeld reports whether the holder may still rely on the lock, without asking the cluster. It turns
+// false for good on release, on a refused renewal, and before the key can expire.
+func (l *Lock) IsHeld() bool {
+	if l.age() >= l.validity() {
+		l.end()
+	}
+	return l.ctx.Err() == nil
+}
+
+// Context returns a context that ends when [Lock.IsHeld] turns false. Do the guarded work under it.
+func (l *Lock) Context() context.Context { return l.ctx }
+
+// Token returns the fencing token. Renewals keep it, and every later holder gets a higher one.
+func (l *Lock) Token() Version { return l.token }
+
+// Guard returns a check for a batch or transaction. It fails once the lock has expired, been
+// released or changed hands, whatever the clocks show.
+func (l *Lock) Guard() Op { return Check(l.key, IfValue(l.value)).In(l.client.keyspace) }
+
+// Release frees the lock, even if the context has ended, so that it can be deferred. It fails with
+// [ConditionFailed] if the lock was lost. After any other error, the lock is left to expire.
+func (l *Lock) Release(ctx context.Context) error {
+	l.end()
+	_, err := l.client.Delete(context.WithoutCancel(ctx), l.key, IfValue(l.value))
+	return err
+}

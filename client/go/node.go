@@ -1,0 +1,231 @@
+// Connects to one node, and multiplexes operations over its Pipeline stream.
+
+package coracle
+
+import (
+	"cmp"
+	"context"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/protobuf/proto"
+
+	v1 "coracle/v1"
+)
+
+const (
+	// A message takes no more operations beyond these limits, which kv.proto sets.
+	frameOperationsMax, frameBytes = 1024, 256 << 10
+	// operationBytesMax fits the largest batch. A larger message would end the whole stream.
+	operationBytesMax = 4<<20 + 192<<10
+	// responseBytesMax fits the largest shard map and the largest response to a batch get.
+	responseBytesMax = 16 << 20
+	// avoidFor is how long calls prefer others to a node that stayed silent for an attempt.
+	avoidFor = 3 * time.Second
+)
+
+// node is a connection. It serves as the grpc.ClientConnInterface of calls outside the pipeline.
+type node struct {
+	*grpc.ClientConn
+	address    string
+	ctx        context.Context
+	cancel     context.CancelFunc
+	queue      chan *exchange // Callers wait while it is full.
+	lastID     atomic.Uint64
+	heard      atomic.Uint64 // Counts messages from the pipeline.
+	avoidUntil atomic.Pointer[time.Time]
+
+	mu      sync.Mutex
+	pending map[uint64]*exchange // Whoever removes one, other than its caller, completes it.
+}
+
+// exchange is one attempt on a pipeline.
+type exchange struct {
+	id       uint64
+	message  []byte // A PipelineRequests of its own, so that the caller may reuse its buffers.
+	isSent   bool   // Guarded by the node's mutex.
+	done     chan struct{}
+	response *v1.PipelineResponse
+	err      error
+}
+
+func newNode(c *cluster, address string) *node {
+	n := &node{address: address, pending: map[uint64]*exchange{}}
+	n.queue = make(chan *exchange, frameOperationsMax)
+	n.ctx, n.cancel = context.WithCancel(c.ctx)
+	redial := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(c.transport),
+		grpc.WithPerRPCCredentials(c),
+		grpc.WithUserAgent("coracle-go"),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: redial, MinConnectTimeout: 3 * c.attemptTimeout()}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+	}
+	var err error
+	n.ClientConn, err = grpc.NewClient("passthrough:///"+cmp.Or(c.config.AddressMap[address], address), options...)
+	if err != nil { // The address is malformed. A closed connection fails every call.
+		n.ClientConn, _ = grpc.NewClient("passthrough:///invalid", options...)
+	}
+	if err != nil || c.ctx.Err() != nil {
+		n.close()
+	}
+	go n.send()
+	return n
+}
+
+func (n *node) close() {
+	n.cancel()
+	n.Close()
+}
+
+func (n *node) isUsable() bool {
+	until := n.avoidUntil.Load()
+	return (until == nil || time.Now().After(*until)) && n.GetState() != connectivity.TransientFailure
+}
+
+// exchange sends one operation and waits for its response. An error has the outcome NotApplied only
+// if the node says so, or the operation was never sent.
+func (n *node) exchange(ctx context.Context, request *v1.PipelineRequest) (*v1.PipelineResponse, error) {
+	deadline, _ := ctx.Deadline()
+	limit, heard := time.Until(deadline), n.heard.Load()
+	request.Id, request.TimeoutMs = n.lastID.Add(1), max(millis(limit), 1)
+	message, err := proto.Marshal(&v1.PipelineRequests{Requests: []*v1.PipelineRequest{request}})
+	if err != nil {
+		return nil, refusal(InvalidArgument, "%v", err)
+	}
+	if len(message) > operationBytesMax {
+		return nil, refusal(TooLarge, "the request is %d bytes, must be at most 4 MiB", len(message))
+	}
+	x := &exchange{id: request.Id, message: message, done: make(chan struct{})}
+	n.mu.Lock()
+	n.pending[x.id] = x
+	n.mu.Unlock()
+	var e *Error
+	for queue := n.queue; e == nil; {
+		select {
+		case queue <- x:
+			queue = nil
+		case <-x.done:
+			if failed := x.response.GetError(); failed != nil {
+				e = nodeError(codes.Code(failed.Code), failed.Message, failed.Reason, failed.Metadata)
+				e.RetryAfter = time.Duration(failed.RetryAfterMs) * time.Millisecond
+				return nil, e
+			} else if x.err == nil {
+				return x.response, nil
+			}
+			e = statusError(x.err, n.address)
+		case <-n.ctx.Done():
+			e = refusal(Unavailable, "the connection to %s was closed", n.address)
+		case <-ctx.Done():
+			e = refusal(TimedOut, "no answer from %s in time", n.address)
+			// A short deadline of the caller is no evidence against the node.
+			if ctx.Err() == context.DeadlineExceeded && limit > time.Second/2 && n.heard.Load() == heard {
+				until := time.Now().Add(avoidFor)
+				n.avoidUntil.Store(&until)
+			}
+		}
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	delete(n.pending, x.id)
+	if e.Outcome = NotApplied; x.isSent {
+		e.Outcome = Unknown
+	}
+	return nil, e
+}
+
+// send runs one stream after another, each from the first operation that needs it.
+func (n *node) send() {
+	for {
+		select {
+		case first := <-n.queue:
+			err := n.stream(first)
+			n.mu.Lock()
+			for id, x := range n.pending {
+				delete(n.pending, id)
+				x.err = err
+				close(x.done)
+			}
+			n.mu.Unlock()
+		case <-n.ctx.Done():
+			return
+		}
+	}
+}
+
+// stream sends operations until the stream breaks, and returns why.
+func (n *node) stream(next *exchange) error {
+	ctx, cancel := context.WithCancel(n.ctx)
+	defer cancel()
+	stream, err := v1.NewKvServiceClient(n).Pipeline(ctx)
+	if err != nil {
+		return err
+	}
+	// Nothing is sent before the node accepts the stream, so a refusal leaves no doubt.
+	if headers, _ := stream.Header(); headers == nil {
+		_, err := stream.Recv()
+		return cmp.Or(err, context.Canceled)
+	}
+	broken := make(chan error, 1)
+	go func() { broken <- n.receive(stream) }()
+	for {
+		if len(n.queue) == 0 {
+			runtime.Gosched() // Callers that are about to send join this message.
+		}
+		if frame := n.frame(next); len(frame) > 0 {
+			// Encoded messages merge by concatenation, and unknown fields are sent as they are.
+			requests := &v1.PipelineRequests{}
+			requests.ProtoReflect().SetUnknown(frame)
+			if stream.Send(requests) != nil {
+				return <-broken
+			}
+		}
+		select {
+		case next = <-n.queue:
+		case err := <-broken:
+			return err
+		}
+	}
+}
+
+// frame joins x and the operations queued behind it, except those whose callers have gone.
+func (n *node) frame(x *exchange) (frame []byte) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for count := 1; ; count++ {
+		if n.pending[x.id] != nil {
+			x.isSent, frame = true, append(frame, x.message...)
+		}
+		if len(n.queue) == 0 || count == frameOperationsMax || len(frame) >= frameBytes {
+			return frame
+		}
+		x = <-n.queue
+	}
+}
+
+func (n *node) receive(stream v1.KvService_PipelineClient) error {
+	for {
+		message, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		n.heard.Add(1)
+		n.mu.Lock()
+		for _, response := range message.Responses {
+			if x := n.pending[response.Id]; x != nil {
+				delete(n.pending, x.id)
+				x.response = response
+				close(x.done)
+			}
+		}
+		n.mu.Unlock()
+	}
+}

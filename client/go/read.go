@@ -1,0 +1,221 @@
+// Reads single keys and sets of keys.
+
+package coracle
+
+import (
+	"context"
+	"encoding/base64"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"time"
+
+	v1 "coracle/v1"
+)
+
+// multiGetKeysMax is the most keys of one request. More are read in several.
+const multiGetKeysMax = 1000
+
+// Entry is a key with its value.
+type Entry struct {
+	Key       string
+	Value     []byte
+	Version   Version   // Of the write that stored the value.
+	ExpiresAt time.Time // Zero means never.
+}
+
+func entryOf(key string, wire *v1.Entry) *Entry {
+	if wire == nil {
+		return nil
+	}
+	entry := &Entry{Key: key, Value: wire.Value, Version: Version(wire.Version)}
+	if wire.ExpiresAtMs != 0 {
+		entry.ExpiresAt = time.UnixMilli(int64(wire.ExpiresAtMs))
+	}
+	return entry
+}
+
+// ReadOption changes a read. Without any, it sees every write that was acknowledged before it.
+type ReadOption func(*reading)
+
+type reading struct {
+	wire       *v1.ReadOptions
+	anyReplica bool
+	mark       string
+	limit      uint64
+	reverse    bool
+	keysOnly   bool
+	resume     []byte
+	err        error
+}
+
+func readingOf(options []ReadOption) *reading {
+	r := &reading{wire: &v1.ReadOptions{}}
+	for _, option := range options {
+		option(r)
+	}
+	return r
+}
+
+// needs returns the features without which a node must refuse the read.
+func (r *reading) needs() uint64 { return min(r.wire.UnchangedSince, 1) }
+
+// At reads the state at a version within the keyspace's history, such as [Client.Snapshot]'s.
+func At(version Version) ReadOption {
+	return func(r *reading) {
+		if r.wire.AtVersion = uint64(version); version == 0 {
+			r.err = refusal(InvalidArgument, "there is no version 0: omit At to read the newest state")
+		}
+	}
+}
+
+// AnyReplica lets the nearest replica serve a linearizable read. It asks the leader how far to wait.
+func AnyReplica() ReadOption { return func(r *reading) { r.anyReplica = true } }
+
+// MaxStaleness lets the nearest replica answer with a state that is at most this old.
+func MaxStaleness(age time.Duration) ReadOption {
+	return func(r *reading) {
+		r.wire.Consistency, r.anyReplica = v1.Consistency_CONSISTENCY_BOUNDED, true
+		r.wire.MaxStalenessMs = uint64(max(age.Milliseconds(), 0))
+	}
+}
+
+// AnyStaleness lets the nearest replica answer with whatever state it has.
+func AnyStaleness() ReadOption {
+	return func(r *reading) { r.wire.Consistency, r.anyReplica = v1.Consistency_CONSISTENCY_ANY, true }
+}
+
+// AfterWrite lets the nearest replica serve a Get once it has the write with this [Result.Mark],
+// from any process. Other reads, and those with an empty or damaged mark, are linearizable.
+func AfterWrite(mark string) ReadOption {
+	return func(r *reading) { r.mark, r.wire.Consistency, r.wire.MaxStalenessMs = mark, 0, 0 }
+}
+
+// sessionToken encodes a token that makes a replica of the shard wait for the index. A mark is one.
+func sessionToken(shard, index uint64) []byte {
+	token := append(make([]byte, 0, 39), 's', 1, 0)
+	for _, number := range []uint64{0, shard, 0, index} {
+		token = binary.BigEndian.AppendUint64(token, number)
+	}
+	return binary.BigEndian.AppendUint32(token, crc32.ChecksumIEEE(token))
+}
+
+// tokenOf returns the token in a mark, if it is undamaged and of this shard. A mark is untrusted.
+func tokenOf(mark string, shard *v1.Shard) []byte {
+	token, _ := base64.RawURLEncoding.DecodeString(mark)
+	if shard == nil || len(token) != 39 ||
+		string(token) != string(sessionToken(shard.Id, binary.BigEndian.Uint64(token[27:]))) {
+		return nil
+	}
+	return token
+}
+
+// Get returns a key's entry, or nil if the key is absent.
+func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (*Entry, error) {
+	r := readingOf(options)
+	if r.err != nil {
+		return nil, r.err
+	}
+	get := &v1.GetRequest{Keyspace: c.keyspace, Key: []byte(key), Read: r.wire}
+	var response *v1.PipelineResponse
+	if r.mark != "" && r.wire.AtVersion == 0 {
+		response = c.getAfter(ctx, get.Key, r.mark)
+	}
+	if response == nil {
+		var err error
+		call := &call{keyspace: c.keyspace, key: get.Key, anyReplica: r.anyReplica}
+		response, err = c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
+			return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}}
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	c.cluster.observeTime(response.GetGet().GetServed().GetServerTimeMs())
+	return entryOf(key, response.GetGet().GetEntry()), nil
+}
+
+// getAfter asks the nearest replica once. It returns nil if the leader must serve the read.
+func (c *Client) getAfter(ctx context.Context, key []byte, mark string) *v1.PipelineResponse {
+	shard := c.cluster.routes.Load().shard(c.keyspace, key)
+	token := tokenOf(mark, shard)
+	if token == nil {
+		return nil
+	}
+	// A replica waits in vain for a forged index, so leave time for the leader.
+	limit := c.cluster.attemptTimeout()
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	read := &v1.ReadOptions{Consistency: v1.Consistency_CONSISTENCY_SESSION, Session: token}
+	route := &v1.Route{Shard: shard.Id, ShardEpoch: shard.Epoch}
+	get := &v1.GetRequest{Keyspace: c.keyspace, Key: key, Read: read, Route: route}
+	request := c.cluster.traced(ctx, &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}})
+	n := c.cluster.choose(&call{keyspace: c.keyspace, key: key, anyReplica: true})
+	// An index says nothing about another shard's log.
+	if response, _ := n.exchange(ctx, request); response.GetGet().GetServed().GetShard() == shard.Id {
+		return response
+	}
+	return nil
+}
+
+// MultiGet returns the entries of many keys in their order, with nil for absent ones. To read
+// several entities at one version, pass [At] with a snapshot.
+func (c *Client) MultiGet(ctx context.Context, keys []string, options ...ReadOption) ([]*Entry, error) {
+	r := readingOf(options)
+	if r.err != nil || len(keys) == 0 {
+		return nil, r.err
+	}
+	if len(keys) <= multiGetKeysMax {
+		entries, err := c.batchGet(ctx, keys, r)
+		if len(keys) == 1 || !errors.Is(err, TooLarge) {
+			return entries, err
+		}
+	}
+	half := min(len(keys)/2, multiGetKeysMax)
+	first, err := c.MultiGet(ctx, keys[:half], options...)
+	if err != nil {
+		return nil, err
+	}
+	rest, err := c.MultiGet(ctx, keys[half:], options...)
+	if err != nil {
+		return nil, err
+	}
+	return append(first, rest...), nil
+}
+
+func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*Entry, error) {
+	get := &v1.BatchGetRequest{Keyspace: c.keyspace, Read: r.wire}
+	for _, key := range keys {
+		get.Keys = append(get.Keys, []byte(key))
+	}
+	call := &call{keyspace: c.keyspace, key: get.Keys[0], anyReplica: r.anyReplica}
+	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
+		return &v1.PipelineRequest{Needs: r.needs(), Operation: &v1.PipelineRequest_BatchGet{BatchGet: get}}
+	})
+	if err != nil {
+		return nil, err
+	}
+	items := response.GetBatchGet().GetItems()
+	if len(items) != len(keys) {
+		return nil, refusal(Internal, "the response does not match the request")
+	}
+	entries := make([]*Entry, len(keys))
+	for i, item := range items {
+		entries[i] = entryOf(keys[i], item.Entry)
+	}
+	return entries, nil
+}
+
+// Snapshot fixes a version that covers every acknowledged write of all keyspaces. Pass it to [At]
+// or [WatchOptions]. It stays readable for a keyspace's history, by default a minute.
+func (c *Client) Snapshot(ctx context.Context) (version Version, err error) {
+	err = c.cluster.retry(ctx, &call{}, func(ctx context.Context, n *node) error {
+		response, err := v1.NewFeedServiceClient(n).Snapshot(ctx, &v1.SnapshotRequest{})
+		version = Version(response.GetVersion())
+		return err
+	})
+	return version, err
+}

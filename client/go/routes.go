@@ -1,0 +1,136 @@
+// Finds a key's shard in the map, and chooses the node of an attempt. Every node forwards, so a
+// wrong choice costs only a hop.
+
+package coracle
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"slices"
+	"sort"
+	"strings"
+
+	v1 "coracle/v1"
+)
+
+// routes is an indexed shard map. It does not change once it is installed.
+type routes struct {
+	*v1.ShardMap
+	switches  int // How often the client has switched to another cluster.
+	losses    int // The switches to a cluster that may lack writes.
+	nodes     map[uint64]*v1.Node
+	keyspaces map[string]*v1.Keyspace
+	addresses []string
+}
+
+// merge returns the newer of two maps of one cluster, with the newer leader of each shard.
+func (r *routes) merge(m *v1.ShardMap) *routes {
+	newer, older := m, r.ShardMap
+	if older.GetEpoch() > m.Epoch {
+		return &routes{ShardMap: older, switches: r.switches, losses: r.losses}
+	}
+	known := map[uint64]*v1.Shard{}
+	for _, shard := range older.GetShards() {
+		known[shard.Id] = shard
+	}
+	for _, shard := range newer.Shards {
+		if was := known[shard.Id]; was.GetLeaderTerm() > shard.LeaderTerm {
+			shard.LeaderNode, shard.LeaderTerm = was.LeaderNode, was.LeaderTerm
+		}
+	}
+	return &routes{ShardMap: newer, switches: r.switches, losses: r.losses}
+}
+
+func (r *routes) index() {
+	r.nodes, r.keyspaces = map[uint64]*v1.Node{}, map[string]*v1.Keyspace{}
+	for _, n := range r.Nodes {
+		if n.State != v1.NodeState_NODE_STATE_GONE && n.State != v1.NodeState_NODE_STATE_DECOMMISSIONED {
+			r.nodes[n.Id], r.addresses = n, append(r.addresses, n.Address)
+		}
+	}
+	for _, keyspace := range r.Keyspaces {
+		r.keyspaces[keyspace.Name] = keyspace
+	}
+}
+
+// entity returns the part of a key that is hashed, and the id of its keyspace if the map has it.
+func (r *routes) entity(keyspace string, key []byte) (entity []byte, id uint32, ok bool) {
+	name, _, _ := strings.Cut(keyspace, "@")
+	info := r.keyspaces[name]
+	switch rule := info.GetEntityRule().GetKind().(type) {
+	case *v1.EntityRule_Delimiter:
+		if at := bytes.IndexByte(key, byte(rule.Delimiter)); at >= 0 {
+			key = key[:at+1]
+		}
+	case *v1.EntityRule_Prefix:
+		key = key[:min(len(key), int(rule.Prefix))]
+	}
+	return key, info.GetId(), info != nil
+}
+
+// shard returns the shard of a key, or nil.
+func (r *routes) shard(keyspace string, key []byte) *v1.Shard {
+	entity, id, ok := r.entity(keyspace, key)
+	if !ok || len(key) == 0 || len(r.Shards) < 2 {
+		return nil
+	}
+	at, arcs := position(r.HashSeed, id, entity), r.Shards[1:] // The first is the meta group.
+	return arcs[max(sort.Search(len(arcs), func(i int) bool { return arcs[i].Start > at })-1, 0)]
+}
+
+// choose returns the node for the next attempt: the leader or the nearest replica, then any node,
+// then a seed, which may be a load balancer. Nodes that are down or have failed the call come last.
+func (c *cluster) choose(call *call) *node {
+	r := c.routes.Load()
+	shard := r.shard(call.keyspace, call.key)
+	if leader := r.nodes[shard.GetLeaderNode()]; leader != nil && !call.anyReplica {
+		if n := c.node(leader.Address); n.isUsable() && !slices.Contains(call.failed, n.address) {
+			return n
+		}
+	}
+	var best string
+	bestCost := 1e9
+	consider := func(address string, cost float64) {
+		c.mu.RLock()
+		n := c.nodes[address]
+		c.mu.RUnlock()
+		if n != nil && !n.isUsable() {
+			cost += 35
+		}
+		cost += rand.Float64()
+		for _, failed := range call.failed {
+			if failed == address {
+				cost += 10
+			}
+		}
+		if cost < bestCost {
+			best, bestCost = address, cost
+		}
+	}
+	for _, replica := range shard.GetReplicas() {
+		if n := r.nodes[replica.Node]; n != nil && !replica.Joining {
+			consider(n.Address, c.distance(n))
+		}
+	}
+	for _, n := range r.nodes {
+		consider(n.Address, 3+c.distance(n))
+	}
+	for _, seed := range c.seeds {
+		consider(seed, 9)
+	}
+	return c.node(best)
+}
+
+// distance is 0 within the client's zone, 1 within its region, and otherwise 2. A node that the
+// cluster finds down is further than any seed.
+func (c *cluster) distance(n *v1.Node) float64 {
+	switch {
+	case n.State == v1.NodeState_NODE_STATE_DOWN:
+		return 10
+	case c.config.Region != "" && n.Region != c.config.Region:
+		return 2
+	case c.config.Zone != "" && n.Zone != c.config.Zone:
+		return 1
+	}
+	return 0
+}

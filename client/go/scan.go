@@ -1,0 +1,247 @@
+// Scans, lists and deletes ranges of keys.
+
+package coracle
+
+import (
+	"context"
+	"encoding/base64"
+	"iter"
+	"strings"
+
+	"google.golang.org/grpc/metadata"
+
+	v1 "coracle/v1"
+)
+
+const keyBytesMax = 4 << 10
+
+// Range is the keys from Start up to but without End that begin with Prefix. An empty field sets
+// no bound.
+type Range struct {
+	Start, End, Prefix string
+	isAll              bool
+}
+
+// Prefix returns the range of the keys that begin with prefix.
+func Prefix(prefix string) Range { return Range{Prefix: prefix} }
+
+// Key returns the range of one key.
+func Key(key string) Range { return Range{Start: key, End: key + "\x00"} }
+
+// All returns the range of all keys. Deleting refuses any other range without bounds.
+func All() Range { return Range{isAll: true} }
+
+func (r Range) bounds() (start, end, prefix []byte) {
+	return []byte(r.Start), []byte(r.End), []byte(r.Prefix)
+}
+
+// call routes by the first key, whose leader holds the whole range if it lies within one entity.
+func (r Range) call(keyspace string) call {
+	return call{keyspace: keyspace, key: []byte(max(r.Start, r.Prefix))}
+}
+
+// Limit ends a scan after this many keys; 0 means all.
+func Limit(keys int) ReadOption { return func(r *reading) { r.limit = uint64(max(keys, 0)) } }
+
+// Reverse scans in descending key order.
+func Reverse() ReadOption { return func(r *reading) { r.reverse = true } }
+
+// KeysOnly omits the values of a scan.
+func KeysOnly() ReadOption { return func(r *reading) { r.keysOnly = true } }
+
+// Resume continues the same scan after the page with this token, at the same version.
+func Resume(token []byte) ReadOption { return func(r *reading) { r.resume = token } }
+
+// Page is a part of a scan, of about 1 MiB at most. It may be empty.
+type Page struct {
+	Entries []*Entry
+	Version Version // At which the whole scan reads.
+	Token   []byte  // For [Resume]. It lasts as long as the keyspace's history.
+	IsLast  bool
+}
+
+func hasSwitched(began, now *routes) bool { return began.switches != now.switches }
+
+// Scan yields the entries of a range in key order, at one version. It ends after an error.
+func (c *Client) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[*Entry, error] {
+	return func(yield func(*Entry, error) bool) {
+		for page, err := range c.Pages(ctx, keys, options...) {
+			if err != nil {
+				yield(nil, err)
+			}
+			for _, entry := range page.Entries {
+				if !yield(entry, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// Pages is like [Client.Scan], but yields whole pages.
+func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Page, error] {
+	return func(yield func(Page, error) bool) {
+		r := readingOf(options)
+		if r.err != nil {
+			yield(Page{}, r.err)
+			return
+		}
+		scan := &v1.ScanRequest{Keyspace: c.keyspace, Read: r.wire, ResumeToken: r.resume}
+		scan.Limit, scan.Reverse, scan.KeysOnly = r.limit, r.reverse, r.keysOnly
+		scan.Start, scan.End, scan.Prefix = keys.bounds()
+		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
+		pages.patience, pages.isReplaced = 2*c.cluster.attemptTimeout(), hasSwitched
+		pages.call.anyReplica = r.anyReplica
+		pages.open = func(ctx context.Context, n *node) (receiver[*v1.ScanResponse], error) {
+			if r.needs() != 0 {
+				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-needs", "1")
+			}
+			return v1.NewKvServiceClient(n).Scan(ctx, scan)
+		}
+		defer pages.close()
+		for {
+			part, err := pages.next(ctx)
+			if err != nil {
+				yield(Page{}, err)
+				return
+			}
+			scan.ResumeToken = part.ResumeToken
+			page := Page{Version: Version(part.Version), Token: part.ResumeToken, IsLast: part.Done}
+			for _, pair := range part.Entries {
+				page.Entries = append(page.Entries, entryOf(string(pair.Key), pair.Entry))
+			}
+			if !yield(page, nil) || part.Done {
+				return
+			}
+		}
+	}
+}
+
+// collect returns all entries of a scan, and the version at which it read.
+func (c *Client) collect(
+	ctx context.Context, keys Range, options ...ReadOption,
+) (entries []*Entry, version Version, err error) {
+	for page, err := range c.Pages(ctx, keys, options...) {
+		if err != nil {
+			return nil, 0, err
+		}
+		entries, version = append(entries, page.Entries...), page.Version
+	}
+	return entries, version, nil
+}
+
+// List returns up to limit entries after the cursor, which is "" at first, and the next cursor,
+// which is "" at the end. A cursor is URL-safe and never expires; each call reads the newest state.
+func (c *Client) List(
+	ctx context.Context, keys Range, limit int, cursor string, options ...ReadOption,
+) (entries []*Entry, next string, err error) {
+	head := "\x01\x00" // The cursor's format and direction, as in the other clients.
+	if readingOf(options).reverse {
+		head = "\x01\x01"
+	}
+	decoded, err := base64.RawURLEncoding.DecodeString(cursor)
+	last, hasHead := strings.CutPrefix(string(decoded), head)
+	switch {
+	case limit < 1 || limit > rangeKeysMax:
+		return nil, "", refusal(InvalidArgument, "the limit is %d, must be 1 to %d", limit, rangeKeysMax)
+	case cursor != "" && (err != nil || !hasHead || last == "" || len(last) > keyBytesMax):
+		return nil, "", refusal(InvalidArgument, "the cursor is damaged, or of the other direction")
+	case last == "":
+	case !readingOf(options).reverse:
+		keys.Start = max(keys.Start, last+"\x00")
+	case keys.End == "" || last < keys.End:
+		keys.End = last
+	}
+	options = append(options[:len(options):len(options)], Limit(limit+1))
+	if entries, _, err = c.collect(ctx, keys, options...); len(entries) > limit {
+		entries = entries[:limit]
+		next = base64.RawURLEncoding.EncodeToString([]byte(head + entries[limit-1].Key))
+	}
+	return entries, next, err
+}
+
+// Deleted is the progress of deleting a range.
+type Deleted struct {
+	Keys    uint64  // It excludes steps whose responses were lost.
+	Version Version // Of the last step.
+	Token   []byte  // Continues from here; see [Steps].
+	IsDone  bool
+}
+
+// Steps has the options of [Client.DeleteRangeSteps].
+type Steps struct {
+	Keys   uint32 // Per step and shard. Default 1,000.
+	Resume []byte // The token of an earlier call for the same range.
+}
+
+func (c *Client) deletion(keys Range) (*v1.DeleteRangeRequest, error) {
+	if keys == (Range{}) {
+		return nil, refusal(InvalidArgument, "the range has no bound: pass All() to delete every key")
+	}
+	request := &v1.DeleteRangeRequest{Keyspace: c.keyspace}
+	request.Start, request.End, request.Prefix = keys.bounds()
+	return request, nil
+}
+
+// DeleteRange deletes, in steps, the keys that exist when it begins. Later writes survive.
+func (c *Client) DeleteRange(ctx context.Context, keys Range) (deleted Deleted, err error) {
+	for deleted, err = range c.DeleteRangeSteps(ctx, keys, Steps{}) {
+	}
+	return deleted, err
+}
+
+// DeleteRangeSteps is like [Client.DeleteRange], but yields its progress. The first step only fixes
+// a version, and deletes nothing.
+func (c *Client) DeleteRangeSteps(ctx context.Context, keys Range, steps Steps) iter.Seq2[Deleted, error] {
+	return func(yield func(Deleted, error) bool) {
+		request, err := c.deletion(keys)
+		if err != nil {
+			yield(Deleted{}, err)
+			return
+		}
+		request.StepKeys, request.ResumeToken = steps.Keys, steps.Resume
+		var deleted Deleted
+		var before uint64 // Each stream counts from 0.
+		parts := resumable[*v1.DeleteRangeResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
+		parts.patience, parts.isReplaced, parts.call.isWrite = c.cluster.timeout(), hasSwitched, true
+		parts.open = func(ctx context.Context, n *node) (receiver[*v1.DeleteRangeResponse], error) {
+			before = deleted.Keys
+			return v1.NewKvServiceClient(n).DeleteRange(ctx, request)
+		}
+		defer parts.close()
+		for !deleted.IsDone {
+			part, err := parts.next(ctx)
+			if err != nil {
+				yield(deleted, err)
+				return
+			}
+			if len(request.ResumeToken) == 0 {
+				parts.close()
+			} else {
+				parts.call.outcome = Unknown
+			}
+			request.ResumeToken = part.ResumeToken
+			version := max(deleted.Version, Version(part.Version))
+			deleted = Deleted{before + part.Deleted, version, part.ResumeToken, part.Done}
+			if !yield(deleted, nil) {
+				return
+			}
+		}
+	}
+}
+
+// DeleteRangeAtomically deletes up to 10,000 keys of one entity at one version, or none.
+func (c *Client) DeleteRangeAtomically(ctx context.Context, keys Range) (Deleted, error) {
+	request, err := c.deletion(keys)
+	if err != nil || keys.End != "" && keys.End <= keys.Start {
+		return Deleted{IsDone: err == nil}, err
+	}
+	call := keys.call(c.keyspace)
+	call.isWrite, request.Atomic = true, true
+	response, err := c.cluster.pipelined(ctx, &call, func() *v1.PipelineRequest {
+		request.RequestId = c.cluster.requestID(&call)
+		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_DeleteRange{DeleteRange: request}}
+	})
+	done := response.GetDeleteRange()
+	return Deleted{Keys: done.GetDeleted(), Version: Version(done.GetVersion()), IsDone: err == nil}, err
+}

@@ -1,0 +1,358 @@
+// Writes single keys and atomic batches.
+
+package coracle
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"slices"
+	"time"
+
+	v1 "coracle/v1"
+)
+
+// WriteOption changes a write. One that does not fit the write is refused.
+type WriteOption func(*writing)
+
+type writing struct {
+	condition *v1.Condition
+	ttlMs     uint64
+	keepTTL   bool
+	clearTTL  bool
+	min, max  *int64
+	replaced  bool
+	err       error
+}
+
+func when(condition *v1.Condition) WriteOption {
+	return func(w *writing) {
+		if w.condition != nil {
+			w.err = refusal(InvalidArgument, "a write takes one condition: add a Check to a batch")
+		}
+		w.condition = condition
+	}
+}
+
+// IfAbsent writes only if the key does not exist.
+func IfAbsent() WriteOption { return when(&v1.Condition{Kind: &v1.Condition_IfAbsent{IfAbsent: true}}) }
+
+// IfPresent writes only if the key exists.
+func IfPresent() WriteOption {
+	return when(&v1.Condition{Kind: &v1.Condition_IfPresent{IfPresent: true}})
+}
+
+// IfVersion writes only if the key has this version.
+func IfVersion(version Version) WriteOption {
+	return when(&v1.Condition{Kind: &v1.Condition_IfVersion{IfVersion: uint64(version)}})
+}
+
+// IfValue writes only if the key has this value.
+func IfValue(value []byte) WriteOption {
+	return when(&v1.Condition{Kind: &v1.Condition_IfValue{IfValue: value}})
+}
+
+// TTL makes a put expire. With [KeepTTL], and for an increment, it applies only to a new key.
+func TTL(ttl time.Duration) WriteOption {
+	return func(w *writing) {
+		if w.ttlMs = millis(ttl); ttl <= 0 {
+			w.err = refusal(InvalidArgument, "the TTL is %v, must be above zero", ttl)
+		}
+	}
+}
+
+// KeepTTL makes a put keep the expiry of a key that exists, as an increment does.
+func KeepTTL() WriteOption { return func(w *writing) { w.keepTTL = true } }
+
+// ClearTTL makes an increment remove the key's expiry, as a put does.
+func ClearTTL() WriteOption { return func(w *writing) { w.clearTTL = true } }
+
+// AtLeast makes an increment fail with [ConditionFailed] if the sum is lower.
+func AtLeast(bound int64) WriteOption { return func(w *writing) { w.min = &bound } }
+
+// AtMost makes an increment fail with [ConditionFailed] if the sum is higher.
+func AtMost(bound int64) WriteOption { return func(w *writing) { w.max = &bound } }
+
+// Replaced makes [Client.Put] or [Client.Delete] return the entry that it replaced, in
+// [Result.Current].
+func Replaced() WriteOption { return func(w *writing) { w.replaced = true } }
+
+// Op is one operation of a batch or transaction.
+type Op struct {
+	keyspace string
+	replaced bool
+	err      error
+	// One of these is set.
+	wire *v1.Operation
+	keys *v1.RangeCheck
+	late func(nowMs uint64) *v1.Operation // For a key that holds the cluster's time.
+}
+
+// In returns the operation for a key of another keyspace than the client's.
+func (op Op) In(keyspace string) Op {
+	op.keyspace = cmp.Or(keyspace, "default")
+	return op
+}
+
+func (op Op) key() []byte {
+	if op.keys != nil {
+		return []byte(max(string(op.keys.Start), string(op.keys.Prefix)))
+	}
+	return op.wire.GetKey()
+}
+
+// newOp builds an operation. kind completes it, and returns whether the options fit it.
+func newOp(key string, options []WriteOption, kind func(*v1.Operation, writing) bool) Op {
+	var w writing
+	for _, option := range options {
+		option(&w)
+	}
+	op := Op{wire: &v1.Operation{Key: []byte(key), Condition: w.condition}, replaced: w.replaced, err: w.err}
+	if !kind(op.wire, w) || w.clearTTL && (w.keepTTL || w.ttlMs != 0) {
+		op.err = refusal(InvalidArgument, "the options for %q do not fit the write, or each other", key)
+	}
+	return op
+}
+
+func (w writing) isBounded() bool { return w.min != nil || w.max != nil }
+
+func (w writing) isPlain() bool { return !w.isBounded() && w.ttlMs == 0 && !w.keepTTL && !w.clearTTL }
+
+// Put is [Client.Put] as an operation.
+func Put(key string, value []byte, options ...WriteOption) Op {
+	return newOp(key, options, func(op *v1.Operation, w writing) bool {
+		put := &v1.PutOperation{Value: value, TtlMs: w.ttlMs}
+		if op.Kind = (&v1.Operation_Put{Put: put}); w.keepTTL {
+			op.Kind = &v1.Operation_PutKeepTtl{PutKeepTtl: put}
+		}
+		return !w.isBounded()
+	})
+}
+
+// Delete is [Client.Delete] as an operation.
+func Delete(key string, options ...WriteOption) Op {
+	return newOp(key, options, func(op *v1.Operation, w writing) bool {
+		op.Kind = &v1.Operation_Delete{Delete: &v1.DeleteOperation{}}
+		return w.isPlain()
+	})
+}
+
+// Increment is [Client.Increment] as an operation.
+func Increment(key string, by int64, options ...WriteOption) Op {
+	return newOp(key, options, func(op *v1.Operation, w writing) bool {
+		switch {
+		case w.clearTTL:
+			op.Kind = &v1.Operation_Increment{Increment: &v1.IncrementOperation{By: by}}
+		case w.isBounded():
+			within := &v1.IncrementWithinOperation{By: by, TtlMs: w.ttlMs, Min: w.min, Max: w.max}
+			op.Kind = &v1.Operation_IncrementWithin{IncrementWithin: within}
+		default:
+			keeping := &v1.IncrementKeepTtlOperation{By: by, TtlMs: w.ttlMs}
+			op.Kind = &v1.Operation_IncrementKeepTtl{IncrementKeepTtl: keeping}
+		}
+		return !w.replaced && !(w.clearTTL && w.isBounded())
+	})
+}
+
+// Touch is [Client.Touch] as an operation.
+func Touch(key string, ttl time.Duration, options ...WriteOption) Op {
+	return newOp(key, options, func(op *v1.Operation, w writing) bool {
+		op.Kind = &v1.Operation_Touch{Touch: &v1.TouchOperation{TtlMs: millis(ttl)}}
+		return w.isPlain() && !w.replaced && ttl >= 0
+	})
+}
+
+// Check is an operation that only has a condition.
+func Check(key string, condition ...WriteOption) Op {
+	return newOp(key, condition, func(op *v1.Operation, w writing) bool {
+		op.Kind = &v1.Operation_Check{Check: &v1.CheckOperation{}}
+		return w.isPlain() && !w.replaced
+	})
+}
+
+// Result describes a write that succeeded, or failed with [ConditionFailed].
+type Result struct {
+	Version Version    // Of all its writes; 0 if a condition failed.
+	Mark    string     // For [AfterWrite]. It is URL-safe, and empty for several entities.
+	Current *Entry     // Of a single key, before the write: if its condition failed, or with [Replaced].
+	Ops     []OpResult // One for each operation of a batch.
+
+	failedAt Version
+}
+
+// OpResult is the result of one operation. A batch over several entities marks at least one failed
+// condition, but perhaps not all.
+type OpResult struct {
+	ConditionFailed bool
+	Current         *Entry // If the condition failed and the key exists.
+	ValueLeftOut    bool   // Current lacks its value.
+	Counter         int64  // The sum of an increment.
+}
+
+// Put writes a value of at most 1 MiB under a key of at most 4 KiB.
+func (c *Client) Put(ctx context.Context, key string, value []byte, options ...WriteOption) (Result, error) {
+	return c.single(ctx, Put(key, value, options...))
+}
+
+// Delete deletes a key. It succeeds if the key is absent.
+func (c *Client) Delete(ctx context.Context, key string, options ...WriteOption) (Result, error) {
+	return c.single(ctx, Delete(key, options...))
+}
+
+// Touch gives a key a new TTL, or with 0 none, and so a new version. It fails with
+// [ConditionFailed] if the key is absent.
+func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, options ...WriteOption) (Result, error) {
+	return c.single(ctx, Touch(key, ttl, options...))
+}
+
+// Increment adds to a counter, which is decimal text, and returns the sum. An absent key counts as
+// 0. The key keeps its expiry.
+func (c *Client) Increment(ctx context.Context, key string, by int64, options ...WriteOption) (int64, error) {
+	result, err := c.Batch(ctx, Increment(key, by, options...))
+	if err != nil {
+		return 0, err
+	}
+	return result.Ops[0].Counter, nil
+}
+
+func (c *Client) single(ctx context.Context, op Op) (Result, error) {
+	ops := []Op{op}
+	if op.replaced {
+		get := &v1.Operation{Key: op.wire.Key, Kind: &v1.Operation_Get{Get: &v1.GetOperation{}}}
+		op.replaced = false
+		ops = []Op{{wire: get}, op}
+	}
+	result, err := c.Batch(ctx, ops...)
+	if len(result.Ops) == 0 {
+		return result, err
+	}
+	before, outcome := result.Ops[0], Applied
+	if err != nil {
+		before, outcome = result.Ops[len(ops)-1], NotApplied
+	}
+	if result.Ops = nil; !before.ValueLeftOut {
+		result.Current = before.Current
+	} else if len(ops) > 1 {
+		message := "the replaced value is no longer kept"
+		err = &Error{Kind: VersionGone, Outcome: outcome, Message: message, isWrite: true}
+	}
+	return result, err
+}
+
+// Batch applies up to 1,000 operations on any keys atomically, at one version. If a condition is
+// false, it writes nothing and fails with [ConditionFailed]. It is cheapest within one entity.
+// Otherwise all entities but the first are locked meanwhile, so name the busiest one first.
+func (c *Client) Batch(ctx context.Context, ops ...Op) (Result, error) {
+	if len(ops) == 0 {
+		return Result{}, refusal(InvalidArgument, "a batch needs at least one operation")
+	}
+	ops = slices.Clone(ops)
+	routes, isLocal := c.cluster.routes.Load(), true
+	var home []byte
+	for i := range ops {
+		op := &ops[i]
+		if op.err != nil {
+			return Result{}, op.err
+		} else if op.replaced {
+			return Result{}, refusal(InvalidArgument, "Replaced fits only Client.Put and Client.Delete")
+		}
+		if op.keyspace = cmp.Or(op.keyspace, c.keyspace); op.late != nil {
+			op.wire = op.late(c.cluster.nowMs())
+		}
+		entity, _, isKnown := routes.entity(op.keyspace, op.key())
+		if i == 0 {
+			home = entity
+		}
+		// If the map lacks the keyspace, a node decides.
+		isLocal = isLocal && op.keys == nil && op.keyspace == ops[0].keyspace &&
+			(!isKnown || bytes.Equal(entity, home))
+	}
+	if isLocal {
+		result, err := c.write(ctx, ops)
+		if !errors.Is(err, CrossEntity) || err.(*Error).Outcome != NotApplied {
+			return result, err
+		}
+	}
+	return c.commit(ctx, ops)
+}
+
+func (c *Client) write(ctx context.Context, ops []Op) (Result, error) {
+	write := &v1.WriteRequest{Keyspace: ops[0].keyspace}
+	for _, op := range ops {
+		write.Operations = append(write.Operations, op.wire)
+	}
+	call := &call{keyspace: write.Keyspace, key: ops[0].key(), isWrite: true}
+	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
+		write.RequestId = c.cluster.requestID(call)
+		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Write{Write: write}}
+	})
+	if err != nil {
+		return Result{}, err
+	}
+	served := response.GetWrite().GetServed()
+	c.cluster.observeTime(served.GetServerTimeMs())
+	result, err := c.resultOf(ops, response.GetWrite())
+	if err == nil {
+		result.Mark = base64.RawURLEncoding.EncodeToString(sessionToken(served.GetShard(), served.GetIndex()))
+	}
+	return result, err
+}
+
+func (c *Client) commit(ctx context.Context, ops []Op) (Result, error) {
+	commit := &v1.CommitRequest{}
+	for _, op := range ops {
+		item := &v1.CommitItem{Keyspace: op.keyspace, Kind: &v1.CommitItem_Operation{Operation: op.wire}}
+		if op.keys != nil {
+			item.Kind = &v1.CommitItem_RangeCheck{RangeCheck: op.keys}
+		}
+		commit.Items = append(commit.Items, item)
+	}
+	// An older node would not recognize the operation, and could not say why it fails.
+	if c.cluster.routes.Load().GetActiveVersion() < 4 {
+		_ = c.cluster.retry(ctx, &call{}, c.cluster.fetchMap)
+		if c.cluster.routes.Load().GetActiveVersion() < 4 {
+			return Result{}, refusal(Unsupported, "a write over several entities needs version 0.3.0: "+
+				"upgrade all nodes, and run `coracle upgrade finalize`")
+		}
+	}
+	call := &call{keyspace: ops[0].keyspace, key: ops[0].key(), isWrite: true}
+	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
+		commit.RequestId = c.cluster.requestID(call)
+		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Commit{Commit: commit}}
+	})
+	if err != nil {
+		return Result{}, err
+	}
+	result, err := c.resultOf(ops, response.GetCommit())
+	result.failedAt = Version(response.GetCommit().GetFailedAt())
+	return result, err
+}
+
+type batchResponse interface {
+	GetApplied() bool
+	GetVersion() uint64
+	GetResults() []*v1.OperationResult
+}
+
+func (c *Client) resultOf(ops []Op, response batchResponse) (result Result, err error) {
+	if len(response.GetResults()) != len(ops) {
+		message := "the response does not match the request"
+		return result, &Error{Kind: Internal, Outcome: Unknown, Message: message, isWrite: true}
+	}
+	var failed []byte
+	for i, r := range response.GetResults() {
+		current := entryOf(string(ops[i].key()), r.Current)
+		result.Ops = append(result.Ops, OpResult{r.ConditionFailed, current, r.ValueLeftOut, r.Counter})
+		if r.ConditionFailed && failed == nil {
+			failed = ops[i].key()
+		}
+	}
+	if !response.GetApplied() {
+		return result, refusal(ConditionFailed, "the condition on %q is false, and nothing was written", failed)
+	}
+	result.Version = Version(response.GetVersion())
+	c.cluster.written.Store(response.GetVersion())
+	return result, nil
+}
