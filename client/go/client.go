@@ -10,6 +10,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"os"
 	"strings"
 	"time"
 )
@@ -28,6 +29,7 @@ type Config struct {
 	// TokenFile is a file with one. Each new stream reads it again.
 	TokenFile string
 	// Zone and Region are where this process runs. Reads that allow it prefer replicas there.
+	// Region defaults to $CORACLE_REGION.
 	Zone, Region string
 	// Timeout limits a call whose context has no deadline, and each page of a scan, with their
 	// retries. Default 5 s, and more if the cluster spans regions.
@@ -74,6 +76,7 @@ func (config Config) Connect(ctx context.Context, seeds string) (*Client, error)
 		}
 		addresses = append(addresses, seed)
 	}
+	config.Region = cmp.Or(config.Region, os.Getenv("CORACLE_REGION"))
 	c, err := connect(ctx, config, addresses)
 	if err != nil {
 		return nil, err

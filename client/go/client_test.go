@@ -304,6 +304,18 @@ func testRanges(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 	equal(t, seen, "[[a/3 a/4] [a/2 a/3]]")
 }
 
+func BenchmarkGet(b *testing.B) {
+	kv := coracletest.Start(b)
+	must(kv.Put(ctx, "k", make([]byte, 100)))
+	const pending = 256
+	b.ResetTimer()
+	together(pending, func(i int) {
+		for ; i < b.N; i += pending {
+			must(kv.Get(ctx, "k"))
+		}
+	})
+}
+
 func TestTLSAndTokens(t *testing.T) {
 	dir := t.TempDir()
 	file := func(name string) string { return filepath.Join(dir, name) }
@@ -315,7 +327,8 @@ func TestTLSAndTokens(t *testing.T) {
 	admin("init", "--nodes", "1", "--shards", "1")
 	must(node.Connect(coracle.Config{Credentials: file("node.pem")}).Put(ctx, "k", nil))
 	check(os.WriteFile(file("token"), []byte(admin("access", "token", "new", "shop")), 0o600))
-	admin("access", "grant", "shop", "read", "--keyspace", "default")
+	admin("access", "grant", "read", "default", "--to", "token:shop")
+	admin("access", "mode", "enforced", "--yes")
 	kv := node.Connect(coracle.Config{Credentials: file("ca.pem"), TokenFile: file("token")})
 	must(kv.Get(ctx, "k"))
 	fails(t, errorOf(kv.Put(ctx, "k", nil)), coracle.NotAllowed)

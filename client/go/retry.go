@@ -41,10 +41,10 @@ func (c *cluster) roundTrip() time.Duration {
 	return time.Duration(c.routes.Load().GetRoundTripMs()) * time.Millisecond
 }
 
-func (c *cluster) attemptTimeout() time.Duration { return time.Second + 4*c.roundTrip() }
+func (c *cluster) attemptTimeout() time.Duration { return time.Second + 6*c.roundTrip() }
 
 func (c *cluster) timeout() time.Duration {
-	return cmp.Or(c.config.Timeout, 5*time.Second+20*c.roundTrip())
+	return cmp.Or(c.config.Timeout, 5*time.Second+60*c.roundTrip())
 }
 
 // retry makes attempts until one succeeds, fails for good, or the time is over.

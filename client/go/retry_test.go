@@ -24,7 +24,7 @@ type scripted struct {
 	v1.UnimplementedKvServiceServer
 	v1.UnimplementedClusterServiceServer
 	address string
-	server *grpc.Server
+	server  *grpc.Server
 
 	mu       sync.Mutex
 	shardMap *v1.ShardMap

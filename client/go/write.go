@@ -309,14 +309,6 @@ func (c *Client) commit(ctx context.Context, ops []Op) (Result, error) {
 		}
 		commit.Items = append(commit.Items, item)
 	}
-	// An older node would not recognize the operation, and could not say why it fails.
-	if c.cluster.routes.Load().GetActiveVersion() < 4 {
-		_ = c.cluster.retry(ctx, &call{}, c.cluster.fetchMap)
-		if c.cluster.routes.Load().GetActiveVersion() < 4 {
-			return Result{}, refusal(Unsupported, "a write over several entities needs version 0.3.0: "+
-				"upgrade all nodes, and run `coracle upgrade finalize`")
-		}
-	}
 	call := &call{keyspace: ops[0].keyspace, key: ops[0].key(), isWrite: true}
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		commit.RequestId = c.cluster.requestID(call)

@@ -1,0 +1,89 @@
+package coracle_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"coracle"
+	"coracle/coracletest"
+)
+
+func TestTheReadmeHasOnlyExamplesThatRun(t *testing.T) {
+	words := func(text string) string { return strings.Join(strings.Fields(text), " ") }
+	page, source := string(must(os.ReadFile("README.md"))), words(string(must(os.ReadFile("readme_test.go"))))
+	for _, block := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(page, -1) {
+		if !strings.Contains(source, words(block[1])) {
+			t.Errorf("copy this example into readme_test.go:\n%s", block[1])
+		}
+	}
+	node := coracletest.StartNode(t)
+	node.Run("init", "--nodes", "1", "--shards", "2")
+	runExamples(node.Address)
+}
+
+func runExamples(seeds string) {
+	kv := must(coracle.Connect(ctx, seeds))
+	defer kv.Close()
+
+	must(kv.Put(ctx, "user/42", []byte("Ada"), coracle.TTL(time.Hour)))
+	if user := must(kv.Get(ctx, "user/42")); user != nil {
+		must(kv.Put(ctx, "user/42", []byte("Ada L."), coracle.IfVersion(user.Version)))
+	}
+	visits := must(kv.Increment(ctx, "visits", 1, coracle.TTL(time.Minute)))
+
+	for entry, err := range kv.Scan(ctx, coracle.Prefix("user/")) {
+		check(err)
+		fmt.Println(entry.Key, string(entry.Value), visits)
+	}
+	page, cursor, err := kv.List(ctx, coracle.Prefix("user/"), 50, "")
+	fmt.Println(len(page), cursor, err)
+
+	_, err = kv.Put(ctx, "email/ada@example.com", []byte("42"), coracle.IfAbsent())
+	var failure *coracle.Error
+	switch {
+	case errors.Is(err, coracle.ConditionFailed):
+		fmt.Println("the address is taken")
+	case errors.As(err, &failure) && failure.Outcome == coracle.Unknown:
+		fmt.Println("the write may have been applied: read the key before you repeat it")
+	}
+
+	shop := must(kv.CreateKeyspace(ctx, "shop", coracle.KeyspaceOptions{Delimiter: '/'}))
+	mails := kv.Queue("mails")
+	check(mails.Create(ctx))
+
+	must(shop.Batch(ctx, coracle.Increment("tea/stock", 10), coracle.Put("cart/ada", []byte("tea"))))
+	check(shop.Transact(ctx, func(tx *coracle.Tx) error {
+		cart, err := tx.Get("cart/ada")
+		if cart == nil {
+			return err
+		}
+		tx.Delete("cart/ada")
+		tx.Put("order/1", cart.Value)
+		tx.Apply(coracle.Push("mails", []byte("order/1")))
+		return nil
+	}))
+
+	task := must(mails.Take(ctx))
+	fmt.Println("send a mail about", string(task.Body))
+	check(task.Done(ctx))
+
+	for event, err := range shop.Watch(ctx, coracle.Prefix("order/"), coracle.WatchOptions{WithSnapshot: true}) {
+		if check(err); event.Resolved != 0 {
+			break // All changes up to this version have come.
+		}
+		fmt.Println(event.Key, event.Entry != nil)
+	}
+
+	lock := must(kv.Lock(ctx, "report", 30*time.Second))
+	defer lock.Release(ctx)
+	must(kv.Batch(lock.Context(), lock.Guard(), coracle.Put("report/today", []byte("done"))))
+
+	office := must(kv.Campaign(ctx, "scheduler", []byte("10.0.0.7:80"), 30*time.Second))
+	defer office.Release(ctx)
+	fmt.Println(string(must(kv.Leader(ctx, "scheduler"))), office.Token())
+}
