@@ -328,7 +328,7 @@ func TestTLSAndTokens(t *testing.T) {
 	must(node.Connect(coracle.Config{Credentials: file("node.pem")}).Put(ctx, "k", nil))
 	check(os.WriteFile(file("token"), []byte(admin("access", "token", "new", "shop")), 0o600))
 	admin("access", "grant", "read", "default", "--to", "token:shop")
-	admin("access", "mode", "enforced", "--yes")
+	admin("access", "mode", "enforced")
 	kv := node.Connect(coracle.Config{Credentials: file("ca.pem"), TokenFile: file("token")})
 	must(kv.Get(ctx, "k"))
 	fails(t, errorOf(kv.Put(ctx, "k", nil)), coracle.NotAllowed)

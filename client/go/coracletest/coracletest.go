@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -18,6 +19,9 @@ import (
 
 // startTimeout is many times what a node needs on a busy machine.
 const startTimeout = time.Minute
+
+// attributes end a node with the test's process, on systems that can.
+var attributes *syscall.SysProcAttr
 
 // Node is a process of the program $CORACLE_PROGRAM, or else of `coracle` on the PATH. It listens on
 // 127.0.0.1, keeps its data in a temporary folder, and is killed when the test ends.
@@ -86,6 +90,7 @@ func (n *Node) command(arguments []string) *exec.Cmd {
 	command := exec.Command(cmp.Or(os.Getenv("CORACLE_PROGRAM"), "coracle"), arguments...)
 	command.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "CORACLE_") })
 	command.Dir, command.Env = n.Dir, append(command.Env, "XDG_CONFIG_HOME="+n.Dir)
+	command.SysProcAttr = attributes
 	return command
 }
 

@@ -36,9 +36,9 @@ type request struct {
 	IfValue                        *[]byte          `json:"if_value"`
 	IfAbsent                       bool             `json:"if_absent"`
 	KeepTTL                        *bool            `json:"keep_ttl"`
-	TTLMs                          *time.Duration   `json:"ttl_ms"`
-	TimeoutMs                      *time.Duration   `json:"timeout_ms"`
-	MaxStalenessMs                 *time.Duration   `json:"max_staleness_ms"`
+	TTL                            *int64           `json:"ttl_ms"`
+	Timeout                        *int64           `json:"timeout_ms"`
+	MaxStaleness                   *int64           `json:"max_staleness_ms"`
 	AnyReplica                     bool             `json:"any_replica"`
 	AfterWrite                     *string          `json:"after_write"`
 	StepKeys                       uint32           `json:"step_keys"`
@@ -120,9 +120,9 @@ func answer(r request) func(any, error) {
 
 func (r request) call(kv *coracle.Client) (any, error) {
 	ctx := context.Background()
-	if r.TimeoutMs != nil {
+	if r.Timeout != nil {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, *r.TimeoutMs*time.Millisecond)
+		ctx, cancel = context.WithTimeout(ctx, millis(r.Timeout))
 		defer cancel()
 	}
 	switch r.Call {
@@ -209,8 +209,8 @@ func (r request) writing() (options []coracle.WriteOption) {
 	if r.IfValue != nil {
 		options = append(options, coracle.IfValue(*r.IfValue))
 	}
-	if r.TTLMs != nil {
-		options = append(options, coracle.TTL(*r.TTLMs*time.Millisecond))
+	if r.TTL != nil {
+		options = append(options, coracle.TTL(millis(r.TTL)))
 	}
 	if r.KeepTTL != nil && !*r.KeepTTL {
 		options = append(options, coracle.ClearTTL())
@@ -224,8 +224,8 @@ func (r request) reading() []coracle.ReadOption {
 	if r.Consistency == "any" {
 		options = append(options, coracle.AnyStaleness())
 	}
-	if r.MaxStalenessMs != nil {
-		options = append(options, coracle.MaxStaleness(*r.MaxStalenessMs*time.Millisecond))
+	if r.MaxStaleness != nil {
+		options = append(options, coracle.MaxStaleness(millis(r.MaxStaleness)))
 	}
 	if r.AnyReplica {
 		options = append(options, coracle.AnyReplica())
@@ -277,6 +277,8 @@ func pair(e *coracle.Entry) any { return []any{[]byte(e.Key), entry(e)} }
 func deleted(d coracle.Deleted) any {
 	return object{"deleted": d.Keys, "version": decimal(d.Version), "resume": bytes(d.Token), "done": d.IsDone}
 }
+
+func millis(count *int64) time.Duration { return time.Duration(*count) * time.Millisecond }
 
 func decimal(version coracle.Version) string { return strconv.FormatUint(uint64(version), 10) }
 
