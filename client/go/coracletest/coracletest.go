@@ -32,6 +32,7 @@ type Node struct {
 
 	t       testing.TB
 	process *exec.Cmd
+	running context.Context // Ends with the process.
 }
 
 // Start starts a cluster of one node, and returns its client.
@@ -61,12 +62,18 @@ func StartNode(t testing.TB, flags ...string) *Node {
 	if err != nil {
 		t.Fatalf("start a node: %v; install coracle, or set CORACLE_PROGRAM", err)
 	}
+	var exited context.CancelFunc
+	n.running, exited = context.WithCancel(context.Background())
+	go func() {
+		defer exited()
+		_ = n.process.Wait()
+	}()
 	t.Cleanup(n.Kill)
 	for began := time.Now(); ; time.Sleep(20 * time.Millisecond) {
 		if conn, err := net.Dial("tcp", n.Address); err == nil {
 			conn.Close()
 			return n
-		} else if time.Since(began) > startTimeout {
+		} else if n.running.Err() != nil || time.Since(began) > startTimeout {
 			text, _ := os.ReadFile(log.Name())
 			t.Fatalf("the node does not listen: %v\n%s", err, text)
 		}
@@ -122,5 +129,5 @@ func (n *Node) Connect(config coracle.Config) *coracle.Client {
 // Kill ends the process at once, as a crash would.
 func (n *Node) Kill() {
 	_ = n.process.Process.Kill()
-	_ = n.process.Wait()
+	<-n.running.Done()
 }
