@@ -150,15 +150,17 @@ test_rust() {
   ((!failed && !code))
 }
 
-# Runs the tests of the Python and Node.js packages.
+# Runs the tests of the Python, Node.js and Go packages.
 test_clients() {
   develop "$CARGO_TARGET_DIR/debug"
   (cd client/python && .venv/bin/python -B -m pytest -q -p no:cacheprovider)
   (cd client/node && npm test --silent)
+  client/go/check test
+  client/go/check driver
   "$CARGO_TARGET_DIR/debug/coracle-jepsen" clients --quick
 }
 
-# Lints the Python, JavaScript and shell files, and checks the types of their sources.
+# Lints the Python, JavaScript, Go and shell files, and checks the types of their sources.
 verify_scripts() {
   local pins=(ruff==0.17.8 mypy==2.5.0) venv
   venv="$cache/linters/${pins[0]}-${pins[1]}"
@@ -177,12 +179,13 @@ verify_scripts() {
   (cd client/frameworks && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" ./*.py)
   (cd client/node && npm run --silent lint)
   client/node/node_modules/.bin/eslint -c client/node/eslint.config.js client/frameworks benches/clients
-  shellcheck x .cargo/unoptimized-tests .ci/run client/develop deploy/tool storage/build-rocksdb
+  client/go/check lint
+  shellcheck x .cargo/unoptimized-tests .ci/run client/develop client/go/check deploy/tool storage/build-rocksdb
 }
 
 # --- commands ----------------------------------------------------------------------------------
 
-# The server that the tests of the Python and Node.js packages start.
+# The server that the tests of the Python, Node.js and Go packages start.
 export CORACLE_PROGRAM="${CORACLE_PROGRAM:-$CARGO_TARGET_DIR/debug/coracle}"
 
 command="${1:-help}"
@@ -243,6 +246,7 @@ case "$command" in
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto -p coracle-features generated
     CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace --tests -- \
       config_display the_generated_page third_party help:: generated_rules
+    client/go/check generate
     cargo fmt --all
     cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
     ;;
@@ -254,7 +258,8 @@ case "$command" in
   jepsen)
     setup
     build --bin coracle --bin coracle-jepsen
-    if [[ ${1:-} =~ ^(clients|standby|transactions)$ ]]; then
+    if [[ ${1:-} == clients ]]; then client/go/check driver; fi
+    if [[ ${1:-} =~ ^(clients|standby|traces|transactions)$ ]]; then
       build --quiet --lib
       develop "$CARGO_TARGET_DIR/debug"
     fi
@@ -275,6 +280,7 @@ case "$command" in
     install_packages "${test_tools[@]}"
     build --lib --bins
     develop "$CARGO_TARGET_DIR/debug"
+    client/go/check driver
     soak "$@"
     ;;
   package)

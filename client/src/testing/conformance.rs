@@ -118,8 +118,10 @@ async fn run_checks(testbed: &Testbed, mut started: impl FnMut(&str)) {
     history::historical_scans(testbed).await;
     started("a longer history does not restore dropped versions");
     history::history_is_set(testbed).await;
-    started("a session reads its own writes and exports its mark");
-    session_reads(testbed).await;
+    if testbed.plain.has(Detail::Sessions) {
+        started("a session reads its own writes and exports its mark");
+        session_reads(testbed).await;
+    }
     started("a read after a write's mark includes that write");
     reads_after_writes(testbed).await;
     started("a request that exceeds a limit is not applied");

@@ -36,6 +36,8 @@ pub enum Detail {
     TokenOnLastPage,
     /// An atomic delete-range can be given a resume token, which it refuses.
     AtomicWithToken,
+    /// The client keeps a session, and exports its mark.
+    Sessions,
 }
 
 /// The method that a request or an operation of a batch calls.

@@ -1,4 +1,4 @@
-//! Checks the Python and Node.js clients, all at once, through a driver program in each language.
+//! Checks the Python, Node.js and Go clients at once, through a driver program in each language.
 //!
 //! 1. The conformance checks pass against the in-memory cluster and against real processes.
 //! 2. Increments count once, registers are linearizable, and a read includes the write of its mark:
@@ -69,14 +69,17 @@ pub enum Language {
     Python,
     /// Node.js.
     Node,
+    /// Go.
+    Go,
 }
 
 impl Options {
     fn modes(&self) -> &'static [Mode] {
         match self.only {
-            None => &[Mode::PythonAsyncio, Mode::PythonThreads, Mode::Node],
+            None => &[Mode::PythonAsyncio, Mode::PythonThreads, Mode::Node, Mode::Go],
             Some(Language::Python) => &[Mode::PythonAsyncio, Mode::PythonThreads],
             Some(Language::Node) => &[Mode::Node],
+            Some(Language::Go) => &[Mode::Go],
         }
     }
 }

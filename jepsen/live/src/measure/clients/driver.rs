@@ -46,6 +46,7 @@ pub(in crate::measure) enum Mode {
     PythonAsyncio,
     PythonThreads,
     Node,
+    Go,
 }
 
 /// A running driver. Dropping it kills the process.
@@ -87,6 +88,7 @@ impl Mode {
             Mode::PythonAsyncio => "python-asyncio",
             Mode::PythonThreads => "python-threads",
             Mode::Node => "node",
+            Mode::Go => "go",
         }
     }
 
@@ -105,6 +107,8 @@ impl Mode {
             command
         };
         match self {
+            // `client/go/check driver` builds it.
+            Mode::Go => Command::new(Path::new(CLIENTS).join("go/target/driver")),
             Mode::PythonAsyncio => python("asyncio"),
             Mode::PythonThreads => python("threads"),
             Mode::Node => {
@@ -196,6 +200,7 @@ impl Subject for Pipe {
         match detail {
             Detail::TokenOnLastPage => self.mode != Mode::Node,
             Detail::AtomicWithToken => self.mode == Mode::Node,
+            Detail::Sessions => self.mode != Mode::Go,
         }
     }
 }
