@@ -164,7 +164,7 @@ impl Router {
                 Ok(_) => error::mismatched(),
                 Err(fault) => fault,
             };
-            let is_final = decision::is_lasting(&fault) || fault.reason == Reason::Overloaded;
+            let is_final = decision::keeps_reason(&fault) || fault.reason == Reason::Overloaded;
             if is_final || Instant::now() + PREPARE_PAUSE >= until {
                 return Err(decision::refusal(part.write.entity(), &fault));
             }
@@ -184,6 +184,10 @@ impl Router {
         let _tracked = self.writes.begin();
         let map = self.current_map()?;
         votes.extend(self.check_still_open(&map, group, batch).err().map(Err));
+        // Any other refusal, even a false condition, would claim that it was never applied.
+        if votes.iter().any(decision::predates_restore) {
+            votes.retain(decision::predates_restore);
+        }
         if Mutant::ReportsUnstoredAbort.enabled()
             && let Some(Err(refusal)) = votes.iter().find(|vote| vote.is_err())
         {

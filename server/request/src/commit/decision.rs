@@ -9,7 +9,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::apply::{self, Reply};
 use coracle_raft::clock::HybridTime;
-use coracle_raft::command::{Cause, Committed, Entity, Refusal, StepOutcome};
+use coracle_raft::command::{Cause, Committed, Entity, Refusal, StepOutcome, Vote};
 use prost::Message;
 
 use super::batch::Batch;
@@ -17,15 +17,28 @@ use crate::response::{rejection, served_at, with_position};
 
 /// Returns whether an error would meet the batch under a new id too. Any other must become an
 /// abort: stored under its own reason, it would have clients retry the same id for ever.
-pub(super) fn is_lasting(fault: &Fault) -> bool {
+fn is_lasting(fault: &Fault) -> bool {
     use Reason::{DiskFull, InvalidArgument, KeyspaceClosed, TooLarge, UnknownKeyspace};
     matches!(fault.reason, DiskFull | InvalidArgument | KeyspaceClosed | TooLarge | UnknownKeyspace)
+}
+
+/// Returns whether an error is stored under its own reason. An abort would let the client repeat a
+/// batch that a restored backup may hold already.
+pub(super) fn keeps_reason(fault: &Fault) -> bool {
+    is_lasting(fault) || fault.reason == Reason::RetryWindowPassed
+}
+
+/// Returns whether a vote says that the batch is older than a restore of one of its keyspaces.
+pub(super) fn predates_restore(vote: &Vote) -> bool {
+    let Err(Refusal { cause: Cause::Other(bytes), .. }) = vote else { return false };
+    v1::PipelineError::decode(bytes.clone())
+        .is_ok_and(|error| Fault::from_pipeline(&error).reason == Reason::RetryWindowPassed)
 }
 
 /// Returns the vote of an entity at which the batch has met an error.
 pub(super) fn refusal(entity: Entity, fault: &Fault) -> Refusal {
     let cause = match fault.reason {
-        _ if is_lasting(fault) => Cause::Other(fault.to_pipeline().encode_to_vec().into()),
+        _ if keeps_reason(fault) => Cause::Other(fault.to_pipeline().encode_to_vec().into()),
         Reason::Overloaded | Reason::WriteStalled => Cause::Overloaded,
         _ => Cause::Unanswered,
     };
@@ -104,10 +117,16 @@ fn error_of(batch: &Batch, refusal: Refusal, served: v1::Served, map: &ShardMap)
     let fault = match refusal.cause {
         Cause::NotANumber => invalid("a value to increment is not a 64-bit decimal number"),
         Cause::Overflow => invalid("an increment overflows"),
-        Cause::Other(bytes) => match v1::PipelineError::decode(bytes) {
-            Ok(error) => decided(Fault::from_pipeline(&error)),
-            Err(_) => abort(AbortCause::Unavailable, "has refused the batch"),
-        },
+        Cause::Other(bytes) => {
+            match v1::PipelineError::decode(bytes).map(|it| Fault::from_pipeline(&it)) {
+                // It says nothing about the attempts before the restore.
+                Ok(fault) if fault.reason == Reason::RetryWindowPassed => {
+                    fault.with_outcome(Outcome::Unknown)
+                }
+                Ok(fault) => decided(fault),
+                Err(_) => abort(AbortCause::Unavailable, "has refused the batch"),
+            }
+        }
         Cause::Locked => abort(AbortCause::Locked, "has locked one of the entities for another"),
         Cause::Late => abort(AbortCause::Unavailable, "could not wait for the commit any longer"),
         Cause::Overloaded => abort(AbortCause::Unavailable, "is overloaded"),

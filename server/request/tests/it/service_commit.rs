@@ -125,6 +125,25 @@ async fn a_false_condition_or_range_check_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_only_a_participant_knows_leaves_the_outcome_unknown() {
+    let nodes = Nodes::start().await;
+    let mut request = with_id(&nodes, transfer());
+    let is_false = Some(v1::condition::Kind::IfVersion(1));
+    request.items.insert(1, item(&key_on(2), Kind::Check(v1::CheckOperation {}), is_false));
+    let (mut map, from_ms) = (shard_map(2), nodes.one.router.now_ms() + 1);
+    map.keyspaces.iter_mut().skip(1).for_each(|keyspace| keyspace.retries_from_ms = from_ms);
+    nodes.two.map.update_from_proto(&map).unwrap();
+    // The second answer is the stored result.
+    for _ in 0..2 {
+        let fault = commit(&nodes.one, request.clone()).await.unwrap_err();
+        assert_eq!((fault.reason, fault.outcome), (Reason::RetryWindowPassed, Outcome::Unknown));
+        assert_eq!(fault.number(metadata::INDEX), None, "it would settle earlier attempts");
+    }
+    assert_eq!(nodes.one.value(&key_on(1)).await, None);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn locks_end_wherever_the_coordinator_stops() {
     for (point, applies) in [
         (Failpoint::BatchBegun, false),
