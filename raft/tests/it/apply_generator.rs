@@ -95,13 +95,20 @@ fn operations() -> impl Strategy<Value = Operation> {
     let value = prop_oneof![Just("1"), Just("2"), Just("x"), Just("9223372036854775807")]
         .prop_map(|text| Bytes::from_static(text.as_bytes()));
     let condition = prop_oneof![
-        4 => Just(None),
+        6 => Just(None),
         1 => Just(Some(Condition::IfAbsent)),
+        1 => Just(Some(Condition::IfPresent)),
         // An offset, resolved on send to a likely version or one next to it.
         1 => (0..3u64).prop_map(|off| Some(Condition::IfVersion(off))),
         1 => value.clone().prop_map(|value| Some(Condition::IfValue(value))),
     ];
+    let ttl = || prop_oneof![Just(0u64), 1..5_000u64];
     let change = prop_oneof![
+        1 => ttl().prop_map(|ttl_ms| Change::Touch { ttl_ms }),
+        1 => (value.clone(), ttl()).prop_map(|(value, ttl_ms)| Change::PutKeepTtl { value, ttl_ms }),
+        1 => (-2..3i64, ttl())
+            .prop_map(|(by, ttl_ms)| Change::IncrementWithin { by, ttl_ms, min: -1, max: 2 }),
+        2 => Just(Change::Get),
         4 => (value, prop_oneof![2 => Just(0u64), 1 => 1..5_000u64, 1 => Just(u64::MAX)])
             .prop_map(|(value, ttl_ms)| Change::Put { value, ttl_ms }),
         1 => Just(Change::Delete),

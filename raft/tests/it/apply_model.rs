@@ -10,7 +10,8 @@ use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{CurrentValue, OperationResult, Outcome, Reply};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{
-    Change, Command, Condition, DeleteRange, NO_FENCE, Pin, Settings, TimestampedCommand, Write,
+    Change, Command, Condition, DeleteRange, NO_FENCE, Operation, Pin, Settings,
+    TimestampedCommand, Write,
 };
 use coracle_storage::state::Key;
 
@@ -31,6 +32,23 @@ pub(crate) struct Cell {
     expires_ms: Option<u64>,
 }
 
+impl Cell {
+    fn is_live_at(&self, version: u64) -> bool {
+        self.value.is_some() && self.expires_ms.is_none_or(|expires_ms| version >> 16 < expires_ms)
+    }
+
+    fn shown(self, has_value: bool) -> CurrentValue {
+        let expires_at = self.expires_ms.map_or(0, |ms| ms << 16);
+        CurrentValue { version: self.version, expires_at, value: self.value.filter(|_| has_value) }
+    }
+}
+
+/// Why a change fails although all conditions hold.
+enum Refused {
+    Invalid,
+    LikeCondition,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Evaluated {
     term: u64,
@@ -41,7 +59,8 @@ pub(crate) struct Evaluated {
 
 #[derive(Clone, Debug)]
 enum Verdict {
-    Applied(Vec<Option<i64>>),
+    /// Per operation: the sum of an increment, and the cell that a get saw.
+    Applied(Vec<(Option<i64>, Option<Cell>)>),
     /// Per operation: whether its condition failed, and the cell that it saw.
     Failed(Vec<Option<Option<Cell>>>),
     Invalid,
@@ -229,8 +248,7 @@ impl Model {
     pub(crate) fn at(&self, key: &Bytes, version: u64) -> Option<Cell> {
         let cells = self.cells.get(key)?;
         let cell = cells.iter().rev().find(|cell| cell.version <= version)?;
-        let expired = cell.expires_ms.is_some_and(|expires_ms| version >> 16 >= expires_ms);
-        (cell.value.is_some() && !expired).then(|| cell.clone())
+        cell.is_live_at(version).then(|| cell.clone())
     }
 
     fn evaluate(
@@ -285,6 +303,7 @@ impl Model {
                 let holds = match (&operation.condition, &cell) {
                     (None, _) => true,
                     (Some(Condition::IfAbsent), cell) => cell.is_none(),
+                    (Some(Condition::IfPresent), cell) => cell.is_some(),
                     (Some(Condition::IfVersion(version)), Some(cell)) => cell.version == *version,
                     (Some(Condition::IfValue(value)), Some(cell)) => {
                         cell.value.as_ref() == Some(value)
@@ -298,78 +317,50 @@ impl Model {
             return Verdict::Failed(met);
         }
         let mut after = self.cells.clone();
-        let mut counters = Vec::new();
-        for operation in &request.operations {
-            let cells = after.entry(operation.key.clone()).or_default();
-            let (mut counter, mut kept) = (None, None);
-            let (value, ttl_ms) = match &operation.change {
-                Change::Check => {
-                    counters.push(None);
-                    continue;
-                }
-                Change::Put { value, ttl_ms } => (Some(value.clone()), *ttl_ms),
-                Change::Delete => (None, 0),
-                Change::DeleteRange(_) => unreachable!("a delete-range is handled above"),
-                Change::CheckRange(_) => unreachable!("the generator creates no steps"),
-                Change::Touch { .. }
-                | Change::PutKeepTtl { .. }
-                | Change::IncrementWithin { .. }
-                | Change::Get => unreachable!("`apply_small` tests these"),
-                Change::Increment { by } | Change::IncrementKeepTtl { by, .. } => {
-                    let live = cells.last().filter(|cell| {
-                        cell.expires_ms.is_none_or(|expires_ms| version >> 16 < expires_ms)
-                    });
-                    let before = live.and_then(|cell| cell.value.clone());
-                    let text = before.map_or("0".to_owned(), |value| {
-                        String::from_utf8(value.to_vec()).expect("the histories write text")
-                    });
-                    let Some(sum) = text.parse::<i64>().ok().and_then(|n| n.checked_add(*by))
-                    else {
-                        return Verdict::Invalid;
-                    };
-                    counter = Some(sum);
-                    let mut new_ttl_ms = 0;
-                    if let Change::IncrementKeepTtl { ttl_ms, .. } = operation.change {
-                        kept = live.filter(|cell| cell.value.is_some()).map(|cell| cell.expires_ms);
-                        new_ttl_ms = ttl_ms;
-                    }
-                    (Some(Bytes::from(sum.to_string())), new_ttl_ms)
+        let mut results = Vec::new();
+        for (index, Operation { key, change, .. }) in request.operations.iter().enumerate() {
+            let (before, cells) = (self.at(key, version), after.entry(key.clone()).or_default());
+            if matches!(change, Change::Check | Change::Get) {
+                results.push((None, before.filter(|_| matches!(change, Change::Get))));
+                continue;
+            }
+            let live = cells.last().filter(|cell| cell.is_live_at(version));
+            let (cell, counter) = match changed(change, live, version) {
+                Ok(changed) => changed,
+                Err(Refused::Invalid) => return Verdict::Invalid,
+                Err(Refused::LikeCondition) => {
+                    let mut met = met;
+                    met[index] = Some(before);
+                    return Verdict::Failed(met);
                 }
             };
-            counters.push(counter);
-            let last_ms = (1 << 48) - 1;
-            let expires_ms =
-                (ttl_ms != 0).then(|| (version >> 16).saturating_add(ttl_ms).min(last_ms));
+            results.push((counter, None));
             cells.retain(|cell| cell.version < version);
-            cells.push(Cell { version, value, expires_ms: kept.unwrap_or(expires_ms) });
+            cells.push(cell);
         }
         self.cells = after;
-        Verdict::Applied(counters)
+        Verdict::Applied(results)
     }
 
     fn reply(&self, evaluated: &Evaluated, request: &Write, duplicate: bool) -> Reply {
+        let is_kept = |version: u64| version >= self.thresholds[&request.keyspace];
         let outcome = match &evaluated.verdict {
-            Verdict::Applied(counters) => Outcome::Applied {
-                version: evaluated.version,
-                results: counters
-                    .iter()
-                    .map(|counter| OperationResult {
-                        counter: *counter,
-                        ..OperationResult::default()
-                    })
-                    .collect(),
-            },
+            Verdict::Applied(results) => {
+                let results = results.iter().map(|(counter, found)| OperationResult {
+                    condition_failed: false,
+                    current: found.clone().map(|cell| cell.shown(is_kept(evaluated.version - 1))),
+                    counter: *counter,
+                });
+                Outcome::Applied { version: evaluated.version, results: results.collect() }
+            }
             Verdict::Failed(met) => {
                 assert_eq!(met.len(), request.operations.len());
-                let reachable = evaluated.version >= self.thresholds[&request.keyspace];
-                let results = met.iter().map(|met| OperationResult {
-                    condition_failed: met.is_some(),
-                    current: met.clone().flatten().map(|cell| CurrentValue {
-                        version: cell.version,
-                        expires_at: cell.expires_ms.map_or(0, |ms| ms << 16),
-                        value: if reachable { cell.value } else { None },
-                    }),
-                    counter: None,
+                let results = met.iter().zip(&request.operations).map(|(met, operation)| {
+                    let compares = operation.condition.is_some()
+                        || matches!(operation.change, Change::IncrementWithin { .. });
+                    let has_value = compares && is_kept(evaluated.version);
+                    let current = met.clone().flatten().map(|cell| cell.shown(has_value));
+                    OperationResult { condition_failed: met.is_some(), current, counter: None }
                 });
                 Outcome::ConditionFailed { results: results.collect() }
             }
@@ -390,6 +381,44 @@ impl Model {
             duplicate,
         }
     }
+}
+
+/// Returns the cell that a change writes over the `live` one, and the sum of an increment.
+fn changed(
+    change: &Change,
+    live: Option<&Cell>,
+    version: u64,
+) -> Result<(Cell, Option<i64>), Refused> {
+    let last_ms = (1 << 48) - 1;
+    let fresh =
+        |ttl_ms: u64| (ttl_ms != 0).then(|| (version >> 16).saturating_add(ttl_ms).min(last_ms));
+    let kept = |ttl_ms: u64| live.map_or(fresh(ttl_ms), |cell| cell.expires_ms);
+    let before = live.and_then(|cell| cell.value.clone());
+    let cell = |value: Option<Bytes>, expires_ms| Cell { version, value, expires_ms };
+    let (by, expires_ms, bounds) = match change {
+        Change::Put { value, ttl_ms } => {
+            return Ok((cell(Some(value.clone()), fresh(*ttl_ms)), None));
+        }
+        Change::PutKeepTtl { value, ttl_ms } => {
+            return Ok((cell(Some(value.clone()), kept(*ttl_ms)), None));
+        }
+        Change::Touch { .. } if live.is_none() => return Err(Refused::LikeCondition),
+        Change::Touch { ttl_ms } => return Ok((cell(before, fresh(*ttl_ms)), None)),
+        Change::Delete => return Ok((cell(None, None), None)),
+        Change::Increment { by } => (*by, None, i64::MIN..=i64::MAX),
+        Change::IncrementKeepTtl { by, ttl_ms } => (*by, kept(*ttl_ms), i64::MIN..=i64::MAX),
+        Change::IncrementWithin { by, ttl_ms, min, max } => (*by, kept(*ttl_ms), *min..=*max),
+        Change::Check | Change::Get | Change::DeleteRange(_) => unreachable!("see the caller"),
+        Change::CheckRange(_) => unreachable!("the generator creates no steps"),
+    };
+    let text = before.map_or("0".to_owned(), |value| {
+        String::from_utf8(value.to_vec()).expect("the histories write text")
+    });
+    let sum = text.parse::<i64>().ok().and_then(|n| n.checked_add(by)).ok_or(Refused::Invalid)?;
+    if !bounds.contains(&sum) {
+        return Err(Refused::LikeCondition);
+    }
+    Ok((cell(Some(Bytes::from(sum.to_string())), expires_ms), Some(sum)))
 }
 
 /// Checks that a request below its client watermark is refused, unless this entry could have
