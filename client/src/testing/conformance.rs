@@ -26,6 +26,7 @@ mod harness;
 mod history;
 mod feed;
 mod small;
+mod transactions;
 
 pub use handle::{Call, Handle};
 pub use harness::KEYSPACE;
@@ -60,6 +61,10 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     small::counters_stay_within_bounds(kv).await;
     started("a list pages in both directions");
     small::lists_page_in_both_directions(kv).await;
+    started("a transaction notices a new key in its scan, and pushes once");
+    transactions::scans_exclude_phantoms_and_push_once(kv).await;
+    started("a transaction without writes notices a key that came and went");
+    transactions::reads_are_validated(kv).await;
 }
 
 /// Runs the checks of [`run`], except those of watches and snapshots, through `subject`, which is a
