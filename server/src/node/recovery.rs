@@ -129,6 +129,13 @@ impl NodeRecovery {
                      stop a node of that shard and add it to --lost"
                 ));
             }
+            // It would not be stopped, and so could not be copied.
+            if plan.groups.iter().any(|new| new.survivor.replica == group.replica().0) {
+                return refuse(format!(
+                    "has a replica of shard {shard} that lacks a split of that shard: repeat \
+                     `coracle recover` when it has caught up or was removed"
+                ));
+            }
         }
         let replicas = self.replicas(member, &plan.proto.lost).await?;
         for new in plan.groups.iter().filter(|new| new.survivor.node == local) {

@@ -119,8 +119,8 @@ fn check_lost(survey: &Survey, lost: &BTreeSet<u64>) -> Result<(), Failure> {
 }
 
 /// Takes the newest replica for each part of each shard without a majority, whether it votes or
-/// not. Among equals it avoids one that differs, and then takes the node with the fewest survivors
-/// so far, because a survivor leads its group and sends all its new copies.
+/// not. Among equals it avoids one that differs, and then takes the layout's first region and the
+/// node with the fewest survivors so far, because a survivor leads its group and sends all copies.
 fn survivors(survey: &Survey, replaces_plan: bool) -> Vec<v1::Survivor> {
     let mut all: Vec<Candidate> = Vec::new();
     for (id, node) in &survey.nodes {
@@ -144,7 +144,9 @@ fn survivors(survey: &Survey, replaces_plan: bool) -> Vec<v1::Survivor> {
             continue;
         }
         for (start, end) in parts(shard, &all) {
-            let load = |node: u64| Reverse((counts.get(&node).copied(), node));
+            let load = |node: u64| {
+                Reverse((region_rank(&survey.map, node), counts.get(&node).copied(), node))
+            };
             let best = holders(shard, (start, end), &all).into_iter().max_by_key(|(node, it)| {
                 (it.last_term, it.last_index, !survey.differing.contains(&it.replica), load(*node))
             });
@@ -156,6 +158,13 @@ fn survivors(survey: &Survey, replaces_plan: bool) -> Vec<v1::Survivor> {
         }
     }
     survivors
+}
+
+/// Returns the place of a node's region among those with voters. Other regions come last.
+fn region_rank(map: &v1::ShardMap, node: u64) -> usize {
+    let region = map.nodes.iter().find(|it| it.id == node).map(|it| &it.region);
+    let regions = map.rings.iter().flat_map(|ring| &ring.regions).filter(|it| it.voters > 0);
+    regions.take_while(|it| Some(&it.region) != region).count()
 }
 
 fn is_reshaping(shard: &v1::Shard, replica: &v1::SurveyedReplica) -> bool {

@@ -109,6 +109,18 @@ fn equal_replicas_spread_the_survivors() {
 }
 
 #[test]
+fn equal_and_empty_replicas_go_to_a_region_with_voters() {
+    let mut map = map();
+    map.nodes[1].region = "fra".to_owned();
+    let fra = v1::RegionReplicas { region: "fra".to_owned(), voters: 3, ..Default::default() };
+    map.rings = vec![v1::Ring { name: "default".to_owned(), regions: vec![fra] }];
+    let held = [(0, 1, 9, false), (1, 1, 9, false)];
+    let mut reports = vec![report(1, &held), report(2, &held), report(3, &[])];
+    reports.iter_mut().for_each(|report| report.map = Some(map.clone()));
+    assert_eq!(chosen(reports), [(0, 2), (1, 2), (2, 2)]);
+}
+
+#[test]
 fn the_plan_has_the_newest_map_policy_and_time() {
     let mut reports = reports();
     reports[0].policy = Some(v1::Policy { revision: 3, ..Default::default() });
