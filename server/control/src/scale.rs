@@ -1,0 +1,153 @@
+//! Runs the decisions about the number of nodes, and answers requests about that number and the
+//! number of voters.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_proto::peer::{self, elastic};
+use coracle_proto::v1;
+use coracle_server_planner::decide::scale::{self, Inputs};
+use coracle_server_planner::decide::voters;
+use coracle_server_planner::record_set::RecordsError;
+use prost::Message;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::admin::{decode, pack_refusal};
+use crate::controller::Controller;
+use crate::reply::encode;
+
+/// Shortest pause between decisions.
+const DECIDE_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause in multiples of the last decision's duration, since it may include a trial plan.
+const IDLE_FACTOR: u32 = 10;
+/// Timeout of the read behind `/scale`. Autoscalers give up after three seconds.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a node with a slot adds to its reports.
+pub struct SlotReport {
+    /// The setting `node.slot`.
+    pub slot: u32,
+    /// Returns the recent processor use in thousandths of the node's cores, if those are known.
+    pub cpu_permille: Arc<dyn Fn() -> Option<u32> + Send + Sync>,
+}
+
+impl Controller {
+    /// Makes the node report its slot. Later calls have no effect.
+    pub fn report_slot(&self, report: SlotReport) {
+        self.reporter.slot.get_or_init(|| report);
+    }
+
+    /// Returns the results of the last decision if this node is the controller.
+    pub fn scales(&self) -> Vec<v1::Scale> {
+        self.observed.lock().scale.watches.values().map(|it| it.status.clone()).collect()
+    }
+
+    /// Asks the controller for the size of this node's region. Callable on any node.
+    pub async fn own_scale(&self) -> Result<v1::Scale, String> {
+        let ask = elastic::Kind::GetScale(Bytes::new());
+        let body = self.admin_request(ask, Instant::now() + SIGNAL_TIMEOUT).await;
+        let response = v1::GetScaleResponse::decode(body.map_err(|done| done.error)?);
+        let scales = response.map_err(|error| error.to_string())?.scales;
+        let known = self.map.current().zip(self.identity_store.identity());
+        let region = known.and_then(|(map, (_, id))| Some(map.node(id)?.region.clone()));
+        let own = scales.into_iter().find(|it| Some(&it.region) == region.as_ref());
+        own.ok_or_else(|| "no size is set: run coracle scale to, or coracle scale auto".to_owned())
+    }
+
+    /// Decides the sizes while this node is the controller.
+    pub(crate) async fn reconcile_scale(&self, stop: &CancellationToken) {
+        let rounds = async {
+            loop {
+                let began = Instant::now();
+                let is_managed = self.observed.lock().scale.is_managed;
+                let decided = match is_managed {
+                    true => self.decide_scale().await,
+                    false => Ok(()),
+                };
+                self.note_round("decide the number of nodes", &decided);
+                if !is_managed {
+                    self.observed.lock().scale.watches.clear();
+                }
+                let took = if decided.is_ok() { began.elapsed() } else { Duration::ZERO };
+                tokio::time::sleep(DECIDE_INTERVAL.max(took * IDLE_FACTOR)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = rounds => {}
+        }
+    }
+
+    async fn decide_scale(&self) -> Result<(), RecordsError> {
+        let is_running = |job: &v1::Job| job.state() == v1::OperationState::Running;
+        let has_job = self.jobs(0).await.map_or(true, |jobs| jobs.iter().any(is_running));
+        let observed = self.observed.lock().clone();
+        let mut watches = BTreeMap::<String, scale::Watch>::new();
+        let (now, now_ms) = (Instant::now(), self.records.now_ms());
+        let changed = self.records.change_all(|records| {
+            let (changed, decided) =
+                scale::decide(records, Inputs { observed: &observed, has_job, now, now_ms });
+            watches = decided;
+            Ok(changed)
+        });
+        changed.await?;
+        for (region, watch) in &watches {
+            let v1::Scale { target, wanted, .. } = watch.status;
+            let last = observed.scale.watches.get(region);
+            if last.is_none_or(|it| (it.status.target, it.status.wanted) != (target, wanted)) {
+                tracing::info!(
+                    region = region.as_str(),
+                    size = target,
+                    wanted,
+                    "number of nodes decided"
+                );
+            }
+        }
+        self.observed.lock().scale.watches = watches;
+        Ok(())
+    }
+
+    pub(crate) async fn handle_get_scale(&self) -> Result<Bytes, peer::CommandDone> {
+        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let decided = self.scales();
+        // Only the explanations come from memory.
+        let scales = records.operations.scales.into_iter().map(|scale| {
+            let peer::ScaleRecord { region, min, max, target, wanted, .. } = scale;
+            let last = decided.iter().find(|it| it.region == region && it.target == target);
+            v1::Scale { region, min, max, target, wanted, ..last.cloned().unwrap_or_default() }
+        });
+        encode(&v1::GetScaleResponse { scales: scales.collect() })
+    }
+
+    pub(crate) async fn handle_set_scale(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetScaleRequest = decode(bytes)?;
+        let observed = self.observed.lock().clone();
+        let (now, now_ms) = (Instant::now(), self.records.now_ms());
+        // Automatic steps are left to the loop, which knows the jobs.
+        let inputs = Inputs { observed: &observed, has_job: true, now, now_ms };
+        let mut response = v1::SetScaleResponse::default();
+        let changed = self.records.change_all(|records| {
+            response = scale::set_size(records, &request, inputs).map_err(pack_refusal)?;
+            Ok(!request.validate_only)
+        });
+        changed.await.map_err(|error| self.error_reply(error))?;
+        encode(&response)
+    }
+
+    pub(crate) async fn handle_set_voters(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetVotersRequest = decode(bytes)?;
+        let observed = self.observed.lock().clone();
+        let mut response = v1::SetVotersResponse::default();
+        let changed = self.records.change_all(|records| {
+            let set = voters::set_voters(records, &observed, request.voters, Instant::now());
+            response = set.map_err(pack_refusal)?;
+            Ok(!request.validate_only)
+        });
+        changed.await.map_err(|error| self.error_reply(error))?;
+        encode(&response)
+    }
+}

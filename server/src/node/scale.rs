@@ -1,0 +1,34 @@
+//! Connects a node to the scaling of its cluster: its slot, its processor use, and the warning
+//! about a stall.
+
+use std::sync::Arc;
+
+use coracle_proto::v1;
+use coracle_server_control::{Controller, SlotReport};
+use coracle_server_diagnosis::Problem;
+
+use super::context::NodeContext;
+
+/// Adds the node's slot and processor use to its reports, if it has a slot.
+pub(super) fn report_slot(ctx: &NodeContext, controller: &Controller) {
+    let node = ctx.parts.config.node.clone();
+    let Some(slot) = node.slot else { return };
+    let (vitals, fs) = (ctx.vitals.clone(), ctx.parts.fs.clone());
+    let cpu_permille = Arc::new(move || {
+        let used = vitals.report().cpu_millicores.saturating_mul(1_000);
+        u32::try_from(used.checked_div(node.available_millicores(&*fs))?).ok()
+    });
+    controller.report_slot(SlotReport { slot, cpu_permille });
+}
+
+/// Returns a warning for each region whose size is stalled. Only the controller has any.
+pub(super) fn warnings(controller: &Controller) -> Vec<v1::NodeProblem> {
+    let stalled = controller.scales().into_iter().filter(|scale| scale.stalled);
+    let warning = |v1::Scale { region, limit, .. }| v1::NodeProblem {
+        name: Problem::ScaleStalled.name().to_owned(),
+        detail: if region.is_empty() { limit } else { format!("in {region}, {limit}") },
+        next: "coracle scale status".to_owned(),
+        shards: Vec::new(),
+    };
+    stalled.map(warning).collect()
+}
