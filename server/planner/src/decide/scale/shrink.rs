@@ -45,7 +45,7 @@ pub(super) fn check(
     if members.end() <= size {
         return Ok(());
     }
-    if !inputs.observed.is_stable(records, inputs.now) {
+    if members.has_lost_below(size) || !inputs.observed.is_stable(records, inputs.now) {
         return Err("shrinking waits until all nodes and replicas work: see coracle doctor".into());
     }
     check_plan(records, members, size, inputs)

@@ -115,7 +115,7 @@ fn automatic_shrinking_waits_for_other_work_and_a_new_controller() {
     let obstacles: [fn(&mut World); 4] = [
         |world| world.has_job = true,
         |world| world.records.map.nodes[0].version = "9.0.0".to_owned(),
-        |world| drop(world.observed.damaged.insert(11, world.start)),
+        |world| _ = world.observed.damaged.insert(11, world.start),
         |world| world.observed.scale.watches.clear(),
     ];
     for (at, obstacle) in obstacles.into_iter().enumerate() {
@@ -152,7 +152,7 @@ fn nodes_are_emptied_first_and_return_after_a_pause() {
 fn load_a_lost_node_or_an_operator_cancels_a_shrink() {
     let causes: [fn(&mut World); 3] = [
         |world| world.set_load(400, 100),
-        |world| drop(world.observed.unreachable.insert(1, world.start)),
+        |world| _ = world.observed.unreachable.insert(1, world.start),
         |world| world.records.map.nodes[4].state = Active.into(),
     ];
     for (at, cause) in causes.into_iter().enumerate() {
@@ -187,7 +187,7 @@ fn unsafe_sizes_are_refused() {
     assert!(refusal(2, one_zone).contains("cannot take"));
     assert!(refusal(3, |world| world.set_load(100, 840)).contains("cannot take"));
     assert!(refusal(9, |world| world.observed.scale.slots.clear()).contains("node.slot"));
-    assert!(refusal(9, |world| drop(world.observed.scale.slots.insert(6, 0))).contains("shares"));
+    assert!(refusal(9, |world| _ = world.observed.scale.slots.insert(6, 0)).contains("shares"));
     assert!(refusal(9, |world| world.records.map.active_version = 3).contains("version"));
 }
 
