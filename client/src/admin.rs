@@ -11,6 +11,7 @@ mod jobs;
 mod reshape;
 mod replicas;
 mod ring;
+mod scale;
 mod compare;
 pub mod access;
 mod backup;
@@ -49,6 +50,7 @@ pub use report::{NodeProblem, NodeReport};
 pub use reshape::{Merge, Split, SplitAt};
 pub use reshape_progress::{MergeStep, ShardMerge, ShardSplit, SplitStep};
 pub use ring::{Layout, RegionReplicas, RingChange, Survive};
+pub use scale::{Scale, ScaleChange, VotersChange};
 pub use status::{GroupStatus, MemberStatus, NodeStatus, PeerStatus};
 pub use upgrade::{NodeUpgrade, Upgrade};
 

@@ -38,6 +38,7 @@ mod diagnosis;
 mod stored_lease;
 mod recovery;
 mod assembly;
+mod scale;
 mod shutdown;
 mod in_flight;
 mod auto_init;
@@ -409,7 +410,8 @@ impl NodeContext {
             let commands = ctx.commands();
             match stored_nonce.await {
                 Ok(Ok(nonce)) => {
-                    control::join_cluster(&*commands, &*ctx.data_dir, nonce, stop).await;
+                    let slot = ctx.parts.config.node.slot;
+                    control::join_cluster(&*commands, &*ctx.data_dir, nonce, slot, stop).await;
                 }
                 Ok(Err(error)) => tracing::error!(error, "this node cannot join automatically"),
                 Err(_) => {}

@@ -18,6 +18,7 @@ pub mod replica;
 pub mod ring;
 pub mod region;
 pub mod layout;
+pub mod scale;
 pub mod shard;
 mod node_log;
 mod node_lifecycle;

@@ -24,6 +24,7 @@ mod doctor;
 mod recover;
 mod upgrade;
 mod regions;
+mod scale;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global};
@@ -46,6 +47,7 @@ pub use lock::LockArgs;
 pub use recover::RecoverArgs;
 pub use regions::{LayoutArgs, Region, Ring};
 pub use restore::RestoreArgs;
+pub use scale::{Scale, ScaleOptions};
 pub use source::{BackupChanges, LocationArgs, SourceArgs};
 pub use standby::{AbortArgs, FollowArgs, PromoteArgs, Standby};
 pub use time::At;
@@ -251,6 +253,9 @@ pub enum Command {
     /// List the regions and their round trips
     #[command(subcommand)]
     Region(Region),
+    /// Change the number of nodes or voters
+    #[command(subcommand)]
+    Scale(Scale),
     /// Balance replicas across nodes
     #[command(subcommand)]
     Rebalance(Rebalance),
@@ -654,6 +659,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "replica",
             "ring",
             "region",
+            "scale",
             "rebalance",
             "operation",
             "keyspace",

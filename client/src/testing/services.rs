@@ -510,6 +510,27 @@ impl AdminService for FakeNode {
         Err(Status::unimplemented("the in-memory cluster has no regions"))
     }
 
+    async fn get_scale(
+        &self,
+        _: Request<v1::GetScaleRequest>,
+    ) -> Result<Response<v1::GetScaleResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster does not scale"))
+    }
+
+    async fn set_scale(
+        &self,
+        _: Request<v1::SetScaleRequest>,
+    ) -> Result<Response<v1::SetScaleResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster does not scale"))
+    }
+
+    async fn set_voters(
+        &self,
+        _: Request<v1::SetVotersRequest>,
+    ) -> Result<Response<v1::SetVotersResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster does not scale"))
+    }
+
     async fn set_node_weight(
         &self,
         request: Request<v1::SetNodeWeightRequest>,

@@ -976,6 +976,12 @@ pub struct NodeReport {
     /// Free space below which the node accepts no writes and no replicas; 0 if unknown.
     #[prost(uint64, tag = "16")]
     pub disk_reserve_bytes: u64,
+    /// The setting node.slot.
+    #[prost(uint32, optional, tag = "17")]
+    pub slot: ::core::option::Option<u32>,
+    /// Recent processor use, in thousandths of the node's cores. Only a node with a slot reports it.
+    #[prost(uint32, optional, tag = "18")]
+    pub cpu_permille: ::core::option::Option<u32>,
 }
 /// The last contact with a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1104,7 +1110,10 @@ pub struct Elastic {
     /// means none.
     #[prost(uint64, tag = "12")]
     pub request: u64,
-    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14")]
+    #[prost(
+        oneof = "elastic::Kind",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17"
+    )]
     pub kind: ::core::option::Option<elastic::Kind>,
 }
 /// Nested message and enum types in `Elastic`.
@@ -1150,6 +1159,15 @@ pub mod elastic {
         /// coracle.v1.SetRingRequest.
         #[prost(bytes, tag = "14")]
         SetRing(::prost::bytes::Bytes),
+        /// coracle.v1.GetScaleRequest.
+        #[prost(bytes, tag = "15")]
+        GetScale(::prost::bytes::Bytes),
+        /// coracle.v1.SetScaleRequest.
+        #[prost(bytes, tag = "16")]
+        SetScale(::prost::bytes::Bytes),
+        /// coracle.v1.SetVotersRequest.
+        #[prost(bytes, tag = "17")]
+        SetVoters(::prost::bytes::Bytes),
     }
 }
 /// Removes a replica and its data from the receiver and records its id as destroyed, even if it was
@@ -1201,6 +1219,9 @@ pub struct Join {
     /// The joining node.
     #[prost(message, optional, tag = "1")]
     pub from: ::core::option::Option<KnownNode>,
+    /// Its setting node.slot.
+    #[prost(uint32, optional, tag = "2")]
+    pub slot: ::core::option::Option<u32>,
 }
 /// See ClusterCommand.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1293,6 +1314,51 @@ pub struct Operations {
     /// Recent admin requests, newest last.
     #[prost(message, repeated, tag = "12")]
     pub asked: ::prost::alloc::vec::Vec<AskedOperation>,
+    /// The regions whose size the cluster manages. Needs active version 4.
+    #[prost(message, repeated, tag = "13")]
+    pub scales: ::prost::alloc::vec::Vec<ScaleRecord>,
+    /// Whether an operator has set the number of voters, so that surplus ones go even without
+    /// balancing. Needs active version 4.
+    #[prost(bool, tag = "14")]
+    pub sheds_voters: bool,
+}
+/// The managed size of one region. See coracle.v1.Scale.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScaleRecord {
+    /// The region; empty for nodes that name none.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The fewest nodes.
+    #[prost(uint32, tag = "2")]
+    pub min: u32,
+    /// The most nodes.
+    #[prost(uint32, tag = "3")]
+    pub max: u32,
+    /// The nodes that should hold replicas.
+    #[prost(uint32, tag = "4")]
+    pub target: u32,
+    /// The nodes that should run.
+    #[prost(uint32, tag = "5")]
+    pub wanted: u32,
+    /// When `wanted` last fell, in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub fell_ms: u64,
+    /// The slot of each node.
+    #[prost(message, repeated, tag = "7")]
+    pub slots: ::prost::alloc::vec::Vec<NodeSlot>,
+}
+/// A node's place in the order in which an autoscaler adds and removes machines.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSlot {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its setting node.slot.
+    #[prost(uint32, tag = "2")]
+    pub slot: u32,
+    /// Whether it was decommissioned to shrink the cluster, and so returns when that grows.
+    #[prost(bool, tag = "3")]
+    pub retired: bool,
 }
 /// Deduplication record of an admin request. A retry returns the same operation and changes nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

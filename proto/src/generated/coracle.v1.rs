@@ -4660,6 +4660,111 @@ pub struct SetRingResponse {
     #[prost(string, repeated, tag = "6")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// The size of one region, or of a cluster without regions. Its nodes fill the slots from 0 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Scale {
+    /// The region; empty for nodes that name none.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The fewest nodes. Equal to `max` if the size is set by hand.
+    #[prost(uint32, tag = "2")]
+    pub min: u32,
+    /// The most nodes.
+    #[prost(uint32, tag = "3")]
+    pub max: u32,
+    /// The nodes that should hold replicas. Nodes in the slots from here on are emptied.
+    #[prost(uint32, tag = "4")]
+    pub target: u32,
+    /// The nodes that should run. It never excludes one that holds a replica or owes an upload.
+    #[prost(uint32, tag = "5")]
+    pub wanted: u32,
+    /// The slots below the target with a reachable node in service.
+    #[prost(uint32, tag = "6")]
+    pub serving: u32,
+    /// What limits the size, or what a change waits for; empty if nothing does.
+    #[prost(string, tag = "7")]
+    pub limit: ::prost::alloc::string::String,
+    /// Whether the limit has held back growth or a requested size for ten minutes.
+    #[prost(bool, tag = "8")]
+    pub stalled: bool,
+    /// Processor use if one node failed, in thousandths; absent if unknown.
+    #[prost(uint32, optional, tag = "9")]
+    pub cpu_permille: ::core::option::Option<u32>,
+    /// Disk use if one node failed, in thousandths; absent if unknown.
+    #[prost(uint32, optional, tag = "10")]
+    pub disk_permille: ::core::option::Option<u32>,
+}
+/// See AdminService.GetScale.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetScaleRequest {}
+/// See AdminService.GetScale.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetScaleResponse {
+    /// The regions whose size the cluster manages.
+    #[prost(message, repeated, tag = "1")]
+    pub scales: ::prost::alloc::vec::Vec<Scale>,
+}
+/// See AdminService.SetScale.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetScaleRequest {
+    /// The region. May be empty if all nodes are in one.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The fewest nodes. If it is 0 and so is `max`, the cluster stops managing the size.
+    #[prost(uint32, tag = "2")]
+    pub min: u32,
+    /// The most nodes. Equal to `min` for a fixed size.
+    #[prost(uint32, tag = "3")]
+    pub max: u32,
+    /// Only report what would happen.
+    #[prost(bool, tag = "4")]
+    pub validate_only: bool,
+}
+/// See AdminService.SetScale.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetScaleResponse {
+    /// The new state; absent if the size is no longer managed.
+    #[prost(message, optional, tag = "1")]
+    pub scale: ::core::option::Option<Scale>,
+    /// The nodes that are emptied.
+    #[prost(uint64, repeated, tag = "2")]
+    pub leaving: ::prost::alloc::vec::Vec<u64>,
+    /// Risks, such as a change that an autoscaler may ignore.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// See AdminService.SetVoters.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVotersRequest {
+    /// Voters per shard: 1, 3 or 5. A layout allows 3 or 5.
+    #[prost(uint32, tag = "1")]
+    pub voters: u32,
+    /// Only report what would happen.
+    #[prost(bool, tag = "2")]
+    pub validate_only: bool,
+}
+/// See AdminService.SetVoters.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVotersResponse {
+    /// The number that was set before.
+    #[prost(uint32, tag = "1")]
+    pub voters_before: u32,
+    /// Voters to copy to a node.
+    #[prost(uint32, tag = "2")]
+    pub copies: u32,
+    /// Voters to remove without a replacement.
+    #[prost(uint32, tag = "3")]
+    pub removals: u32,
+    /// Estimated bytes to copy.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// Estimated duration in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub estimate_ms: u64,
+    /// What the change risks, or cannot reach for now.
+    #[prost(string, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// One replica move of a plan.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlannedMove {
@@ -6013,6 +6118,83 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AdminService", "SetRing"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the sizes that the cluster asks for, from a confirmed read.
+        pub async fn get_scale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetScaleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/GetScale",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "GetScale"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs active
+        /// version 4, and the setting node.slot on every node of the region.
+        pub async fn set_scale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetScaleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/SetScale",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "SetScale"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the number of voters per shard. Returns once that is recorded; replicas follow, even while
+        /// balancing is off. Idempotent. Needs active version 4.
+        pub async fn set_voters(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetVotersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVotersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/SetVoters",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "SetVoters"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Computes a rebalance plan without changing anything. Any node forwards it to the controller.
         pub async fn plan_rebalance(
             &mut self,
@@ -6445,6 +6627,32 @@ pub mod admin_service_server {
             &self,
             request: tonic::Request<super::SetRingRequest>,
         ) -> std::result::Result<tonic::Response<super::SetRingResponse>, tonic::Status>;
+        /// Returns the sizes that the cluster asks for, from a confirmed read.
+        async fn get_scale(
+            &self,
+            request: tonic::Request<super::GetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetScaleResponse>,
+            tonic::Status,
+        >;
+        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs active
+        /// version 4, and the setting node.slot on every node of the region.
+        async fn set_scale(
+            &self,
+            request: tonic::Request<super::SetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetScaleResponse>,
+            tonic::Status,
+        >;
+        /// Sets the number of voters per shard. Returns once that is recorded; replicas follow, even while
+        /// balancing is off. Idempotent. Needs active version 4.
+        async fn set_voters(
+            &self,
+            request: tonic::Request<super::SetVotersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVotersResponse>,
+            tonic::Status,
+        >;
         /// Computes a rebalance plan without changing anything. Any node forwards it to the controller.
         async fn plan_rebalance(
             &self,
@@ -6979,6 +7187,141 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetRingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/GetScale" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetScaleSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::GetScaleRequest>
+                    for GetScaleSvc<T> {
+                        type Response = super::GetScaleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetScaleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::get_scale(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetScaleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/SetScale" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetScaleSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetScaleRequest>
+                    for SetScaleSvc<T> {
+                        type Response = super::SetScaleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetScaleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_scale(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetScaleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/SetVoters" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetVotersSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetVotersRequest>
+                    for SetVotersSvc<T> {
+                        type Response = super::SetVotersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetVotersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_voters(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetVotersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -72,6 +72,8 @@ pub struct Node {
     pub stop_delay: Duration,
     /// Thousandths of cores that are reserved for the node; 0 if none are.
     pub cpu_millicores: u64,
+    /// The node's place in the order in which an autoscaler adds machines.
+    pub slot: Option<u32>,
 }
 
 impl Node {
@@ -264,6 +266,10 @@ impl Config {
                 },
                 stop_delay: values.duration("node.stop_delay"),
                 cpu_millicores: values.number("node.cpu_millicores"),
+                slot: match values.0["node.slot"].value {
+                    Value::Count(slot) => u32::try_from(slot).ok(),
+                    _ => None,
+                },
             },
             listen: Listen {
                 client: values.socket("listen.client"),

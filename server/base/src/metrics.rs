@@ -290,6 +290,8 @@ metrics! {
     "Operations" {
         operations_active: Gauge, "coracle_operations_active", [],
             "Operations in progress; only on the node that leads the meta group";
+        nodes_wanted: Family<Gauge, 1>, "coracle_nodes_wanted", ["region"],
+            "Nodes that an autoscaler should run; only on the node that leads the meta group";
         balancer_automatic: Gauge, "coracle_balancer_automatic", [],
             "1 if automatic balancing is on; only on the node that leads the meta group";
         balancer_split_bytes: Gauge, "coracle_balancer_split_bytes", [],
@@ -382,7 +384,7 @@ const LABELS: &[(&str, &str)] = &[
     ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
     ("queue", "name of a queue"),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
-    ("region", "the region of other nodes; empty for nodes that name none"),
+    ("region", "a region; empty for nodes that name none"),
     ("rocksdb", "version of RocksDB"),
     (
         "served",

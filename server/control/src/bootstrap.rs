@@ -375,13 +375,14 @@ pub async fn join_cluster(
     commands: &dyn PeerCommands,
     store: &dyn IdentityStore,
     nonce: u64,
+    slot: Option<u32>,
     stop: CancellationToken,
 ) {
     let mut logged = String::new();
     while store.identity().is_none() {
         let local = peer::KnownNode { node: 0, start_count: nonce, ..commands.local_node() };
         for member in commands.seed_members() {
-            let kind = Kind::Join(peer::Join { from: Some(local.clone()) });
+            let kind = Kind::Join(peer::Join { from: Some(local.clone()), slot });
             let target = CommandTarget::Address(member.peer_address);
             let reply = commands.command(target, kind, COMMAND_TIMEOUT).await;
             let Ok(reply) = reply else { continue };

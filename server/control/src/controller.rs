@@ -24,6 +24,7 @@ use coracle_server_base::load::Loads;
 use coracle_server_base::release::Release;
 use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
+use coracle_server_planner::decide::scale;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordsError;
 use coracle_server_planner::size;
@@ -264,7 +265,9 @@ impl Controller {
         {
             return refused_for(Reason::Conflict, &why);
         }
-        let changed = self.records.change(|map, ids| {
+        let changed = self.records.change_all(|records| {
+            let is_needed = scale::check_join(records, &from.region, join.slot);
+            let (map, ids) = (&mut records.map, &mut records.ids);
             // The handshake may have preceded `coracle upgrade finalize`.
             let (newest, active) = (formats::from_wire(from.newest_version), map.active_version);
             if newest < active {
@@ -276,7 +279,7 @@ impl Controller {
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
                 return Ok(false);
             }
-            layout::check_region(map, 0, &from.zone, &from.region)?;
+            is_needed.and_then(|()| layout::check_region(map, 0, &from.zone, &from.region))?;
             map.nodes.push(v1::Node {
                 id: ids.next_node,
                 address: from.address.clone(),
@@ -304,6 +307,7 @@ impl Controller {
                 let body = adopt.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
             }
+            Err(RecordsError::Refused(why)) => refused_for(Reason::Conflict, &why),
             Err(error) => self.reply(Err(error)),
         }
     }

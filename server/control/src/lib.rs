@@ -40,6 +40,7 @@ mod bootstrap;
 mod commands;
 mod api;
 mod reconcile;
+mod scale;
 #[cfg(test)]
 mod reshape_tests;
 
@@ -54,3 +55,4 @@ pub use interfaces::{
 };
 pub use parts::ControllerParts;
 pub use reply::is_unknown_command;
+pub use scale::SlotReport;

@@ -1,6 +1,6 @@
 //! Builds this node's report, and the statuses of its replicas.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, Shard};
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::interfaces::{IdentityStore, PeerCommands};
 use super::parts::ControllerParts;
+use super::scale::SlotReport;
 
 /// The part of a controller that describes its own node.
 pub(crate) struct Reporter {
@@ -32,6 +33,7 @@ pub(crate) struct Reporter {
     started: Instant,
     disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
     disk_reserve: u64,
+    pub(super) slot: OnceLock<SlotReport>,
 }
 
 impl Reporter {
@@ -45,6 +47,7 @@ impl Reporter {
             started: Instant::now(),
             disk_space: parts.disk_space.clone(),
             disk_reserve: parts.disk_reserve,
+            slot: OnceLock::new(),
         }
     }
 
@@ -64,6 +67,8 @@ impl Reporter {
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
             disk_total_bytes: space.map_or(0, |space| space.total_bytes),
             disk_reserve_bytes: self.disk_reserve,
+            slot: self.slot.get().map(|it| it.slot),
+            cpu_permille: self.slot.get().and_then(|it| (it.cpu_permille)()),
             replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
         }
     }

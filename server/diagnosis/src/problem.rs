@@ -116,6 +116,8 @@ problems! {
         "Shards are led from another region than the first one that could lead them."
     RoundTripTooLong "round_trip_too_long" Warning 10
         "The round trip between two regions is longer than the timeouts allow for."
+    ScaleStalled "scale_stalled" Warning 5
+        "The cluster cannot reach the number of nodes that it needs or was given."
     NodeUnused "node_unused" Warning 30
         "A node that has left the cluster is running."
     VersionMismatch "version_mismatch" Info 60

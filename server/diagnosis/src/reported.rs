@@ -35,6 +35,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
                     | Problem::BackupGap
                     | Problem::StandbyBehind
                     | Problem::RestorePaused
+                    | Problem::ScaleStalled
                     | Problem::SubscriptionLate
                     | Problem::SubscriptionGap
                     | Problem::SubscriptionNotHeld
@@ -92,6 +93,7 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
             "keep coracle standby follow running, and check the primary's backup; see coracle \
              standby status",
         ),
+        Problem::ScaleStalled => draft.advice("remove the limit that coracle scale status shows"),
         // Only the operator knows whether the restore is still wanted.
         Problem::RestorePaused => {
             draft.advice(format!("run the same coracle restore again, or give it up: {next}"))

@@ -16,6 +16,7 @@ use v1::NodeState;
 
 use super::operations_record::Operations;
 use super::replica_status::{is_damaged_voter, is_lost_role};
+use crate::decide::scale::ScaleState;
 use crate::placement::model::{Disk, NodeRole};
 use crate::plan_cache::PlanCache;
 use crate::record_set::RecordSet;
@@ -54,6 +55,8 @@ pub struct BalancerSettings {
 pub struct ObservedState {
     /// Balancer settings.
     pub settings: BalancerSettings,
+    /// Slots, processor use and the last decision about the size.
+    pub scale: ScaleState,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
     /// The last time at which each node was unreachable, if it ever was.
@@ -119,6 +122,8 @@ impl ObservedState {
     ) -> BTreeMap<u64, u64> {
         self.reported_at.insert(node, now);
         self.starting.remove(&node);
+        self.scale.slots.extend(report.slot.map(|slot| (node, slot)));
+        self.scale.cpu.extend(report.cpu_permille.map(|cpu| (node, cpu)));
         for contact in &report.heard {
             let at = now.checked_sub(Duration::from_millis(contact.silent_ms)).unwrap_or(now);
             let last = self.last_contact.entry(contact.node).or_insert(at);
@@ -172,6 +177,7 @@ impl ObservedState {
 
     /// Copies the balancer settings and the number of active operations.
     pub fn note_settings(&mut self, operations: &Operations) {
+        self.scale.is_managed = !operations.scales.is_empty();
         self.settings = BalancerSettings {
             active: operations.active().count(),
             automatic: !operations.balancing_off,
@@ -192,6 +198,8 @@ impl ObservedState {
         let replicas = replicas.filter(|replica| !self.unreachable.contains_key(&replica.node));
         let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
         self.disks.retain(|node, _| is_node(node));
+        self.scale.slots.retain(|node, _| is_node(node));
+        self.scale.cpu.retain(|node, _| is_node(node));
         // An unreachable node takes no replicas anyway, and reports its disk when it returns.
         self.full.retain(|node| is_node(node) && !self.unreachable.contains_key(node));
         self.reported_at.retain(|node, _| is_node(node));

@@ -58,6 +58,10 @@ pub struct Operations {
     pub shards_requested: u64,
     /// Recent operator request ids and their operations, newest last.
     pub requests: Vec<peer::AskedOperation>,
+    /// The regions whose size the cluster manages.
+    pub scales: Vec<peer::ScaleRecord>,
+    /// Whether an operator has set the number of voters, so that surplus ones always go.
+    pub sheds_voters: bool,
 }
 
 impl Operations {
@@ -76,6 +80,8 @@ impl Operations {
             shards_asked: self.shards_requested,
             split_pause_ms: self.split_pause_ms,
             asked: self.requests.clone(),
+            scales: self.scales.clone(),
+            sheds_voters: self.sheds_voters,
         }
     }
 
@@ -95,6 +101,8 @@ impl Operations {
             shards_requested: record.shards_asked,
             split_pause_ms: record.split_pause_ms,
             requests: record.asked,
+            scales: record.scales,
+            sheds_voters: record.sheds_voters,
         })
     }
 

@@ -120,6 +120,7 @@ impl Member {
             uploader,
             metrics: ctx.metrics.clone(),
         }));
+        super::scale::report_slot(ctx, &controller);
         let router = new_router(ctx, identity.node, &controller, clock);
         controller.set_data_plane(new_data_plane(ctx, &router));
         spawn_loops(ctx, &controller, &router);

@@ -81,6 +81,10 @@ pub(crate) fn collect(
     metrics.balancer_split_bytes.set(i64::try_from(balancing.split_bytes).unwrap_or(i64::MAX));
     let load = i64::try_from(balancing.split_load).unwrap_or(i64::MAX);
     metrics.balancer_split_keys_per_second.set(load);
+    metrics.nodes_wanted.clear();
+    for scale in member.controller.scales() {
+        metrics.nodes_wanted.with([scale.region.as_str()]).set(i64::from(scale.wanted));
+    }
     metrics.issuer_keys_age_seconds.clear();
     for (issuer, age) in member.controller.access.key_ages() {
         metrics.issuer_keys_age_seconds.with([issuer]).set(age);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::NodeState;
 use coracle_server_diagnosis::stop_obstacle;
+use futures_util::future::BoxFuture;
 
 use super::catch_up::CATCH_UP_MAX;
 use super::context::{NodeContext, NodeParts};
@@ -191,6 +192,14 @@ impl Probe for NodeHealth {
         };
         let ok = obstacle.is_none();
         Check { name: "primary", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
+    }
+
+    fn scale(&self) -> BoxFuture<'_, Result<(u32, u32), String>> {
+        Box::pin(async move {
+            let member = self.0.member().ok_or("the node is not yet a member of a cluster")?;
+            let scale = member.controller.own_scale().await?;
+            Ok::<_, String>((scale.wanted, scale.target))
+        })
     }
 
     fn metrics(&self) -> String {

@@ -140,6 +140,8 @@ impl Operator for NodeContext {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
                 let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
+                let own =
+                    own.chain(member.iter().flat_map(|it| super::scale::warnings(&it.controller)));
                 let own = own.chain(self.distance_warning());
                 let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
                 let own = own.chain(differences);

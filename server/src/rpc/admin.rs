@@ -139,6 +139,29 @@ impl AdminService for Admin {
         self.call_controller(elastic::Kind::SetRing, role, request).await
     }
 
+    async fn get_scale(
+        &self,
+        request: Request<v1::GetScaleRequest>,
+    ) -> Result<Response<v1::GetScaleResponse>, Status> {
+        self.call_controller(elastic::Kind::GetScale, Role::Monitor, request).await
+    }
+
+    async fn set_scale(
+        &self,
+        request: Request<v1::SetScaleRequest>,
+    ) -> Result<Response<v1::SetScaleResponse>, Status> {
+        let role = role_for(request.get_ref().validate_only);
+        self.call_controller(elastic::Kind::SetScale, role, request).await
+    }
+
+    async fn set_voters(
+        &self,
+        request: Request<v1::SetVotersRequest>,
+    ) -> Result<Response<v1::SetVotersResponse>, Status> {
+        let role = role_for(request.get_ref().validate_only);
+        self.call_controller(elastic::Kind::SetVoters, role, request).await
+    }
+
     async fn plan_rebalance(
         &self,
         request: Request<v1::PlanRebalanceRequest>,

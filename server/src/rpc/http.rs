@@ -1,10 +1,11 @@
-//! Serves `/metrics`, `/livez` and `/readyz` over HTTP, from the results of a [`Probe`].
+//! Serves `/metrics`, `/livez`, `/readyz` and `/scale` over HTTP, from the results of a [`Probe`].
 //!
 //! `/livez` fails if a restart would help. It covers the node's own threads and disk; quorum loss
 //! must not restart nodes. `/readyz` reports whether to send requests to this node.
 //! `/readyz?strict` also waits until the node has caught up, however long that takes, so that a
 //! rolling restart may stop the next node. `/readyz?primary` also fails on a standby and on a
-//! retired cluster, for a load balancer in front of both.
+//! retired cluster, for a load balancer in front of both. `/scale` tells an autoscaler how many
+//! nodes to run.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use coracle_server_base::net::strangers::Strangers;
 use coracle_server_base::net::{Listener, Stream};
 use coracle_server_security::tls::Tls;
 use coracle_storage_env::Exec;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
@@ -56,6 +58,9 @@ pub trait Probe: Send + Sync + 'static {
 
     /// Runs the further check of `/readyz?primary`.
     fn primary(&self) -> Check;
+
+    /// Asks the controller for the wanted and the target number of nodes.
+    fn scale(&self) -> BoxFuture<'_, Result<(u32, u32), String>>;
 
     /// Renders all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
@@ -150,10 +155,11 @@ fn router(probe: Arc<dyn Probe>) -> Router {
         .route("/metrics", get(metrics))
         .route("/livez", get(livez).options(livez))
         .route("/readyz", get(readyz).options(readyz))
+        .route("/scale", get(scale))
         .fallback(|| async {
             plain(
                 StatusCode::NOT_FOUND,
-                "available paths: /metrics, /livez and /readyz?verbose\n".to_owned(),
+                "available paths: /metrics, /scale, /livez and /readyz?verbose\n".to_owned(),
             )
         })
         .with_state(probe)
@@ -162,6 +168,16 @@ fn router(probe: Arc<dyn Probe>) -> Router {
 async fn metrics(State(probe): State<Arc<dyn Probe>>) -> Response {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-store")], probe.metrics()).into_response()
+}
+
+async fn scale(State(probe): State<Arc<dyn Probe>>) -> Response {
+    match probe.scale().await {
+        Ok((wanted, target)) => {
+            let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
+            (headers, format!("{{\"wanted\":{wanted},\"target\":{target}}}\n")).into_response()
+        }
+        Err(why) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    }
 }
 
 async fn livez(State(probe): State<Arc<dyn Probe>>) -> Response {

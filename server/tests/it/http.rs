@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_server::rpc::http::{Check, Probe, serve};
 use coracle_server_base::net::{Net, RealNet};
 use coracle_storage_env::RealExec;
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -43,6 +44,11 @@ impl Probe for Node {
 
     fn primary(&self) -> Check {
         Check { name: "primary", ok: false, detail: "a standby".to_owned() }
+    }
+
+    fn scale(&self) -> BoxFuture<'_, Result<(u32, u32), String>> {
+        let is_dead = self.dead.load(Ordering::SeqCst);
+        Box::pin(async move { if is_dead { Err("no answer".to_owned()) } else { Ok((6, 3)) } })
     }
 
     fn metrics(&self) -> String {
@@ -118,7 +124,11 @@ async fn health_and_metrics_are_answered() {
             "HTTP/1.1 503 Service Unavailable",
             "[-] primary: a standby\nnot ready\n",
         ),
-        ("/", "HTTP/1.1 404 Not Found", "available paths: /metrics, /livez and /readyz?verbose\n"),
+        (
+            "/",
+            "HTTP/1.1 404 Not Found",
+            "available paths: /metrics, /scale, /livez and /readyz?verbose\n",
+        ),
     ] {
         for method in ["GET", "OPTIONS"] {
             assert_eq!(parts(&server.ask(method, path).await), (status, body), "{method} {path}");
@@ -127,6 +137,17 @@ async fn health_and_metrics_are_answered() {
     assert_eq!(parts(&server.ask("HEAD", "/livez").await), ("HTTP/1.1 200 OK", ""));
     let post = server.ask("POST", "/livez").await;
     assert_eq!(parts(&post).0, "HTTP/1.1 405 Method Not Allowed");
+    server.end().await;
+}
+
+#[tokio::test]
+async fn scale_gives_a_size_only_with_an_answer() {
+    let server = server().await;
+    let size = ("HTTP/1.1 200 OK", "{\"wanted\":6,\"target\":3}\n");
+    assert_eq!(parts(&server.ask("GET", "/scale").await), size);
+    server.node.dead.store(true, Ordering::SeqCst);
+    let none = ("HTTP/1.1 503 Service Unavailable", "no answer\n");
+    assert_eq!(parts(&server.ask("GET", "/scale").await), none);
     server.end().await;
 }
 

@@ -264,7 +264,7 @@ async fn commands_reach_nodes_and_addresses() {
     let nodes = cluster(&net, 2).await;
     let joiner = KnownNode { node: 0, ..known(7, 1) };
     let joiner = Node::start(&net, settings(joiner, &[])).await;
-    let join = || Kind::Join(Join { from: None });
+    let join = || Kind::Join(Join::default());
     for (from, to) in [
         (&nodes[0], Target::Node(NodeId(2))),
         (&nodes[0], Target::Address("n2:1".into())),

@@ -215,6 +215,8 @@ mutants! {
     DropsBackupHold = "drops-backup-hold",
     /// The replacement of a lost node ignores the regions of the layout.
     RepairsAbroad = "repairs-abroad",
+    /// The wanted number of nodes falls before the leaving ones are empty.
+    WantedEarly = "wanted-early",
     /// A recovery skips the uncommitted entries of a survivor's log.
     SkipsSurvivorTail = "skips-survivor-tail",
 }

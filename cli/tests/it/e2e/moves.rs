@@ -109,6 +109,28 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_number_of_voters_changes_under_load() {
+    let mut bench = Testbed::start(5).await;
+    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    let ledger = Arc::new(Ledger::new("voters"));
+    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
+    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
+    let load = Load::start(vec![client.keyspace("default")], ledger.clone(), 50);
+    let (plan, _) = bench.expect(&["scale", "voters", "5", "--dry-run"], 0).await;
+    assert!(plan.contains("from 3 to 5 voters per shard: 34 replicas to copy"), "{plan}");
+    for count in [1_usize, 5] {
+        bench.expect(&["scale", "voters", &count.to_string(), "--yes"], 0).await;
+        until("every shard has the new number of voters", TIMEOUT, async || {
+            voters(&client).await.iter().all(|voters| voters.len() == count)
+        })
+        .await;
+    }
+    assert_no_loss(load, &client, &ledger).await;
+    client.close().await;
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_gets_replicas_automatically() {
     let mut bench = Testbed::start(3).await;
     let ledger = Arc::new(Ledger::new("fills"));

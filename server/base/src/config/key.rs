@@ -161,6 +161,14 @@ pub(super) const KEYS: &[Key] = &[
              nothing. With 0, they use all cores that the process may run on.",
     },
     Key {
+        name: "node.slot",
+        kind: Kind::Count(0, coracle_proto::limits::NODES_MAX as u64 - 1),
+        default_value: DefaultValue::Unset("none"),
+        doc: "The node's place, from 0, in the order in which an autoscaler adds the machines of \
+             its region, such as a pod's ordinal. coracle scale needs it on every node, and empties \
+             the highest slots first.",
+    },
+    Key {
         name: "listen.client",
         kind: Kind::Listen,
         default_value: DefaultValue::Fixed("127.0.0.1:7400"),

@@ -11,7 +11,7 @@ use coracle_server_planner::decide::operations::{self, OperationSpec};
 use coracle_server_planner::decide::planning::{
     self, make_plan, plan_within, settings, to_proto, view,
 };
-use coracle_server_planner::decide::{merge_step, reshape, reshape_records, ring};
+use coracle_server_planner::decide::{merge_step, reshape, reshape_records, ring, scale};
 use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
@@ -55,6 +55,9 @@ impl Controller {
             Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
             Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
+            Asked::GetScale(_) => self.handle_get_scale().await,
+            Asked::SetScale(bytes) => self.handle_set_scale(bytes).await,
+            Asked::SetVoters(bytes) => self.handle_set_voters(bytes).await,
             Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
             Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
             Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)).await,
@@ -329,7 +332,7 @@ impl Controller {
         operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
     }
 
-    fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
+    pub(crate) fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
         if let RecordsError::Refused(packed) = &error
             && let Some((reason, why)) = packed.split_once('\n')
         {
@@ -344,7 +347,7 @@ impl Controller {
 }
 
 /// Encodes a refusal as a string, the only error type of a records change.
-fn pack_refusal((reason, why): Refusal) -> String {
+pub(crate) fn pack_refusal((reason, why): Refusal) -> String {
     format!("{}\n{why}", reason.as_str())
 }
 
@@ -360,7 +363,7 @@ fn check_weight(weight: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
     }
 }
 
-fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
+pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
     M::decode(bytes)
         .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
 }
@@ -377,6 +380,9 @@ fn set_node_state(
 ) -> Result<(), Refusal> {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
     let id = request.node;
+    if matches!(request.state(), Active | Draining) {
+        scale::check_return(records, id).map_err(conflict)?;
+    }
     let Some(node) = records.map.nodes.iter_mut().find(|node| node.id == id) else {
         return Err((Reason::UnknownNode, format!("there is no n{id}")));
     };

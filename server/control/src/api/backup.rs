@@ -108,7 +108,7 @@ impl Controller {
     }
 
     /// Lists the job with this id, or for 0 all jobs, newest first.
-    pub(super) async fn jobs(&self, id: u64) -> Result<Vec<v1::Job>, Fault> {
+    pub(crate) async fn jobs(&self, id: u64) -> Result<Vec<v1::Job>, Fault> {
         let mut jobs = self.records.restore_jobs().await?;
         jobs.extend(self.backup.backup_jobs().await?);
         jobs.retain(|job| id == 0 || job.id == id);

@@ -117,9 +117,10 @@ fn is_mutation(kind: &Kind) -> bool {
     use peer::access_call::Kind as Call;
     use peer::backup_call::Kind as BackupCall;
     match kind {
-        Kind::Elastic(admin) => {
-            !matches!(admin.kind, Some(Elastic::Plan(_) | Elastic::Operations(_)))
-        }
+        Kind::Elastic(admin) => !matches!(
+            admin.kind,
+            Some(Elastic::Plan(_) | Elastic::Operations(_) | Elastic::GetScale(_))
+        ),
         Kind::Compare(call) => matches!(call.kind, Some(peer::compare::Kind::Rebuild(_))),
         Kind::AccessCall(call) => {
             matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))

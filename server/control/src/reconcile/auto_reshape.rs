@@ -2,9 +2,11 @@
 //!
 //! [`AutoSplit`] and [`AutoMerge`] choose the shards. The work then runs as an ordinary operation.
 
+use coracle_proto::v1::SplitBy;
 use coracle_server_planner::decide::auto_merge::{self, AutoMerge};
 use coracle_server_planner::decide::auto_split::{self, AutoSplit};
 use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
+use coracle_server_planner::decide::shard_count;
 use coracle_server_planner::record_set::RecordSet;
 use tokio::time::Instant;
 
@@ -24,12 +26,16 @@ impl Controller {
         self.auto_merge(records, &mut state.merges).await;
     }
 
-    /// Starts a split of a large or hot shard, if one is due.
+    /// Starts a split of a large or hot shard, or one for new nodes, if one is due.
     async fn auto_split(&self, records: &RecordSet, splits: &mut AutoSplit) {
         let (observed, now) = (self.observed.lock().clone(), Instant::now());
         let Some((shard, by)) = splits.next(records, &observed, now) else { return };
-        let points = self.split_points(records, shard.id).await;
-        let at = points.and_then(|points| auto_split::split_point(&shard, &points, by));
+        let at = if by == SplitBy::Unspecified {
+            Ok(shard_count::middle(&shard))
+        } else {
+            let points = self.split_points(records, shard.id).await;
+            points.and_then(|points| auto_split::split_point(&shard, &points, by))
+        };
         let started = match at {
             Err(why) => Err(why),
             Ok(at) => {

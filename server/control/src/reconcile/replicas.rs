@@ -68,7 +68,8 @@ impl Controller {
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
         let (access, backups) = (self.access.run(&stop), self.backup.run(&stop));
-        let others = futures_util::future::join3(access, backups, self.watch_role(&stop));
+        let (role, scale) = (self.watch_role(&stop), self.reconcile_scale(&stop));
+        let others = futures_util::future::join4(access, backups, role, scale);
         futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
     }
 

@@ -1,7 +1,7 @@
 //! Chooses adjacent shards for automatic merges once they have long been small and idle.
 //!
 //! This reverts automatic splits that are no longer needed. The shard count never falls below the
-//! initial count plus operators' splits.
+//! initial count plus operators' splits, nor below what the nodes need.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::merge_step::are_neighbours;
 use super::reshape_records::{begin_merge, set_automatic};
+use super::shard_count;
 use crate::observed::ObservedState;
 use crate::operations_record::{Operations, has_ended};
 use crate::record_set::RecordSet;
@@ -54,7 +55,7 @@ impl AutoMerge {
             return None;
         }
         self.checked_at = Some(now);
-        let small = small_pairs(records, observed);
+        let small = small_pairs(records, observed, now);
         self.idle_since.retain(|pair, _| small.contains_key(pair));
         for pair in small.keys() {
             self.idle_since.entry(*pair).or_insert(now);
@@ -115,10 +116,10 @@ pub fn begin(records: &mut RecordSet, pair: Pair, now_ms: u64) -> Result<u64, St
 }
 
 /// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
-/// requested.
-fn small_pairs(records: &RecordSet, observed: &ObservedState) -> BTreeMap<Pair, u64> {
+/// requested and needed.
+fn small_pairs(records: &RecordSet, observed: &ObservedState, now: Instant) -> BTreeMap<Pair, u64> {
     let ring: Vec<&v1::Shard> = records.map.shards.iter().filter(|shard| shard.id != 0).collect();
-    let requested = records.operations.shards_requested;
+    let requested = shard_count::floor(records, observed, now);
     // The requested count is unknown in clusters that predate the field.
     if requested == 0 || ring.len() as u64 <= requested {
         return BTreeMap::new();

@@ -9,6 +9,7 @@ use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 use v1::SplitBy;
 
+use super::shard_count;
 use crate::observed::ObservedState;
 use crate::record_set::RecordSet;
 
@@ -36,7 +37,7 @@ pub struct AutoSplit {
 }
 
 impl AutoSplit {
-    /// Returns the next shard to split, and the criterion.
+    /// Returns the next shard to split, and the criterion. Without one, the nodes need more shards.
     pub fn next(
         &mut self,
         records: &RecordSet,
@@ -71,9 +72,12 @@ impl AutoSplit {
             return Some(((*shard).clone(), SplitBy::Load));
         }
         let bytes = |shard: &v1::Shard| observed.bytes.get(&shard.id).copied().unwrap_or(0);
-        let largest = shards.into_iter().max_by_key(|shard| bytes(shard))?;
-        let is_large = bytes(largest) >= records.operations.split_bytes();
-        is_large.then(|| (largest.clone(), SplitBy::Size))
+        let largest = shards.iter().copied().max_by_key(|shard| bytes(shard))?;
+        if bytes(largest) >= records.operations.split_bytes() {
+            return Some((largest.clone(), SplitBy::Size));
+        }
+        let widest = shard_count::to_split(records, observed, &shards, now)?;
+        Some((widest.clone(), SplitBy::Unspecified))
     }
 
     /// Notes that a shard could not be split.

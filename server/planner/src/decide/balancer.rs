@@ -17,6 +17,7 @@ use v1::{NodeState, OperationKind, OperationState};
 
 use super::operations::OperationSpec;
 use super::planning::{make_plan, moves_of, settings, transfers_of};
+use super::voters::surplus_moves;
 use crate::observed::ObservedState;
 use crate::operations_record::{Operations, is_active};
 use crate::placement::model::Goal;
@@ -52,6 +53,9 @@ pub fn schedule(
     if is_idle && follow_layout(records, observed, now, now_ms) {
         return true;
     }
+    if is_idle && shed_voters(records, observed, now, now_ms) {
+        return true;
+    }
     // A plan's transfers must not bring leaders into a region that has only just returned.
     let is_steady = layout::of(&records.map).is_empty()
         || observed
@@ -84,6 +88,19 @@ fn follow_layout(
     let Some(failures) = failures.filter(|_| !due.is_empty()) else { return false };
     let mut moves = moves_of(&make_plan(records, observed, Goal::Repair, now));
     moves.retain(|step| due.contains(&step.shard));
+    begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
+}
+
+/// Starts the removal of the voters that an operator no longer wants.
+fn shed_voters(
+    records: &mut RecordSet,
+    observed: &ObservedState,
+    now: Instant,
+    now_ms: u64,
+) -> bool {
+    let kind = OperationKind::Balance;
+    let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else { return false };
+    let moves = surplus_moves(records, observed, now);
     begin(records, OperationSpec { kind, moves, failures, ..OperationSpec::default() }, now_ms)
 }
 

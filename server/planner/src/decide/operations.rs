@@ -63,6 +63,13 @@ impl Reachability {
             && shard.is_some_and(|shard| has_majority(shard, &self.unreachable))
     }
 
+    /// Returns whether a majority is reachable after a move that only removes a voter.
+    fn can_spare(&self, shard: &v1::Shard, step: &v1::OperationMove) -> bool {
+        let replicas = shard.replicas.iter().filter(|it| it.id != step.from_replica).cloned();
+        let rest = || v1::Shard { replicas: replicas.collect(), ..Default::default() };
+        step.to_node != 0 || self.unreachable.is_empty() || has_majority(&rest(), &self.unreachable)
+    }
+
     /// Returns whether a node became unreachable only recently. No move to it starts, or it would
     /// get all their snapshots at once on its return.
     fn is_briefly_down(&self, node: u64) -> bool {
@@ -433,6 +440,10 @@ fn start_moves(records: &mut RecordSet, reach: &Reachability) {
                 step.state = OperationState::Cancelled.into();
                 step.message = format!("no majority of s{} answers", step.shard);
             }
+            continue;
+        }
+        if !is_urgent(kind) && shard.is_some_and(|shard| !reach.can_spare(shard, step)) {
+            moving.insert(step.shard);
             continue;
         }
         if reach.cut_off.contains(&step.shard) {

@@ -265,6 +265,7 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         case("SetNodeWeight", &weight, OPERATE),
         case("ControlOperation", &control, OPERATE),
         case("GetUpgrade", &(), MONITOR),
+        case("GetScale", &(), MONITOR),
         case("FinalizeUpgrade", &(), OPERATE),
         case("InjectFault", &(), OPERATE),
     ];
@@ -275,6 +276,9 @@ fn admin_cases(peer_address: String) -> Vec<Case> {
         cases.push(case("SetReadReplicas", &read, allowed));
         let ring = v1::SetRingRequest { validate_only, ..Default::default() };
         cases.push(case("SetRing", &ring, allowed));
+        let scale = v1::SetScaleRequest { validate_only, max: 1, ..Default::default() };
+        cases.push(case("SetScale", &scale, allowed));
+        cases.push(case("SetVoters", &v1::SetVotersRequest { voters: 0, validate_only }, allowed));
         cases.push(case("SplitShard", &split, allowed));
         cases.push(case("MergeShards", &merge, allowed));
         let rebuild =

@@ -30,6 +30,7 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::LayoutUnmet, "the testbed has no regions"),
     (Problem::LeadersAway, "the testbed has no regions"),
     (Problem::RoundTripTooLong, "the testbed has no regions"),
+    (Problem::ScaleStalled, "it takes ten minutes to appear"),
     (Problem::NodeUnused, "its only remedy is to stop the node"),
     (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
     (Problem::SettingsDiffer, "./x jepsen slow provokes it, in the case mixed-timeouts"),

@@ -49,10 +49,14 @@ pub(super) fn mark_replaced_gone(
 
 /// Prunes the oldest departed nodes. Returns whether there were too many.
 pub(super) fn prune(records: &mut RecordSet, observed: &ObservedState, now: Instant) -> bool {
+    // A node that left to shrink the cluster returns on its kept volume.
+    let slots = records.operations.scales.iter().flat_map(|scale| &scale.slots);
+    let retired: BTreeSet<u64> = slots.filter(|it| it.retired).map(|it| it.node).collect();
     let is_prunable = |node: &&v1::Node| {
         let unreachable = observed.unreachable.get(&node.id);
         unreachable.is_some_and(|since| now.duration_since(*since) >= PRUNE_AFTER)
             && !hosts_replicas(&records.map, node.id)
+            && !retired.contains(&node.id)
     };
     let (removed, others): (Vec<&v1::Node>, Vec<&v1::Node>) = records
         .map
