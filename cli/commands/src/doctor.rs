@@ -22,6 +22,7 @@ use crate::args::{DoctorArgs, Global, Settings};
 use crate::context::{EnvVars, Target, resolve};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, duration};
+use crate::pinned::Pinned;
 use crate::quote::printable;
 
 use findings::DiagnosisView;
@@ -194,7 +195,12 @@ async fn no_answer(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let checks = machine::check(settings).await;
+    // The checks write to the disk and bind a node's ports. A console would repeat them while that
+    // node tries to start.
+    let checks = match Pinned::current() {
+        Some(_) => Vec::new(),
+        None => machine::check(settings).await,
+    };
     let view = DoctorView { checks, ..DoctorView::of(&Diagnosis::default(), survey, global) };
     output.item("Diagnosis", &view, || {
         let errors: Vec<String> = view.unreached.iter().map(UnreachedView::text).collect();

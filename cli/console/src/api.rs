@@ -42,8 +42,10 @@ const SHARED_MAX: usize = 256;
 /// Time for which a read with parameters is shared: long enough for a page that was told to ask
 /// again.
 const SHARED_BRIEFLY: Duration = Duration::from_millis(250);
-/// Time for which a history is shared: half of its shorter step.
-const HISTORY_SHARED: Duration = Duration::from_secs(5);
+/// Rounds for which the history of an hour and of a day is shared, because each node sends it
+/// whole. That is half a step: of the hour in a small cluster, of the day in a large one.
+const HOUR_SHARED: u32 = 5;
+const DAY_SHARED: u32 = 30;
 /// Timeout of a node's diagnosis or history.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a watch's lines are sent.
@@ -63,6 +65,8 @@ pub(crate) struct Api {
     parser: RefCell<clap::Command>,
     /// By route and query.
     shared: RefCell<BTreeMap<(String, String), Shared>>,
+    /// Each node's latest history of the hour and of the day, which outlives the node.
+    histories: RefCell<[history::Kept; 2]>,
     tasks: RefCell<JoinSet<()>>,
 }
 
@@ -74,6 +78,7 @@ impl Api {
             remote,
             parser: RefCell::new(Cli::command()),
             shared: RefCell::default(),
+            histories: RefCell::default(),
             tasks: RefCell::default(),
         })
     }
@@ -148,9 +153,11 @@ impl Api {
         let (api, (done, shared)) = (self.clone(), watch::channel(None));
         self.spawn(async move {
             let reply = api.read(&route, &query).await.unwrap_or_else(|it| Reply::failure(&it));
-            let lasts = match route.as_str() {
-                "History" => HISTORY_SHARED,
-                _ if query.is_empty() => api.collector.interval() / 2,
+            let interval = api.collector.interval();
+            let lasts = match (route.as_str(), query.as_str(), reply.status.is_success()) {
+                ("History", "span=day", true) => interval * DAY_SHARED,
+                ("History", _, true) => interval * HOUR_SHARED,
+                (_, "", _) => interval / 2,
                 _ => SHARED_BRIEFLY,
             };
             let expiry = (reply.status != StatusCode::FORBIDDEN).then(|| Instant::now() + lasts);
@@ -227,6 +234,8 @@ impl Api {
     }
 
     async fn history(&self, is_day: bool) -> Result<Reply, Failure> {
+        // Without a map there are no members, which must not look like an empty history.
+        self.collector.pinned.answers().maps()?;
         let admin = &self.collector.pinned.client.admin().diagnosis();
         let asked = self.collector.answering().into_iter().map(|(id, address)| async move {
             (id, timeout(NODE_TIMEOUT, admin.wire_history(&address, is_day)).await.ok())
@@ -246,7 +255,12 @@ impl Api {
             };
             answers.push((id.0, answer));
         }
-        Ok(Reply::document("History", &history::view(&answers, is_day)))
+        let mut histories = self.histories.borrow_mut();
+        let kept = &mut histories[usize::from(is_day)];
+        let view = history::view(&answers, kept, is_day);
+        kept.retain(|id, _| answers.iter().any(|(member, _)| member == id));
+        kept.extend(answers.into_iter().filter_map(|(id, answer)| Some((id, answer.ok()?))));
+        Ok(Reply::document("History", &view))
     }
 
     /// Streams the lines of `coracle watch -o jsonl`, and last its failure. The command waits while

@@ -12,6 +12,7 @@ use std::time::Duration;
 use coracle_cli_commands::admin::cluster_state::{STATUS_TIMEOUT, is_refusal};
 use coracle_cli_commands::pinned::{NodeAnswers, Pinned};
 use coracle_client::NodeId;
+use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,6 +29,10 @@ const ROUND_WAIT: Duration = Duration::from_millis(250);
 const FIRST_WAIT: Duration = Duration::from_millis(1_200);
 /// Rounds left out after which the answers are too old to show.
 const RESTED_AFTER: u32 = 4;
+/// Requests for the first map, and the time between them. Each begins at a random node, and a
+/// silent one would otherwise keep the page empty until its timeout.
+const FIRST_MAP_TRIES: u32 = 4;
+const FIRST_MAP_PAUSE: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(10);
 
 /// The gatherer of the answers that commands find in [`Pinned`].
@@ -150,8 +155,13 @@ impl Collector {
     }
 
     async fn ask_map(self: Rc<Self>) {
-        let admin = self.pinned.client.admin().diagnosis();
-        let maps = admin.map_with_wire().await;
+        let admin = &self.pinned.client.admin().diagnosis();
+        let tries = if self.members().is_empty() { FIRST_MAP_TRIES } else { 1 };
+        let ask = |earlier: u32| async move {
+            sleep(FIRST_MAP_PAUSE * earlier).await;
+            admin.map_with_wire().await
+        };
+        let maps = select_all((0..tries).map(ask).map(Box::pin)).await.0;
         let was_refused = maps.as_ref().is_err_and(is_refusal);
         let known: BTreeSet<NodeId> = self.members().into_iter().map(|(id, _)| id).collect();
         let mut answers = self.pinned.answers();

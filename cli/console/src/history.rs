@@ -20,6 +20,8 @@ const SLACK_MS: u64 = 1_000;
 
 /// A node's id with its history, or with the word for why it has none.
 pub(crate) type Answer = (u64, Result<NodeHistoryResponse, &'static str>);
+/// The histories that nodes sent earlier, by node.
+pub(crate) type Kept = BTreeMap<u64, NodeHistoryResponse>;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -72,16 +74,19 @@ struct ChangeView {
 /// A sample with its node's latency bounds.
 type Sample<'a> = (&'a HistorySample, &'a [u64]);
 
-pub(crate) fn view(answers: &[Answer], is_day: bool) -> HistoryView {
+/// A node that does not answer keeps its past, or the sums would fall for times when it served.
+pub(crate) fn view(answers: &[Answer], kept: &Kept, is_day: bool) -> HistoryView {
     let (step_ms, steps) = if is_day { DAY } else { HOUR };
-    let histories: Vec<&NodeHistoryResponse> =
+    let current: Vec<&NodeHistoryResponse> =
         answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
-    let times_ms = times(&histories, step_ms, steps);
+    let histories: Vec<&NodeHistoryResponse> =
+        answers.iter().filter_map(|(id, answer)| answer.as_ref().ok().or(kept.get(id))).collect();
+    let times_ms = times(if current.is_empty() { &histories } else { &current }, step_ms, steps);
     let mut nodes = Vec::new();
     for (id, answer) in answers {
-        let mut series = Series::default();
+        let (history, mut series) = (answer.as_ref().ok().or(kept.get(id)), Series::default());
         for time in &times_ms {
-            series.push(answer.as_ref().ok().and_then(|it| sample_at(it, *time)).as_slice());
+            series.push(history.and_then(|it| sample_at(it, *time)).as_slice());
         }
         nodes.push(NodeView {
             id: *id,
@@ -227,7 +232,8 @@ mod tests {
     #[test]
     fn restarted_and_older_nodes_leave_gaps() {
         let (steady, restarted) = (history(&[13, 23, 33, 43], 9), history(&[36], 5));
-        let view = view(&[(1, Ok(steady)), (2, Ok(restarted)), (3, Err("unsupported"))], false);
+        let answers = [(1, Ok(steady)), (2, Ok(restarted)), (3, Err("unsupported"))];
+        let view = view(&answers, &Kept::new(), false);
         assert_eq!(view.times_ms, [10_000, 20_000, 30_000]);
         assert_eq!(view.cluster.requests_per_second, [Some(10.0), Some(10.0), Some(20.0)]);
         assert_eq!(view.cluster.nodes_reporting, [1, 1, 2]);
@@ -245,7 +251,17 @@ mod tests {
     }
 
     #[test]
+    fn a_silent_node_keeps_its_past_and_holds_no_other_back() {
+        let answers = [(1, Ok(history(&[13, 23, 33], 0))), (2, Err("down"))];
+        let view = view(&answers, &Kept::from([(2, history(&[13, 23], 0))]), false);
+        assert_eq!(view.cluster.requests_per_second, [Some(20.0), Some(20.0), Some(10.0)]);
+        assert_eq!(view.nodes[1].series.nodes_reporting, [1, 1, 0]);
+        assert_eq!(view.nodes[1].state, "down");
+    }
+
+    #[test]
     fn no_samples_give_no_times() {
-        assert!(view(&[(1, Ok(history(&[], 0))), (2, Err("down"))], true).times_ms.is_empty());
+        let answers = [(1, Ok(history(&[], 0))), (2, Err("down"))];
+        assert!(view(&answers, &Kept::new(), true).times_ms.is_empty());
     }
 }

@@ -20,6 +20,7 @@ mod api;
 mod browser;
 
 use std::cell::RefCell;
+use std::io::IsTerminal;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 
@@ -62,7 +63,7 @@ pub async fn run(
         output.flush()?;
         output
             .note("keep this link to yourself: it shows what you may see. Ctrl-C ends the console");
-        if !no_open && output.is_terminal() {
+        if !no_open && is_attended(output) {
             console.open_browser();
         }
         while let Some(ended) = console.tasks.join_next().await {
@@ -75,7 +76,7 @@ pub async fn run(
 
 /// Runs `coracle demo` with a console that can also send it commands.
 pub async fn demo(demo: Demo, output: &Output) -> Result<(), Failure> {
-    let (opens, running) = (!demo.no_open && output.is_terminal(), RefCell::new(None));
+    let (opens, running) = (!demo.no_open && is_attended(output), RefCell::new(None));
     let open = |remote: Remote| -> Result<String, Failure> {
         // The user's variables and credentials are meant for another cluster.
         let global = Global { endpoints: remote.endpoints.clone(), ..Global::default() };
@@ -91,6 +92,11 @@ pub async fn demo(demo: Demo, output: &Output) -> Result<(), Failure> {
     };
     let run = Box::pin(coracle_cli_commands::demo::run(demo, &open, output));
     LocalSet::new().run_until(run).await
+}
+
+/// Returns whether a person started this program. A script's output may go to a terminal too.
+fn is_attended(output: &Output) -> bool {
+    output.is_terminal() && std::io::stdin().is_terminal()
 }
 
 impl Console {
