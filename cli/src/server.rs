@@ -15,6 +15,7 @@ use coracle_proto::credentials::NODE_NAME;
 use coracle_server::RunningNode;
 use coracle_server_base::config::Config;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
 
 use crate::logging::{self, Log};
 use crate::notify::Notifier;
@@ -37,6 +38,9 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval at which a demo node checks that its parent is alive.
 const PARENT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Wait for the export of the last spans, and so the most that a dead collector delays a stop.
+const LAST_SPANS_WAIT: Duration = Duration::from_secs(1);
 
 /// Runs a node until a signal or a fatal error ends it.
 pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
@@ -94,9 +98,9 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
             init_hint.iter().for_each(|text| log.print(text));
         }
     }
-    export_spans(&node);
+    let exporter = export_spans(&node);
     let notifier = Notifier::from_env();
-    tokio::select! {
+    let result = tokio::select! {
         () = notify_while_live(&node, &notifier) => Ok(()),
         () = log.throttle.clone().report_suppressed() => Ok(()),
         () = ignore_hangups(hangup) => Ok(()),
@@ -108,26 +112,33 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
         _ = interrupt.recv() => drain(&node, "SIGINT", &notifier, log, interrupt).await,
         // No drain is needed: the data is in the temporary directory of a demo that has exited.
         () = orphaned(parent) => Ok(()),
-    }
+    };
+    exporter.send_replace(());
+    // Spans are not worth a longer wait.
+    let _ = tokio::time::timeout(LAST_SPANS_WAIT, exporter.closed()).await;
+    result
 }
 
 /// Starts the export of spans, if OpenTelemetry's variables ask for it. A wrong one does not stop
-/// the node, because platforms set them for every process.
-fn export_spans(node: &RunningNode) {
+/// the node, because platforms set them for every process. The returned channel stops the export,
+/// and is closed when there is none.
+fn export_spans(node: &RunningNode) -> watch::Sender<()> {
+    let exporter = watch::Sender::new(());
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let is = |name, word| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
     let endpoints = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
     let is_off = is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none");
     if is_off || endpoints.into_iter().all(|name| variable(name).is_none()) {
-        return;
+        return exporter;
     }
     #[cfg(feature = "otlp")]
-    let started = otlp::start(node, &variable);
+    let started = otlp::start(node, &variable, exporter.subscribe());
     #[cfg(not(feature = "otlp"))]
     let (started, _) = (Err::<(), _>("this build lacks the feature otlp: install a package"), node);
     if let Err(why) = started {
         tracing::warn!("an OTLP endpoint is set, but no traces are exported: {why}");
     }
+    exporter
 }
 
 /// Starts the node. If that creates the data directory, only its owner may enter it.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_server::RunningNode;
-use coracle_server_base::spans::{SPANS_MAX, SpanQueue};
+use coracle_server_base::spans::{SPANS_MAX, Span, SpanQueue};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::{http1, http2};
 use hyper::header::{self, HeaderValue};
@@ -18,6 +18,7 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use settings::{Settings, Variables};
@@ -27,17 +28,22 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Has the node record spans, and exports them until the process ends.
-pub(super) fn start(node: &RunningNode, variables: Variables<'_>) -> Result<(), String> {
+/// Has the node record spans, and exports them. Once `stop` changes, exports those that wait, and
+/// then drops it.
+pub(super) fn start(
+    node: &RunningNode,
+    variables: Variables<'_>,
+    stop: watch::Receiver<()>,
+) -> Result<(), String> {
     let settings = Settings::read(variables)?;
     tracing::info!(collector = %settings.address, sampler = ?settings.sampler, "exporting traces");
-    tokio::spawn(run(node.trace(settings.sampler), settings));
+    tokio::spawn(run(node.trace(settings.sampler), settings, stop));
     Ok(())
 }
 
-async fn run(mut queue: SpanQueue, settings: Settings) {
+async fn run(mut queue: SpanQueue, settings: Settings, mut stop: watch::Receiver<()>) {
     let (mut spans, mut was_failing) = (Vec::new(), false);
-    while queue.spans.recv_many(&mut spans, SPANS_MAX).await > 0 {
+    while receive(&mut queue, &mut spans, &mut stop).await > 0 {
         let body = message::encode(&settings.resource, &spans);
         let failed = match timeout(settings.timeout, export(&settings, body)).await {
             Ok(sent) => sent.err().map(|error| error.to_string()),
@@ -57,8 +63,24 @@ async fn run(mut queue: SpanQueue, settings: Settings) {
             queue.dropped.inc_by(spans.len() as u64);
         }
         spans.clear();
-        sleep(PAUSE).await;
+        if !queue.spans.is_closed() {
+            sleep(PAUSE).await;
+        }
     }
+}
+
+/// Waits for spans, and returns their number. After a stop, returns those left and then 0.
+async fn receive(
+    queue: &mut SpanQueue,
+    spans: &mut Vec<Span>,
+    stop: &mut watch::Receiver<()>,
+) -> usize {
+    tokio::select! {
+        biased;
+        _ = stop.changed() => queue.spans.close(),
+        count = queue.spans.recv_many(spans, SPANS_MAX) => return count,
+    }
+    queue.spans.recv_many(spans, SPANS_MAX).await
 }
 
 async fn export(settings: &Settings, body: Vec<u8>) -> Result<(), Failure> {
@@ -129,5 +151,28 @@ async fn check(response: Response<hyper::body::Incoming>, is_grpc: bool) -> Resu
     match status.and_then(|status| status.to_str().ok()).unwrap_or("missing") {
         "0" => Ok(()),
         status => Err(format!("gRPC status {status}").into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::shard_map::NodeId;
+    use coracle_proto::trace_context::TraceContext;
+    use coracle_server_base::spans::Work;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stop_hands_over_the_waiting_spans_and_then_ends() {
+        let (sink, spans) = tokio::sync::mpsc::channel(SPANS_MAX);
+        let mut queue = SpanQueue { spans, dropped: Default::default() };
+        let context = TraceContext { trace_id: [1; 16], span_id: [2; 8], sampled: true };
+        let work = Work::step("read", None, tokio::time::Instant::now(), Duration::ZERO);
+        sink.try_send(Span { context, parent: None, node: NodeId(1), work }).unwrap();
+        let (stop, mut stopped) = watch::channel(());
+        stop.send_replace(());
+        for expected in [1, 0] {
+            assert_eq!(receive(&mut queue, &mut Vec::new(), &mut stopped).await, expected);
+        }
     }
 }

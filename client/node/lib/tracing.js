@@ -14,7 +14,7 @@ const API = Symbol.for("opentelemetry.js.api.1");
 const CLIENT = 2;
 const ERROR = 2;
 
-/** The operation of each kind of call that has a span, as in the bridge's `trace.rs`. */
+/** The operation of each kind or name of call that has a span, as in the bridge's `trace.rs`. */
 const OPERATIONS = new Map([
   ["get", "get"],
   ["multiGet", "batch_get"],
@@ -22,12 +22,20 @@ const OPERATIONS = new Map([
   ["put", "put"],
   ["delete", "delete"],
   ["increment", "write"],
+  ["touch", "write"],
   ["batch", "batch"],
   ["scanPage", "scan"],
   ["scanIn", "scan"],
   ["deleteRange", "delete_range"],
   ["deleteStep", "delete_range"],
   ["finish", "commit"],
+  ["cachedGet", "get"],
+  ["getAndPut", "put"],
+  ["getAndDelete", "delete"],
+  ["incrementWithin", "write"],
+  ["list", "scan"],
+  ["snapshot", "snapshot"],
+  ["enqueue", "enqueue"],
 ]);
 
 /**
@@ -37,9 +45,9 @@ const OPERATIONS = new Map([
  */
 function beginSpan(fields) {
   const provider = /** @type {any} */ (globalThis)[API]?.trace;
-  const operation = provider && !fields.traceparent && OPERATIONS.get(fields.kind);
+  const operation = provider && !fields.traceparent && OPERATIONS.get(fields.call ?? fields.kind);
   if (!operation) return undefined;
-  const keyspace = fields.keyspace ?? "default";
+  const keyspace = operation === "enqueue" ? "queues" : (fields.keyspace ?? "default");
   const items = (fields.kind === "batch" ? fields.operations : fields.keys)?.length ?? 1;
   const attributes = {
     "db.system.name": "coracle",

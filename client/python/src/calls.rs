@@ -80,7 +80,7 @@ impl Call {
         let call = self.call.lock().unwrap_or_else(PoisonError::into_inner);
         let call = call.as_ref().filter(|call| call.trace.is_none())?;
         let (operation, items) = call.traced_as()?;
-        Some((operation, call.keyspace.as_deref().unwrap_or("default").to_owned(), items))
+        Some((operation, call.traced_keyspace().to_owned(), items))
     }
 
     /// Sets the call's span. Returns false if `traceparent` is invalid.
