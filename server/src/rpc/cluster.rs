@@ -24,7 +24,7 @@ use super::close_signal::CloseSignal;
 
 mod map_watch;
 
-use map_watch::{MapWatcher, Pacer, map_or_delta};
+use map_watch::{MapWatcher, Pacer, map_or_delta, with_all_leaders};
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
@@ -136,6 +136,7 @@ impl ClusterService for ClusterApi {
         }
         let marked = self.router.map().marked().filter(|it| Arc::ptr_eq(it.map(), &map));
         let delta = marked.zip(have_epoch(&request)).and_then(|(it, have)| it.since_epoch(have));
+        let delta = delta.map(|delta| with_all_leaders(delta, &map));
         let v1::WatchMapResponse { map, delta } = map_or_delta(&self.router, &map, delta);
         Ok(Response::new(v1::GetMapResponse { map, delta }))
     }

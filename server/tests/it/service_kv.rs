@@ -290,6 +290,12 @@ async fn caller_that_names_its_epoch_gets_deltas() {
         let response = cluster.get_map(request).await.unwrap().into_inner();
         assert_eq!((response.delta.is_some(), response.map.is_none()), (is_delta, is_delta));
     }
+    let next = v1::ShardMap { epoch: 2, ..nodes.one.map.current().unwrap().to_proto() };
+    nodes.one.map.update_from_proto(&next).unwrap();
+    let request = with_header(v1::GetMapRequest {}, HAVE_EPOCH, "2");
+    let leaders = cluster.get_map(request).await.unwrap().into_inner().delta.unwrap().leaders;
+    let elected_earlier = v1::LeaderHint { shard: 3, node: 2, term: 4 };
+    assert!(leaders.contains(&elected_earlier), "{leaders:?}");
     nodes.stop().await;
 }
 

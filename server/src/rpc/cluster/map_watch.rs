@@ -110,6 +110,15 @@ impl MapWatcher {
     }
 }
 
+/// Names every known leader in a delta. A caller's epoch does not tell which it has heard of: it
+/// may have its map from a node that was cut off before an election.
+pub(super) fn with_all_leaders(delta: v1::MapDelta, map: &ShardMap) -> v1::MapDelta {
+    let leaders = map.all_shards().filter_map(|it| {
+        Some(v1::LeaderHint { shard: it.id.0, node: it.leader?.0, term: it.leader_term })
+    });
+    v1::MapDelta { leaders: leaders.collect(), ..delta }
+}
+
 /// Returns the delta if there is one, else the whole map. Adds cluster time, which a client needs
 /// for its first request ids, and the round trip.
 pub(super) fn map_or_delta(
