@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId, ShardMapError};
 use coracle_proto::{formats, layout, peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::host::Host;
@@ -26,7 +26,7 @@ use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::decide::scale;
 use coracle_server_planner::observed::ObservedState;
-use coracle_server_planner::record_set::RecordsError;
+use coracle_server_planner::record_set::{RecordSet, RecordsError};
 use coracle_server_planner::size;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::exec::Exec;
@@ -329,7 +329,7 @@ impl Controller {
         let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // Number of replicas created, and when it last changed.
         let mut progress = (0, Instant::now());
-        let mut relayed_at = Instant::now();
+        let (mut relayed_at, mut merged) = (Instant::now(), None);
         loop {
             let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
             loop {
@@ -353,10 +353,7 @@ impl Controller {
             let Some(records) = self.records.load_local().await else {
                 continue;
             };
-            // Validating a large map takes milliseconds.
-            let is_cached = size::is_large(&records.map)
-                && self.map.current().is_some_and(|map| map.epoch().0 == records.map.epoch);
-            let cached = if is_cached { Ok(()) } else { self.map.update_from_proto(&records.map) };
+            let cached = self.cache_recorded_map(&records, &mut merged);
             self.rounds.record("use the recorded shard map", &cached);
             if let Err(error) = cached {
                 tracing::error!(%error, "recorded shard map is invalid");
@@ -384,6 +381,22 @@ impl Controller {
                 sending.extend(self.push_map(&records.map, &mut in_flight));
             }
         }
+    }
+
+    /// Merges the recorded map into the cache. Validating a large one takes milliseconds, so that
+    /// is skipped while the records' version and the cache's change are those in `merged`. Equal
+    /// epochs would not suffice: after a recovery, the cache can have another map under the same.
+    fn cache_recorded_map(
+        &self,
+        records: &RecordSet,
+        merged: &mut Option<(u64, u64)>,
+    ) -> Result<(), ShardMapError> {
+        let state = self.map.marked().map(|marked| (records.version, marked.change()));
+        if state.is_none() || state != *merged || !size::is_large(&records.map) {
+            self.map.update_from_proto(&records.map)?;
+            *merged = state;
+        }
+        Ok(())
     }
 
     /// Returns the map on a meta voter other than the controller, if some node may lack it. A node

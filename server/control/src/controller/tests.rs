@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the host runs on the real env")]
 
+mod large_cluster;
 mod map_deltas;
 mod restores;
 mod retirement;
