@@ -30,7 +30,7 @@ use coracle_storage_env::fs::Fs;
 use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
 use super::catch_up::CatchUp;
 use super::change_feed;
-use super::context::{NodeContext, NodeParts, timing};
+use super::context::{NodeContext, timing};
 use super::data_dir::NodeIdentity;
 use super::data_plane::LocalDataPlane;
 use super::gossip::LeaderClock;
