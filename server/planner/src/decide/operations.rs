@@ -17,7 +17,7 @@ use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
 use crate::operations_record::{Operations, has_ended, is_active};
-use crate::record_set::RecordSet;
+use crate::record_set::{RecordSet, is_voter};
 
 /// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
 /// operations are few.
@@ -51,6 +51,8 @@ pub struct Reachability {
     pub cut_off: BTreeSet<u64>,
     /// Decommissioning nodes whose checkpoints a running base may still need.
     pub uploading: BTreeSet<u64>,
+    /// Replicas that are reported as damaged, absent or stopped.
+    pub damaged: BTreeSet<u64>,
 }
 
 impl Reachability {
@@ -63,11 +65,14 @@ impl Reachability {
             && shard.is_some_and(|shard| has_majority(shard, &self.unreachable))
     }
 
-    /// Returns whether a majority is reachable after a move that only removes a voter.
+    /// Returns whether a majority works after a move that only removes a voter.
     fn can_spare(&self, shard: &v1::Shard, step: &v1::OperationMove) -> bool {
-        let replicas = shard.replicas.iter().filter(|it| it.id != step.from_replica).cloned();
-        let rest = || v1::Shard { replicas: replicas.collect(), ..Default::default() };
-        step.to_node != 0 || self.unreachable.is_empty() || has_majority(&rest(), &self.unreachable)
+        let rest = shard.replicas.iter().filter(|it| is_voter(it) && it.id != step.from_replica);
+        let is_out = |it: &&v1::Replica| {
+            self.unreachable.contains(&it.node) || self.damaged.contains(&it.id)
+        };
+        let out = rest.clone().filter(is_out).count();
+        step.to_node != 0 || out == 0 || 2 * out < rest.count()
     }
 
     /// Returns whether a node became unreachable only recently. No move to it starts, or it would
@@ -442,7 +447,9 @@ fn start_moves(records: &mut RecordSet, reach: &Reachability) {
             }
             continue;
         }
-        if !is_urgent(kind) && shard.is_some_and(|shard| !reach.can_spare(shard, step)) {
+        // A repair removes what is broken, and preempts a move that waits here.
+        let is_repair = kind == OperationKind::Repair;
+        if !is_repair && shard.is_some_and(|shard| !reach.can_spare(shard, step)) {
             moving.insert(step.shard);
             continue;
         }

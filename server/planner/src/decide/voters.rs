@@ -49,7 +49,7 @@ pub fn set_voters(
     }
     // Their remaining moves lead to the earlier number.
     for it in records.operations.list.iter_mut().filter(|it| voters != before && is_active(it)) {
-        if it.kind() == v1::OperationKind::Balance {
+        if matches!(it.kind(), v1::OperationKind::Balance | v1::OperationKind::Rebalance) {
             (it.state, it.cancelling) = (v1::OperationState::Running.into(), true);
         }
     }
@@ -132,8 +132,16 @@ mod tests {
         schedule(&mut records, &observed, now, 1_000);
         let mut moves = records.operations.list[0].moves.iter();
         let down = moves.find(|it| it.shard == 1).expect("a move").from_node % 3 + 1;
-        let reach = Reachability { unreachable: [down].into(), ..Reachability::default() };
-        advance(&mut records, &reach, 1_000);
-        assert!(records.operations.running_moves().all(|it| it.from_node == down));
+        let silent = Reachability { unreachable: [down].into(), ..Reachability::default() };
+        let damaged = Reachability { damaged: [down, 10 + down].into(), ..Reachability::default() };
+        for kind in [v1::OperationKind::Balance, v1::OperationKind::Decommission] {
+            for reach in [&silent, &damaged] {
+                let mut records = records.clone();
+                records.operations.list[0].set_kind(kind);
+                advance(&mut records, reach, 1_000);
+                let mut running = records.operations.running_moves();
+                assert!(running.all(|it| it.from_node == down), "{kind:?}, {reach:?}");
+            }
+        }
     }
 }
