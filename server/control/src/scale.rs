@@ -40,6 +40,11 @@ impl Controller {
         self.reporter.slot.get_or_init(|| report);
     }
 
+    /// Notes the name of a problem for which automatic shrinking waits, or that there is none.
+    pub fn note_problem(&self, problem: Option<&'static str>) {
+        self.observed.lock().scale.problem = problem;
+    }
+
     /// Returns the results of the last decision if this node is the controller.
     pub fn scales(&self) -> Vec<v1::Scale> {
         self.observed.lock().scale.watches.values().map(|it| it.status.clone()).collect()
@@ -65,13 +70,17 @@ impl Controller {
                 let is_managed = self.observed.lock().scale.is_managed;
                 let decided = match is_managed {
                     true => self.decide_scale().await,
-                    false => Ok(()),
+                    false => Ok(None),
                 };
                 self.note_round("decide the number of nodes", &decided);
                 if !is_managed {
                     self.observed.lock().scale.watches.clear();
                 }
                 let took = if decided.is_ok() { began.elapsed() } else { Duration::ZERO };
+                // Outside the measured time, which a hung node would stretch.
+                if let Some(map) = decided.ok().flatten() {
+                    self.publisher.publish(&map).await;
+                }
                 tokio::time::sleep(DECIDE_INTERVAL.max(took * IDLE_FACTOR)).await;
             }
         };
@@ -82,19 +91,19 @@ impl Controller {
         }
     }
 
-    async fn decide_scale(&self) -> Result<(), RecordsError> {
+    /// Takes one decision. Returns the new map, if it wrote one.
+    async fn decide_scale(&self) -> Result<Option<v1::ShardMap>, RecordsError> {
         let is_running = |job: &v1::Job| job.state() == v1::OperationState::Running;
         let has_job = self.jobs(0).await.map_or(true, |jobs| jobs.iter().any(is_running));
         let observed = self.observed.lock().clone();
-        let mut watches = BTreeMap::<String, scale::Watch>::new();
+        let (mut is_written, mut watches) = (false, BTreeMap::<String, scale::Watch>::new());
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         let changed = self.records.change_all(|records| {
-            let (changed, decided) =
+            (is_written, watches) =
                 scale::decide(records, Inputs { observed: &observed, has_job, now, now_ms });
-            watches = decided;
-            Ok(changed)
+            Ok(is_written)
         });
-        changed.await?;
+        let map = changed.await?.map;
         for (region, watch) in &watches {
             let v1::Scale { target, wanted, .. } = watch.status;
             let last = observed.scale.watches.get(region);
@@ -108,7 +117,7 @@ impl Controller {
             }
         }
         self.observed.lock().scale.watches = watches;
-        Ok(())
+        Ok(is_written.then_some(map))
     }
 
     pub(crate) async fn handle_get_scale(&self) -> Result<Bytes, peer::CommandDone> {
@@ -134,7 +143,10 @@ impl Controller {
             response = scale::set_size(records, &request, inputs).map_err(pack_refusal)?;
             Ok(!request.validate_only)
         });
-        changed.await.map_err(|error| self.error_reply(error))?;
+        let map = changed.await.map_err(|error| self.error_reply(error))?.map;
+        if !request.validate_only {
+            self.publisher.publish(&map).await;
+        }
         encode(&response)
     }
 
@@ -147,7 +159,10 @@ impl Controller {
             response = set.map_err(pack_refusal)?;
             Ok(!request.validate_only)
         });
-        changed.await.map_err(|error| self.error_reply(error))?;
+        let map = changed.await.map_err(|error| self.error_reply(error))?.map;
+        if !request.validate_only {
+            self.publisher.publish(&map).await;
+        }
         encode(&response)
     }
 }

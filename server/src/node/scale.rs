@@ -1,5 +1,5 @@
-//! Connects a node to the scaling of its cluster: its slot, its processor use, and the warning
-//! about a stall.
+//! Connects a node to the scaling of its cluster: its slot, its processor use, the problems that
+//! delay a shrink, and the warning about a stall.
 
 use std::sync::Arc;
 
@@ -19,6 +19,21 @@ pub(super) fn report_slot(ctx: &NodeContext, controller: &Controller) {
         u32::try_from(used.checked_div(node.available_millicores(&*fs))?).ok()
     });
     controller.report_slot(SlotReport { slot, cpu_permille });
+}
+
+/// Tells the controller whether the latest diagnosis speaks against fewer nodes.
+pub(super) fn note_problems(ctx: &NodeContext, mut found: impl Iterator<Item = Problem>) {
+    if let Some(member) = ctx.member() {
+        let problem = found.find(|problem| delays_shrink(*problem));
+        member.controller.note_problem(problem.map(Problem::name));
+    }
+}
+
+/// Exempts what a shrink causes itself, and what may last for ever in a cluster that works.
+fn delays_shrink(problem: Problem) -> bool {
+    use Problem::{DeadLetters, DeadTasks, Insecure, NodeUnused};
+    problem.severity() != v1::Severity::Info
+        && !matches!(problem, NodeUnused | Insecure | DeadLetters | DeadTasks)
 }
 
 /// Returns a warning for each region whose size is stalled. Only the controller has any.

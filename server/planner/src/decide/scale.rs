@@ -41,6 +41,8 @@ pub struct ScaleState {
     pub slots: BTreeMap<u64, u32>,
     /// Processor use of each node, in thousandths of its cores.
     pub cpu: BTreeMap<u64, u32>,
+    /// The name of a problem in the latest diagnosis, for which automatic shrinking waits.
+    pub problem: Option<&'static str>,
     /// The result of the last decision, by region.
     pub watches: BTreeMap<String, Watch>,
 }
@@ -97,7 +99,9 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
     let members = Members::of(records, scale, inputs);
     scale.wanted = scale.wanted.max(members.end());
     let (target, load) = (scale.target, Load::of(records, scale, &members, observed));
-    let last = observed.scale.watches.get(&scale.region).filter(|it| it.status.target == target);
+    // With another minimum, the calm was measured for another size.
+    let is_current = |it: &&Watch| (it.status.target, it.status.min) == (target, scale.min);
+    let last = observed.scale.watches.get(&scale.region).filter(is_current);
     let mut watch = last.cloned().unwrap_or_default();
     let since = |holds: bool, since: Option<Instant>| holds.then(|| since.unwrap_or(now));
     // Moves cost processor time, so the next step of growth waits for those of the last one.

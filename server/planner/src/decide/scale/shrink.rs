@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_proto::layout;
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1::NodeState;
 
@@ -27,6 +28,8 @@ pub(super) fn check_quiet(
         "an upgrade"
     } else if members.0.iter().any(|it| inputs.observed.full.contains(&it.id)) {
         "a full disk"
+    } else if let Some(problem) = inputs.observed.scale.problem {
+        return Err(format!("shrinking waits because of {problem}: see coracle doctor"));
     } else {
         return Ok(());
     };
@@ -62,6 +65,13 @@ pub(super) fn check_plan(
     if let Some(last) = leaving.iter().find(|it| staying.iter().all(|other| other.zone != it.zone))
     {
         return Err(format!("zone {} has no node in the first {size} slots", last.zone));
+    }
+    // The plan places only voters.
+    let region = leaving.first().map(|it| layout::region_of(&records.map, it.id));
+    let share = layout::of(&records.map).iter().find(|it| Some(it.region.as_str()) == region);
+    let copies = share.map_or(0, |it| it.voters + it.read_replicas);
+    if size < copies {
+        return Err(format!("the layout needs {copies} nodes in this region: see coracle ring ls"));
     }
     let leaves = |node: u64| leaving.iter().any(|it| it.id == node);
     let mut trial = records.clone();

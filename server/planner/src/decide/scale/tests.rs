@@ -112,7 +112,8 @@ fn load_without_one_node_decides_the_size() {
 
 #[test]
 fn automatic_shrinking_waits_for_other_work_and_a_new_controller() {
-    let obstacles: [fn(&mut World); 4] = [
+    let obstacles: [fn(&mut World); 5] = [
+        |world| world.observed.scale.problem = Some("replicas_differ"),
         |world| world.has_job = true,
         |world| world.records.map.nodes[0].version = "9.0.0".to_owned(),
         |world| _ = world.observed.damaged.insert(11, world.start),
@@ -126,6 +127,16 @@ fn automatic_shrinking_waits_for_other_work_and_a_new_controller() {
         assert_eq!(world.after(HOUR), (6, 6), "obstacle {at}");
         assert!(!world.status().limit.is_empty() && !world.status().stalled);
     }
+}
+
+#[test]
+fn calm_at_a_fixed_size_does_not_count_for_a_smaller_one() {
+    let mut world = World::new(6);
+    world.set(6, 6).unwrap();
+    world.after(7 * HOUR);
+    world.set(3, 12).unwrap();
+    assert_eq!(world.after(5 * HOUR), (6, 6));
+    assert_eq!(world.after(HOUR), (3, 6));
 }
 
 #[test]
@@ -186,6 +197,11 @@ fn unsafe_sizes_are_refused() {
         |world: &mut World| world.records.map.nodes.iter_mut().for_each(|it| it.zone.clear());
     assert!(refusal(2, one_zone).contains("cannot take"));
     assert!(refusal(3, |world| world.set_load(100, 840)).contains("cannot take"));
+    let with_readers = |world: &mut World| {
+        let share = v1::RegionReplicas { region: String::new(), voters: 3, read_replicas: 1 };
+        coracle_proto::layout::set(&mut world.records.map, vec![share]);
+    };
+    assert!(refusal(3, with_readers).contains("needs 4 nodes"));
     assert!(refusal(9, |world| world.observed.scale.slots.clear()).contains("node.slot"));
     assert!(refusal(9, |world| _ = world.observed.scale.slots.insert(6, 0)).contains("shares"));
     assert!(refusal(9, |world| world.records.map.active_version = 3).contains("version"));
