@@ -139,6 +139,7 @@ impl NodeContext {
                 };
                 if let Some(found) = &found {
                     problems = found.iter().map(|it| it.0.name()).collect();
+                    super::scale::note_problems(&self, found.iter().map(|it| it.0));
                 }
                 let status = snapshot.observer.and_then(|node| snapshot.nodes.get(&node));
                 if let Some((member, status)) = self.member().zip(status) {

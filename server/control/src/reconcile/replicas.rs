@@ -186,6 +186,7 @@ impl Controller {
             lost,
             cut_off: observed.cut_off_shards(now),
             uploading,
+            damaged: observed.damaged.keys().copied().collect(),
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };
