@@ -10,10 +10,20 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Number of nodes. Three survive the loss of one.
+# Number of nodes. Three survive the loss of one. With autoscaling, only the number at install.
 replicas: 3
 # Allows one upgrade to remove pods. Decommission their nodes first.
 scaleIn: false
+autoscaling:
+  # Runs as many pods as `coracle scale` asks for. Needs KEDA.
+  enabled: false
+  # Lets only `users` lower the number of pods. Needs Kubernetes 1.30, and the right to create a
+  # ValidatingAdmissionPolicy.
+  guard: true
+  # The names under which the HPA controller may call the API server.
+  users:
+    - system:serviceaccount:kube-system:horizontal-pod-autoscaler
+    - system:kube-controller-manager
 # Lets empty pods form a new cluster. Set it for the first install only: otherwise an empty cluster
 # would start serving after the loss of the first three volumes. Changing it restarts no pod.
 bootstrap: false
@@ -52,6 +62,8 @@ persistence:
   size: 100Gi
   # Default: the default class. Choose one whose volumes can be expanded.
   storageClass: ""
+  # `Delete` deletes the volume of a pod that the autoscaler removes. Needs autoscaling.guard.
+  whenScaled: Retain
 
 # RollingUpdate replaces one pod at a time. OnDelete replaces only the pods that you delete.
 updateStrategy:

@@ -1,6 +1,7 @@
 """A Kubernetes control plane on loopback. It has no machines, so its pods stay pending."""
 
 import json
+import re
 import secrets
 import socket
 import subprocess
@@ -17,7 +18,9 @@ NAMESPACE = "db"
 # Limits every wait. Sized for a busy machine with two cores.
 TIMEOUT = 180
 
-CONTROLLERS = "statefulset,disruption,garbagecollector,pvc-protection"
+CONTROLLERS = "statefulset,disruption,garbagecollector,pvc-protection,horizontalpodautoscaling"
+# The chart's guard tells the controllers from the user by this name.
+CONTROLLER_USER = "system:kube-controller-manager"
 
 Object = dict[str, Any]
 
@@ -46,6 +49,17 @@ class ApiServer:
         write(self.scratch / "object.json", json.dumps(head | fields))
         self.run("kubectl", "create", "--filename=object.json")
 
+    def define(self, group: str, version: str, kind: str) -> None:
+        """Defines an operator's kind without its schema, which no package has."""
+        schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+        only = {"name": version, "served": True, "storage": True}
+        versions = [only | {"schema": {"openAPIV3Schema": schema}}]
+        names = {"kind": kind, "plural": f"{kind.lower()}s"}
+        spec = {"group": group, "scope": "Namespaced", "names": names, "versions": versions}
+        name = f"{names['plural']}.{group}"
+        self.create("apiextensions.k8s.io/v1", "CustomResourceDefinition", name, spec=spec)
+        retry(lambda: self.get(name), TIMEOUT)
+
     def set_status(self, kind: str, name: str, **status: object) -> None:
         """Reports what a kubelet or a storage driver would."""
         patch = json.dumps({"status": status})
@@ -59,6 +73,24 @@ class ApiServer:
     def pods(self) -> dict[str, Object]:
         """Returns the pods by name."""
         return {pod["metadata"]["name"]: pod for pod in self.get("pods")["items"]}
+
+    def environment(self, pod: Object) -> dict[str, str]:
+        """Returns the variables that a kubelet would give a pod's container."""
+        [container] = pod["spec"]["containers"]
+        env: dict[str, str] = {}
+        for source in container["envFrom"]:
+            env |= self.get("configmap", source["configMapRef"]["name"])["data"]
+        # A label that the pod lacks gives an empty variable.
+        labels = pod["metadata"]["labels"].items()
+        fields = {f"metadata.labels['{key}']": value for key, value in labels}
+        fields["metadata.name"] = pod["metadata"]["name"]
+        for variable in container["env"]:
+            if "valueFrom" in variable:
+                value = fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
+            else:
+                value = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], variable["value"])
+            env[variable["name"]] = value
+        return env
 
     def uids(self) -> dict[str, str]:
         """Returns the pods' ids by name. A replaced pod has a new one."""
@@ -127,8 +159,9 @@ def start(scratch: Path, chart: Path) -> Iterator[ApiServer]:
         stack.enter_context(_process(scratch, "kube-apiserver", flags))
         retry(lambda: api.run("kubectl", "get", "--raw=/readyz"), TIMEOUT)
 
-        flags = [f"--kubeconfig={api.config}", f"--controllers={CONTROLLERS}"]
+        flags = [f"--kubeconfig={api.config}-controllers", f"--controllers={CONTROLLERS}"]
         flags += ["--secure-port=0", "--leader-elect=false"]
+        flags += ["--horizontal-pod-autoscaler-sync-period=2s"]
         stack.enter_context(_process(scratch, "kube-controller-manager", flags))
         api.create("v1", "Namespace", NAMESPACE)
         labels = [f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn")]
@@ -151,8 +184,14 @@ def _write_credentials(api: ApiServer, port: int) -> None:
     names = ["-subj", "/CN=api", "-addext", "subjectAltName=IP:127.0.0.1"]
     files = ["-keyout", "api.key", "-out", "api.crt"]
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *names, *files, cwd=api.scratch)
-    token = secrets.token_hex(16)
-    write(api.scratch / "tokens.csv", f"{token},test,test,system:masters\n", 0o600)
+    tokens = {user: secrets.token_hex(16) for user in ("test", CONTROLLER_USER)}
+    lines = [f"{token},{user},{user},system:masters\n" for user, token in tokens.items()]
+    write(api.scratch / "tokens.csv", "".join(lines), 0o600)
+    _write_config(api.config, port, tokens["test"])
+    _write_config(Path(f"{api.config}-controllers"), port, tokens[CONTROLLER_USER])
+
+
+def _write_config(path: Path, port: int, token: str) -> None:
     cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": "api.crt"}
     context = {"cluster": "test", "user": "test", "namespace": NAMESPACE}
     config = {
@@ -163,7 +202,7 @@ def _write_credentials(api: ApiServer, port: int) -> None:
         "contexts": [{"name": "test", "context": context}],
         "current-context": "test",
     }
-    write(api.config, json.dumps(config), 0o600)
+    write(path, json.dumps(config), 0o600)
 
 
 @contextmanager

@@ -10,8 +10,9 @@ import check_chart
 import check_clients
 import check_container
 import check_pods
+import check_scaling
 import check_system
-from host import Failure, expect, say
+from host import Failure, expect, say, scratch_directory
 from release import Release
 
 Checks = dict[str, Callable[[], None]]
@@ -37,10 +38,21 @@ def of_packages(
         if kind == "chart":
             checks["chart: render"] = partial(chart.check, release)
             checks["chart: on an API server"] = partial(check_chart.life_cycle, release)
+            checks["chart: autoscaler and guard"] = partial(
+                check_scaling.guard, release.verified("chart")
+            )
         if kind == "chart" and "image" in formats:
             checks["chart: pods without credentials"] = partial(check_pods.insecure, release)
             checks["chart: pods with credentials"] = partial(check_pods.secured, release)
+            checks["chart: 3, 6, 3 and 6 pods under load"] = partial(_scale_image, release)
     return checks
+
+
+def _scale_image(release: Release) -> None:
+    with scratch_directory() as scratch:
+        image = check_container.unpack(release, scratch)
+        program = Path(str(image.base) + image.program())
+        check_scaling.under_load(release.verified("chart"), program)
 
 
 def of_clients(formats: Sequence[str], release: Release, server: check_clients.Server) -> Checks:

@@ -24,7 +24,8 @@ def life_cycle(release: Release) -> None:
         scratch_directory() as scratch,
         api_server.start(scratch, release.verified("chart")) as api,
     ):
-        _define_monitoring(api)
+        for kind in ("PodMonitor", "PrometheusRule"):
+            api.define("monitoring.coreos.com", "v1", kind)
         _validate_examples(api)
         _install(api)
         _upgrade(api)
@@ -34,19 +35,6 @@ def life_cycle(release: Release) -> None:
         api.run("helm", "uninstall", "coracle")
         retry(lambda: expect(not api.pods(), "pods outlive the release"), TIMEOUT)
         expect(len(api.get("pvc")["items"]) == 3, "the volumes should outlive the release")
-
-
-def _define_monitoring(api: ApiServer) -> None:
-    """Defines the Prometheus Operator's kinds without their schemas, which no package has."""
-    group = "monitoring.coreos.com"
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
-    for kind in ("PodMonitor", "PrometheusRule"):
-        names = {"kind": kind, "plural": f"{kind.lower()}s"}
-        spec = {"group": group, "scope": "Namespaced", "names": names, "versions": versions}
-        name = f"{names['plural']}.{group}"
-        api.create("apiextensions.k8s.io/v1", "CustomResourceDefinition", name, spec=spec)
-    retry(lambda: api.get("podmonitors,prometheusrules"), TIMEOUT)
 
 
 def _validate_examples(api: ApiServer) -> None:

@@ -132,7 +132,7 @@ class Pods:
         boot = replace(
             self.image,
             command=[self.image.command[0], *container["args"]],
-            env={**self.image.env, **self._environment(pod)},
+            env={**self.image.env, **self.api.environment(pod)},
             user=user["runAsUser"],
             group=user["fsGroup"],
             volumes={**mounts, "/etc/hosts": self._hosts},
@@ -196,21 +196,6 @@ class Pods:
         self.coracle(NAMES[0], "doctor", "--wait", "2m")
         for name in NAMES:
             expect(self.coracle(name, "get", "greeting") == "hello", f"{name} has lost a write")
-
-    def _environment(self, pod: Object) -> dict[str, str]:
-        [container] = pod["spec"]["containers"]
-        env: dict[str, str] = {}
-        for source in container["envFrom"]:
-            env |= self.api.get("configmap", source["configMapRef"]["name"])["data"]
-        # A label that the pod lacks gives an empty variable.
-        fields = {"metadata.name": pod["metadata"]["name"]}
-        for variable in container["env"]:
-            if "valueFrom" in variable:
-                value = fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
-            else:
-                value = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], variable["value"])
-            env[variable["name"]] = value
-        return env
 
     def _volume(self, pod: str, volume: Object) -> Path:
         """Fills a volume. All of it belongs to root and the pod's fsGroup."""

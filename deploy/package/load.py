@@ -7,13 +7,13 @@ once, so that all can be read back, but it retries requests that fail.
 import json
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cluster import ENDPOINTS, Cluster
-from host import expect, retry, run, say
+from host import Word, expect, retry, run, say
 from machine import TIMEOUT
 
 # Low enough for three nodes and their clients on two cores.
@@ -30,7 +30,8 @@ def running(cluster: Cluster, bench: Path, scratch: Path) -> Iterator[None]:
     stop = threading.Event()
     with ThreadPoolExecutor() as pool:
         requests = pool.submit(_request, cluster, bench, scratch / "bench.json", stop)
-        records = pool.submit(_import, cluster, stop)
+        importing = cluster.machines[0].command(*cluster.command("import", "-", "--format", "tsv"))
+        records = pool.submit(import_records, importing, stop)
         try:
             retry(lambda: cluster.coracle("get", f"check/load/{3 * RECORDS_PER_SECOND}"), 60)
             yield
@@ -57,8 +58,8 @@ def _request(cluster: Cluster, bench: Path, report: Path, stop: threading.Event)
     return f"{count:.0f} requests, none failed, the slowest took {slowest:.0f} ms"
 
 
-def _import(cluster: Cluster, stop: threading.Event) -> dict[str, str]:
-    command = cluster.machines[0].command(*cluster.command("import", "-", "--format", "tsv"))
+def import_records(command: Sequence[Word], stop: threading.Event) -> dict[str, str]:
+    """Feeds new records to a `coracle import` until `stop` is set, and returns them."""
     written: dict[str, str] = {}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as process:

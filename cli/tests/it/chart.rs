@@ -99,6 +99,7 @@ impl Rendered {
         for variable in self.container()["env"].as_array().unwrap() {
             let value = match variable.get("valueFrom") {
                 Some(from) if from["fieldRef"]["fieldPath"] == "metadata.name" => pod.clone(),
+                Some(from) if from.to_string().contains("pod-index") => "0".to_owned(),
                 Some(_) => String::new(),
                 None => variable["value"].as_str().unwrap().replace("$(POD_NAME)", &pod),
             };
@@ -127,7 +128,9 @@ fn the_binary_accepts_each_pod() {
         let mut show = coracle(home.path(), &["config", "show"]);
         let shown = stdout(&show.envs(rendered.env()).output().unwrap());
         let expected: &[&str] = match example {
-            "trial" => &["insecure = true", "bootstrap_expect = 1", "stop_delay = \"10s\""],
+            "trial" => {
+                &["insecure = true", "bootstrap_expect = 1", "slot = 0", "stop_delay = \"10s\""]
+            }
             "production" => &[
                 "insecure = false",
                 "bootstrap_expect = 3",
@@ -223,6 +226,41 @@ fn a_follower_reaches_the_nodes_without_counting_as_one() {
 }
 
 #[test]
+fn an_autoscaler_follows_the_wanted_number_behind_a_guard() {
+    let fixed = Rendered::new("production", "");
+    let set = "autoscaling.enabled=true,persistence.whenScaled=Delete";
+    let scaled = Rendered::new("production", set);
+    let (before, after) = (fixed.find("StatefulSet", ""), scaled.find("StatefulSet", ""));
+    assert_eq!((&before["metadata"], fixed.pod()), (&after["metadata"], scaled.pod()));
+    assert_eq!(before["spec"]["replicas"], after["spec"]["replicas"]);
+    let retention = "persistentVolumeClaimRetentionPolicy";
+    assert!(before["spec"][retention].is_null());
+    assert_eq!(after["spec"][retention], json!({"whenScaled": "Delete", "whenDeleted": "Retain"}));
+    assert!(fixed.0.iter().all(|it| it["kind"] != "ScaledObject"));
+
+    let object = &scaled.find("ScaledObject", "")["spec"];
+    assert_eq!(object["scaleTargetRef"]["name"], after["metadata"]["name"]);
+    assert!(object["maxReplicaCount"] == 1000 && object["fallback"].is_null(), "{object}");
+    let url = "http://coracle-scale.db.svc.cluster.local:7600/scale";
+    assert_eq!(object["triggers"][0]["metadata"]["url"], url);
+    assert_eq!(scaled.find("Service", "coracle-scale")["spec"]["ports"][0]["port"], 7600);
+    let policy = &scaled.find("ValidatingAdmissionPolicy", "")["metadata"]["name"];
+    assert_eq!(&scaled.find("ValidatingAdmissionPolicyBinding", "")["spec"]["policyName"], policy);
+}
+
+#[test]
+fn autoscaling_fits_the_version_of_kubernetes() {
+    let render = |version: &str| {
+        let (version, trial) = (format!("--kube-version={version}"), values("trial"));
+        let args = ["template", &version, &trial, "--set=autoscaling.enabled=true", "coracle"];
+        helm(&args, &checkout("deploy/chart"))
+    };
+    assert!(text(&render("1.29.0").stderr).contains("autoscaling.guard=false"));
+    assert!(!stdout(&render("1.34.0")).contains("tolerance:"));
+    assert_eq!(stdout(&render("1.35.0")).matches("tolerance: \"0\"").count(), 2);
+}
+
+#[test]
 fn openshift_assigns_the_ids() {
     let openshift = "--api-versions=security.openshift.io/v1";
     let args = ["template", openshift, &values("trial"), "coracle"];
@@ -272,6 +310,8 @@ fn bad_values_are_refused_with_a_remedy() {
         ("extraEnv[0].name=CORACLE__LISTEN__PEER", "which the chart sets"),
         ("standby.follow=s3://bucket/west/main", "coracle init --standby-of"),
         ("seeds={ams.example:7500}", "coracle init --regions"),
+        ("config.node.slot=1", "is set by the chart"),
+        ("persistence.whenScaled=Delete", "needs autoscaling.enabled and autoscaling.guard"),
         ("roundTrip=1s", "/roundTrip"),
         ("replicaCount=5", "replicaCount"),
         ("replicas=three", "want integer"),

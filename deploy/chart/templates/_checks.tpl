@@ -15,6 +15,16 @@
 {{- if and $values.seeds $values.bootstrap -}}
   {{- fail "seeds needs bootstrap=false, or each region could form a cluster of its own. Once all pods run, create the cluster with coracle init --regions" -}}
 {{- end -}}
+{{- $isGuarded := and ($values.autoscaling).enabled $values.autoscaling.guard -}}
+{{- if and (eq ($values.persistence.whenScaled | default "") "Delete") (not $isGuarded) -}}
+  {{- fail "persistence.whenScaled=Delete needs autoscaling.enabled and autoscaling.guard, or one wrong number of replicas would delete data. Set it to Retain" -}}
+{{- end -}}
+{{- if and $isGuarded (semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version) -}}
+  {{- fail "autoscaling.guard needs Kubernetes 1.30. With autoscaling.guard=false, kubectl scale and helm rollback can remove pods that hold data" -}}
+{{- end -}}
+{{- if and ($values.autoscaling).enabled (semverCompare "<1.28.0-0" .Capabilities.KubeVersion.Version) -}}
+  {{- fail "autoscaling.enabled needs Kubernetes 1.28, which labels each pod with its number. Set replicas instead" -}}
+{{- end -}}
 {{- /* A pod's revision label is this name and 11 characters, and has at most 63. */ -}}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) -}}
   {{- fail (printf "the name %s must begin with a letter, have no dots and have at most 52 characters. Set fullnameOverride" $name) -}}
@@ -43,6 +53,7 @@
   "node.data_dir" "Use the value persistence"
   "node.cpu_millicores" "Use the value resources.requests.cpu"
   "node.region" "Use the value region"
+  "node.slot" "It is the pod's number"
   "node.stop_delay" "Use the value stopDelaySeconds"
   "node.zone" "It comes from the pod's zone label, or from CORACLE__NODE__ZONE in extraEnv"
   "raft.round_trip" "Use the value roundTrip"
@@ -110,24 +121,21 @@
 {{- $name := include "coracle.name" . -}}
 {{- $kubectl := print "kubectl -n " .Release.Namespace -}}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
-{{- $wanted := int .Values.replicas -}}
-
-{{- /* Pods count too, because the StatefulSet is absent while volumes grow. */ -}}
-{{- $count := dig "spec" "replicas" 0 $set | int -}}
+{{- $wanted := include "coracle.replicas" . | atoi -}}
+{{- $count := include "coracle.liveReplicas" . | atoi -}}
 {{- $pods := dict -}}
 {{- range (lookup "v1" "Pod" .Release.Namespace "").items -}}
   {{- if and (regexMatch (printf "^%s-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) -}}
     {{- $_ := set $pods .metadata.name . -}}
-    {{- $count = regexFind "[0-9]+$" .metadata.name | atoi | add1 | max $count | int -}}
   {{- end -}}
 {{- end -}}
 
 {{- if and (lt $wanted $count) (not .Values.scaleIn) -}}
-  {{- fail (printf "replicas is %d, but the cluster has %d pods, and the others may hold data. For each pod from %s-%d on, find its node and move its data away:\n  %s exec %s-0 -- coracle node ls\n  %s exec %s-0 -- coracle node decommission NODE --wait\nThen upgrade with --set scaleIn=true." $wanted $count $name $wanted $kubectl $name $kubectl $name) -}}
+  {{- fail (printf "replicas is %d, but the cluster has %d pods, and the others may hold data. For each pod from %s-%d on, find its node and move its data away:\n  %s exec %s-0 -- coracle node ls\n  %s exec %s-0 -- coracle node decommission NODE --wait\nFrom Kubernetes 1.28 on, `coracle scale to %d` does that. Then upgrade with --set scaleIn=true." $wanted $count $name $wanted $kubectl $name $kubectl $name $wanted) -}}
 {{- end -}}
 
 {{- $volume := dig "metadata" "annotations" "checksum/persistence" "" $set -}}
-{{- if and $volume (ne $volume (toJson .Values.persistence | sha256sum)) -}}
+{{- if and $volume (ne $volume (include "coracle.persistenceChecksum" .)) -}}
   {{- $claim := (first $set.spec.volumeClaimTemplates).spec -}}
   {{- fail (printf "persistence has changed, but a StatefulSet keeps its volumes' size (%s) and class (%s). For larger volumes, run this, which stops no pod, and upgrade again:\n  %s get pvc -l app.kubernetes.io/name=coracle,app.kubernetes.io/instance=%s -o name | xargs %s patch -p '{\"spec\":{\"resources\":{\"requests\":{\"storage\":\"%s\"}}}}'\n  %s delete statefulset %s --cascade=orphan" $claim.resources.requests.storage ($claim.storageClassName | default "default") $kubectl .Release.Name $kubectl .Values.persistence.size $kubectl $name) -}}
 {{- end -}}

@@ -46,3 +46,27 @@ labels: {{- toYaml $labels | nindent 2 }}
 {{- $service := print (include "coracle.name" .) "." .Release.Namespace ".svc" -}}
 {{ $service }} {{ $service }}.{{ .Values.clusterDomain }} '*.{{ include "coracle.domain" . }}'
 {{- end -}}
+
+{{/* The number of pods that run. Pods count too, because the StatefulSet is absent while volumes grow. */}}
+{{- define "coracle.liveReplicas" -}}
+{{- $name := include "coracle.name" . -}}
+{{- $count := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int -}}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items -}}
+  {{- if and (regexMatch (printf "^%s-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) -}}
+    {{- $count = regexFind "[0-9]+$" .metadata.name | atoi | add1 | max $count | int -}}
+  {{- end -}}
+{{- end -}}
+{{- $count -}}
+{{- end -}}
+
+{{/* An autoscaled release keeps its number of pods: a manifest without one would reset it to 1. */}}
+{{- define "coracle.replicas" -}}
+{{- $live := 0 -}}
+{{- if (.Values.autoscaling).enabled }}{{ $live = include "coracle.liveReplicas" . | atoi }}{{ end -}}
+{{- $live | default (int .Values.replicas) -}}
+{{- end -}}
+
+{{/* Covers the values that a StatefulSet cannot change. */}}
+{{- define "coracle.persistenceChecksum" -}}
+{{ omit .Values.persistence "whenScaled" | toJson | sha256sum }}
+{{- end -}}

@@ -106,6 +106,10 @@ spec:
   valueFrom:
     fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
 {{- end }}
+# Empty before Kubernetes 1.28, and then the node has no slot.
+- name: CORACLE__NODE__SLOT
+  valueFrom:
+    fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
 {{- with $values.region }}
 - {name: CORACLE__NODE__REGION, value: {{ quote . }}}
 {{- end }}

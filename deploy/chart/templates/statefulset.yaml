@@ -7,9 +7,12 @@ kind: StatefulSet
 metadata:
   {{- include "coracle.metadata" (list . (include "coracle.name" .)) | nindent 2 }}
   annotations:
-    checksum/persistence: {{ toJson .Values.persistence | sha256sum | quote }}
+    checksum/persistence: {{ include "coracle.persistenceChecksum" . | quote }}
 spec:
-  replicas: {{ int .Values.replicas }}
+  replicas: {{ include "coracle.replicas" . }}
+  {{- if eq (.Values.persistence.whenScaled | default "") "Delete" }}
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
+  {{- end }}
   serviceName: {{ include "coracle.headless" . }}
   # With OrderedReady, a first pod that cannot start would keep the others from being created.
   podManagementPolicy: Parallel

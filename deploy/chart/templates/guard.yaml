@@ -1,0 +1,39 @@
+{{- if and (.Values.autoscaling).enabled .Values.autoscaling.guard -}}
+{{- $name := include "coracle.name" . -}}
+{{- $policy := print $name "." .Release.Namespace ".replicas" -}}
+# Lets only the autoscaler remove pods, because only it knows that their nodes are empty.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $policy }}
+  labels: {{- include "coracle.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
+    resourceRules:
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [{{ quote $name }}]
+  validations:
+    # The subresource omits a count of 0.
+    - expression: >-
+        object.spec.?replicas.orValue(0) >= oldObject.spec.?replicas.orValue(0) ||
+        request.userInfo.username in {{ toJson .Values.autoscaling.users }}
+      reason: Forbidden
+      message: >-
+        only the autoscaler may lower the replicas of {{ $name }}, because the other pods may hold
+        data. Run `coracle scale to N`, or first upgrade with autoscaling.enabled=false
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $policy }}
+  labels: {{- include "coracle.labels" . | nindent 4 }}
+spec:
+  policyName: {{ $policy }}
+  validationActions: [Deny]
+{{- end }}
