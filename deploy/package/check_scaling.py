@@ -93,10 +93,11 @@ def _scale(api: ApiServer, pods: LoopbackPods) -> None:
     with _load(pods):
         for size in SIZES:
             began = time.monotonic()
-            run(*pods.command("scale", "to", str(size)))
+            # A new controller refuses until the nodes have reported their slots.
+            retry(partial(run, *pods.command("scale", "to", str(size))), TIMEOUT)
             early: list[int] = []
             retry(partial(_expect_size, pods, size, early), STEP_SECONDS)
-            expect(not early, f"the pods {early} were removed while their nodes had replicas")
+            expect(not early, f"the pods {early} were removed before their nodes were empty")
             say(f"  {size} pods hold the replicas after {time.monotonic() - began:.0f} s")
         _expect_guarded(api)
     expect(len(api.get("pvc")["items"]) == max(SIZES), "a volume was deleted")
@@ -113,12 +114,14 @@ def _poll(api: ApiServer, pods: LoopbackPods) -> int:
 
 
 def _expect_size(pods: LoopbackPods, size: int, early: list[int]) -> None:
-    """Expects `size` ready pods with replicas. Adds pods that left with any to `early`."""
+    """Expects `size` ready pods with replicas. Adds pods that left too soon to `early`."""
     removed = pods.follow()
     nodes = json.loads(run(*pods.command("node", "ls", "-o", "json")))["items"]
-    listed = [json.dumps(node) for node in nodes if int(node.get("replicas") or 0)]
-    holders = {it for it in range(max(SIZES)) if f'"{pods.address(it)}:' in "".join(listed)}
-    early.extend(holders.intersection(removed))
+    slots = {f"{pods.address(slot)}:7400": slot for slot in range(max(SIZES))}
+    holders = {slots[node["address"]] for node in nodes if node.get("replicas")}
+    # A removed pod no longer reports its replicas.
+    members = [node for node in nodes if node["recordedState"] != "decommissioned"]
+    early.extend({slots[node["address"]] for node in members}.intersection(removed))
     time.sleep(1)
     state = f"the pods {set(pods.ready)} are ready, and {holders} have replicas: {nodes}"
     expect(early or holders == pods.ready == set(range(size)), f"{size} are wanted, but {state}")

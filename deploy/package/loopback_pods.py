@@ -37,9 +37,9 @@ class LoopbackPods:
         for slot, pod in pods.items():
             if slot not in self._processes:
                 self._start(slot, pod)
-            code = self._processes[slot].poll()
-            if code is not None:
-                raise ChildProcessError(f"coracle-{slot} exited with {code}")
+            if (ended := self._processes[slot].poll()) is not None:
+                # Not a Failure, which callers would retry.
+                raise ChildProcessError(f"coracle-{slot} exited with {ended}")
             if slot not in self.ready and self._is_ready(slot, pod):
                 self._api.set_ready(f"coracle-{slot}")
                 self.ready |= {slot}
@@ -63,7 +63,9 @@ class LoopbackPods:
     def logs(self) -> list[str]:
         """Returns the last lines of each pod's log."""
         logs = sorted(self._api.scratch.glob("coracle-*.log"))
-        return [f"{log.stem}: {line}" for log in logs for line in log.read_text().splitlines()[-10:]]
+        return [
+            f"{log.stem}: {line}" for log in logs for line in log.read_text().splitlines()[-10:]
+        ]
 
     def close(self) -> None:
         """Kills all pods."""

@@ -152,6 +152,13 @@ fn the_binary_accepts_each_pod() {
 }
 
 #[test]
+fn a_pod_without_an_index_label_starts() {
+    let (mut env, home) = (Rendered::new("trial", "").env(), home());
+    assert!(env.insert("CORACLE__NODE__SLOT".to_owned(), String::new()).is_some());
+    stdout(&coracle(home.path(), &["config", "show"]).envs(env).output().unwrap());
+}
+
+#[test]
 fn seeds_follow_the_replicas_and_restart_no_pod() {
     let single = Rendered::new("trial", "");
     let seed = |number| format!("coracle-{number}.coracle-headless.db.svc.cluster.local:7500");

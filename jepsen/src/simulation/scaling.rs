@@ -72,7 +72,9 @@ struct Story<'a> {
 /// Returns `drawn` with the machines of a run.
 pub(super) fn settings(kind: Scaling, drawn: Settings) -> Settings {
     let nodes = if kind == Scaling::Nodes { MANY } else { 5 };
+    // The controllers measure the pause on their wall clocks.
     let clock_offset_ms_max = drawn.clock_offset_ms_max.min(20);
+    let drawn = Settings { clock_drift_ppm_max: drawn.clock_drift_ppm_max.min(500), ..drawn };
     Settings { nodes, shards: SHARDS, raft_ms: DEFAULT_RAFT_MS, clock_offset_ms_max, ..drawn }
 }
 

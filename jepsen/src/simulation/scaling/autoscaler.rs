@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{INTERVAL, Story};
 
 /// Part of the pause that a removal leaves for clock drift and for stopping the nodes.
-const MARGIN: Duration = Duration::from_secs(4);
+const MARGIN: Duration = Duration::from_secs(8);
 /// The longest delay of new nodes. A longer one would only cost time.
 const GROWTH_DELAY_MS_MAX: u64 = 5_000;
 /// Time after which a poll counts as unanswered.
