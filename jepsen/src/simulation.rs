@@ -14,6 +14,7 @@
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 //! One with `--transactions` has a workload of transactions, and a single register client.
 //! One with `--regions` has its own faults and checks, in `regions`.
+//! So has one with `--scaling`, in `scaling`.
 
 mod params;
 mod draw;
@@ -23,6 +24,7 @@ mod leaks;
 mod write_delays;
 mod final_checks;
 mod regions;
+mod scaling;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +45,7 @@ use crate::disaster::backup::ContinuousBackup;
 use crate::disaster::{Disaster, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
-pub use params::{FeedWorkload, Options, RunParams, TransactionWorkload};
+pub use params::{FeedWorkload, Options, RunParams, Scaling, TransactionWorkload};
 pub use regions::{LATE_FAILOVER, REGION_LOST};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
@@ -129,6 +131,10 @@ impl Run {
     async fn execute(mut self) -> Report {
         if let Some(world) = self.world {
             regions::execute(&mut self, world).await;
+            return self.report();
+        }
+        if let Some(kind) = self.options.params.scaling {
+            scaling::execute(&mut self, kind).await;
             return self.report();
         }
         nemesis::skew_initial_clock(&self.cluster, &self.mix, self.seed);

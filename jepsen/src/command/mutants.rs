@@ -51,7 +51,7 @@ use coracle_storage_env::Mutant;
 use super::sim::cores;
 use crate::disaster::Disaster;
 use crate::nemesis::Slowness;
-use crate::simulation::{FeedWorkload, RunParams, TransactionWorkload};
+use crate::simulation::{FeedWorkload, RunParams, Scaling, TransactionWorkload};
 use crate::sweep::{Summary, Sweep, reproduction};
 
 /// See [`Command::Mutants`](super::Command::Mutants).
@@ -97,6 +97,7 @@ struct RunKind {
     slow: Option<Slowness>,
     disaster: Option<Disaster>,
     regions: bool,
+    scaling: Option<Scaling>,
     mixed_timeouts: bool,
 }
 
@@ -116,6 +117,7 @@ impl RunKind {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
             }
             Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
+            Mutant::WantedEarly => RunKind { scaling: Some(Scaling::Nodes), ..ordinary },
             Mutant::SkipsSurvivorTail => RunKind { disaster: Some(Disaster::Majority), ..ordinary },
             Mutant::CommitsUnprepared
             | Mutant::ReportsUnstoredAbort
@@ -207,7 +209,7 @@ fn sweep(
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
     let transactions = kind.transactions.map(Some);
-    let ordinary = RunParams { regions: kind.regions, ..ordinary };
+    let ordinary = RunParams { regions: kind.regions, scaling: kind.scaling, ..ordinary };
     let params =
         RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })

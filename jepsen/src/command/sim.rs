@@ -166,6 +166,9 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     if sim.params.regions {
         return Ok(fails_over_in_time(&summary) && failed.is_none());
     }
+    if sim.params.scaling.is_some() {
+        return Ok(failed.is_none());
+    }
     // Most situations need faults, which slow runs lack.
     let is_large = sim.seeds >= COVERAGE_SEEDS && sim.params.slow.is_none();
     let is_covered = !(sim.all_situations || is_large)

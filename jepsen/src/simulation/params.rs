@@ -58,6 +58,10 @@ pub struct RunParams {
     /// Spread the cluster over three distant regions, and lose one instead of other faults
     #[arg(long, conflicts_with_all = ["feed", "transactions", "slow", "disaster"])]
     pub regions: bool,
+    /// Change the number of nodes or of voters among crashes, instead of other faults
+    #[arg(long, value_name = "WHAT")]
+    #[arg(conflicts_with_all = ["feed", "transactions", "slow", "disaster", "regions"])]
+    pub scaling: Option<Scaling>,
     /// Give each start of a node its own Raft timeouts
     #[arg(long)]
     pub mixed_timeouts: bool,
@@ -103,6 +107,15 @@ pub enum TransactionWorkload {
     Ticket,
 }
 
+/// What a run with `--scaling` changes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, ValueEnum)]
+pub enum Scaling {
+    /// 3, 6, 3 and 6 nodes, with an autoscaler that obeys late
+    Nodes,
+    /// 3, 5, 1 and 3 voters per shard
+    Voters,
+}
+
 impl RunParams {
     /// Sets only the duration.
     pub fn seconds(seconds: u64) -> RunParams {
@@ -121,6 +134,7 @@ impl RunParams {
             slow,
             disaster,
             regions: false,
+            scaling: None,
             mixed_timeouts,
             lying_disks,
             mutant,
@@ -141,6 +155,8 @@ impl RunParams {
         add("--without", (!without.is_empty()).then(|| without.join(",")));
         add("--feed", self.feed.map(FeedWorkload::name));
         add("--disaster", self.disaster.map(Disaster::name));
+        let scaling = self.scaling.and_then(|kind| kind.to_possible_value());
+        add("--scaling", scaling.map(|kind| kind.get_name().to_owned()));
         add("--mutant", self.mutant.map(|mutant| mutant.name().to_owned()));
         args.extend(self.slow.map(|kind| match kind {
             Some(kind) => format!("--slow={}", kind.name()),

@@ -14,6 +14,7 @@ use coracle_jepsen_check::workload::register::{Caller, Load, RegisterClient, Wor
 use super::draw;
 use super::params::Options;
 use super::regions::{self, World};
+use super::scaling;
 use super::side_workload::{self, SideWorkload};
 use crate::cluster::SimCluster;
 use crate::disaster::Disaster;
@@ -78,6 +79,11 @@ impl Run {
         let world = options.params.regions.then(|| World::draw(seed, &options.params));
         if let Some(world) = world {
             (settings, load) = (world.settings(settings), regions::LOAD);
+            mix.0.clear();
+            sides.clear();
+        }
+        if let Some(kind) = options.params.scaling {
+            (settings, load) = (scaling::settings(kind, settings), scaling::LOAD);
             mix.0.clear();
             sides.clear();
         }

@@ -127,10 +127,11 @@ impl Layers {
             }
             let origin = Origin::Env { name: name.clone() };
             match KEYS.iter().find(|key| key.env_name() == *name) {
-                // Kubernetes passes a missing zone label as an empty variable. Other empty
+                // Kubernetes passes a missing label as an empty variable. Other empty
                 // variables stay errors: ignoring one could turn off TLS or move the data.
                 Some(key)
-                    if matches!(key.name, "node.zone" | "node.region") && value.is_empty() => {}
+                    if matches!(key.name, "node.zone" | "node.region" | "node.slot")
+                        && value.is_empty() => {}
                 Some(key) => self.put(key, &RawValue::Untyped(value), origin, None),
                 None => self.problems.push(unknown_variable(name, origin)),
             }
