@@ -190,8 +190,14 @@ fn evictions(
         }) else {
             continue;
         };
-        let voters =
-            shard.replicas.iter().filter(|r| r.role() == v1::ReplicaRole::Voter && !r.goes);
+        // A voter that is being replaced has handed over in order to be removed. Being nearer to
+        // the home must not win it the leadership back.
+        let is_replaced = |id: u64| shard.replicas.iter().any(|r| r.joining && r.replaces == id);
+        let may_lead = |r: &&v1::Replica| {
+            let is_fitter = unfitness_of(r.node) < unfitness_of(leader);
+            r.role() == v1::ReplicaRole::Voter && !r.goes && (is_fitter || !is_replaced(r.id))
+        };
+        let voters = shard.replicas.iter().filter(may_lead);
         let others = voters.map(|voter| voter.node).filter(|node| {
             standing(*node) < (unfitness_of(leader), distance(leader))
                 && !observed.unreachable.contains_key(node)
@@ -330,6 +336,29 @@ mod tests {
         assert_eq!(first_attempts(&records, &observed), [(1, 2, 3), (2, 2, 3)]);
         records.map.nodes[2].state = NodeState::Draining.into();
         assert_eq!(first_attempts(&records, &observed), [], "the home is draining");
+    }
+
+    #[test]
+    fn leaders_do_not_return_to_a_voter_that_is_being_replaced() {
+        let mut records = testing::records((0..3).map(testing::shard), 4);
+        let names = ["a", "b", "c", "a"].map(str::to_owned);
+        records.map.nodes.iter_mut().zip(&names).for_each(|(it, name)| it.region.clone_from(name));
+        let options =
+            v1::LayoutOptions { regions: names[..3].to_vec(), voters: 3, ..Default::default() };
+        layout::set(&mut records.map, layout::resolve(&[], &options).unwrap());
+        let leaders = [(0, 1), (1, 2), (2, 1)].into();
+        let observed = ObservedState { leaders, ..ObservedState::default() };
+        assert_eq!(first_attempts(&records, &observed), [(1, 2, 1)]);
+        records.map.shards[1].replicas.push(v1::Replica {
+            id: 14,
+            node: 4,
+            role: v1::ReplicaRole::Learner.into(),
+            joining: true,
+            becomes_voter: true,
+            replaces: 11,
+            goes: false,
+        });
+        assert_eq!(first_attempts(&records, &observed), []);
     }
 
     #[test]
