@@ -181,6 +181,9 @@ fn evictions(
     };
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
     observed.leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
+    let merges = records.operations.active().filter_map(|operation| operation.merge.as_ref());
+    let absorbing: BTreeSet<u64> =
+        merges.filter(|it| it.step() == v1::MergeStep::Absorb).map(|it| it.left).collect();
     let mut wanted: Vec<(u64, u64, u64)> = Vec::new();
     for shard in &records.map.shards {
         let leader = observed.leaders.get(&shard.id).copied();
@@ -190,12 +193,15 @@ fn evictions(
         }) else {
             continue;
         };
-        // A voter that is being replaced has handed over in order to be removed. Being nearer to
-        // the home must not win it the leadership back.
-        let is_replaced = |id: u64| shard.replicas.iter().any(|r| r.joining && r.replaces == id);
+        // A leader hands over in order to be replaced, or because it cannot absorb a neighbour.
+        // Being nearer to the home must not win it the leadership back.
+        let must_stay_away = |id: u64| {
+            absorbing.contains(&shard.id)
+                || shard.replicas.iter().any(|r| r.joining && r.replaces == id)
+        };
         let may_lead = |r: &&v1::Replica| {
             let is_fitter = unfitness_of(r.node) < unfitness_of(leader);
-            r.role() == v1::ReplicaRole::Voter && !r.goes && (is_fitter || !is_replaced(r.id))
+            r.role() == v1::ReplicaRole::Voter && !r.goes && (is_fitter || !must_stay_away(r.id))
         };
         let voters = shard.replicas.iter().filter(may_lead);
         let others = voters.map(|voter| voter.node).filter(|node| {
@@ -339,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_do_not_return_to_a_voter_that_is_being_replaced() {
+    fn leaders_do_not_return_home_against_a_move_or_a_merge() {
         let mut records = testing::records((0..3).map(testing::shard), 4);
         let names = ["a", "b", "c", "a"].map(str::to_owned);
         records.map.nodes.iter_mut().zip(&names).for_each(|(it, name)| it.region.clone_from(name));
@@ -349,6 +355,14 @@ mod tests {
         let leaders = [(0, 1), (1, 2), (2, 1)].into();
         let observed = ObservedState { leaders, ..ObservedState::default() };
         assert_eq!(first_attempts(&records, &observed), [(1, 2, 1)]);
+        let mut merging = records.clone();
+        let step = v1::MergeStep::Absorb.into();
+        merging.operations.list.push(v1::ClusterOperation {
+            state: v1::OperationState::Running.into(),
+            merge: Some(v1::ShardMerge { left: 1, right: 2, step, ..Default::default() }),
+            ..Default::default()
+        });
+        assert_eq!(first_attempts(&merging, &observed), []);
         records.map.shards[1].replicas.push(v1::Replica {
             id: 14,
             node: 4,
