@@ -14,6 +14,7 @@ use std::time::Duration;
 use coracle_client::admin::{BalancingChange, ForRestore, Init, Layout, SplitAt, Survive};
 use coracle_client::{Builder, Client};
 use coracle_jepsen_check::rng;
+use coracle_proto::shard_map::NodeId;
 use coracle_storage_env::fs::faulty::{Loss, SeededRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -41,6 +42,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// Time for which a home with a long lease stays cut off: beyond that lease.
 const LONG_LEASE_CUT: Duration = Duration::from_secs(6);
+/// Elections for moving a leader within the home: abroad, to the nearer region, home, and a spare.
+const MOVE_ELECTIONS_MAX: u64 = 4;
 
 /// The numbers of the clients. None of the first two may see an error.
 const SURVIVING: [u32; 2] = [1, 2];
@@ -192,11 +195,14 @@ impl Story<'_> {
         Ok(workers)
     }
 
-    /// Splits, merges and moves the home. A timeout here is a constant that ignores the distance.
+    /// Splits, moves, merges and moves the home. A timeout is a constant that ignores the distance.
     async fn stay_calm(&self) -> Result<(), String> {
         let before = self.view().timeouts();
         eventually("a split begins", async || self.split().await).await?;
         self.settle_with(3).await?;
+        if self.world.voters == 3 {
+            self.move_within_home().await?;
+        }
         eventually("a merge begins", async || self.merge().await).await?;
         self.settle_with(2).await?;
         let moving = async {
@@ -211,6 +217,29 @@ impl Story<'_> {
         match self.view().timeouts() - before {
             0 => Ok(()),
             count => Err(format!("without faults no request between nodes times out: {count} did")),
+        }
+    }
+
+    /// Moves the leader of the second shard to the home's other node, so that a merge has to move
+    /// a replica too. The leader must go abroad meanwhile, and may not be sent back too early.
+    async fn move_within_home(&self) -> Result<(), String> {
+        let id = |at: usize| {
+            let status = self.run.cluster.node(at).and_then(|node| node.status().node);
+            status.map(|node| NodeId(node.id)).ok_or("a founder has no id")
+        };
+        let (one, other, map) = (id(0)?, id(3)?, self.view().map()?);
+        let shard = &map.shards()[1];
+        let is_on_one = shard.voters().any(|voter| voter.node == one);
+        let (from, to) = if is_on_one { (one, other) } else { (other, one) };
+        let before = self.view().term(shard.id.0);
+        eventually("a move begins", async || {
+            self.operator.admin().move_replica(shard.id, from, to).await.map(drop).map_err(text)
+        })
+        .await?;
+        self.settle().await?;
+        match self.view().term(shard.id.0) - before {
+            0..=MOVE_ELECTIONS_MAX => Ok(()),
+            count => Err(format!("a move within the home takes few elections: it took {count}")),
         }
     }
 

@@ -85,6 +85,13 @@ impl View<'_> {
         hosts.flat_map(|host| host.groups()).map(|group| group.shard().0).find(|shard| *shard != 0)
     }
 
+    /// Returns the highest term among a shard's replicas.
+    pub(super) fn term(&self, shard: u64) -> u64 {
+        let hosts = self.machines().into_iter().filter_map(|at| self.cluster.node(at)?.host());
+        let groups = hosts.flat_map(|host| host.groups()).filter(|it| it.shard().0 == shard);
+        groups.map(|group| group.status().term).max().unwrap_or(0)
+    }
+
     /// Returns how many requests between the nodes have timed out.
     pub(super) fn timeouts(&self) -> u64 {
         let nodes = self.machines().into_iter().filter_map(|at| self.cluster.node(at));
