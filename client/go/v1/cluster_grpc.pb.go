@@ -33,9 +33,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type ClusterServiceClient interface {
-	// Streams the current map and then every newer one.
+	// Streams the current map and then every newer one. With the header `coracle-have-epoch`,
+	// whatever its number, the messages after the first may be deltas.
 	WatchMap(ctx context.Context, in *WatchMapRequest, opts ...grpc.CallOption) (ClusterService_WatchMapClient, error)
-	// Returns the current map.
+	// Returns the current map. With the header `coracle-have-epoch`, the epoch of the caller's map in
+	// decimal digits, the response may be a delta.
 	GetMap(ctx context.Context, in *GetMapRequest, opts ...grpc.CallOption) (*GetMapResponse, error)
 	// Lists the keyspaces.
 	ListKeyspaces(ctx context.Context, in *ListKeyspacesRequest, opts ...grpc.CallOption) (*ListKeyspacesResponse, error)
@@ -142,9 +144,11 @@ func (c *clusterServiceClient) DeleteKeyspace(ctx context.Context, in *DeleteKey
 // All implementations must embed UnimplementedClusterServiceServer
 // for forward compatibility
 type ClusterServiceServer interface {
-	// Streams the current map and then every newer one.
+	// Streams the current map and then every newer one. With the header `coracle-have-epoch`,
+	// whatever its number, the messages after the first may be deltas.
 	WatchMap(*WatchMapRequest, ClusterService_WatchMapServer) error
-	// Returns the current map.
+	// Returns the current map. With the header `coracle-have-epoch`, the epoch of the caller's map in
+	// decimal digits, the response may be a delta.
 	GetMap(context.Context, *GetMapRequest) (*GetMapResponse, error)
 	// Lists the keyspaces.
 	ListKeyspaces(context.Context, *ListKeyspacesRequest) (*ListKeyspacesResponse, error)
