@@ -107,6 +107,13 @@ func testList(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 	equal(t, strings.Contains(list("AQFj"), "other direction"), true)
 	fails(t, errorOf(kv.DeleteRange(ctx, coracle.Prefix(""))), coracle.InvalidArgument)
 	equal(t, must(kv.DeleteRange(ctx, coracle.All())).Keys, 4)
+
+	longest := "e" + strings.Repeat("\xff", 4095)
+	must(kv.Put(ctx, longest, nil))
+	must(kv.Put(ctx, "f", nil))
+	_, cursor, err := kv.List(ctx, coracle.Range{Start: "e"}, 1, "")
+	check(err)
+	equal(t, list(cursor), "[f]<nil>")
 }
 
 func testSmallOperations(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {

@@ -23,6 +23,8 @@ const (
 	refusalsMax = 3
 	// shardsMax is the most shards of a cluster. Beyond it, idle client ids are dropped.
 	shardsMax = 4096
+	// roundTripMax limits how far a map lengthens the timeouts, as in the Rust client.
+	roundTripMax = 400 * time.Millisecond
 )
 
 // call is the state of a call between its attempts.
@@ -38,7 +40,7 @@ type call struct {
 }
 
 func (c *cluster) roundTrip() time.Duration {
-	return time.Duration(c.routes.Load().GetRoundTripMs()) * time.Millisecond
+	return min(time.Duration(c.routes.Load().GetRoundTripMs())*time.Millisecond, roundTripMax)
 }
 
 func (c *cluster) attemptTimeout() time.Duration { return time.Second + 6*c.roundTrip() }
@@ -111,8 +113,8 @@ func (c *cluster) goesOn(call *call, e *Error) bool {
 			// This is the stored result of all attempts.
 			call.outcome = ""
 			return false
-		case e.Kind == TransactionConflict || e.Kind == VersionGone:
-			// So are these: an abort, and a failed condition whose compared value is gone.
+		case e.Kind == TransactionConflict:
+			// So is an abort.
 			call.outcome = ""
 			c.ids.close(call)
 			return true

@@ -97,6 +97,7 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 	clock := fault(codes.Unavailable, "CLOCK_OUT_OF_BOUND", coracle.NotApplied)
 	aborted := fault(codes.Aborted, "TRANSACTION_ABORTED", coracle.NotApplied)
 	rejected := fault(codes.InvalidArgument, "INVALID_ARGUMENT", coracle.NotApplied, "index", "9")
+	gone := fault(codes.OutOfRange, "VERSION_GONE", coracle.NotApplied)
 	type script = []*v1.PipelineError
 	for name, c := range map[string]struct {
 		script  script
@@ -109,6 +110,7 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 		"a broken stream is unknown":        {script{nil, full}, 1, coracle.Unknown},
 		"an old id is replaced":             {script{tooOld, clock}, 3, ""},
 		"an old id in doubt ends the write": {script{unknown, tooOld}, 1, coracle.Unknown},
+		"a lost history ends no doubt":      {script{unknown, gone}, 1, coracle.Unknown},
 		"an abort ends the doubt":           {script{unknown, aborted, full}, 2, coracle.NotApplied},
 		"a stored rejection ends the doubt": {script{unknown, rejected}, 1, coracle.NotApplied},
 	} {

@@ -32,7 +32,20 @@ func Key(key string) Range { return Range{Start: key, End: key + "\x00"} }
 func All() Range { return Range{isAll: true} }
 
 func (r Range) bounds() (start, end, prefix []byte) {
-	return []byte(r.Start), []byte(r.End), []byte(r.Prefix)
+	return bound(r.Start), bound(r.End), []byte(r.Prefix)
+}
+
+// bound encodes a bound, which is no longer than a key. A key of the greatest length with "\x00"
+// appended becomes the next key that can exist.
+func bound(key string) []byte {
+	if len(key) == keyBytesMax+1 && key[keyBytesMax] == 0 {
+		for last := keyBytesMax - 1; last >= 0; last-- {
+			if key[last] != 0xff {
+				return append([]byte(key[:last]), key[last]+1)
+			}
+		}
+	}
+	return []byte(key)
 }
 
 // call routes by the first key, whose leader holds the whole range if it lies within one entity.

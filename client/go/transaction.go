@@ -72,7 +72,7 @@ func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
 			return own
 		case e.Kind == TransactionConflict:
 			floor = max(r.floor, Version(e.number("version")))
-		case e.Kind == VersionGone:
+		case e.Kind == VersionGone && e.Outcome == NotApplied:
 			// The history moves on meanwhile, so the next run reads 250 ms after its start.
 			floor = max(r.floor, Version(e.number("oldest_version")+250<<logicalBits))
 		case e.Kind == TimedOut && e.Outcome == NotApplied && conflict != nil:
