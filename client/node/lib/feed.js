@@ -13,7 +13,7 @@ const { Change } = require("./results.js");
 /** @import { DeadLetter, DeadTask, QueueInfo, Resolved } from "./results.js" */
 
 /**
- * Fails a task or delivery that the program has dropped without an answer.
+ * Ends a stream that the program has dropped, and likewise fails a task or delivery.
  * @type {FinalizationRegistry<{ handle: Handle, number: number }>}
  */
 const forgotten = new FinalizationRegistry(({ handle, number }) => handle.cancel(number));
@@ -45,6 +45,9 @@ async function* follow(handle, fields, convert) {
   const end = () => handle.cancel(number);
   // The program may abort between two items, and never ask for another.
   signal?.addEventListener("abort", end);
+  // A generator that is garbage collected runs no `finally`. Only its frame refers to this object.
+  const frame = {};
+  forgotten.register(frame, { handle, number }, frame);
   try {
     for (;;) {
       for (const item of convert(await named(handle, next, false))) {
@@ -53,6 +56,7 @@ async function* follow(handle, fields, convert) {
       }
     }
   } finally {
+    forgotten.unregister(frame);
     signal?.removeEventListener("abort", end);
     end();
   }
