@@ -62,7 +62,31 @@ async function measure(read, seconds) {
   };
 }
 
+/** Writes the changes, and measures a watch that starts before them. */
+async function measureWatch() {
+  const { Client, Put } = require("../../client/node");
+  const client = new Client(turn.address, { timeoutMs: 30_000 });
+  await client.createKeyspace("watched", { entity: "delimiter:/" });
+  const [kv, value] = [client.keyspace("watched"), Buffer.alloc(turn.value_bytes)];
+  const { version: after } = await client.snapshot();
+  for (let entity = 0; entity < turn.changes / turn.batch; entity++) {
+    await kv.batch(Array.from({ length: turn.batch }, (_, n) => new Put(`${entity}/${n}`, value)));
+  }
+  const [keys, cpuBefore, start] = [new Set(), process.cpuUsage(), performance.now()];
+  for await (const event of kv.watch({ after })) {
+    if (event.type === "change" && keys.add(event.key).size === turn.changes) break;
+  }
+  const [cpu, elapsedMs] = [process.cpuUsage(cpuBefore), performance.now() - start];
+  await client.close();
+  return {
+    per_second: (turn.changes / elapsedMs) * 1000,
+    median_us: (elapsedMs / turn.changes) * 1000,
+    cpu_us: (cpu.user + cpu.system) / turn.changes,
+  };
+}
+
 async function main() {
+  if (turn.changes) return console.log(JSON.stringify(await measureWatch()));
   const { read, close } = connect();
   await read(draw());
   await measure(read, turn.warmup_seconds);

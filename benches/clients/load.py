@@ -111,4 +111,37 @@ async def measure_async():
     return figures
 
 
-print(json.dumps(asyncio.run(measure_async()) if turn.asyncio else measure()))
+def measure_watch():
+    """Writes the changes, and measures a watch that starts before them."""
+    from coracle_kv import AsyncClient, Change, Client, Put
+
+    client, value = Client(turn.address, timeout=30), bytes(turn.value_bytes)
+    client.create_keyspace("watched", entity="delimiter:/")
+    kv, after = client.keyspace("watched"), client.snapshot().version
+    for entity in range(turn.changes // turn.batch):
+        kv.batch([Put(f"{entity}/{number}", value) for number in range(turn.batch)])
+    keys = set()
+
+    def is_last(event):
+        if isinstance(event, Change):
+            keys.add(event.key)
+        return len(keys) == turn.changes
+
+    async def follow():
+        async for event in AsyncClient(turn.address).keyspace("watched").watch(after=after):
+            if is_last(event):
+                break
+
+    window = Window(0)
+    if turn.asyncio:
+        asyncio.run(follow())
+    else:
+        any(map(is_last, kv.watch(after=after)))
+    window.latencies = [(time.perf_counter() - window.began) / turn.changes] * turn.changes
+    return window.figures()
+
+
+if turn.changes:
+    print(json.dumps(measure_watch()))
+else:
+    print(json.dumps(asyncio.run(measure_async()) if turn.asyncio else measure()))

@@ -1,5 +1,6 @@
-//! Measures the Python and Node.js clients beside the Rust client, and beside redis-py and ioredis
-//! on Redis. Both servers stay up, the clients take turns, and ratios are formed within a round.
+//! Measures the Python, Node.js and Go clients beside the Rust client, and beside redis-py and
+//! ioredis on Redis. Both servers stay up, the clients take turns, and ratios are formed within a
+//! round.
 
 mod plan;
 mod programs;

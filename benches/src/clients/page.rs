@@ -24,7 +24,7 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
     let (keys, bytes) = (workload.keys, workload.value_bytes());
     let [warmup, window] = [setup.timing.warmup, setup.timing.window].map(|it| it.as_secs_f64());
     format!(
-        "# Performance of the Python and Node.js clients\n\n\
+        "# Performance of the Python, Node.js and Go clients\n\n\
          `./x bench clients{quick} --rounds {rounds} --docs docs` on {cpu}, {machine}.\n\
          {versions}.\n\n\
          ## Aims\n\n\
@@ -38,8 +38,10 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
            clients share the machine's cores, and use plain text.\n\
          - Calls read random keys out of {keys}, with values of {bytes} bytes. Each value must\n  \
            have that size and name its key. A wrong value or a failed call ends the run.\n\
-         - The clients take turns: {warmup} s of warm-up, then {window} s that count. Python\n  \
-           and Node.js start a new process for each turn. Aims compare turns of one round.\n\
+         - The clients take turns: {warmup} s of warm-up, then {window} s that count. All but\n  \
+           Rust start a new process for each turn. Aims compare turns of one round.\n\
+         - A watch catches up with changes that were written before. Each change counts as a\n  \
+           call, and the mean time per change stands for the median.\n\
          - CPU time covers all threads of the client's process, including the load generator.\n\
          - redis-py uses hiredis, and one connection per caller. ioredis has its defaults:\n  \
            one connection, without automatic pipelining. Both return bytes, and read 1,000\n  \
@@ -55,6 +57,10 @@ fn aims(results: &Results) -> String {
             Bound::RateRatioMin(min) => (
                 format!("calls/s ≥ {min} × {by}"),
                 reached.map(|it| it.format(|ratio| format!("{ratio:.2}")) + " ×"),
+            ),
+            Bound::RateMin(min) => (
+                format!("calls/s ≥ {}", report::rate(min)),
+                reached.map(|it| it.format(report::rate)),
             ),
             Bound::AddedMicrosMax(max) => (
                 format!("median ≤ {by} + {max} µs"),

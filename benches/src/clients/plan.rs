@@ -3,30 +3,34 @@
 use std::time::Duration;
 
 use crate::results::{Results, Spread};
-use Bound::{AddedMicrosMax, RateRatioMin};
-use Library::{Asyncio, Blocking, Ioredis, Node, RedisPy, RedisPyAsyncio, Rust};
+use Bound::{AddedMicrosMax, RateMin, RateRatioMin};
+use Library::{Asyncio, Blocking, Go, Ioredis, Node, RedisPy, RedisPyAsyncio, Rust};
 
 /// All aims. The page explains why those against Redis's fastest paths are below 1.
-pub(super) const AIMS: [Aim; 9] = [
+pub(super) const AIMS: [Aim; 13] = [
     Aim { load: &PENDING, library: Asyncio, by: Rust, bound: RateRatioMin(0.3) },
     Aim { load: &PENDING, library: Asyncio, by: RedisPyAsyncio, bound: RateRatioMin(5.0) },
     Aim { load: &PENDING, library: Node, by: Rust, bound: RateRatioMin(0.4) },
     Aim { load: &PENDING, library: Node, by: Ioredis, bound: RateRatioMin(0.8) },
+    Aim { load: &PENDING, library: Go, by: Rust, bound: RateRatioMin(0.6) },
     Aim { load: &THREADS, library: Blocking, by: RedisPy, bound: RateRatioMin(2.0) },
     Aim { load: &SEQUENTIAL, library: Blocking, by: Rust, bound: AddedMicrosMax(60.0) },
     Aim { load: &SEQUENTIAL, library: Asyncio, by: Rust, bound: AddedMicrosMax(90.0) },
     Aim { load: &SEQUENTIAL, library: Node, by: Rust, bound: AddedMicrosMax(60.0) },
     Aim { load: &MULTI_GET, library: Blocking, by: RedisPy, bound: RateRatioMin(0.8) },
+    Aim { load: &WATCH, library: Blocking, by: Blocking, bound: RateMin(20_000.0) },
+    Aim { load: &WATCH, library: Asyncio, by: Asyncio, bound: RateMin(20_000.0) },
+    Aim { load: &WATCH, library: Node, by: Node, bound: RateMin(20_000.0) },
 ];
 
 /// All loads, in the order in which they run.
-pub(super) const LOADS: [&Load; 4] = [&PENDING, &THREADS, &SEQUENTIAL, &MULTI_GET];
+pub(super) const LOADS: [&Load; 5] = [&PENDING, &THREADS, &SEQUENTIAL, &MULTI_GET, &WATCH];
 
 const PENDING: Load = Load {
     name: "get, 256 pending",
     callers: 256,
     batch: 1,
-    libraries: &[Rust, Asyncio, RedisPyAsyncio, Node, Ioredis],
+    libraries: &[Rust, Asyncio, RedisPyAsyncio, Node, Ioredis, Go],
 };
 const THREADS: Load =
     Load { name: "get, 16 threads", callers: 16, batch: 1, libraries: &[Blocking, RedisPy] };
@@ -34,13 +38,20 @@ const SEQUENTIAL: Load = Load {
     name: "get, one at a time",
     callers: 1,
     batch: 1,
-    libraries: &[Rust, Blocking, Asyncio, RedisPy, Node, Ioredis],
+    libraries: &[Rust, Blocking, Asyncio, RedisPy, Node, Ioredis, Go],
 };
 const MULTI_GET: Load = Load {
     name: "1,000 keys per call",
     callers: 1,
     batch: 1_000,
-    libraries: &[Rust, Blocking, RedisPy, Node, Ioredis],
+    libraries: &[Rust, Blocking, RedisPy, Node, Ioredis, Go],
+};
+/// It writes, so it runs last. Each change counts as a call.
+const WATCH: Load = Load {
+    name: "changes of a watch",
+    callers: 1,
+    batch: 1_000,
+    libraries: &[Blocking, Asyncio, Node],
 };
 
 /// A client library, and the way it is called.
@@ -50,12 +61,13 @@ pub(super) enum Library {
     Blocking,
     Asyncio,
     Node,
+    Go,
     RedisPy,
     RedisPyAsyncio,
     Ioredis,
 }
 
-/// A closed loop of reads.
+/// A closed loop of reads, or a watch.
 pub(super) struct Load {
     pub(super) name: &'static str,
     /// Threads or tasks, each with one call in flight.
@@ -99,6 +111,8 @@ pub(super) enum Bound {
     RateRatioMin(f64),
     /// The highest difference of the median latencies.
     AddedMicrosMax(f64),
+    /// The lowest calls per second, whatever other libraries reach.
+    RateMin(f64),
 }
 
 impl Library {
@@ -108,6 +122,7 @@ impl Library {
             Blocking => "Python, blocking",
             Asyncio => "Python, asyncio",
             Node => "Node.js",
+            Go => "Go",
             RedisPy => "redis-py, blocking",
             RedisPyAsyncio => "redis-py, asyncio",
             Ioredis => "ioredis",
@@ -120,6 +135,10 @@ impl Library {
 }
 
 impl Load {
+    pub(super) fn is_watch(&self) -> bool {
+        self.name == WATCH.name
+    }
+
     /// Returns the name under which a library's results are stored.
     pub(super) fn cell(&self, library: Library) -> String {
         format!("{}/{}", self.name, library.name())
@@ -155,19 +174,20 @@ impl Figures {
 }
 
 impl Aim {
-    /// Returns the ratio or difference that the bound limits; `None` without a round.
+    /// Returns the figure that the bound limits; `None` without a round.
     pub(super) fn reached(&self, results: &Results) -> Option<Spread> {
         let [rate, latency, _] = self.load.cells(self.library);
         let [by_rate, by_latency, _] = self.load.cells(self.by);
         match self.bound {
             RateRatioMin(_) => results.ratio_spread(&rate, &by_rate),
             AddedMicrosMax(_) => results.difference_spread(&latency, &by_latency),
+            RateMin(_) => Spread::of(results.of(&rate).iter().map(|row| row.per_second).collect()),
         }
     }
 
     pub(super) fn is_met(&self, results: &Results) -> bool {
         self.reached(results).is_some_and(|reached| match self.bound {
-            RateRatioMin(min) => reached.median >= min,
+            RateRatioMin(min) | RateMin(min) => reached.median >= min,
             AddedMicrosMax(max) => reached.median <= max,
         })
     }

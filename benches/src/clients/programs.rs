@@ -23,6 +23,9 @@ const PINS: [&str; 3] = ["requirements.txt", "package.json", "package-lock.json"
 const INSTALL: &str = "cd \"$0\"; python3 -m venv --clear venv; \
     venv/bin/pip install --quiet -r requirements.txt; npm ci --ignore-scripts --no-audit";
 
+/// Changes that a watch reads in a turn: a few seconds' worth at the aim.
+const CHANGES: u64 = 64_000;
+
 /// The load programs, ready to run.
 pub(super) struct Programs {
     /// Directory of the installed dependencies.
@@ -87,6 +90,7 @@ impl Programs {
             "system": if library.is_redis() { "redis" } else { "coracle" },
             "address": address,
             "asyncio": matches!(library, Library::Asyncio | Library::RedisPyAsyncio),
+            "changes": if load.is_watch() { CHANGES } else { 0 },
             "callers": load.callers,
             "batch": load.batch,
             "keys": workload.keys,
@@ -95,21 +99,27 @@ impl Programs {
             "seconds": timing.window.as_secs_f64(),
         });
         let installed = self.installed.display();
-        let (variable, interpreter, file) = match library {
-            Library::Node | Library::Ioredis => {
-                (format!("NODE_PATH={installed}/node_modules"), "node".to_owned(), "load.js")
-            }
-            _ => {
-                let python = format!("{installed}/venv/bin/python");
-                ("PYTHONPATH=client/python".to_owned(), python, "load.py")
-            }
+        let mut args = match library {
+            // `client/go/check driver` builds it.
+            Library::Go => vec!["client/go/target/driver".to_owned(), "load".to_owned()],
+            Library::Node | Library::Ioredis => vec![
+                format!("NODE_PATH={installed}/node_modules"),
+                "node".to_owned(),
+                format!("{SOURCES}/load.js"),
+            ],
+            _ => vec![
+                "PYTHONPATH=client/python".to_owned(),
+                format!("{installed}/venv/bin/python"),
+                format!("{SOURCES}/load.py"),
+            ],
         };
-        let args = [variable, interpreter, format!("{SOURCES}/{file}"), turn.to_string()];
+        args.push(turn.to_string());
         let mut process = Process::start(Path::new("env"), &args, self.log.path().to_owned())?;
         process.wait(Instant::now() + START_DEADLINE + timing.warmup + timing.window).await?;
         let output = fs::read_to_string(self.log.path()).map_err(Failure::of("read its output"))?;
         let figures = output.lines().find_map(parse);
-        figures.ok_or_else(|| Failure::new(format!("{file} printed no figures:\n{output}")))
+        let name = library.name();
+        figures.ok_or_else(|| Failure::new(format!("{name} printed no figures:\n{output}")))
     }
 }
 

@@ -1,7 +1,8 @@
-// Driver makes the calls of `coracle-jepsen clients` through the package's public API.
+// Driver makes the calls of `coracle-jepsen clients` and `coracle-bench clients` through the
+// package's public API.
 //
-// Usage: driver SETTINGS. It reads calls from standard input and writes answers in any order, as
-// JSON lines: see jepsen/live/src/measure/clients/codec.rs.
+// With the arguments `driver SETTINGS`, it reads calls from standard input and writes answers in any
+// order, as JSON lines: see jepsen/live/src/measure/clients/codec.rs.
 package main
 
 import (
@@ -51,19 +52,38 @@ type stream chan request
 var output sync.Mutex
 
 func main() {
+	switch args := os.Args[1:]; {
+	case len(args) == 2 && args[0] == "driver":
+		drive(args[1])
+	case len(args) == 4 && args[0] == "consumer":
+		consume(args[1], args[2], args[3])
+	case len(args) == 2 && args[0] == "load":
+		load(args[1])
+	default:
+		log.Fatal("usage: driver driver SETTINGS | consumer SEEDS NAME AFTER | load TURN")
+	}
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func connect(config coracle.Config, seeds string) *coracle.Client {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	return must(config.Connect(ctx, seeds))
+}
+
+func drive(text string) {
 	var settings struct {
 		Seeds      string
 		AddressMap map[string]string `json:"address_map"`
 	}
-	if len(os.Args) != 2 || json.Unmarshal([]byte(os.Args[1]), &settings) != nil {
-		log.Fatal("usage: driver SETTINGS")
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	client, err := coracle.Config{AddressMap: settings.AddressMap}.Connect(ctx, settings.Seeds)
-	if err != nil {
-		log.Fatal(err)
-	}
+	must(text, json.Unmarshal([]byte(text), &settings))
+	client := connect(coracle.Config{AddressMap: settings.AddressMap}, settings.Seeds)
 	streams := map[uint64]stream{}
 	for input := json.NewDecoder(os.Stdin); input.More(); {
 		var r request

@@ -5,8 +5,10 @@
 //!    in memory with lagging followers, and on real processes whose leaders are killed. Both lose
 //!    answers. A run without lost answers or without reads on followers fails as vacuous.
 //! 3. The negative control breaks the clients. Each of the three checks must then find violations.
+//! 4. While the leaders are killed, watches, queue workers and subscriptions miss nothing.
 
 mod codec;
+mod consumers;
 pub(super) mod driver;
 mod memory;
 mod control;
@@ -28,6 +30,7 @@ use tokio::time::Instant;
 
 use super::{block_on, exactly_once};
 use crate::cluster::process::{Cluster, Setup};
+use consumers::Consumers;
 use driver::{Driver, Mode};
 use memory::MemoryCluster;
 use testbed::{Counts, Load, Report, Testbed};
@@ -182,14 +185,18 @@ async fn with_kills(
     nodes: &BTreeMap<String, String>,
 ) -> Result<bool, String> {
     let testbed = Testbed::start(opts.modes(), cluster.client().clone(), nodes, opts.seed).await?;
+    let seeds = cluster.addresses().join(",");
+    let mut consumers = Consumers::start(opts.modes(), cluster.client().clone(), &seeds).await?;
     let kills = if opts.quick { 2 } else { 30 };
     let reports = async {
         let load = testbed.load("kills", false).await?;
-        load.run(opts.seed, kill_leaders(cluster, &load, kills, opts.seed)).await
+        let script = consumers.feed_during(kill_leaders(cluster, &load, kills, opts.seed));
+        load.run(opts.seed, script).await
     };
     let reports = reports.await;
     let reports = testbed.finish().await.and(reports)?;
-    let passed = print_reports(&format!("{kills} leaders killed"), &reports);
+    let faults = format!("{kills} leaders killed");
+    let passed = print_reports(&faults, &reports) & consumers.check(&faults).await;
     cluster.unexpected_exit().map_or(Ok(passed), Err)
 }
 

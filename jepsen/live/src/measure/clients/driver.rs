@@ -108,7 +108,11 @@ impl Mode {
         };
         match self {
             // `client/go/check driver` builds it.
-            Mode::Go => Command::new(Path::new(CLIENTS).join("go/target/driver")),
+            Mode::Go => {
+                let mut command = Command::new(Path::new(CLIENTS).join("go/target/driver"));
+                command.arg(name);
+                command
+            }
             Mode::PythonAsyncio => python("asyncio"),
             Mode::PythonThreads => python("threads"),
             Mode::Node => {
