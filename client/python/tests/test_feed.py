@@ -145,6 +145,27 @@ def test_small_operations_and_cached_reads(clients):
         kv.get("k", cached=1, consistency="any")
 
 
+def test_ctrl_c_ends_a_stream_and_the_client_goes_on():
+    run("""
+        import signal
+        import pytest
+        from coracle_kv.testing import MemoryCluster
+        cluster = MemoryCluster()
+        kv = cluster.client()
+        queue = kv.queue("idle")
+        queue.create()
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        for stream in (kv.watch(), queue.consume()):
+            with pytest.raises(KeyboardInterrupt):
+                signal.setitimer(signal.ITIMER_REAL, 0.5)
+                list(stream)
+            assert next(stream, None) is None
+        queue.push("job")
+        task = next(queue.consume())
+        assert (task.body, task.attempt, task.done()) == (b"job", 1, True)
+    """)
+
+
 def test_a_child_has_no_streams_and_the_programs_end_hands_a_task_back(server):
     queue = Client(server.seeds, timeout=30).queue("at-exit")
     queue.create()

@@ -18,13 +18,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import grpc
+from coracle_kv import AsyncClient, Client, CoracleError, Put
 from opentelemetry import trace
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-
-from coracle_kv import AsyncClient, Client, CoracleError, Put
 
 DEADLINE = 60
 KEY, VALUE = "secret-key", "secret-value"
@@ -57,7 +56,7 @@ class GrpcCollector(trace_service_pb2_grpc.TraceServiceServicer):
 
 def received():
     """Yields each span with the number of its process."""
-    for export in list(exports):
+    for export in exports.copy():
         for group in export.resource_spans:
             names = {it.key: it.value.string_value for it in group.resource.attributes}
             for scope in group.scope_spans:

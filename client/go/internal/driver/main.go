@@ -1,5 +1,4 @@
-// Driver makes the calls of `coracle-jepsen clients` and `coracle-bench clients` through the
-// package's public API.
+// Driver makes the calls of `coracle-jepsen` and `coracle-bench` through the package's public API.
 //
 // With the arguments `driver SETTINGS`, it reads calls from standard input and writes answers in any
 // order, as JSON lines: see jepsen/live/src/measure/clients/codec.rs.
@@ -57,10 +56,12 @@ func main() {
 		drive(args[1])
 	case len(args) == 4 && args[0] == "consumer":
 		consume(args[1], args[2], args[3])
+	case len(args) == 2 && args[0] == "append":
+		appendAll(args[1])
 	case len(args) == 2 && args[0] == "load":
 		load(args[1])
 	default:
-		log.Fatal("usage: driver driver SETTINGS | consumer SEEDS NAME AFTER | load TURN")
+		log.Fatal("usage: driver driver SETTINGS | consumer SEEDS NAME AFTER | append SEEDS | load TURN")
 	}
 }
 

@@ -1,4 +1,4 @@
-//! Runs transactions of the append workload through a driver in Python or Node.js.
+//! Runs transactions of the append workload through a driver in Python, Node.js or Go.
 //!
 //! The driver reads one transaction from each line: a list of `[keyspace, key, suffix]`. It gets
 //! each key, and appends the suffix unless that is empty. It answers with the `values` that its last
@@ -17,8 +17,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use crate::measure::clients::driver::Mode;
 
 /// The drivers, with client numbers above those of the workload's own clients.
-pub(super) const LANGUAGES: [(u32, Mode); 3] =
-    [(101, Mode::PythonAsyncio), (102, Mode::PythonThreads), (103, Mode::Node)];
+pub(super) const LANGUAGES: [(u32, Mode); 4] =
+    [(101, Mode::PythonAsyncio), (102, Mode::PythonThreads), (103, Mode::Node), (104, Mode::Go)];
 
 #[derive(Deserialize)]
 struct Answer {
