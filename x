@@ -15,8 +15,8 @@ die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 # --- setup -------------------------------------------------------------------------------------
 
 # libclang: bindgen reads RocksDB's header. g++, make: RocksDB, lz4. python3-venv: the Python
-# example runs as a test.
-packages=(libclang-dev g++ make python3-venv)
+# example runs as a test. debian-archive-keyring: client/go/check verifies Go, also on Ubuntu.
+packages=(libclang-dev g++ make python3-venv debian-archive-keyring)
 
 # Needed only by tests. openssl: an independent TLS client. deploy/tool needs the others.
 test_tools=(openssl ca-certificates curl zstd)
@@ -258,7 +258,7 @@ case "$command" in
   jepsen)
     setup
     build --bin coracle --bin coracle-jepsen
-    if [[ ${1:-} == clients ]]; then client/go/check driver; fi
+    if [[ ${1:-} =~ ^(clients|transactions)$ ]]; then client/go/check driver; fi
     if [[ ${1:-} =~ ^(clients|standby|traces|transactions)$ ]]; then
       build --quiet --lib
       develop "$CARGO_TARGET_DIR/debug"
@@ -299,6 +299,7 @@ case "$command" in
         install_packages redis-server
         env -u RUSTC_WORKSPACE_WRAPPER python3 -B deploy/package build --only wheel,npm
         develop "$cache/package/modules"
+        client/go/check driver
         ;;
     esac
     # Only a release build gives meaningful figures.

@@ -108,11 +108,21 @@ jobs:
           done
           test "$(find npm -name '*.node' | wc -l)" = 6
           npm pack --ignore-scripts --pack-destination dist ./npm/package
+          version=$(sed -n '/^version = /{s/.*"\(.*\)"/\1/p;q}' Cargo.toml)
+          git archive --prefix=coracle-go/ --add-file=LICENSE-APACHE --add-file=LICENSE-MIT \
+            -o "dist/coracle-$version-go.tar.gz" HEAD:client/go
           cd dist && sha256sum coracle* >SHA256SUMS
       - name: Check the merged npm package
         run: |
           tar -xzf dist/coracle-*-linux-x86_64.tar.gz -C "$RUNNER_TEMP" --strip-components=1
           python3 -B deploy/package check --only npm --program "$RUNNER_TEMP/bin/coracle"
+      # CI builds against Debian's sources, so only this step uses the module's own requirements.
+      - name: Check the Go module
+        run: |
+          tar -xzf dist/coracle-*-go.tar.gz -C "$RUNNER_TEMP"
+          cd "$RUNNER_TEMP/coracle-go"
+          go mod tidy
+          CORACLE_PROGRAM="$RUNNER_TEMP/bin/coracle" go test ./...
       - uses: actions/upload-artifact@v4
         with:
           name: release

@@ -101,7 +101,7 @@ enum Command {
     Backup(BackupOptions),
     /// Measures what a continuous backup costs, whether a standby keeps up, and restore times
     Standby(StandbyOptions),
-    /// Compares the Python and Node.js clients with the Rust client, redis-py and ioredis
+    /// Compares the Python, Node.js and Go clients with the Rust client, redis-py and ioredis
     Clients(RoundsOptions),
     /// Compares watches with etcd's, and measures what they and the change log cost
     Watch(WatchOptions),

@@ -1,4 +1,4 @@
-//! Runs transactions from Rust, Python and Node.js on the same lists, beside transfers, counted
+//! Runs transactions from every language on the same lists, beside transfers, counted
 //! insertions and a guarded counter, while nodes are killed and shards split.
 
 mod languages;
@@ -23,7 +23,7 @@ use languages::LANGUAGES;
 const NODES: usize = 3;
 /// Factor on the workloads' pauses: light enough for debug servers.
 const PAUSE_TIMES: u32 = 2;
-/// Mean pause between the transactions of Python, and of Node.js.
+/// Mean pause between the transactions of each driver.
 const LANGUAGE_PAUSE: Duration = Duration::from_millis(50);
 /// Commits of each language between two faults.
 const COMMITS_PER_STEP: usize = 10;
