@@ -12,6 +12,15 @@ export RUSTC_WORKSPACE_WRAPPER="$CARGO_TARGET_DIR/source/.cargo/unoptimized-test
 say() { printf '\033[1m%s\033[0m\n' "x: $*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
 
+# This comes first, because the bash of macOS is too old for the rest of this file.
+case "$(uname -s):${1:-help}" in
+  Linux:* | *:help | *:--help | *:-h) ;;
+  *) die "Coracle builds and runs only on Linux, and this is $(uname -s).
+Install a virtual machine with Debian 12 (on macOS: brew install lima, or Docker Desktop and the
+image debian:12). In it, install git and rustup (https://rustup.rs), clone again, and run ./x $1.
+To write only a client on this machine, see docs/install.md, \"Clients\"." ;;
+esac
+
 # --- setup -------------------------------------------------------------------------------------
 
 # libclang: bindgen reads RocksDB's header. g++, make: RocksDB, lz4. python3-venv: the Python
@@ -27,8 +36,45 @@ node_tools=(nodejs npm)
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
 peers=(etcd-server redis-server valgrind)
 
+# Tells whether a system without apt has what a Debian package provides.
+is_provided() {
+  case "$1" in
+    libclang-dev)
+      [[ -n ${LIBCLANG_PATH:-} ]] || compgen -G '/usr/lib*/libclang.so*' >/dev/null ||
+        compgen -G '/usr/lib*/llvm*/lib*/libclang.so*' >/dev/null
+      ;;
+    g++) command -v "${CXX:-g++}" >/dev/null ;;
+    python3-venv) python3 -c 'import ensurepip, venv' 2>/dev/null ;;
+    nodejs) command -v node >/dev/null ;;
+    etcd-server) command -v etcd >/dev/null ;;
+    # These have no program to look for.
+    ca-certificates | debian-archive-keyring | fonts-*) ;;
+    *) command -v "$1" >/dev/null ;;
+  esac
+}
+
+# Without apt, names what is missing and leaves the installation to the user.
+require_packages() {
+  local missing=() package
+  for package in "$@"; do
+    is_provided "$package" || missing+=("$package")
+  done
+  ((${#missing[@]})) || return 0
+  die "this system has no apt. Install what these Debian packages provide, and run again: ${missing[*]}
+Where the names differ:
+  Debian         Fedora, RHEL   Arch
+  libclang-dev   clang-devel    clang     (or set LIBCLANG_PATH to the folder of libclang.so)
+  g++            gcc-c++        gcc
+  python3-venv   python3        python
+Only Debian 12 is tested."
+}
+
 install_packages() {
   local missing=() package
+  if ! command -v apt-get >/dev/null || ! command -v dpkg-query >/dev/null; then
+    require_packages "$@"
+    return
+  fi
   for package in "$@"; do
     dpkg-query -W -f='${Status}' "$package" 2>/dev/null | grep -q '^install ok' || missing+=("$package")
   done
