@@ -229,6 +229,21 @@ export interface ClusterStatus {
   drainingNodes: number[];
   decommissioningNodes: number[];
   joiningReplicas: number;
+  /** The largest loss that leaves every shard a quorum. */
+  survives?: "region" | "zone" | "node" | "nothing";
+  regions?: Region[];
+}
+
+export interface Region {
+  name: string;
+  nodes: number;
+  nodesUp: number;
+  /** Of each shard, by the ring's layout. */
+  voters: number;
+  readReplicas: number;
+  leaders: number;
+  home: boolean;
+  links: { to: string; roundTripMs: number | null; bytesPerSecond: number | null }[];
 }
 
 export interface Diagnosis {
@@ -273,6 +288,7 @@ export interface Node {
   state: NodeState;
   recordedState: NodeState;
   answers: boolean;
+  region?: string;
   zone: string;
   address: string;
   peerAddress: string;
@@ -332,8 +348,17 @@ export interface NodeStatus {
     requestsOverloaded: number;
     leadershipsLost: number;
     hotShards: number[];
+    /** On the shards that the node leads. */
+    lockedEntities?: number;
   } | null;
-  peers: { node: number; address: string; connected: boolean; silentMs: number | null }[];
+  peers: {
+    node: number;
+    address: string;
+    connected: boolean;
+    silentMs: number | null;
+    /** 0 until it is measured. */
+    roundTripUs?: number;
+  }[];
   groups: Group[];
 }
 
@@ -458,6 +483,7 @@ export interface SlowRequest {
   /** Named queue, replicate, read, tried, forwarded or pause; there may be more. */
   stages: { name: string; node: number | null; tookUs: number }[];
   stagesOmitted: number;
+  traceId?: string | null;
 }
 
 export type OperationState =

@@ -1,0 +1,83 @@
+// Joins the lists of nodes and shards, and judges the state of each.
+
+import { sentence } from "./format.js";
+import { read } from "./store.js";
+
+/** @import { Tone } from "./parts.js" */
+/** @import { Node, Shard } from "./views.js" */
+/** @typedef {Shard & { from: number, to: number, tone: Tone, word: string }} Arc */
+/**
+ * @typedef {object} Cluster
+ * @property {Node[]} nodes Those that have not left.
+ * @property {Set<number>} silent
+ * @property {Arc[]} shards With the meta group.
+ * @property {Arc[]} arcs Without it, in the ring's order.
+ */
+
+/** @type {{ sources: unknown[], cluster?: Cluster }} */
+let latest = { sources: [] };
+
+/** Returns the cluster, which stays the same object until one of its lists changes. */
+export function readCluster() {
+  const [nodes, shards] = [read("NodeList"), read("ShardList")];
+  const sources = [nodes.data, shards.data];
+  if (sources.some((it, index) => it !== latest.sources[index])) {
+    const cluster = nodes.data && shards.data && join(nodes.data.items, shards.data.items);
+    latest = { sources, cluster };
+  }
+  return { ...(nodes.failure ? nodes : shards), data: latest.cluster };
+}
+
+/** @param {Node[]} all @param {Shard[]} list @returns {Cluster} */
+export function join(all, list) {
+  const nodes = all.filter((it) => it.state !== "gone" && it.state !== "decommissioned");
+  const silent = new Set(all.filter((it) => !it.answers).map((it) => it.id));
+  const shards = list.map((shard) => {
+    const [from, to] = [shard.start, shard.end].map((it) => parseInt(it, 16) / 2 ** 64);
+    return { ...shard, from, to: to || 1, ...judge(shard, silent) };
+  });
+  const arcs = shards.filter((it) => it.id !== 0).sort((a, b) => a.from - b.from);
+  return { nodes, silent, shards, arcs };
+}
+
+/** @param {Shard} shard @param {Set<number>} silent @returns {{ tone: Tone, word: string }} */
+function judge(shard, silent) {
+  const answering = shard.voters.filter((it) => !silent.has(it)).length;
+  if (shard.leader == null) {
+    const word = answering * 2 <= shard.voters.length ? "No quorum" : "No leader";
+    return { tone: "critical", word };
+  }
+  const live = Math.min(shard.live, answering);
+  if (live < shard.voters.length) {
+    return { tone: "warning", word: `${live} of ${shard.voters.length} live` };
+  }
+  if (shard.joining.length || shard.leaving.length) return { tone: "busy", word: "Moving" };
+  return { tone: "good", word: "Healthy" };
+}
+
+/** Without a leader, a shard's figures are unknown. @param {Shard} shard @param {number} figure */
+export const ifLed = (shard, figure) => (shard.leader == null ? null : figure);
+
+/** @param {Shard} shard */
+export const loadOf = (shard) => ifLed(shard, shard.readsPerSecond + shard.writesPerSecond);
+
+/** @param {Node} node @returns {[Tone, string]} */
+export function nodeState(node) {
+  const heard = read("Console").data?.nodes.find((it) => it.id === node.id);
+  if (!node.answers) {
+    if (heard?.state === "refused") return ["warning", "Refused"];
+    return heard?.state === "pending" ? ["warning", "Silent"] : ["critical", "Down"];
+  }
+  return node.state === "active" ? ["good", "Up"] : ["busy", sentence(node.state)];
+}
+
+/**
+ * Groups items by a name, in the order of the names.
+ * @template T @param {T[]} items @param {(item: T) => string} name @returns {[string, T[]][]}
+ */
+export function groups(items, name) {
+  /** @type {Map<string, T[]>} */
+  const found = new Map();
+  for (const item of items) found.set(name(item), [...(found.get(name(item)) ?? []), item]);
+  return [...found].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
+}

@@ -1,0 +1,151 @@
+// Draws the heat map of load: time across, and the ring downward.
+
+import { TIME_STEPS_MS, timeLabel } from "./chart.js";
+import { Drawing, palette } from "./drawing.js";
+import { clock, rate } from "./format.js";
+
+/** @import { History } from "./views.js" */
+/**
+ * @typedef {object} Input
+ * @property {History} history
+ * @property {[number, number] | undefined} range The times to show.
+ * @property {number | undefined} selected A shard.
+ * @property {boolean} isUtc
+ */
+
+/** From no load to the most. The lightness rises all the way. views.css has the same stops. */
+const STOPS = [
+  [13, 22, 36],
+  [22, 62, 96],
+  [18, 122, 142],
+  [92, 196, 184],
+  [240, 250, 214],
+];
+/** The scale reaches at least this many keys a second, so that a quiet cluster stays dark. */
+const TOP_MIN = 1000;
+const [LEFT, BOTTOM, TOP] = [40, 22, 6];
+/** A shorter drag is a click. */
+const DRAG_PX_MIN = 6;
+const ROW_PX_MIN = 2;
+
+/** Returns the power of ten at the scale's bright end. Its dark end is 1. @param {History} history */
+export function decades({ heat }) {
+  const top = heat.reduce((all, [it]) => Math.max(all, it ? it[3] + it[4] : 0), TOP_MIN);
+  return Math.ceil(Math.log10(top));
+}
+
+/** Returns the indexes of the times in a range. @param {History} history @param {Input["range"]} range */
+export function columnsOf({ timesMs }, range) {
+  const all = [...timesMs.keys()];
+  const within = all.filter((at) => !range || (range[0] <= timesMs[at] && timesMs[at] <= range[1]));
+  return within.length ? within : all;
+}
+
+/** @param {number} share */
+function colour(share) {
+  const at = Math.max(0, Math.min(0.9999, share)) * (STOPS.length - 1);
+  const [low, high] = [STOPS[Math.floor(at)], STOPS[Math.floor(at) + 1]];
+  return `rgb(${low.map((it, index) => Math.round(it + (high[index] - it) * (at % 1)))})`;
+}
+
+/** Sends the events `zoom`, with a range of times, and `pick`, with a shard. @extends {Drawing<Input>} */
+class Heat extends Drawing {
+  #tip = Object.assign(document.createElement("output"), { hidden: true });
+  #brush = Object.assign(document.createElement("i"), { hidden: true });
+  /** Where a drag began. @type {number | undefined} */
+  #anchor;
+
+  constructor() {
+    super();
+    this.addEventListener("pointerdown", (event) => {
+      this.#anchor = event.offsetX;
+      this.setPointerCapture(event.pointerId);
+    });
+    this.addEventListener("pointermove", (event) => this.#hover(event));
+    this.addEventListener("pointerup", (event) => this.#release(event));
+    this.addEventListener("pointerleave", () => {
+      this.#tip.hidden = this.#brush.hidden = true;
+      this.#anchor = undefined;
+    });
+  }
+
+  /** @param {Input} input */
+  paint({ history, range, selected }) {
+    const pen = this.blank();
+    if (!this.#tip.isConnected) this.append(this.#brush, this.#tip);
+    const [width, height] = [this.clientWidth - LEFT, this.clientHeight - BOTTOM - TOP];
+    const [columns, top] = [columnsOf(history, range), decades(history)];
+    const x = (/** @type {number} */ index) => LEFT + Math.round((index * width) / columns.length);
+    const y = (/** @type {number} */ position) => TOP + Math.round(position * height);
+    columns.forEach((at, index) => {
+      const [left, wide] = [x(index), Math.max(1, x(index + 1) - x(index))];
+      // A time without any sample is unknown, not idle.
+      pen.fillStyle = history.cluster.nodesReporting[at] ? colour(0) : palette().sunken;
+      pen.fillRect(left, TOP, wide, height);
+      // The busiest comes last, so that a row shows its hottest shard.
+      for (const [, from, to, reads, writes] of history.heat[at].toReversed()) {
+        const high = Math.max(ROW_PX_MIN, y(to || 1) - y(from));
+        pen.fillStyle = colour(Math.log10(reads + writes) / top);
+        pen.fillRect(left, Math.min(y(from), y(1) - high), wide, high);
+      }
+    });
+    const arc = history.heat.findLast((it) => it.some(([id]) => id === selected));
+    const [, from, to] = arc?.find(([id]) => id === selected) ?? [];
+    if (from !== undefined) {
+      Object.assign(pen, { strokeStyle: "#fff", lineWidth: 1.5 });
+      pen.strokeRect(LEFT + 1, y(from), width - 2, Math.max(ROW_PX_MIN, y(to || 1) - y(from)));
+    }
+    Object.assign(pen, { fillStyle: palette().muted, textAlign: "right" });
+    pen.font = `10px ${palette().font}`;
+    ["0000", "4000", "8000", "c000", "ffff"].forEach((it, at) => pen.fillText(it, LEFT - 8, y(at / 4)));
+    const [first, spanMs] = [history.timesMs[columns[0]] - history.stepMs, columns.length * history.stepMs];
+    const step = TIME_STEPS_MS.find((it) => (it / spanMs) * width >= 70) ?? spanMs;
+    pen.textAlign = "center";
+    for (let ms = Math.ceil(first / step) * step; ms < first + spanMs; ms += step) {
+      const left = ((ms - first) / spanMs) * width;
+      if (left > 20 && left < width - 24) pen.fillText(timeLabel(ms, step), LEFT + left, y(1) + 13);
+    }
+  }
+
+  /** Returns the time and the hottest shard at a point. @param {number} x @param {number} y */
+  #at(x, y) {
+    const { history, range } = /** @type {Input} */ (this.current);
+    const columns = columnsOf(history, range);
+    const share = Math.max(0, Math.min(0.9999, (x - LEFT) / (this.clientWidth - LEFT)));
+    const at = columns[Math.floor(share * columns.length)];
+    const height = this.clientHeight - BOTTOM - TOP;
+    const position = (y - TOP) / height;
+    const cell = history.heat[at].find(
+      ([, from, to]) => from <= position && position < Math.max(to || 1, from + ROW_PX_MIN / height),
+    );
+    return { ms: history.timesMs[at], cell };
+  }
+
+  /** @param {PointerEvent} event */
+  #hover({ offsetX: x, offsetY: y }) {
+    const { ms, cell } = this.#at(x, y);
+    const load = cell && ` · shard ${cell[0]} · ${rate(cell[3])} reads, ${rate(cell[4])} writes/s`;
+    Object.assign(this.#tip, { hidden: false, value: `${clock(ms)}${load ?? ""}` });
+    const left = Math.max(0, Math.min(x + 12, this.clientWidth - this.#tip.offsetWidth));
+    Object.assign(this.#tip.style, { left: `${left}px`, top: `${Math.max(0, y - 34)}px` });
+    if (this.#anchor === undefined) return;
+    this.#brush.hidden = false;
+    this.#brush.style.left = `${Math.min(x, this.#anchor)}px`;
+    this.#brush.style.width = `${Math.abs(x - this.#anchor)}px`;
+  }
+
+  /** @param {PointerEvent} event */
+  #release({ offsetX: x, offsetY: y }) {
+    const anchor = this.#anchor ?? x;
+    this.#anchor = undefined;
+    this.#brush.hidden = true;
+    if (Math.abs(x - anchor) < DRAG_PX_MIN) {
+      this.dispatchEvent(new CustomEvent("pick", { detail: this.#at(x, y).cell?.[0] }));
+    } else {
+      const detail = [Math.min(x, anchor), Math.max(x, anchor)].map((it) => this.#at(it, y).ms);
+      this.dispatchEvent(new CustomEvent("zoom", { detail }));
+    }
+  }
+}
+
+customElements.define("heat-map", Heat);

@@ -1,0 +1,159 @@
+// The pieces that all views are made of.
+
+import { link } from "./address.js";
+import { ago, count, sentence, UNKNOWN } from "./format.js";
+import { isOld, on, retry } from "./store.js";
+import { visible } from "./text.js";
+import { repeat } from "./vendor/lit-html/directives/repeat.js";
+import { html, nothing } from "./vendor/lit-html/lit-html.js";
+
+/** @import { CallError } from "./api.js" */
+/** @import { Answer } from "./store.js" */
+/** @typedef {"good" | "busy" | "quiet" | "warning" | "critical"} Tone */
+/**
+ * A heading, how to draw a cell, and its class: `number` aligns right.
+ * @template Row @typedef {[string, (row: Row) => unknown, string?]} Column
+ */
+
+/** Rows of a table, which keeps a drawing quick. The rest is counted. */
+const ROWS_MAX = 200;
+/** Tables with more columns become a block for each row where they are narrow. */
+const NARROW_COLUMNS_MAX = 4;
+
+/** The disclosures that the user has opened or closed. @type {Map<string, boolean>} */
+const opened = new Map();
+
+/** @param {string} heading @param {unknown} content @param {unknown} [tools] */
+export function card(heading, content, tools) {
+  return html`<section class="card">
+    <header><h2>${heading}</h2>${tools ? html`<div class="tools">${tools}</div>` : ""}</header>
+    ${content}
+  </section>`;
+}
+
+/** A state as a word, with a shape for its tone. @param {Tone} tone @param {unknown} word */
+export const badge = (tone, word) => html`<span class="badge ${tone}">${word}</span>`;
+
+/** @param {number | null} id */
+export function nodeLink(id) {
+  return id ? html`<a href=${link({ node: id })}>n${id}</a>` : UNKNOWN;
+}
+
+/** @param {number | null} id */
+export function shardLink(id, prefix = "") {
+  if (id == null) return UNKNOWN;
+  return html`<a href=${link({ shard: id })}>${id === 0 ? "meta" : `${prefix}${id}`}</a>`;
+}
+
+/** @template T @param {T[]} items @param {(item: T) => unknown} draw */
+export function some(items, draw, limit = 8) {
+  const shown = items.slice(0, limit).map((it, index) => html`${index ? ", " : ""}${draw(it)}`);
+  return html`${shown}${items.length > limit ? ` and ${count(items.length - limit)} more` : ""}`;
+}
+
+/** A bar, which is dashed if its share is unknown. @param {number | null} share */
+export function bar(share, tone = "") {
+  if (share == null || Number.isNaN(share)) return html`<span class="bar unknown"></span>`;
+  return html`<span class="bar ${tone}"><i .style=${`width:${Math.min(1, share) * 100}%`}></i></span>`;
+}
+
+/** Labelled figures. @param {([string, unknown] | false | null | undefined)[]} pairs */
+export function facts(pairs, kind = "facts") {
+  const drawn = pairs.map((it) => (it ? html`<div><dt>${it[0]}</dt><dd>${it[1]}</dd></div>` : ""));
+  return html`<dl class=${kind}>${drawn}</dl>`;
+}
+
+/** A command for the terminal. The console never runs it. @param {string} text */
+export function command(text) {
+  /** @param {{ currentTarget: HTMLElement }} event */
+  const copy = async ({ currentTarget: button }) => {
+    await navigator.clipboard.writeText(text);
+    button.textContent = "Copied";
+    setTimeout(() => (button.textContent = "Copy"), 1500);
+  };
+  return html`<div class="command">
+    <code>${visible(text, true)}</code><button class="small" @click=${copy}>Copy</button>
+  </div>`;
+}
+
+/** Says that there is nothing, and which command changes that. @param {string} text */
+export function empty(text, next = "") {
+  return html`<div class="empty"><p>${text}</p>${next ? command(next) : ""}</div>`;
+}
+
+/**
+ * Buttons of which one is chosen.
+ * @template {string} T
+ * @param {string} label @param {Partial<Record<T, string>>} options @param {T} chosen
+ * @param {(value: T) => unknown} choose
+ */
+export function choice(label, options, chosen, choose) {
+  const buttons = /** @type {[T, string][]} */ (Object.entries(options)).map(
+    ([value, name]) =>
+      html`<button aria-pressed=${value === chosen} @click=${on(() => choose(value))}>${name}</button>`,
+  );
+  return html`<div class="choice" role="group" aria-label=${label}>${buttons}</div>`;
+}
+
+/**
+ * Content that is drawn, and so read, only while it is open.
+ * @param {string} id @param {unknown} summary @param {() => unknown} content
+ */
+export function disclosure(id, summary, content, opensAtFirst = false) {
+  const isOpen = opened.get(id) ?? opensAtFirst;
+  const toggle = on((event) => (event.preventDefault(), opened.set(id, !isOpen)));
+  return html`<details ?open=${isOpen}>
+    <summary @click=${toggle}>${summary}</summary>${isOpen ? content() : ""}
+  </details>`;
+}
+
+/**
+ * @template Row
+ * @param {string} label @param {Column<Row>[]} columns @param {Row[]} rows
+ * @param {(row: Row, index: number) => unknown} [identify] Keeps the focus in a row that moves.
+ */
+export function table(label, columns, rows, identify = (_, index) => index, limit = ROWS_MAX) {
+  const cells = (/** @type {Row} */ row) =>
+    columns.map(
+      ([name, draw, kind]) =>
+        html`<td class=${kind ?? nothing} data-label=${name}>${draw(row)}</td>`,
+    );
+  const head = columns.map(([name, , kind]) => html`<th class=${kind ?? nothing}>${name}</th>`);
+  const more = rows.length - limit;
+  return html`<div class="table ${columns.length > NARROW_COLUMNS_MAX ? "stacks" : ""}">
+    <table aria-label=${label}>
+      <thead><tr>${head}</tr></thead>
+      <tbody>${repeat(rows.slice(0, limit), identify, (row) => html`<tr>${cells(row)}</tr>`)}</tbody>
+    </table>
+    ${more > 0 ? html`<p class="note">${count(more)} more are not shown.</p>` : ""}
+  </div>`;
+}
+
+/** @param {CallError} error */
+export function failure(error) {
+  const isRefusal = error.status === 403;
+  return html`<div class="failure">
+    <p>${badge("warning", isRefusal ? "Refused" : "No answer")} ${visible(sentence(error.message))}</p>
+    ${error.next ? html`<p class="muted">${visible(error.next, true)}</p>` : ""}
+    ${error.status === 503 ? html`<p><a href="#/overview">See the findings</a></p>` : ""}
+    ${isRefusal ? html`<button @click=${retry}>Ask again</button>` : ""}
+  </div>`;
+}
+
+/**
+ * Draws an answer. An old one is grey and says its age, and a missing one says why.
+ * @template T @param {Answer<T>} answer @param {(data: T) => unknown} draw
+ */
+export function answered(answer, draw) {
+  const old = isOld(answer);
+  const findings = html`<a href="#/overview">See the findings</a>`;
+  if (answer.data === undefined) {
+    if (answer.failure) return failure(answer.failure);
+    return html`<p class="waiting">${old ? html`No answer yet. ${findings}` : "Reading…"}</p>`;
+  }
+  const why = answer.failure?.message ?? "the cluster has not answered since";
+  const note = html`<p class="age">
+    ${badge("warning", `Read ${ago(answer.atMs)}`)} ${visible(sentence(why))}. ${findings}
+  </p>`;
+  return html`${old ? note : ""}<div class="answer ${old ? "old" : ""}">${draw(answer.data)}</div>`;
+}

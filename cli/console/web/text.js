@@ -1,0 +1,77 @@
+// Shows keys and values exactly: nothing is interpreted, and what is invisible is spelled out.
+
+import { html } from "./vendor/lit-html/lit-html.js";
+
+/** @import { Text } from "./views.js" */
+
+/** Control, bidirectional and other invisible characters. The second leaves lines and tabs. */
+const HIDDEN = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}]+)/u;
+const HIDDEN_IN_LINES = /((?:[^\P{Cc}\n\t]|[\p{Cf}\p{Zl}\p{Zp}])+)/u;
+/** Nesting beyond this is not indented further, so that the text cannot grow quadratically. */
+const INDENT_MAX = 16;
+
+/** @param {Text} text */
+export function bytesOf(text) {
+  if ("utf8" in text) return new TextEncoder().encode(text.utf8);
+  return Uint8Array.from(atob(text.base64), (it) => it.charCodeAt(0));
+}
+
+/** @param {Uint8Array} bytes */
+export function hex(bytes, separator = "") {
+  return Array.from(bytes, (it) => it.toString(16).padStart(2, "0")).join(separator);
+}
+
+/**
+ * Escapes are marked, so that they differ from text that only looks like one.
+ * @param {string} text @param {RegExp} pattern @param {(character: string) => string} escape
+ */
+function marked(text, pattern, escape) {
+  const run = (/** @type {string} */ part) =>
+    html`<span class="escape">${Array.from(part, escape).join("")}</span>`;
+  return text.split(pattern).map((part, index) => (index % 2 ? run(part) : part));
+}
+
+/** @param {string} text */
+export function visible(text, keepsLines = false) {
+  const pattern = keepsLines ? HIDDEN_IN_LINES : HIDDEN;
+  return marked(text, pattern, (it) => `\\u{${it.codePointAt(0)?.toString(16)}}`);
+}
+
+/** Shows up to `limit` characters or bytes. @param {Text} text */
+export function exact(text, limit = Infinity, keepsLines = false) {
+  const whole = "utf8" in text ? text.utf8 : atob(text.base64);
+  const shown = whole.slice(0, limit);
+  const byte = (/** @type {string} */ it) => `\\x${it.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  const parts = "utf8" in text ? visible(shown, keepsLines) : marked(shown, /([^ -~]+)/, byte);
+  const more = whole.length > limit ? html`<span class="escape">…</span>` : "";
+  return html`<bdi class="exact">${parts}${more}</bdi>`;
+}
+
+/** @param {Uint8Array} bytes */
+export function hexDump(bytes) {
+  const lines = [];
+  for (let at = 0; at < bytes.length; at += 16) {
+    lines.push(`${at.toString(16).padStart(4, "0")}  ${hex(bytes.subarray(at, at + 16), " ")}`);
+  }
+  return lines.join("\n");
+}
+
+/**
+ * Indents JSON token by token, so that numbers keep all their digits. Returns null for other text.
+ * @param {string} text
+ */
+export function indentJson(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return null;
+  }
+  let depth = 0;
+  const line = () => `\n${"  ".repeat(Math.min(depth, INDENT_MAX))}`;
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") return (depth++, token + line());
+    if (token === "}" || token === "]") return (depth--, line() + token);
+    if (token === ",") return token + line();
+    return token === ":" ? ": " : token.trim();
+  });
+}

@@ -1,0 +1,70 @@
+// Shows the diagnosis: each cause with its evidence, command and runbook, and its consequences.
+
+import { link } from "../address.js";
+import { count, plural, sentence, title } from "../format.js";
+import { answered, badge, card, command, disclosure, shardLink, some } from "../parts.js";
+import { read } from "../store.js";
+import { visible } from "../text.js";
+import { html } from "../vendor/lit-html/lit-html.js";
+
+/** @import { Diagnosis, Finding } from "../views.js" */
+
+/** A diagnosis asks all nodes, so it is read less often than the lists. */
+export const readDiagnosis = () => read("Diagnosis", {}, 2000);
+
+/** @param {Finding} finding */
+export const toneOf = ({ severity }) => (severity === "info" ? "busy" : severity);
+
+export function findings() {
+  return card("Findings", answered(readDiagnosis(), list));
+}
+
+/** @param {Diagnosis} diagnosis */
+function list({ findings, omitted, nodes, nodesHeard, shards, unreached = [] }) {
+  const unheard = unreached.map(
+    (it) => html`<p class="note">${it.address}: ${visible(it.error)}</p>`,
+  );
+  if (!findings.length) {
+    return html`<div class="all-well">
+        <svg viewBox="0 0 32 32" aria-hidden="true"><path d="M10 16.5l4 4 8-9" /></svg>
+        <p><strong>No problems found</strong><br />
+          <span class="muted">
+            Checked ${count(nodesHeard)} of ${plural(nodes, "node")} and ${plural(shards, "shard")}.
+          </span>
+        </p>
+      </div>
+      ${unheard}`;
+  }
+  const rest = html`<p class="note"><code>coracle doctor</code> lists ${count(omitted)} more.</p>`;
+  return html`<div class="findings">${findings.map(cause)}</div>${omitted ? rest : ""}${unheard}`;
+}
+
+/** @param {Finding} finding */
+function heading(finding) {
+  return html`<strong>${title(finding.problem)}</strong> <span>${visible(finding.subject)}</span>
+    ${badge(toneOf(finding), sentence(finding.severity))}`;
+}
+
+/** @param {Finding} finding @param {number} index */
+function cause(finding, index) {
+  const { problem, subject, consequences, shards } = finding;
+  const consequence = (/** @type {Finding} */ it) =>
+    html`<li>
+      <a href=${link({ runbook: it.problem })}>${title(it.problem)}</a> ${visible(it.subject)}
+      <span class="muted">${visible(it.evidence)}</span>
+    </li>`;
+  const folded = () => html`<ul>${consequences.map(consequence)}</ul>`;
+  const id = `${problem} ${subject}`;
+  const body = () =>
+    html`<p>${visible(sentence(finding.evidence), true)}</p>
+      ${finding.advice ? html`<p class="muted">${visible(sentence(finding.advice), true)}</p>` : ""}
+      ${finding.command ? command(finding.command) : ""}
+      <p class="muted">
+        <a href=${link({ runbook: problem })}>Runbook</a>
+        ${shards.length ? html` · Shards ${some(shards, (it) => shardLink(it))}` : ""}
+      </p>
+      ${consequences.length ? disclosure(`${id} more`, plural(consequences.length, "consequence"), folded) : ""}`;
+  return html`<article class="finding ${toneOf(finding)}">
+    ${disclosure(id, heading(finding), body, index === 0)}
+  </article>`;
+}

@@ -1,0 +1,149 @@
+// The first view: the main figures, the ring, findings, charts, regions and leader changes.
+
+import "../ring.js";
+
+import { current, link } from "../address.js";
+import { charts, noSamples, readHistory, spanChoice } from "../chart.js";
+import { groups, readCluster } from "../cluster.js";
+import { bytes, clock, compact, count, date, duration, micros, most, plural, rate, sum, UNKNOWN } from "../format.js";
+import { answered, badge, card, disclosure, empty, nodeLink, shardLink, some, table } from "../parts.js";
+import { isOld, read, state } from "../store.js";
+import { visible } from "../text.js";
+import { html } from "../vendor/lit-html/lit-html.js";
+import { demo, ledger } from "./demo.js";
+import { findings } from "./findings.js";
+
+/** @import { Line } from "../chart.js" */
+/** @import { Cluster } from "../cluster.js" */
+/** @import { Column } from "../parts.js" */
+/** @import { ClusterStatus, History, Region } from "../views.js" */
+
+/** @type {Line[]} */
+export const TRAFFIC = [
+  ["Requests/s", "requestsPerSecond", (it) => ((it ?? 0) >= 10_000 ? compact(it) : rate(it))],
+  ["Errors/s", "errorsPerSecond", rate],
+  ["Read p99", "readP99Us", micros],
+  ["Write p99", "writeP99Us", micros],
+];
+/** Leader changes are noticed in rounds of 5 seconds, so those of one fault lie this close. */
+const BURST_MS = 6000;
+const BURSTS_SHOWN = 4;
+
+export function overview() {
+  const [cluster, status] = [readCluster(), read("ClusterStatus", {}, 2000)];
+  const isDemo = read("Console").data?.demo;
+  const history = readHistory();
+  const traffic = answered(history, (it) => charts("traffic", it, it.cluster, TRAFFIC));
+  const changes = card("Leader changes", answered(history, leaderChanges));
+  const inRegions = status.data?.regions?.length
+    ? card("Regions", answered(status, (it) => regions(it.regions ?? [])))
+    : "";
+  return html`${figures(isOld(cluster) ? undefined : cluster.data, isOld(status) ? undefined : status.data)}
+    <div class="pair">
+      ${card("Ring", answered(cluster, (it) => ring(it, isDemo)), html`<a href=${link({}, "shards")}>As a table</a>`)}
+      <div class="stack">${isDemo ? demo() : ""}${findings()}${isDemo ? "" : changes}</div>
+    </div>
+    ${card("Traffic", traffic, spanChoice())}${inRegions}${isDemo ? changes : ""}`;
+}
+
+/** @param {Cluster} [cluster] @param {ClusterStatus} [status] */
+function figures(cluster, status) {
+  const top = read("TopNodeList");
+  const nodes = (isOld(top) ? undefined : top.data?.items) ?? [];
+  const errors = sum(nodes.map((it) => it.errorsPerSecond));
+  const unled = cluster?.arcs.filter((it) => it.leader == null).length;
+  const hurt = cluster?.arcs.filter((it) => it.tone === "warning").length;
+  let shardNote = /** @type {unknown} */ (cluster && "all have a leader");
+  if (hurt) shardNote = badge("warning", `${count(hurt)} degraded`);
+  if (unled) shardNote = badge("critical", `${count(unled)} leaderless`);
+  /** @type {[string, string, unknown][]} */
+  const tiles = [
+    ["Requests/s", rate(sum(nodes.map((it) => it.requestsPerSecond))), `${rate(errors)} errors/s`],
+    ["Read p99", micros(most(nodes.map((it) => it.readP99Us))), "on the slowest node"],
+    ["Write p99", micros(most(nodes.map((it) => it.writeP99Us))), "on the slowest node"],
+    ["Shards", count(cluster?.arcs.length), shardNote],
+    ["Data", bytes(status?.withoutLeader.length ? null : status?.stateBytes), status && plural(status.keyspaces, "keyspace")],
+    ["Can lose", survives(status), status?.role ? badge("busy", status.role) : "and keep serving"],
+  ];
+  const drawn = tiles.map(
+    ([name, figure, note]) => html`<div><dt>${name}</dt><dd><b>${figure}</b><small>${note}</small></dd></div>`,
+  );
+  return html`<dl class="figures">${drawn}</dl>`;
+}
+
+/** @param {ClusterStatus} [status] */
+function survives(status) {
+  if (!status) return UNKNOWN;
+  if (status.survives === "region") return "a region";
+  if (status.zoneToLose) return "a zone";
+  return status.nodesToLose ? plural(status.nodesToLose, "node") : "no node";
+}
+
+/** @param {Cluster} cluster @param {boolean} [isDemo] */
+function ring(cluster, isDemo) {
+  const led = cluster.arcs.filter((it) => it.leader != null).length;
+  const input = { cluster, selected: current().shard, isStill: state.isFrozen };
+  const label = `${count(led)} of ${plural(cluster.arcs.length, "shard")} have a leader`;
+  const centre = html`<b>${count(led)}</b><span>of ${plural(cluster.arcs.length, "shard")}<br />have a leader</span>`;
+  return html`<div class="ring">
+      <shard-ring .input=${input} tabindex="0" role="application"
+        aria-label="The ring: ${label}. The arrow keys select a shard."></shard-ring>
+      <div class="centre">${isDemo ? ledger() : centre}</div>
+    </div>
+    <div class="legend">
+      <span class="key leader">Leader</span><span class="key follower">Follower</span>
+      <span class="key learner">Learner</span><span class="key silent">Silent</span>
+      <span class="key unled">No leader</span>
+    </div>`;
+}
+
+/** @param {Region[]} all */
+function regions(all) {
+  /** @param {Region} from @param {Region} to */
+  const trip = (from, to) => {
+    const found = from.links.find((it) => it.to === to.name);
+    const sent = found?.bytesPerSecond == null ? "" : ` · ${bytes(found.bytesPerSecond)}/s`;
+    return html`${duration(found?.roundTripMs)}<span class="muted">${sent}</span>`;
+  };
+  /** @param {Region} it */
+  const up = ({ nodes, nodesUp }) =>
+    badge(nodesUp === nodes ? "good" : nodesUp ? "warning" : "critical", `${nodesUp} of ${nodes} up`);
+  /** @type {Column<Region>[]} */
+  const columns = [
+    ["Region", (it) => html`<strong>${visible(it.name)}</strong> ${it.home ? html`<span class="tag">home</span>` : ""}`],
+    ["Nodes", up],
+    ["Voters", (it) => count(it.voters), "number"],
+    ["Read replicas", (it) => count(it.readReplicas), "number"],
+    ["Leaders", (it) => count(it.leaders), "number"],
+    ...all.map((to) => /** @type {Column<Region>} */ ([`Round trip to ${to.name}`, (it) => trip(it, to), "number"])),
+  ];
+  return table("Regions", columns, all);
+}
+
+/** A timeline in which the changes away from one node, at about one time, are one entry. @param {History} history */
+function leaderChanges(history) {
+  /** @type {History["leaderChanges"][]} */
+  const bursts = [];
+  for (const change of history.leaderChanges) {
+    const burst = bursts.findLast(([it]) => it.previous === change.previous);
+    if (burst && burst[0].noticedMs - change.noticedMs < BURST_MS) burst.push(change);
+    else bursts.push([change]);
+  }
+  if (!bursts.length) return history.timesMs.length ? empty("No leader has changed.") : noSamples(history);
+  const entries = bursts.map((burst) => {
+    const [{ noticedMs, previous }] = burst;
+    const heirs = groups(burst, (it) => String(it.leader)).map(([id]) => Number(id));
+    const shards = [...new Set(burst.map((it) => it.shard))].sort((a, b) => a - b);
+    const isRecent = Date.now() - noticedMs < 86_400_000;
+    const what = heirs.length === 1 && heirs[0] === previous
+      ? html`${nodeLink(previous)} was elected again`
+      : html`${some(heirs, nodeLink, 4)} took over${previous ? html` from ${nodeLink(previous)}` : ""}`;
+    return html`<li>
+      <time title=${date(noticedMs)}>${isRecent ? clock(noticedMs) : date(noticedMs).slice(5, 10)}</time>
+      <p>${what}<br /><span class="muted">${shards.length > 1 ? "Shards" : "Shard"} ${some(shards, (it) => shardLink(it))}</span></p>
+    </li>`;
+  });
+  const earlier = () => html`<ol class="timeline">${entries.slice(BURSTS_SHOWN)}</ol>`;
+  return html`<ol class="timeline">${entries.slice(0, BURSTS_SHOWN)}</ol>
+    ${entries.length > BURSTS_SHOWN ? disclosure("changes", `${entries.length - BURSTS_SHOWN} earlier`, earlier) : ""}`;
+}

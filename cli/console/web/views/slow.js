@@ -1,0 +1,58 @@
+// Shows each slow request as a bar of its stages.
+
+import { clock, count, date, micros } from "../format.js";
+import { answered, badge, card, empty, nodeLink, shardLink, some } from "../parts.js";
+import { read } from "../store.js";
+import { html } from "../vendor/lit-html/lit-html.js";
+
+/** @import { Reads, SlowRequest, TopList } from "../views.js" */
+
+const SHOWN_MAX = 100;
+
+export function slow() {
+  return card("Latest slow requests", answered(read("SlowRequestList", {}, 2000), (it) => slowRequests(it, SHOWN_MAX)));
+}
+
+/** Names the nodes that a list lacks. @param {TopList<unknown>} list */
+export function absent({ missingNodes }) {
+  if (!missingNodes.length) return "";
+  return html`<p class="note">Without ${some(missingNodes, (it) => `n${it.id} (${it.state})`)}.</p>`;
+}
+
+/** @param {Reads["SlowRequestList"]} list @param {number} limit */
+export function slowRequests(list, limit) {
+  if (!list.items.length) return html`${empty("No request was slow.")}${absent(list)}`;
+  const shown = list.items.slice(0, limit);
+  const longest = Math.max(...shown.map((it) => it.tookUs));
+  const more = list.items.length - shown.length + list.omitted;
+  return html`<ol class="requests">${shown.map((it) => request(it, longest))}</ol>
+    ${more ? html`<p class="note">${count(more)} earlier ones are not shown.</p>` : ""}${absent(list)}`;
+}
+
+/** @param {SlowRequest} it @param {number} longest */
+function request(it, longest) {
+  const parts = it.stages.map(
+    ({ name, tookUs }) => html`<i class="stage-${name}" .style=${`width:${(tookUs / it.tookUs) * 100}%`}></i>`,
+  );
+  const labels = it.stages.map(
+    ({ name, node, tookUs }) =>
+      html`<span class="key stage-${name}">${name}${node ? ` to n${node}` : ""} ${micros(tookUs)}</span>`,
+  );
+  return html`<li>
+    <div>
+      <p><strong>${it.operation}</strong> ${it.reason ? badge("warning", it.reason) : ""}</p>
+      <p class="muted">
+        <time title=${date(it.endedMs)}>${clock(it.endedMs)}</time> · ${nodeLink(it.node)}
+        ${it.shard == null ? "" : html`· ${shardLink(it.shard, "shard ")}`} · from a ${it.origin}
+      </p>
+    </div>
+    <div>
+      <div class="stages" .style=${`width:${(it.tookUs / longest) * 100}%`}>${parts}</div>
+      <p class="labels">
+        ${labels}${it.stagesOmitted ? html`<span>and ${it.stagesOmitted} more</span>` : ""}
+        ${it.traceId ? html`<span>trace <code>${it.traceId}</code></span>` : ""}
+      </p>
+    </div>
+    <b>${micros(it.tookUs)}</b>
+  </li>`;
+}
