@@ -1,4 +1,4 @@
-// Serves the page with generated answers, for states and sizes that real nodes are too slow to make.
+// Serves the page with generated answers, for states and sizes that real nodes are slow to reach.
 
 import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
@@ -7,7 +7,12 @@ import { extname } from "node:path";
 import { answers } from "./answers.js";
 
 /** @type {Record<string, string>} */
-const TYPES = { ".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml" };
+const TYPES = {
+  ".html": "text/html",
+  ".css": "text/css",
+  ".js": "text/javascript",
+  ".svg": "image/svg+xml",
+};
 
 /** Returns the console's own content security policy. */
 async function policy() {
@@ -32,13 +37,17 @@ export async function serve(world) {
     if (!pathname.startsWith("/api/")) {
       const name = pathname === "/" ? "/index.html" : pathname;
       const file = await readFile(new URL(`../web${name}`, import.meta.url)).catch(() => null);
-      response.writeHead(file ? 200 : 404, { ...headers, "content-type": TYPES[extname(name)] ?? "" });
+      response.writeHead(file ? 200 : 404, {
+        ...headers,
+        "content-type": TYPES[extname(name)] ?? "",
+      });
       return response.end(file);
     }
     const kind = /** @type {keyof typeof documents} */ (pathname.slice("/api/".length));
     asked.push(kind);
     const status = statuses[kind] ?? 200;
-    const what = status === 403 ? "cert:guest lacks the role monitor" : "the meta group has no quorum";
+    const what =
+      status === 403 ? "cert:guest lacks the role monitor" : "the meta group has no quorum";
     const body = status === 200 ? documents[kind] : { what, next: "coracle doctor" };
     const answer = () => response.writeHead(status).end(JSON.stringify({ kind, ...body }));
     setTimeout(answer, status === 202 ? 1500 : 0).unref();

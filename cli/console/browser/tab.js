@@ -9,7 +9,17 @@ import { chromium } from "playwright-core";
 /** The longest wait for anything. It is far above the usual, for a busy machine. */
 export const DEADLINE_MS = 60_000;
 
-export const VIEWS = ["overview", "nodes", "shards", "operations", "load", "slow", "backups", "feed", "keys"];
+export const VIEWS = [
+  "overview",
+  "nodes",
+  "shards",
+  "operations",
+  "load",
+  "slow",
+  "backups",
+  "feed",
+  "keys",
+];
 
 /** What to press in each view so that it shows all its parts. @type {Record<string, string[]>} */
 const PRESSES = {
@@ -19,7 +29,10 @@ const PRESSES = {
 };
 
 export function launch() {
-  return chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--disable-gpu", "--disable-lcd-text"] });
+  return chromium.launch({
+    executablePath: process.env.CHROMIUM,
+    args: ["--disable-gpu", "--disable-lcd-text", "--font-render-hinting=none"],
+  });
 }
 
 /**
@@ -29,14 +42,20 @@ export function launch() {
  */
 export async function open(browser, link, options) {
   const viewport = { width: 1440, height: 900 };
-  const page = await browser.newPage({ viewport, locale: "en-US", reducedMotion: "reduce", ...options });
+  const page = await browser.newPage({
+    viewport,
+    locale: "en-US",
+    reducedMotion: "reduce",
+    ...options,
+  });
   /** @type {string[]} */
   const faults = [];
   page.setDefaultTimeout(DEADLINE_MS);
   page.on("pageerror", (error) => faults.push(error.stack ?? error.message));
   page.on("dialog", (dialog) => faults.push(`dialog ${dialog.message()}`));
   page.on("console", (message) => {
-    const isFault = message.type() === "error" && !message.text().startsWith("Failed to load resource");
+    const isFault =
+      message.type() === "error" && !message.text().startsWith("Failed to load resource");
     if (isFault) faults.push(message.text());
   });
   page.on("request", (request) => {
@@ -58,7 +77,10 @@ export async function until(what, probe) {
   throw new Error(`timed out waiting for ${what}`);
 }
 
-/** Waits until a part of the page has a text. @param {Page} page @param {string} selector @param {RegExp} pattern */
+/**
+ * Waits until a part of the page has a text.
+ * @param {Page} page @param {string} selector @param {RegExp} pattern
+ */
 export async function shows(page, selector, pattern) {
   let text = "";
   const probe = async () => {
@@ -77,7 +99,10 @@ export function frames(page) {
   });
 }
 
-/** Goes to an address such as nodes?node=1, and waits for its answers. @param {Page} page @param {string} address */
+/**
+ * Goes to an address such as nodes?node=1, and waits for its answers.
+ * @param {Page} page @param {string} address
+ */
 export async function visit(page, address, pressesAll = false) {
   await page.locator("nav").waitFor();
   await page.evaluate((it) => (location.hash = `#/${it}`), address);

@@ -1,7 +1,7 @@
 // Draws figures over time. All charts share one cursor, and a band marks past problems.
 
 import { Drawing, palette } from "./drawing.js";
-import { clock, date, title, UNKNOWN } from "./format.js";
+import { clock, compact, date, rate, title, UNKNOWN } from "./format.js";
 import { choice, disclosure, empty, table } from "./parts.js";
 import { read, state } from "./store.js";
 import { html, render } from "./vendor/lit-html/lit-html.js";
@@ -15,9 +15,9 @@ import uPlot from "./vendor/uplot/uPlot.esm.js";
 
 const HEIGHT = 116;
 /** The distances between two labels of a time axis. */
-export const TIME_STEPS_MS = [10, 30, 60, 120, 300, 600, 900, 1800, 3600, 10_800, 21_600, 43_200].map(
-  (seconds) => seconds * 1000,
-);
+export const TIME_STEPS_MS = [
+  10, 30, 60, 120, 300, 600, 900, 1800, 3600, 10_800, 21_600, 43_200,
+].map((seconds) => seconds * 1000);
 
 /** @param {number} ms @param {number} stepMs */
 export const timeLabel = (ms, stepMs) => clock(ms).slice(0, stepMs < 60_000 ? 8 : 5);
@@ -42,7 +42,8 @@ export function noSamples({ stepMs }) {
 export function charts(id, history, series, lines) {
   if (!history.timesMs.length) return noSamples(history);
   const drawn = lines.map(
-    (line) => html`<time-chart .input=${{ history, series, line, isUtc: state.isUtc }}></time-chart>`,
+    (line) =>
+      html`<time-chart .input=${{ history, series, line, isUtc: state.isUtc }}></time-chart>`,
   );
   /** @type {Column<number>[]} */
   const columns = [
@@ -53,12 +54,12 @@ export function charts(id, history, series, lines) {
     ),
     ["Problems", (at) => history.problems[at].map(title).join(", ") || UNKNOWN],
   ];
-  const rows = () => table("History", columns, [...history.timesMs.keys()].reverse(), undefined, 360);
+  const rows = () =>
+    table("History", columns, [...history.timesMs.keys()].reverse(), undefined, 360);
+  const hadProblem = history.problems.some((it) => it.length);
   const band = html`<span class="key band">Nodes reported a problem</span>`;
   return html`<div class="charts">${drawn}</div>
-    <div class="below">
-      ${disclosure(id, "Show as a table", rows)}${history.problems.some((it) => it.length) ? band : ""}
-    </div>`;
+    <div class="below">${disclosure(id, "Show as a table", rows)}${hadProblem ? band : ""}</div>`;
 }
 
 /** @extends {Drawing<Input>} */
@@ -94,7 +95,8 @@ class Chart extends Drawing {
     const { history, series, line } = this.current;
     const cursor = this.#plot?.cursor.idx;
     const at = Math.min(cursor ?? Infinity, history.timesMs.length - 1);
-    const isPartial = series === history.cluster && series.nodesReporting[at] < history.nodes.length;
+    const isPartial =
+      series === history.cluster && series.nodesReporting[at] < history.nodes.length;
     const notes = [
       cursor == null ? "" : clock(history.timesMs[at]),
       isPartial ? `${series.nodesReporting[at]} of ${history.nodes.length} nodes` : "",
@@ -102,7 +104,11 @@ class Chart extends Drawing {
     ];
     const note = notes.filter(Boolean).join(" · ");
     const figure = line[2](series[line[1]][at]);
-    render(html`<h3>${line[0]}</h3><b>${figure}</b><span title=${note}>${note}</span>`, this.#head);
+    render(
+      html`<h3>${line[0]}</h3>
+        <b>${figure}</b><span title=${note}>${note}</span>`,
+      this.#head,
+    );
   }
 
   /** @param {uPlot} plot */
@@ -126,7 +132,13 @@ class Chart extends Drawing {
 
   /** @param {Line} line @returns {uPlot.Options} */
   #options([, field, write]) {
-    const axis = { stroke: () => palette().muted, font: `10px ${palette().font}`, ticks: { show: false } };
+    const axis = {
+      stroke: () => palette().muted,
+      font: `10px ${palette().font}`,
+      ticks: { show: false },
+    };
+    const mark = (/** @type {number} */ it) =>
+      write === rate ? compact(it) : write(it).replace(" cores", "");
     const isBytes = field.endsWith("Bytes");
     return {
       width: this.clientWidth,
@@ -149,11 +161,11 @@ class Chart extends Drawing {
         },
         {
           ...axis,
-          size: 52,
+          size: isBytes ? 58 : 46,
           space: 26,
           ...(isBytes ? { incrs: Array.from({ length: 50 }, (_, power) => 2 ** power) } : {}),
           grid: { stroke: () => palette().line, width: 1 },
-          values: (_, values) => values.map((it) => (it ? write(it).replace(" cores", "") : "0")),
+          values: (_, values) => values.map((it) => (it ? mark(it) : "0")),
         },
       ],
       series: [

@@ -1,6 +1,6 @@
 // Joins the lists of nodes and shards, and judges the state of each.
 
-import { sentence } from "./format.js";
+import { plural, sentence } from "./format.js";
 import { read } from "./store.js";
 
 /** @import { Tone } from "./parts.js" */
@@ -60,6 +60,11 @@ export const ifLed = (shard, figure) => (shard.leader == null ? null : figure);
 
 /** @param {Shard} shard */
 export const loadOf = (shard) => ifLed(shard, shard.readsPerSecond + shard.writesPerSecond);
+
+/** @param {Node[]} nodes */
+export function answering(nodes) {
+  return `${nodes.filter((it) => it.answers).length} of ${plural(nodes.length, "node")}`;
+}
 
 /** @param {Node} node @returns {[Tone, string]} */
 export function nodeState(node) {

@@ -8,6 +8,7 @@ const COLOURS = /** @type {const} */ ([
   "surface",
   "sunken",
   "accent",
+  "warning",
   "warning-mark",
   "critical-mark",
 ]);

@@ -68,7 +68,10 @@ export const date = known(
 /** @param {number} amount @param {string} noun */
 export const plural = (amount, noun) => `${count(amount)} ${noun}${amount === 1 ? "" : "s"}`;
 
-/** Turns a name such as node_down, or a clause, into the start of a sentence. @param {string} name */
+/**
+ * Turns a name such as node_down, or a clause, into the start of a sentence.
+ * @param {string} name
+ */
 export const sentence = (name) => name.charAt(0).toUpperCase() + name.slice(1);
 
 /** @param {string} problem */

@@ -28,13 +28,19 @@ const [LEFT, BOTTOM, TOP] = [40, 22, 6];
 const DRAG_PX_MIN = 6;
 const ROW_PX_MIN = 2;
 
-/** Returns the power of ten at the scale's bright end. Its dark end is 1. @param {History} history */
+/**
+ * Returns the power of ten at the scale's bright end. Its dark end is 1.
+ * @param {History} history
+ */
 export function decades({ heat }) {
   const top = heat.reduce((all, [it]) => Math.max(all, it ? it[3] + it[4] : 0), TOP_MIN);
   return Math.ceil(Math.log10(top));
 }
 
-/** Returns the indexes of the times in a range. @param {History} history @param {Input["range"]} range */
+/**
+ * Returns the indexes of the times in a range.
+ * @param {History} history @param {Input["range"]} range
+ */
 export function columnsOf({ timesMs }, range) {
   const all = [...timesMs.keys()];
   const within = all.filter((at) => !range || (range[0] <= timesMs[at] && timesMs[at] <= range[1]));
@@ -48,7 +54,10 @@ function colour(share) {
   return `rgb(${low.map((it, index) => Math.round(it + (high[index] - it) * (at % 1)))})`;
 }
 
-/** Sends the events `zoom`, with a range of times, and `pick`, with a shard. @extends {Drawing<Input>} */
+/**
+ * Sends the events `zoom`, with a range of times, and `pick`, with a shard.
+ * @extends {Drawing<Input>}
+ */
 class Heat extends Drawing {
   #tip = Object.assign(document.createElement("output"), { hidden: true });
   #brush = Object.assign(document.createElement("i"), { hidden: true });
@@ -97,8 +106,13 @@ class Heat extends Drawing {
     }
     Object.assign(pen, { fillStyle: palette().muted, textAlign: "right" });
     pen.font = `10px ${palette().font}`;
-    ["0000", "4000", "8000", "c000", "ffff"].forEach((it, at) => pen.fillText(it, LEFT - 8, y(at / 4)));
-    const [first, spanMs] = [history.timesMs[columns[0]] - history.stepMs, columns.length * history.stepMs];
+    ["0000", "4000", "8000", "c000", "ffff"].forEach((it, at) =>
+      pen.fillText(it, LEFT - 8, y(at / 4)),
+    );
+    const [first, spanMs] = [
+      history.timesMs[columns[0]] - history.stepMs,
+      columns.length * history.stepMs,
+    ];
     const step = TIME_STEPS_MS.find((it) => (it / spanMs) * width >= 70) ?? spanMs;
     pen.textAlign = "center";
     for (let ms = Math.ceil(first / step) * step; ms < first + spanMs; ms += step) {
@@ -116,7 +130,8 @@ class Heat extends Drawing {
     const height = this.clientHeight - BOTTOM - TOP;
     const position = (y - TOP) / height;
     const cell = history.heat[at].find(
-      ([, from, to]) => from <= position && position < Math.max(to || 1, from + ROW_PX_MIN / height),
+      ([, from, to]) =>
+        from <= position && position < Math.max(to || 1, from + ROW_PX_MIN / height),
     );
     return { ms: history.timesMs[at], cell };
   }
@@ -124,7 +139,7 @@ class Heat extends Drawing {
   /** @param {PointerEvent} event */
   #hover({ offsetX: x, offsetY: y }) {
     const { ms, cell } = this.#at(x, y);
-    const load = cell && ` · shard ${cell[0]} · ${rate(cell[3])} reads, ${rate(cell[4])} writes/s`;
+    const load = cell && ` · shard ${cell[0]} · ${rate(cell[3] + cell[4])} keys/s`;
     Object.assign(this.#tip, { hidden: false, value: `${clock(ms)}${load ?? ""}` });
     const left = Math.max(0, Math.min(x + 12, this.clientWidth - this.#tip.offsetWidth));
     Object.assign(this.#tip.style, { left: `${left}px`, top: `${Math.max(0, y - 34)}px` });

@@ -2,8 +2,8 @@
 
 import { current, link, select } from "./address.js";
 import { adoptSecret } from "./api.js";
-import { readCluster } from "./cluster.js";
-import { ago, plural, title } from "./format.js";
+import { answering, readCluster } from "./cluster.js";
+import { ago, title } from "./format.js";
 import { badge, command } from "./parts.js";
 import { isOld, on, read, redraw, start, state } from "./store.js";
 import { html, nothing, render, svg } from "./vendor/lit-html/lit-html.js";
@@ -19,9 +19,16 @@ import { panel } from "./views/panel.js";
 import { shards } from "./views/shards.js";
 import { slow } from "./views/slow.js";
 
-/** Each view's name, drawing and icon, in the order of their digits. @type {[string, () => unknown, string][]} */
+/**
+ * Each view's name, drawing and icon, in the order of their digits.
+ * @type {[string, () => unknown, string][]}
+ */
 const VIEWS = [
-  ["overview", overview, "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zm0 3.5a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5z"],
+  [
+    "overview",
+    overview,
+    "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zm0 3.5a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5z",
+  ],
   ["nodes", nodes, "M2.5 2.5h11v4.5h-11zM2.5 9h11v4.5h-11zM5 4.75h.01M5 11.25h.01"],
   ["shards", shards, "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zM8 2v6l5 3.2M8 8l-5 3.2"],
   ["operations", operations, "M2.5 5h11L11 2.5M13.5 11h-11L5 13.5"],
@@ -31,6 +38,9 @@ const VIEWS = [
   ["feed", feed, "M3 3a10 10 0 0 1 10 10M3 7.5A5.5 5.5 0 0 1 8.5 13M3.5 12.5h.01"],
   ["keys", keys, "M5.5 7.5a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM7.7 8.3l5.8-5.8M11.5 4.5l2 2"],
 ];
+
+/** Where frame.css puts the panel in the view's place. */
+const NARROW = "(max-width: 1099px)";
 
 let isMenuOpen = false;
 
@@ -42,8 +52,12 @@ const icon = (path) =>
 function rail(shown) {
   const links = VIEWS.map(
     ([name, , path], index) =>
-      html`<a href=${link({}, name)} aria-current=${name === shown ? "page" : nothing}
-        aria-keyshortcuts=${index + 1} @click=${on(() => (isMenuOpen = false))}>
+      html`<a
+        href=${link({}, name)}
+        aria-current=${name === shown ? "page" : nothing}
+        aria-keyshortcuts=${index + 1}
+        @click=${on(() => (isMenuOpen = false))}
+      >
         ${icon(path)}${title(name)}<kbd aria-hidden="true">${index + 1}</kbd>
       </a>`,
   );
@@ -89,7 +103,9 @@ function find(event) {
   const number = text === "meta" ? "0" : text.replace(/^s(hard)?\s*/, "");
   const shard = cluster?.shards.find((it) => String(it.id) === number);
   if (!node && !shard) {
-    field.setCustomValidity("There is no such node or shard. Type n3 for a node, or 7 for a shard.");
+    field.setCustomValidity(
+      "There is no such node or shard. Type n3 for a node, or 7 for a shard.",
+    );
     field.reportValidity();
     return;
   }
@@ -103,25 +119,36 @@ function topBar() {
   const cluster = readCluster();
   const all = cluster.data?.nodes;
   const name = about.data?.context ?? (about.data?.demo ? "demo" : about.data?.endpoints[0]);
-  const answering = all && `${all.filter((it) => it.answers).length} of ${plural(all.length, "node")}`;
   const age = state.isFrozen || isOld(cluster) ? `answered ${ago(cluster.atMs)}` : "answer";
   /** @param {{ target: HTMLInputElement }} event */
   const forgive = ({ target }) => target.setCustomValidity("");
   return html`<header class="top">
     <div class="standing">
       <strong>${name}</strong><span role="status">${worstFinding()}</span>
-      <span class="muted">${answering ? `${answering} ${age}` : ""}</span>
+      <span class="muted">${all ? `${answering(all)} ${age}` : ""}</span>
     </div>
     <div class="tools">
       <form role="search" @submit=${find}>
-        <input id="find" aria-label="Find a node or shard" placeholder="Find a node or shard"
-          autocomplete="off" aria-keyshortcuts="/" @input=${forgive} /><kbd aria-hidden="true">/</kbd>
+        <input
+          id="find"
+          aria-label="Find a node or shard"
+          placeholder="Find a node or shard"
+          autocomplete="off"
+          aria-keyshortcuts="/"
+          @input=${forgive}
+        /><kbd aria-hidden="true">/</kbd>
       </form>
-      <button title="Switch between UTC and local time" @click=${on(() => (state.isUtc = !state.isUtc))}>
+      <button
+        title="Switch between UTC and local time"
+        @click=${on(() => (state.isUtc = !state.isUtc))}
+      >
         ${state.isUtc ? "UTC" : "Local"}
       </button>
-      <button aria-pressed=${state.isFrozen} title="Freeze updates (space)"
-        @click=${on(() => (state.isFrozen = !state.isFrozen))}>
+      <button
+        aria-pressed=${state.isFrozen}
+        title="Freeze updates (space)"
+        @click=${on(() => (state.isFrozen = !state.isFrozen))}
+      >
         ${icon(state.isFrozen ? "M5 3l8 5-8 5z" : "M5.5 3.5v9M10.5 3.5v9")}Freeze
       </button>
     </div>
@@ -132,7 +159,9 @@ function lockedOut() {
   return html`<main class="locked">
     <img src="icon.svg" alt="" width="40" height="40" />
     <h1>This link is not valid</h1>
-    <p>Each start of the console makes a new link. Open the one that it printed, or start another.</p>
+    <p>
+      Each start of the console makes a new link. Open the one that it printed, or start another.
+    </p>
     ${command("coracle console")}
   </main>`;
 }
@@ -145,7 +174,10 @@ function page() {
   document.title = `${title(name)} · Coracle`;
   return html`<div class="frame ${side ? "with-panel" : ""}">
     ${rail(name)}${topBar()}
-    <main><h1>${title(name)}</h1>${view()}</main>
+    <main>
+      <h1>${title(name)}</h1>
+      ${view()}
+    </main>
     ${side}
   </div>`;
 }
@@ -162,7 +194,8 @@ function shortcut(event) {
   if (view) location.hash = link({}, view[0]);
   else if (event.key === "/") document.getElementById("find")?.focus();
   else if (event.key === "Escape") select({});
-  else if (event.key === " " && !target.matches("button, summary")) state.isFrozen = !state.isFrozen;
+  else if (event.key === " " && !target.matches("button, summary"))
+    state.isFrozen = !state.isFrozen;
   else return;
   event.preventDefault();
   redraw();
@@ -175,7 +208,7 @@ addEventListener("hashchange", async () => {
     shownView = current().view;
     stopWatch();
     scrollTo(0, 0);
-  }
+  } else if (matchMedia(NARROW).matches) scrollTo(0, 0);
   redraw();
 });
 addEventListener("keydown", shortcut);

@@ -26,7 +26,10 @@ const opened = new Map();
 /** @param {string} heading @param {unknown} content @param {unknown} [tools] */
 export function card(heading, content, tools) {
   return html`<section class="card">
-    <header><h2>${heading}</h2>${tools ? html`<div class="tools">${tools}</div>` : ""}</header>
+    <header>
+      <h2>${heading}</h2>
+      ${tools ? html`<div class="tools">${tools}</div>` : ""}
+    </header>
     ${content}
   </section>`;
 }
@@ -54,12 +57,21 @@ export function some(items, draw, limit = 8) {
 /** A bar, which is dashed if its share is unknown. @param {number | null} share */
 export function bar(share, tone = "") {
   if (share == null || Number.isNaN(share)) return html`<span class="bar unknown"></span>`;
-  return html`<span class="bar ${tone}"><i .style=${`width:${Math.min(1, share) * 100}%`}></i></span>`;
+  return html`<span class="bar ${tone}"
+    ><i .style=${`width:${Math.min(1, share) * 100}%`}></i
+  ></span>`;
 }
 
 /** Labelled figures. @param {([string, unknown] | false | null | undefined)[]} pairs */
 export function facts(pairs, kind = "facts") {
-  const drawn = pairs.map((it) => (it ? html`<div><dt>${it[0]}</dt><dd>${it[1]}</dd></div>` : ""));
+  const drawn = pairs.map((it) =>
+    it
+      ? html`<div>
+          <dt>${it[0]}</dt>
+          <dd>${it[1]}</dd>
+        </div>`
+      : "",
+  );
   return html`<dl class=${kind}>${drawn}</dl>`;
 }
 
@@ -78,7 +90,10 @@ export function command(text) {
 
 /** Says that there is nothing, and which command changes that. @param {string} text */
 export function empty(text, next = "") {
-  return html`<div class="empty"><p>${text}</p>${next ? command(next) : ""}</div>`;
+  return html`<div class="empty">
+    <p>${text}</p>
+    ${next ? command(next) : ""}
+  </div>`;
 }
 
 /**
@@ -90,7 +105,9 @@ export function empty(text, next = "") {
 export function choice(label, options, chosen, choose) {
   const buttons = /** @type {[T, string][]} */ (Object.entries(options)).map(
     ([value, name]) =>
-      html`<button aria-pressed=${value === chosen} @click=${on(() => choose(value))}>${name}</button>`,
+      html`<button aria-pressed=${value === chosen} @click=${on(() => choose(value))}>
+        ${name}
+      </button>`,
   );
   return html`<div class="choice" role="group" aria-label=${label}>${buttons}</div>`;
 }
@@ -103,7 +120,8 @@ export function disclosure(id, summary, content, opensAtFirst = false) {
   const isOpen = opened.get(id) ?? opensAtFirst;
   const toggle = on((event) => (event.preventDefault(), opened.set(id, !isOpen)));
   return html`<details ?open=${isOpen}>
-    <summary @click=${toggle}>${summary}</summary>${isOpen ? content() : ""}
+    <summary @click=${toggle}>${summary}</summary>
+    ${isOpen ? content() : ""}
   </details>`;
 }
 
@@ -122,8 +140,21 @@ export function table(label, columns, rows, identify = (_, index) => index, limi
   const more = rows.length - limit;
   return html`<div class="table ${columns.length > NARROW_COLUMNS_MAX ? "stacks" : ""}">
     <table aria-label=${label}>
-      <thead><tr>${head}</tr></thead>
-      <tbody>${repeat(rows.slice(0, limit), identify, (row) => html`<tr>${cells(row)}</tr>`)}</tbody>
+      <thead>
+        <tr>
+          ${head}
+        </tr>
+      </thead>
+      <tbody>
+        ${repeat(
+          rows.slice(0, limit),
+          identify,
+          (row) =>
+            html`<tr>
+              ${cells(row)}
+            </tr>`,
+        )}
+      </tbody>
     </table>
     ${more > 0 ? html`<p class="note">${count(more)} more are not shown.</p>` : ""}
   </div>`;
@@ -133,7 +164,9 @@ export function table(label, columns, rows, identify = (_, index) => index, limi
 export function failure(error) {
   const isRefusal = error.status === 403;
   return html`<div class="failure">
-    <p>${badge("warning", isRefusal ? "Refused" : "No answer")} ${visible(sentence(error.message))}</p>
+    <p>
+      ${badge("warning", isRefusal ? "Refused" : "No answer")} ${visible(sentence(error.message))}
+    </p>
     ${error.next ? html`<p class="muted">${visible(error.next, true)}</p>` : ""}
     ${error.status === 503 ? html`<p><a href="#/overview">See the findings</a></p>` : ""}
     ${isRefusal ? html`<button @click=${retry}>Ask again</button>` : ""}
@@ -155,5 +188,6 @@ export function answered(answer, draw) {
   const note = html`<p class="age">
     ${badge("warning", `Read ${ago(answer.atMs)}`)} ${visible(sentence(why))}. ${findings}
   </p>`;
-  return html`${old ? note : ""}<div class="answer ${old ? "old" : ""}">${draw(answer.data)}</div>`;
+  return html`${old ? note : ""}
+    <div class="answer ${old ? "old" : ""}">${draw(answer.data)}</div>`;
 }

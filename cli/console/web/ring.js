@@ -5,7 +5,10 @@ import { groups, loadOf } from "./cluster.js";
 import { Drawing, palette } from "./drawing.js";
 
 /** @import { Arc, Cluster } from "./cluster.js" */
-/** @typedef {{ cluster: Cluster, selected?: number, isStill: boolean }} Input */
+/**
+ * @typedef {{ cluster: Cluster, selected?: number, isStill: boolean, stressed?: Set<number> }}
+ * Input
+ */
 /** @typedef {{ from: number, to: number, shards: Arc[] }} Cell One arc, or several narrow ones. */
 /** @typedef {ReturnType<typeof measure>} Shape */
 /** @typedef {CanvasRenderingContext2D} Pen */
@@ -16,6 +19,8 @@ const ZONE_TRACKS_MAX = 10;
 /** Narrower arcs merge. */
 const ARC_PX_MIN = 3;
 const LABEL_PX_MAX = 84;
+/** The least distance between two exclamation marks. */
+const ALARM_PX_MIN = 40;
 const SLIDE_MS = 600;
 /** The pulse is slow, so few frames suffice. Beyond these many arcs it would only flicker. */
 const PULSE_FRAME_MS = 120;
@@ -61,12 +66,12 @@ function measure(pen, size, cluster) {
 
 /**
  * Begins the path of a cell between two radii.
- * @param {Pen} pen @param {Shape} shape @param {{ from: number, to: number }} cell
+ * @param {Pen} pen @param {Shape} shape @param {Cell} cell
  * @param {number} low @param {number} high
  */
 function sector(pen, { start, turn }, cell, low, high) {
   const [from, to] = [start + cell.from * turn, start + cell.to * turn];
-  const margin = Math.min(2, ((to - from) * low) / 8);
+  const margin = cell.shards.length > 1 ? 0 : Math.min(2, ((to - from) * low) / 8);
   pen.beginPath();
   pen.arc(0, 0, high, from + margin / high, to - margin / high);
   pen.arc(0, 0, low, to - margin / low, from + margin / low, true);
@@ -80,14 +85,14 @@ function segment(pen, shape, cell, track) {
   sector(pen, shape, cell, high - shape.pitch + margin, high - margin);
 }
 
-/** @param {Pen} pen */
-function hatching(pen) {
+/** @param {Pen} pen @param {string} colour */
+function hatching(pen, colour) {
   const tile = new OffscreenCanvas(6, 6);
   const lines = /** @type {OffscreenCanvasRenderingContext2D} */ (tile.getContext("2d"));
-  lines.strokeStyle = palette()["warning-mark"];
+  lines.strokeStyle = colour;
   lines.lineWidth = 1.4;
   lines.stroke(new Path2D("M-1 7L7 -1M-1 1L1 -1M5 7L7 5"));
-  return pen.createPattern(tile, "repeat") ?? lines.strokeStyle;
+  return pen.createPattern(tile, "repeat") ?? colour;
 }
 
 /** @param {Shape} shape @param {Cell} cell @param {Set<number>} silent */
@@ -131,25 +136,42 @@ class Ring extends Drawing {
     pen.textAlign = "center";
     pen.lineJoin = "round";
     this.#tracks(pen, shape, cluster);
-    const hatch = hatching(pen);
+    const hatches = [
+      hatching(pen, palette()["warning-mark"]),
+      hatching(pen, palette()["critical-mark"]),
+    ];
     let slides = false;
     for (const cell of shape.cells) {
       const [shard] = cell.shards;
       const slide = moves ? this.#slide(shape, shard, now) : 0;
       const load = moves ? (loadOf(shard) ?? 0) / Math.max(peak, 10) : 0;
       const pulse = 1 - 0.24 * load * (0.5 + 0.5 * Math.sin(now / 420 + shard.from * 9));
+      const isUnled = cell.shards.some((it) => it.leader == null);
+      const isFaint = input.stressed && !cell.shards.some((it) => input.stressed?.has(it.id));
+      const look = { isUnled, pulse, strength: isFaint ? 0.25 : 1 };
       slides ||= slide !== 0;
       statesOf(shape, cell, cluster.silent).forEach((state, track) => {
         if (state === NONE) return;
         segment(pen, shape, cell, state === LEADER ? track + slide : track);
-        this.#replica(pen, state, hatch, pulse, cell.shards.length > 1);
+        if (cell.shards.length === 1)
+          return this.#replica(pen, state, hatches[Number(isUnled)], look);
+        // An outline would fill a merged cell, so its tint tells how many of its shards lead here.
+        const led = cell.shards.filter((it) => shape.trackOf.get(it.leader ?? 0) === track);
+        pen.fillStyle = palette()[state === SILENT ? "warning-mark" : "accent"];
+        pen.globalAlpha =
+          state === SILENT ? 1 : look.strength * (0.25 + (0.75 * led.length) / cell.shards.length);
+        pen.fill();
+        pen.globalAlpha = 1;
       });
     }
     this.#marks(pen, shape, selected);
     clearTimeout(this.#timer);
     if (slides || (moves && peak > 0)) {
       const again = () => this.isConnected && this.current && this.paint(this.current);
-      this.#timer = window.setTimeout(() => requestAnimationFrame(again), slides ? 0 : PULSE_FRAME_MS);
+      this.#timer = window.setTimeout(
+        () => requestAnimationFrame(again),
+        slides ? 0 : PULSE_FRAME_MS,
+      );
     }
   }
 
@@ -160,28 +182,27 @@ class Ring extends Drawing {
       pen.fillStyle = palette().sunken;
       pen.fill();
       const isSilent = nodes.every((it) => cluster.silent.has(it.id));
-      pen.fillStyle = isSilent ? palette()["critical-mark"] : palette().muted;
+      pen.fillStyle = isSilent ? palette().warning : palette().muted;
       pen.fillText(name, 0, -shape.outer + (track + 0.5) * shape.pitch + 1, LABEL_PX_MAX);
     });
   }
 
   /**
-   * Paints the current path. An outline would fill a merged cell, so that is only tinted.
+   * Paints the current path.
    * @param {Pen} pen @param {number} state @param {CanvasPattern | string} hatch
-   * @param {number} pulse @param {boolean} isMerged
+   * @param {{ isUnled: boolean, pulse: number, strength: number }} look
    */
-  #replica(pen, state, hatch, pulse, isMerged) {
-    const colour = state === SILENT ? palette()["warning-mark"] : palette().accent;
+  #replica(pen, state, hatch, { isUnled, pulse, strength }) {
+    const usual = state === SILENT ? "warning-mark" : "accent";
+    const colour = palette()[isUnled ? "critical-mark" : usual];
     pen.fillStyle = state === SILENT ? hatch : colour;
-    pen.globalAlpha = [0, isMerged ? 0.1 : 0, isMerged ? 0.25 : 0.1, pulse, 1][state];
+    pen.globalAlpha = strength * [0, 0, 0.1, pulse, 1][state];
     pen.fill();
-    if (!isMerged) {
-      pen.globalAlpha = [0, 1, 0.6, pulse, 1][state];
-      pen.strokeStyle = colour;
-      pen.setLineDash(state === LEARNER ? [1.5, 2.5] : []);
-      pen.stroke();
-      pen.setLineDash([]);
-    }
+    pen.globalAlpha = strength * [0, 1, 0.6, pulse, 1][state];
+    pen.strokeStyle = colour;
+    pen.setLineDash(state === LEARNER ? [1.5, 2.5] : []);
+    pen.stroke();
+    pen.setLineDash([]);
     pen.globalAlpha = 1;
   }
 
@@ -199,10 +220,10 @@ class Ring extends Drawing {
       if (cell.shards.some((it) => it.leader == null)) {
         pen.fillStyle = palette()["critical-mark"];
         sector(pen, shape, cell, inner, outer);
-        pen.globalAlpha = cell.shards.length > 1 ? 0.85 : 0.4;
+        pen.globalAlpha = cell.shards.length > 1 ? 0.85 : 0.2;
         pen.fill();
         pen.globalAlpha = 1;
-        if ((angle - lastAlarm) * outer > 20) {
+        if ((angle - lastAlarm) * outer > ALARM_PX_MIN) {
           lastAlarm = angle;
           pen.fill(new Path2D(`M${x - 7.5} ${y}a7.5 7.5 0 1 0 15 0a7.5 7.5 0 1 0 -15 0`));
           pen.fillStyle = palette().surface;

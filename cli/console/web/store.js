@@ -73,6 +73,12 @@ export function isOld(answer) {
   return answer.isRunning && Date.now() - answer.askedMs > OVERDUE_MS;
 }
 
+/**
+ * Returns the content unless it is old, for a figure that has no room for its age.
+ * @template T @param {Answer<T>} answer
+ */
+export const fresh = (answer) => (isOld(answer) ? undefined : answer.data);
+
 /** Draws the page in the next frame. */
 export function redraw() {
   if (isScheduled) return;
@@ -122,7 +128,9 @@ function poll() {
   }
 }
 
-/** @param {string} key @param {{ kind: string, query: object }} want @param {Answer<unknown>} answer */
+/**
+ * @param {string} key @param {{ kind: string, query: object }} want @param {Answer<unknown>} answer
+ */
 async function ask(key, { kind, query }, answer) {
   const wasFrozen = state.isFrozen;
   Object.assign(answer, { isRunning: true, askedMs: Date.now() });

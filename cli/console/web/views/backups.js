@@ -25,15 +25,21 @@ export function backups() {
   const standby = read("Standby", {}, 2000);
   const list = answered(read("BackupList", {}, 2000), ({ items }) => {
     if (items.length) return items.map(backup);
-    return empty("This cluster has no backup. This command makes one every day:", "coracle backup create main --to s3://BUCKET/PREFIX --every 1d");
+    return empty(
+      "This cluster has no backup. This command makes one every day:",
+      "coracle backup create main --to s3://BUCKET/PREFIX --every 1d",
+    );
   });
   const isPlain = (standby.data?.role ?? "primary") === "primary";
-  return html`${isPlain ? "" : card("Standby", answered(standby, following))}${card("Backups", list)}`;
+  return [isPlain ? "" : card("Standby", answered(standby, following)), card("Backups", list)];
 }
 
 /** @param {number | null | undefined} ms */
 const moment = (ms, otherwise = UNKNOWN) =>
   ms == null ? html`<b>${otherwise}</b>` : html`<b>${ago(ms)}</b><small>${date(ms)}</small>`;
+
+/** The upper 48 bits of a version are a time. @param {string | null | undefined} version */
+const timeOf = (version) => (version ? Number(BigInt(version) >> 16n) : null);
 
 /** @param {Backup} it */
 function backup(it) {
@@ -56,16 +62,28 @@ function backup(it) {
   const running = latest && latest.endedMs == null && progress(latest);
   return html`<article class="entry">
     <header>
-      <h3>${it.name}</h3>${badge(TONES[it.state], it.state === "ok" ? "OK" : sentence(it.state))}
+      <h3>${it.name}</h3>
+      ${badge(TONES[it.state], it.state === "ok" ? "OK" : sentence(it.state))}
       <code class="muted end">${visible(it.url)}</code>
     </header>
-    ${facts([
-      ["Restorable to", moment(deltas?.restorableMs ?? complete?.beganMs, "Nothing yet")],
-      ["Latest base", moment(complete?.beganMs, "None yet")],
-      ["Verified", moment(it.verifiedMs, "Never")],
-      ["Next base", moment(it.nextMs)],
-    ], "facts large")}
-    ${running ? html`${bar(running[0])}<p class="muted">A base is running: ${running[1]}</p>` : ""}
+    ${facts(
+      [
+        [
+          "Restorable to",
+          moment(deltas?.restorableMs ?? timeOf(complete?.job?.version), "Nothing yet"),
+        ],
+        ["Latest base", moment(complete?.endedMs, "None yet")],
+        ["Verified", moment(it.verifiedMs, "Never")],
+        ["Next base", moment(it.nextMs)],
+      ],
+      "facts large",
+    )}
+    ${
+      running
+        ? html`${bar(running[0])}
+            <p class="muted">A base is running: ${running[1]}</p>`
+        : ""
+    }
     ${troubles.map((text) => html`<p>${badge("warning", visible(sentence(String(text))))}</p>`)}
     <p class="muted">${sentence(settings.filter(Boolean).join(" · "))}</p>
   </article>`;
@@ -73,18 +91,28 @@ function backup(it) {
 
 /** @param {Standby} it */
 function following(it) {
-  const tone = ["unattended", "stopped"].includes(it.state) ? "warning" : it.state === "following" ? "good" : "busy";
+  const tone = ["unattended", "stopped"].includes(it.state)
+    ? "warning"
+    : it.state === "following"
+      ? "good"
+      : "busy";
   return html`<article class="entry">
     <header>
       <h3>This cluster is ${it.role === "standby" ? "a standby" : it.role}</h3>
       ${badge(tone, sentence(it.state))}<code class="muted end">${visible(it.url ?? "")}</code>
     </header>
-    ${facts([
-      it.role === "standby" && ["Behind its primary", html`<b>${duration(it.behindMs)}</b>`],
-      it.role === "standby" && ["Applied up to", moment(it.appliedAt ? Date.parse(it.appliedAt) : null)],
-      it.standbyOf != null && ["Primary", html`<code>${it.standbyOf}</code>`],
-      it.successor != null && ["Successor", html`<code>${it.successor}</code>`],
-    ], "facts large")}
+    ${facts(
+      [
+        it.role === "standby" && ["Behind its primary", html`<b>${duration(it.behindMs)}</b>`],
+        it.role === "standby" && [
+          "Applied up to",
+          moment(it.appliedAt ? Date.parse(it.appliedAt) : null),
+        ],
+        it.standbyOf != null && ["Primary", html`<code>${it.standbyOf}</code>`],
+        it.successor != null && ["Successor", html`<code>${it.successor}</code>`],
+      ],
+      "facts large",
+    )}
     ${it.message ? html`<p>${visible(sentence(it.message))}</p>` : ""}
   </article>`;
 }

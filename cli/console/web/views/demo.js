@@ -12,6 +12,7 @@ import { html } from "../vendor/lit-html/lit-html.js";
 const NODES_MAX = 9;
 /** A full bar stands for this, or for the longest wait. */
 const SCALE_MS_MIN = 1000;
+const HINT = "The load records each acknowledged write, and after a fault it reads them back.";
 
 /** The buttons whose command is running. @type {Set<string>} */
 const busy = new Set();
@@ -28,8 +29,8 @@ function readDemo() {
 /** The centre of the ring. */
 export function ledger() {
   const { acknowledged, lost } = readDemo().data ?? {};
-  return html`<b>${count(acknowledged)}</b><span>writes acknowledged</span>
-    ${badge(lost ? "critical" : "good", `${count(lost)} lost`)}`;
+  return html`<b>${count(acknowledged)}</b
+    ><span>writes acknowledged</span> ${badge(lost ? "critical" : "good", `${count(lost)} lost`)}`;
 }
 
 export function demo() {
@@ -52,8 +53,14 @@ function button(name, route, { node, isOff = false, kind = "" } = {}) {
     busy.delete(id);
     refresh("Demo");
   };
-  return html`<button class=${kind} aria-disabled=${isOff || busy.has(id)}
-    aria-label=${node ? `${name} n${node}` : name} @click=${act}>${name}</button>`;
+  return html`<button
+    class=${kind}
+    aria-disabled=${isOff || busy.has(id)}
+    aria-label=${node ? `${name} n${node}` : name}
+    @click=${act}
+  >
+    ${name}
+  </button>`;
 }
 
 /** @param {Demo} demo */
@@ -77,8 +84,10 @@ function controls({ nodes, hotKey, fault, lost }) {
       ${button(hotKey ? "Cool the hot key" : "Make a key hot", "demo/hot")}
     </div>
     <p role="alert" class="complaint">${complaint && badge("warning", sentence(complaint))}</p>
-    <ul class="victims">${rows}</ul>
-    ${fault ? failover(fault, lost) : html`<p class="note">The load records each acknowledged write, and after a fault it reads them back.</p>`}`;
+    <ul class="victims">
+      ${rows}
+    </ul>
+    ${fault ? failover(fault, lost) : html`<p class="note">${HINT}</p>`}`;
 }
 
 /** @param {number} ms */
@@ -97,13 +106,18 @@ function failover({ kind, node, agoMs, shards, keysReadBack, keysLeft }, lost) {
   });
   const waiting = shards.filter((it) => it.resumedMs == null).length;
   const resumed = shards.length ? `Writes resumed after ${seconds(longest)}.` : "It led no shard.";
-  const checked = `${plural(keysReadBack, "key")} read back, ${plural(lost, "acknowledged write")} lost.`;
+  const losses = plural(lost, "acknowledged write");
+  const checked = `${plural(keysReadBack, "key")} read back, ${losses} lost.`;
   const verdict = waiting
     ? `Waiting for a write on ${plural(waiting, "shard")}…`
     : `${resumed} ${keysLeft ? "Reading the keys back…" : checked}`;
   return html`<div class="failover">
-    <h3>n${node} was ${kind}${shards.length ? ". Time until the next acknowledged write:" : "."}</h3>
-    <ul>${bars}</ul>
+    <h3>
+      n${node} was ${kind}${shards.length ? ". Time until the next acknowledged write:" : "."}
+    </h3>
+    <ul>
+      ${bars}
+    </ul>
     <p role="status" class="verdict ${lost ? "critical" : ""}">${verdict}</p>
   </div>`;
 }

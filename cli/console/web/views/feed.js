@@ -12,23 +12,33 @@ import { html } from "../vendor/lit-html/lit-html.js";
 const LAG_SHARE_HIGH = 0.5;
 
 let isCounted = false;
-/** Whose dead letters or tasks are shown. @type {{ kind: "DeadLetterList" | "DeadTaskList", name: string } | undefined} */
+/**
+ * Whose dead letters or tasks are shown.
+ * @type {{ kind: "DeadLetterList" | "DeadTaskList", name: string } | undefined}
+ */
 let dead;
 
 export function feed() {
   const ask = on(() => ((isCounted = true), refresh("QueueList")));
   const counts = isCounted && read("QueueList", {}, ONCE);
-  const tools = html`${counts && counts.data ? html`<span class="muted">Counted ${ago(counts.atMs)}</span>` : ""}
-    <button @click=${ask}>Count tasks</button>`;
+  const age = counts && counts.data ? `Counted ${ago(counts.atMs)}` : "";
+  const tools = html`<span class="muted">${age}</span> <button @click=${ask}>Count tasks</button>`;
   const unasked = empty("Counting reads the key of every task, so it runs only when you ask.");
   return html`${card("Subscriptions", answered(read("SubscriptionList", {}, 3000), subscriptions))}
-    ${card("Queues", counts ? answered(counts, queues) : unasked, tools)}${deadOnes()}`;
+  ${card("Queues", counts ? answered(counts, queues) : unasked, tools)}${deadOnes()}`;
 }
 
 /** @param {NonNullable<typeof dead>["kind"]} kind @param {string} name */
 function show(kind, name) {
   const choose = on(() => ((dead = { kind, name }), refresh(kind)));
-  return html`<button class="small" aria-label="Show the dead ones of ${name}" @click=${choose}>Show</button>`;
+  return html`<button class="small" aria-label="Show the dead ones of ${name}" @click=${choose}>
+    Show
+  </button>`;
+}
+
+/** @param {Subscription} it */
+function prefix(it) {
+  return bytesOf(it.prefix).length ? html`<span class="tag">${exact(it.prefix, 60)}</span>` : "";
 }
 
 /** @param {Subscription} it */
@@ -41,27 +51,46 @@ function lag({ lagMs, keepMs }) {
 
 /** @param {Reads["SubscriptionList"]} list */
 function subscriptions({ items }) {
-  if (!items.length) return empty("There is no subscription. This command creates one:", "coracle subscription create NAME --keyspace KEYSPACE");
+  if (!items.length)
+    return empty(
+      "There is no subscription. This command creates one:",
+      "coracle subscription create NAME --keyspace KEYSPACE",
+    );
   const tones = /** @type {const} */ ({ active: "good", loading: "busy", orphaned: "warning" });
-  return table("Subscriptions", [
-    ["Name", (it) => html`<strong>${it.name}</strong>`],
-    ["State", (it) => badge(tones[it.state], sentence(it.state))],
-    ["Keyspace", (it) => html`${it.keyspace} ${bytesOf(it.prefix).length ? html`<span class="tag">${exact(it.prefix, 60)}</span>` : ""}`],
-    ["Members", (it) => count(it.members), "number"],
-    ["Lag against --keep", lag, "whole"],
-    ["Dead letters", (it) => show("DeadLetterList", it.name), "number"],
-  ], items, (it) => it.name);
+  return table(
+    "Subscriptions",
+    [
+      ["Name", (it) => html`<strong>${it.name}</strong>`],
+      ["State", (it) => badge(tones[it.state], sentence(it.state))],
+      ["Keyspace", (it) => html`${it.keyspace} ${prefix(it)}`],
+      ["Members", (it) => count(it.members), "number"],
+      ["Lag against --keep", lag, "whole"],
+      ["Dead letters", (it) => show("DeadLetterList", it.name), "number"],
+    ],
+    items,
+    (it) => it.name,
+  );
 }
 
 /** @param {Reads["QueueList"]} list */
 function queues({ items }) {
-  if (!items.length) return empty("There is no queue. This command creates one:", "coracle queue create NAME");
-  return table("Queues", [
-    ["Name", (it) => html`<strong>${it.name}</strong>`],
-    ["Due", (it) => count(it.due), "number"],
-    ["Later", (it) => count(it.later), "number"],
-    ["Dead", (it) => html`${count(it.dead)} ${it.dead ? show("DeadTaskList", it.name) : ""}`, "number"],
-  ], items, (it) => it.name);
+  if (!items.length)
+    return empty("There is no queue. This command creates one:", "coracle queue create NAME");
+  return table(
+    "Queues",
+    [
+      ["Name", (it) => html`<strong>${it.name}</strong>`],
+      ["Due", (it) => count(it.due), "number"],
+      ["Later", (it) => count(it.later), "number"],
+      [
+        "Dead",
+        (it) => html`${count(it.dead)} ${it.dead ? show("DeadTaskList", it.name) : ""}`,
+        "number",
+      ],
+    ],
+    items,
+    (it) => it.name,
+  );
 }
 
 function deadOnes() {
@@ -70,20 +99,30 @@ function deadOnes() {
   if (kind === "DeadLetterList") {
     const letters = answered(read(kind, { name }, ONCE), ({ items }) => {
       if (!items.length) return empty("There is no dead letter.");
-      return table("Dead letters", [
-        ["Key", (it) => exact(it.key, 200)],
-        ["Change", (it) => it.type],
-        ["Created", (it) => ago(it.createdMs), "number"],
-      ], items);
+      return table(
+        "Dead letters",
+        [
+          ["Key", (it) => exact(it.key, 200)],
+          ["Change", (it) => it.type],
+          ["Created", (it) => ago(it.createdMs), "number"],
+        ],
+        items,
+      );
     });
     return card(`Dead letters of ${name}`, letters);
   }
-  const tasks = answered(read(kind, { name }, ONCE), ({ items }) =>
-    html`${table("Dead tasks", [
-      ["Body", (it) => exact(it.body, 200)],
-      ["Attempts", (it) => count(it.attempts), "number"],
-      ["Created", (it) => ago(it.createdMs), "number"],
-    ], items)}${command(`coracle queue retry ${name} --all`)}`,
+  const tasks = answered(
+    read(kind, { name }, ONCE),
+    ({ items }) =>
+      html`${table(
+        "Dead tasks",
+        [
+          ["Body", (it) => exact(it.body, 200)],
+          ["Attempts", (it) => count(it.attempts), "number"],
+          ["Created", (it) => ago(it.createdMs), "number"],
+        ],
+        items,
+      )}${command(`coracle queue retry ${name} --all`)}`,
   );
   return card(`Dead tasks of ${name}`, tasks);
 }

@@ -27,7 +27,8 @@ function list({ findings, omitted, nodes, nodesHeard, shards, unreached = [] }) 
   if (!findings.length) {
     return html`<div class="all-well">
         <svg viewBox="0 0 32 32" aria-hidden="true"><path d="M10 16.5l4 4 8-9" /></svg>
-        <p><strong>No problems found</strong><br />
+        <p>
+          <strong>No problems found</strong><br />
           <span class="muted">
             Checked ${count(nodesHeard)} of ${plural(nodes, "node")} and ${plural(shards, "shard")}.
           </span>
@@ -36,13 +37,14 @@ function list({ findings, omitted, nodes, nodesHeard, shards, unreached = [] }) 
       ${unheard}`;
   }
   const rest = html`<p class="note"><code>coracle doctor</code> lists ${count(omitted)} more.</p>`;
-  return html`<div class="findings">${findings.map(cause)}</div>${omitted ? rest : ""}${unheard}`;
+  return html`<div class="findings">${findings.map(cause)}</div>
+    ${omitted ? rest : ""}${unheard}`;
 }
 
 /** @param {Finding} finding */
 function heading(finding) {
-  return html`<strong>${title(finding.problem)}</strong> <span>${visible(finding.subject)}</span>
-    ${badge(toneOf(finding), sentence(finding.severity))}`;
+  return html`<strong>${title(finding.problem)}</strong>
+    <span>${visible(finding.subject)}</span> ${badge(toneOf(finding), sentence(finding.severity))}`;
 }
 
 /** @param {Finding} finding @param {number} index */
@@ -53,8 +55,12 @@ function cause(finding, index) {
       <a href=${link({ runbook: it.problem })}>${title(it.problem)}</a> ${visible(it.subject)}
       <span class="muted">${visible(it.evidence)}</span>
     </li>`;
-  const folded = () => html`<ul>${consequences.map(consequence)}</ul>`;
+  const folded = () =>
+    html`<ul>
+      ${consequences.map(consequence)}
+    </ul>`;
   const id = `${problem} ${subject}`;
+  const more = plural(consequences.length, "consequence");
   const body = () =>
     html`<p>${visible(sentence(finding.evidence), true)}</p>
       ${finding.advice ? html`<p class="muted">${visible(sentence(finding.advice), true)}</p>` : ""}
@@ -63,7 +69,7 @@ function cause(finding, index) {
         <a href=${link({ runbook: problem })}>Runbook</a>
         ${shards.length ? html` · Shards ${some(shards, (it) => shardLink(it))}` : ""}
       </p>
-      ${consequences.length ? disclosure(`${id} more`, plural(consequences.length, "consequence"), folded) : ""}`;
+      ${consequences.length ? disclosure(`${id} more`, more, folded) : ""}`;
   return html`<article class="finding ${toneOf(finding)}">
     ${disclosure(id, heading(finding), body, index === 0)}
   </article>`;

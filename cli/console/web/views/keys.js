@@ -2,7 +2,18 @@
 
 import { CallError, watch } from "../api.js";
 import { ago, bytes, count, date } from "../format.js";
-import { answered, card, choice, command, empty, facts, failure, nodeLink, shardLink, table } from "../parts.js";
+import {
+  answered,
+  card,
+  choice,
+  command,
+  empty,
+  facts,
+  failure,
+  nodeLink,
+  shardLink,
+  table,
+} from "../parts.js";
 import { on, read, redraw, refresh, state } from "../store.js";
 import { bytesOf, exact, hex, hexDump, indentJson, visible } from "../text.js";
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
@@ -15,6 +26,7 @@ const PAGE_KEYS = 100;
 /** What is shown of a value, and of a key or value in a list. The command has the rest. */
 const VALUE_BYTES_MAX = 64 * 1024;
 const PREVIEW_MAX = 200;
+const SHORTENED = "These are the first 64 KiB. The command prints all.";
 /** Changes that a watch shows. Older ones are dropped. */
 const CHANGES_MAX = 1000;
 /** Reading keys may be audited, so they are polled slowly. */
@@ -31,8 +43,13 @@ const view = {
   form: "json",
 };
 
-/** @typedef {{ number: number, type: string, version: string, key: unknown, value: unknown }} Change */
-/** @type {{ abort?: AbortController, changes: Change[], shown: Change[], after?: string, failure?: CallError } | undefined} */
+/**
+ * @typedef {{ number: number, type: string, version: string, key: unknown, value: unknown }} Change
+ */
+/**
+ * @type {{ abort?: AbortController, changes: Change[], shown: Change[], after?: string, failure?:
+ * CallError } | undefined}
+ */
 let watching;
 
 const keyspace = () => view.keyspace || read("Console").data?.keyspace || "default";
@@ -64,7 +81,13 @@ async function stream() {
 /** @param {Change[]} changes @param {WatchEvent} event */
 function record(changes, { type, version, key, value }) {
   const short = (/** @type {Text | undefined} */ text) => (text ? exact(text, PREVIEW_MAX) : "");
-  changes.unshift({ number: (changes[0]?.number ?? 0) + 1, type, version, key: short(key), value: short(value) });
+  changes.unshift({
+    number: (changes[0]?.number ?? 0) + 1,
+    type,
+    version,
+    key: short(key),
+    value: short(value),
+  });
   changes.length = Math.min(changes.length, CHANGES_MAX);
 }
 
@@ -74,7 +97,8 @@ document.addEventListener("visibilitychange", () => {
   watching.abort?.abort();
   const { after } = watching;
   if (document.hidden) return;
-  if (after) watching.changes = watching.changes.filter((it) => BigInt(it.version) <= BigInt(after));
+  if (after)
+    watching.changes = watching.changes.filter((it) => BigInt(it.version) <= BigInt(after));
   void stream();
 });
 
@@ -99,43 +123,75 @@ export function keys() {
   if (!about.data) return answered(about, () => "");
   const listed = read("KeyspaceList", {}, EVERY_MS).data?.items.map((it) => it.name);
   const options = [...new Set([keyspace(), ...(listed ?? [])])].sort();
-  const option = (/** @type {string} */ it) => html`<option ?selected=${it === keyspace()}>${it}</option>`;
+  const option = (/** @type {string} */ it) =>
+    html`<option ?selected=${it === keyspace()}>${it}</option>`;
   // A caller who may not list keyspaces can still name one.
-  const picker = read("KeyspaceList", {}, EVERY_MS).failure?.status === 403
-    ? html`<input name="keyspace" .value=${keyspace()} pattern="[\\w.\\-]+" />`
-    : html`<select name="keyspace">${repeat(options, (it) => it, option)}</select>`;
+  const picker =
+    read("KeyspaceList", {}, EVERY_MS).failure?.status === 403
+      ? html`<input name="keyspace" .value=${keyspace()} pattern="[\\w.\\-]+" />`
+      : html`<select name="keyspace">
+          ${repeat(options, (it) => it, option)}
+        </select>`;
   const page = read("EntryList", { ...scope(), start: view.starts.at(-1) }, EVERY_MS);
   /** @param {Event} event */
   const changed = (event) => event.target instanceof HTMLSelectElement && search(event);
   return html`<form class="search" @submit=${search} @change=${changed}>
       <label>Keyspace ${picker}</label>
-      <label class="grow">Prefix <input name="prefix" .value=${view.prefix} autocomplete="off" spellcheck="false" /></label>
+      <label class="grow"
+        >Prefix <input name="prefix" .value=${view.prefix} autocomplete="off" spellcheck="false"
+      /></label>
       <button class="primary">List</button>
-      <button type="button" aria-pressed=${Boolean(watching)} @click=${on(toggleWatch)}>Watch</button>
+      <button type="button" aria-pressed=${Boolean(watching)} @click=${on(toggleWatch)}>
+        Watch
+      </button>
     </form>
     ${changes()}
-    <div class="pair keys">${card("Keys", answered(page, list), pages(page.data))}${card("Value", value())}</div>`;
+    <div class="pair keys">
+      ${card("Keys", answered(page, list), pages(page.data))}${card("Value", value())}
+    </div>`;
 }
 
 /** @param {Reads["EntryList"]} [page] */
 function pages(page) {
   const last = page?.items[PAGE_KEYS - 1];
   return html`<span class="muted">Page ${view.starts.length + 1}</span>
-    <button class="small" aria-disabled=${!view.starts.length} @click=${on(() => view.starts.pop())}>Previous</button>
-    <button class="small" aria-disabled=${!last}
-      @click=${on(() => last && view.starts.push(`${hex(bytesOf(last.key))}00`))}>Next</button>`;
+    <button
+      class="small"
+      aria-disabled=${!view.starts.length}
+      @click=${on(() => view.starts.pop())}
+    >
+      Previous
+    </button>
+    <button
+      class="small"
+      aria-disabled=${!last}
+      @click=${on(() => last && view.starts.push(`${hex(bytesOf(last.key))}00`))}
+    >
+      Next
+    </button>`;
 }
 
 /** @param {Reads["EntryList"]} page */
 function list({ items }) {
   if (view.starts.length && !items.length) return empty("There are no more keys.");
-  if (!items.length) return empty("There is no such key. This command writes one:", `coracle put --keyspace ${keyspace()} KEY VALUE`);
+  if (!items.length)
+    return empty(
+      "There is no such key. This command writes one:",
+      `coracle put --keyspace ${keyspace()} KEY VALUE`,
+    );
   const rows = items.map((it) => ({ ...it, id: hex(bytesOf(it.key)) }));
   const row = (/** @type {(typeof rows)[number]} */ { id, key }) =>
     html`<li>
-      <button aria-current=${id === view.selected || nothing} @click=${on(() => (view.selected = id))}>${exact(key, PREVIEW_MAX)}</button>
+      <button
+        aria-current=${id === view.selected || nothing}
+        @click=${on(() => (view.selected = id))}
+      >
+        ${exact(key, PREVIEW_MAX)}
+      </button>
     </li>`;
-  return html`<ul class="key-list">${repeat(rows, (it) => it.id, row)}</ul>`;
+  return html`<ul class="key-list">
+    ${repeat(rows, (it) => it.id, row)}
+  </ul>`;
 }
 
 function value() {
@@ -144,20 +200,41 @@ function value() {
   const place = read("KeyShard", query, EVERY_MS).data;
   return answered(read("Entry", query, EVERY_MS), (entry) => {
     const { size, forms } = formsOf(entry);
-    const form = forms[view.form] === undefined ? ("utf8" in (entry.value ?? { utf8: "" }) ? "text" : "hex") : view.form;
-    const names = { ...(forms.text && { text: "Text" }), ...(forms.json && { json: "JSON" }), hex: "Hex" };
+    const form =
+      forms[view.form] === undefined
+        ? "utf8" in (entry.value ?? { utf8: "" })
+          ? "text"
+          : "hex"
+        : view.form;
+    const names = {
+      ...(forms.text ? { text: "Text" } : {}),
+      ...(forms.json ? { json: "JSON" } : {}),
+      hex: "Hex",
+    };
     const isPlain = "utf8" in entry.key && /^\w[\w/.:-]*$/.test(entry.key.utf8);
     const name = isPlain && "utf8" in entry.key ? entry.key.utf8 : `--encoding hex ${query.key}`;
     return html`<h3 class="key-name">${exact(entry.key)}</h3>
-      ${facts([
-        ["Version", html`<code>${entry.version}</code>`],
-        ["Size", bytes(size)],
-        ["Expires", entry.expiresAtMs ? html`<time title=${date(entry.expiresAtMs)}>${ago(entry.expiresAtMs)}</time>` : "Never"],
-        ["Shard", html`${shardLink(place?.shard ?? null)} <span class="muted">on</span> ${nodeLink(place?.leader ?? null)}`],
-      ])}
+      ${facts(
+        [
+          ["Version", html`<code>${entry.version}</code>`],
+          ["Size", bytes(size)],
+          [
+            "Expires",
+            entry.expiresAtMs
+              ? html`<time title=${date(entry.expiresAtMs)}>${ago(entry.expiresAtMs)}</time>`
+              : "Never",
+          ],
+          [
+            "Shard",
+            html`${shardLink(place?.shard ?? null)}
+              <span class="muted">on</span> ${nodeLink(place?.leader ?? null)}`,
+          ],
+        ],
+        "facts row",
+      )}
       <div class="tools">${choice("Show the value as", names, form, (it) => (view.form = it))}</div>
       <pre class="value" tabindex="0" role="region" aria-label="Value">${forms[form]}</pre>
-      ${size > VALUE_BYTES_MAX ? html`<p class="note">These are the first 64 KiB. The command prints all.</p>` : ""}
+      ${size > VALUE_BYTES_MAX ? html`<p class="note">${SHORTENED}</p>` : ""}
       ${command(`coracle get --keyspace ${query.keyspace} ${name}`)}`;
   });
 }
@@ -172,7 +249,10 @@ function formsOf(entry) {
   const whole = entry.value ?? { utf8: "" };
   const all = bytesOf(whole);
   const head = all.subarray(0, VALUE_BYTES_MAX);
-  const text = "utf8" in whole ? new TextDecoder("utf-8", { ignoreBOM: true }).decode(head, { stream: true }) : null;
+  const text =
+    "utf8" in whole
+      ? new TextDecoder("utf-8", { ignoreBOM: true }).decode(head, { stream: true })
+      : null;
   const json = text && head.length === all.length ? indentJson(text) : null;
   const forms = {
     text: text == null ? undefined : visible(text, true),
@@ -187,13 +267,27 @@ function changes() {
   if (!watching) return "";
   if (!state.isFrozen) watching.shown = [...watching.changes];
   const { shown } = watching;
-  const rows = table("Changes", [
-    ["Change", (it) => html`<span class="tag">${it.type}</span>`],
-    ["Key", (it) => it.key],
-    ["Value", (it) => it.value],
-    ["Version", (it) => html`<code>${it.version}</code>`],
-  ], shown, (it) => it.number, CHANGES_MAX);
+  const rows = table(
+    "Changes",
+    [
+      ["Change", (it) => html`<span class="tag">${it.type}</span>`],
+      ["Key", (it) => it.key],
+      ["Value", (it) => it.value],
+      ["Version", (it) => html`<code>${it.version}</code>`],
+    ],
+    shown,
+    (it) => it.number,
+    CHANGES_MAX,
+  );
+  const list = html`<div class="changes" tabindex="0" role="group" aria-label="Changes">
+    ${rows}
+  </div>`;
+  const none = watching.failure ? "" : empty("Waiting for a change…");
   const content = html`${watching.failure ? failure(watching.failure) : ""}
-    ${shown.length ? html`<div class="changes" tabindex="0" role="region" aria-label="Changes">${rows}</div>` : watching.failure ? "" : empty("Waiting for a change…")}`;
-  return card("Changes", content, html`<span class="muted">${count(shown[0]?.number ?? 0)} so far</span>`);
+  ${shown.length ? list : none}`;
+  return card(
+    "Changes",
+    content,
+    html`<span class="muted">${count(shown[0]?.number ?? 0)} so far</span>`,
+  );
 }

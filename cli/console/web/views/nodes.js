@@ -1,10 +1,21 @@
 // Shows the nodes in a column for each zone: as cards, or as shaded tiles if there are many.
 
 import { current, link } from "../address.js";
-import { groups, nodeState, readCluster } from "../cluster.js";
-import { bytes, compact, cores, count, duration, micros, most, percent, plural, rate, UNKNOWN } from "../format.js";
+import { answering, groups, nodeState, readCluster } from "../cluster.js";
+import {
+  bytes,
+  compact,
+  cores,
+  count,
+  duration,
+  micros,
+  most,
+  percent,
+  rate,
+  UNKNOWN,
+} from "../format.js";
 import { answered, badge, bar, choice, facts } from "../parts.js";
-import { isOld, read } from "../store.js";
+import { fresh, read } from "../store.js";
 import { visible } from "../text.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 
@@ -24,7 +35,10 @@ const cpuShare = ({ top }) => share(top?.cpuMillicores, top?.cpuLimitMillicores)
 const diskShare = ({ diskFreeBytes: free, diskTotalBytes: total }) =>
   free != null && total ? 1 - free / total : null;
 
-/** What can shade a tile. @type {Record<string, [(node: Row) => Figure, (value: Figure) => string]>} */
+/**
+ * What can shade a tile.
+ * @type {Record<string, [(node: Row) => Figure, (value: Figure) => string]>}
+ */
 const SHADES = {
   Requests: [(it) => it.top?.requestsPerSecond, (it) => `${compact(it)}/s`],
   "Write p99": [(it) => it.top?.writeP99Us, micros],
@@ -35,8 +49,7 @@ const SHADES = {
 let shade = "Requests";
 
 export function nodes() {
-  const top = read("TopNodeList");
-  const figures = new Map((isOld(top) ? [] : top.data?.items)?.map((it) => [it.id, it]));
+  const figures = new Map(fresh(read("TopNodeList"))?.items.map((it) => [it.id, it]));
   return answered(readCluster(), (cluster) => {
     const rows = cluster.nodes.map((it) => ({ ...it, top: figures.get(it.id) }));
     const areTiles = rows.length > CARDS_MAX;
@@ -51,9 +64,12 @@ export function nodes() {
             <div class=${areTiles ? "tiles" : "stack"}>${all.map(draw)}</div>
           </div>`,
       );
-      const up = `${members.filter((it) => it.answers).length} of ${plural(members.length, "node")} answer`;
+      const up = answering(members);
       return html`<section class="region">
-        <h2>${region ? html`Region ${visible(region)}` : "All nodes"} <span class="muted">${up}</span></h2>
+        <h2>
+          ${region ? html`Region ${visible(region)}` : "All nodes"}
+          <span class="muted">${up} answer</span>
+        </h2>
         <div class="zones">${zones}</div>
       </section>`;
     });
@@ -70,38 +86,52 @@ function tile(node, peak) {
   const [tone, word] = nodeState(node);
   const value = figure(node);
   const text = tone !== "good" ? word : value == null ? UNKNOWN : write(value);
-  return html`<a class="tile ${tone}" href=${link({ node: node.id })}
+  return html`<a
+    class="tile ${tone}"
+    href=${link({ node: node.id })}
     aria-current=${current().node === node.id || nothing}
-    .style=${`--share:${Math.round((share(value, peak) ?? 0) ** 2 * 45)}%`}>
+    .style=${`--share:${Math.round((share(value, peak) ?? 0) ** 2 * 45)}%`}
+  >
     <strong>n${node.id}</strong><span>${text}</span>
   </a>`;
 }
+
+/** @param {[string, number | null, string]} figure */
+const meter = ([name, part, text]) => html`<span>${name}</span>${bar(part)}<span>${text}</span>`;
 
 /** @param {Row} node */
 function nodeCard(node) {
   const [tone, word] = nodeState(node);
   const { top } = node;
   const vitals = node.answers ? read("NodeStatus", { node: node.id }, 10_000).data?.vitals : null;
+  const locked = vitals?.lockedEntities;
   const silentMs = read("Console").data?.nodes.find((it) => it.id === node.id)?.ageMs;
-  const since = node.answers ? `up ${duration(node.uptimeMs)}` : silentMs != null && `silent for ${duration(silentMs)}`;
+  const since = node.answers
+    ? `up ${duration(node.uptimeMs)}`
+    : silentMs != null && `silent for ${duration(silentMs)}`;
   /** @type {[string, number | null, string][]} */
   const meters = [
     ["CPU", cpuShare(node), cores(top?.cpuMillicores)],
     ["Memory", share(top?.memoryBytes, vitals?.memoryLimitBytes), bytes(top?.memoryBytes)],
     ["Disk", diskShare(node), node.answers ? `${bytes(node.diskFreeBytes)} free` : UNKNOWN],
   ];
-  return html`<a class="card node ${tone}" href=${link({ node: node.id })}
-    aria-current=${current().node === node.id || nothing}>
+  return html`<a
+    class="card node ${tone}"
+    href=${link({ node: node.id })}
+    aria-current=${current().node === node.id || nothing}
+  >
     <div class="head"><strong>n${node.id}</strong>${badge(tone, word)}</div>
     <p class="muted">${[node.address, node.version, since].filter(Boolean).join(" · ")}</p>
-    ${facts([
-      ["Leaders", node.answers ? `${count(node.leaders)} of ${count(node.replicas)}` : UNKNOWN],
-      ["Requests/s", rate(top?.requestsPerSecond)],
-      ["Read p99", micros(top?.readP99Us)],
-      ["Write p99", micros(top?.writeP99Us)],
-    ], "facts four")}
-    <div class="meters">
-      ${meters.map(([name, part, text]) => html`<span>${name}</span>${bar(part)}<span>${text}</span>`)}
-    </div>
+    ${facts(
+      [
+        ["Leaders", node.answers ? `${count(node.leaders)} of ${count(node.replicas)}` : UNKNOWN],
+        ["Requests/s", rate(top?.requestsPerSecond)],
+        ["Read p99", micros(top?.readP99Us)],
+        ["Write p99", micros(top?.writeP99Us)],
+      ],
+      "facts row",
+    )}
+    <div class="meters">${meters.map(meter)}</div>
+    ${locked ? html`<small class="muted">Locked entities: ${count(locked)}</small>` : ""}
   </a>`;
 }

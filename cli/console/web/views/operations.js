@@ -4,7 +4,19 @@ import "../ring.js";
 
 import { join, readCluster } from "../cluster.js";
 import { ago, bytes, count, duration, percent, plural, sentence } from "../format.js";
-import { answered, badge, bar, card, command, disclosure, empty, facts, nodeLink, shardLink, table } from "../parts.js";
+import {
+  answered,
+  badge,
+  bar,
+  card,
+  command,
+  disclosure,
+  empty,
+  facts,
+  nodeLink,
+  shardLink,
+  table,
+} from "../parts.js";
 import { on, ONCE, read, refresh } from "../store.js";
 import { visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -24,7 +36,10 @@ const TONES = {
   failed: "critical",
 };
 
-/** The rings of a plan, as they were when it arrived. @type {{ plan?: Plan, rings?: Cluster[] } | undefined} */
+/**
+ * The rings of a plan, as they were when it arrived.
+ * @type {{ plan?: Plan, rings?: Cluster[], stressed?: Set<number> } | undefined}
+ */
 let preview;
 
 export function operations() {
@@ -33,14 +48,29 @@ export function operations() {
   const tools = html`<button class="primary small" @click=${ask}>Preview rebalance</button>`;
   const running = answered(list, ({ items }) => {
     const open = items.filter((it) => it.endedMs == null);
-    if (!open.length) return empty("No operation is running. This one evens out the replicas:", "coracle rebalance apply");
+    if (!open.length)
+      return empty(
+        "No operation is running. This one evens out the replicas:",
+        "coracle rebalance apply",
+      );
     return open.map(operation);
   });
   const ended = list.data?.items.some((it) => it.endedMs != null);
   return html`${card("In progress", running)}
-    ${card("Balancer", answered(read("RebalanceStatus", {}, 3000), (it) => balancer(it.balancer)), tools)}
-    ${preview ? card("Rebalance plan", answered(read("RebalancePlan", {}, ONCE), plan)) : ""}
-    ${ended ? card("Finished", answered(list, (it) => finished(it.items))) : ""}`;
+  ${card(
+    "Balancer",
+    answered(read("RebalanceStatus", {}, 3000), (it) => balancer(it.balancer)),
+    tools,
+  )}
+  ${preview ? card("Rebalance plan", answered(read("RebalancePlan", {}, ONCE), plan)) : ""}
+  ${
+    ended
+      ? card(
+          "Finished",
+          answered(list, (it) => finished(it.items)),
+        )
+      : ""
+  }`;
 }
 
 /** @param {Operation} it */
@@ -50,40 +80,56 @@ function subject({ node, split, merge, job }) {
   return job ? visible(job.url) : node ? nodeLink(node) : "";
 }
 
-/** Returns the share that is done, and the same in words. @param {Operation} it @returns {[number | null, string]} */
+/**
+ * Returns the share that is done, and the same in words.
+ * @param {Operation} it @returns {[number | null, string]}
+ */
 export function progress({ job, split, merge, movesDone, movesAll, bytesDone, bytesAll }) {
   if (job) {
     const parts = `${count(job.partsDone)} of ${plural(job.partsAll, "part")}`;
-    return [job.partsDone / job.partsAll, `${parts} · ${plural(job.recordsDone, "record")} · ${bytes(job.storedBytes)}`];
+    return [
+      job.partsDone / job.partsAll,
+      `${parts} · ${plural(job.recordsDone, "record")} · ${bytes(job.storedBytes)}`,
+    ];
   }
   const step = (split ?? merge)?.step;
   if (step) return [null, `Step: ${step}`];
   const moves = `${count(movesDone)} of ${plural(movesAll, "move")}`;
-  return [bytesAll ? bytesDone / bytesAll : movesDone / movesAll, `${moves} · ${bytes(bytesDone)} of ${bytes(bytesAll)}`];
+  return [
+    bytesAll ? bytesDone / bytesAll : movesDone / movesAll,
+    `${moves} · ${bytes(bytesDone)} of ${bytes(bytesAll)}`,
+  ];
 }
 
 /** @param {Operation} it */
-const stateOf = (it) => badge(TONES[it.state], it.cancelling && it.endedMs == null ? "Cancelling" : sentence(it.state));
+const stateOf = (it) =>
+  badge(TONES[it.state], it.cancelling && it.endedMs == null ? "Cancelling" : sentence(it.state));
 
 /** @param {Operation} it */
 function operation(it) {
   const [share, words] = progress(it);
   const moves = () =>
-    table("Moves", [
-      ["Shard", (move) => shardLink(move.shard)],
-      ["Move", (move) => html`${nodeLink(move.fromNode)} → ${nodeLink(move.toNode)}`],
-      ["State", (move) => badge(TONES[move.state], sentence(move.state))],
-      ["Note", (move) => visible(move.message)],
-      ["Size", (move) => bytes(move.bytes), "number"],
-    ], it.moves);
+    table(
+      "Moves",
+      [
+        ["Shard", (move) => shardLink(move.shard)],
+        ["Move", (move) => html`${nodeLink(move.fromNode)} → ${nodeLink(move.toNode)}`],
+        ["State", (move) => badge(TONES[move.state], sentence(move.state))],
+        ["Note", (move) => visible(move.message)],
+        ["Size", (move) => bytes(move.bytes), "number"],
+      ],
+      it.moves,
+    );
   return html`<article class="entry">
     <header>
-      <h3>${sentence(it.kind)} ${subject(it)}</h3>${stateOf(it)}
+      <h3>${sentence(it.kind)} ${subject(it)}</h3>
+      ${stateOf(it)}
       <span class="muted end">Operation ${it.id} · began ${ago(it.beganMs)}</span>
     </header>
     ${bar(share)}
     <p class="spread muted">
-      <span>${words}</span><span>${it.estimateMs == null ? "" : `about ${duration(it.estimateMs)} left`}</span>
+      <span>${words}</span
+      ><span>${it.estimateMs == null ? "" : `about ${duration(it.estimateMs)} left`}</span>
     </p>
     ${it.message ? html`<p>${visible(sentence(it.message))}</p>` : ""}
     ${it.moves.length ? disclosure(`moves ${it.id}`, plural(it.moves.length, "move"), moves) : ""}
@@ -92,13 +138,22 @@ function operation(it) {
 
 /** @param {Operation[]} all */
 function finished(all) {
-  return table("Finished operations", [
-    ["Operation", (it) => html`<span class="muted">${it.id}</span> ${sentence(it.kind)} ${subject(it)}`],
-    ["State", stateOf],
-    ["Result", (it) => visible(it.message || progress(it)[1])],
-    ["Took", (it) => duration((it.endedMs ?? 0) - it.beganMs), "number"],
-    ["Ended", (it) => ago(it.endedMs), "number"],
-  ], all.filter((it) => it.endedMs != null), (it) => it.id);
+  return table(
+    "Finished operations",
+    [
+      [
+        "Operation",
+        (it) =>
+          html`<p><span class="muted">${it.id}</span> ${sentence(it.kind)} ${subject(it)}</p>`,
+      ],
+      ["State", stateOf],
+      ["Result", (it) => visible(it.message || progress(it)[1])],
+      ["Took", (it) => duration((it.endedMs ?? 0) - it.beganMs), "number"],
+      ["Ended", (it) => ago(it.endedMs), "number"],
+    ],
+    all.filter((it) => it.endedMs != null),
+    (it) => it.id,
+  );
 }
 
 /** @param {Balancer} it */
@@ -124,7 +179,8 @@ function after({ nodes, shards }, { moves, transfers }) {
     shard[role] = [...shard[role].filter((it) => it !== fromNode), ...(toNode ? [toNode] : [])];
     if (shard.leader === fromNode) shard.leader = toNode ?? shard.voters[0];
   }
-  for (const { shard, toNode } of transfers) Object.assign(byId.get(shard) ?? {}, { leader: toNode });
+  for (const { shard, toNode } of transfers)
+    Object.assign(byId.get(shard) ?? {}, { leader: toNode });
   return join(nodes, [...byId.values()]);
 }
 
@@ -137,25 +193,38 @@ function save(plan) {
 
 /** @param {Plan} plan */
 function plan(plan) {
-  const stalled = plan.stalled.map((it) => html`<p>${badge("warning", "Stalled")} ${visible(it)}</p>`);
-  if (!plan.moves.length && !plan.transfers.length) return html`${stalled}${empty("A rebalance would move nothing.")}`;
+  const stalled = plan.stalled.map(
+    (it) => html`<p>${badge("warning", "Stalled")} ${visible(it)}</p>`,
+  );
+  if (!plan.moves.length && !plan.transfers.length)
+    return html`${stalled}${empty("A rebalance would move nothing.")}`;
   const cluster = readCluster().data;
-  if (cluster && preview?.plan !== plan) preview = { plan, rings: [cluster, after(cluster, plan)] };
+  if (cluster && preview?.plan !== plan) {
+    const stressed = new Set([...plan.moves, ...plan.transfers].map((it) => it.shard));
+    preview = { plan, rings: [cluster, after(cluster, plan)], stressed };
+  }
   const rings = preview?.rings?.map(
     (it, index) =>
       html`<div class="ring">
-        <shard-ring .input=${{ cluster: it, isStill: true }} role="img"
-          aria-label="The ring ${index ? "after" : "before"} the plan"></shard-ring>
+        <shard-ring
+          .input=${{ cluster: it, isStill: true, stressed: preview?.stressed }}
+          role="img"
+          aria-label="The ring ${index ? "after" : "before"} the plan"
+        ></shard-ring>
         <div class="centre"><strong>${index ? "After" : "Before"}</strong></div>
       </div>`,
   );
   /** @param {"replicas" | "leaders" | "bytes"} name @param {(value: number) => string} write */
   const paired = (name, write) => {
-    const peak = Math.max(1, ...plan.nodes.flatMap((it) => [it[`${name}Before`], it[`${name}After`]]));
+    const peak = Math.max(
+      1,
+      ...plan.nodes.flatMap((it) => [it[`${name}Before`], it[`${name}After`]]),
+    );
     return (/** @type {Plan["nodes"][number]} */ it) => {
       const [was, will] = [it[`${name}Before`], it[`${name}After`]];
       return html`<div class="paired">
-        <div>${bar(was / peak, "quiet")}${bar(will / peak)}</div><span>${write(was)} → ${write(will)}</span>
+        <div>${bar(was / peak, "quiet")}${bar(will / peak)}</div>
+        <span>${write(was)} → ${write(will)}</span>
       </div>`;
     };
   };
@@ -166,13 +235,18 @@ function plan(plan) {
       ["Takes about", duration(plan.estimateMs)],
     ])}${stalled}
     <div class="rings">${rings}</div>
-    ${table("Nodes before and after", [
-      ["Node", (it) => nodeLink(it.node)],
-      ["Replicas", paired("replicas", count)],
-      ["Leaders", paired("leaders", count)],
-      ["Data", paired("bytes", bytes)],
-    ], plan.nodes)}
+    ${table(
+      "Nodes before and after",
+      [
+        ["Node", (it) => nodeLink(it.node)],
+        ["Replicas", paired("replicas", count)],
+        ["Leaders", paired("leaders", count)],
+        ["Data", paired("bytes", bytes)],
+      ],
+      plan.nodes,
+    )}
     <div class="tools">
-      <button @click=${() => save(plan)}>Save plan.json</button>${command("coracle rebalance apply plan.json")}
+      <button @click=${() => save(plan)}>Save plan.json</button
+      >${command("coracle rebalance apply plan.json")}
     </div>`;
 }

@@ -5,9 +5,31 @@ import "../ring.js";
 import { current, link } from "../address.js";
 import { charts, noSamples, readHistory, spanChoice } from "../chart.js";
 import { groups, readCluster } from "../cluster.js";
-import { bytes, clock, compact, count, date, duration, micros, most, plural, rate, sum, UNKNOWN } from "../format.js";
-import { answered, badge, card, disclosure, empty, nodeLink, shardLink, some, table } from "../parts.js";
-import { isOld, read, state } from "../store.js";
+import {
+  bytes,
+  clock,
+  count,
+  date,
+  duration,
+  micros,
+  most,
+  plural,
+  rate,
+  sum,
+  UNKNOWN,
+} from "../format.js";
+import {
+  answered,
+  badge,
+  card,
+  disclosure,
+  empty,
+  nodeLink,
+  shardLink,
+  some,
+  table,
+} from "../parts.js";
+import { fresh, read, state } from "../store.js";
 import { visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 import { demo, ledger } from "./demo.js";
@@ -20,7 +42,7 @@ import { findings } from "./findings.js";
 
 /** @type {Line[]} */
 export const TRAFFIC = [
-  ["Requests/s", "requestsPerSecond", (it) => ((it ?? 0) >= 10_000 ? compact(it) : rate(it))],
+  ["Requests/s", "requestsPerSecond", rate],
   ["Errors/s", "errorsPerSecond", rate],
   ["Read p99", "readP99Us", micros],
   ["Write p99", "writeP99Us", micros],
@@ -36,11 +58,18 @@ export function overview() {
   const traffic = answered(history, (it) => charts("traffic", it, it.cluster, TRAFFIC));
   const changes = card("Leader changes", answered(history, leaderChanges));
   const inRegions = status.data?.regions?.length
-    ? card("Regions", answered(status, (it) => regions(it.regions ?? [])))
+    ? card(
+        "Regions",
+        answered(status, (it) => regions(it.regions ?? [])),
+      )
     : "";
-  return html`${figures(isOld(cluster) ? undefined : cluster.data, isOld(status) ? undefined : status.data)}
+  return html`${figures(fresh(cluster), fresh(status))}
     <div class="pair">
-      ${card("Ring", answered(cluster, (it) => ring(it, isDemo)), html`<a href=${link({}, "shards")}>As a table</a>`)}
+      ${card(
+        "Ring",
+        answered(cluster, (it) => ring(it, isDemo)),
+        html`<a href=${link({}, "shards")}>As a table</a>`,
+      )}
       <div class="stack">${isDemo ? demo() : ""}${findings()}${isDemo ? "" : changes}</div>
     </div>
     ${card("Traffic", traffic, spanChoice())}${inRegions}${isDemo ? changes : ""}`;
@@ -48,8 +77,7 @@ export function overview() {
 
 /** @param {Cluster} [cluster] @param {ClusterStatus} [status] */
 function figures(cluster, status) {
-  const top = read("TopNodeList");
-  const nodes = (isOld(top) ? undefined : top.data?.items) ?? [];
+  const nodes = fresh(read("TopNodeList"))?.items ?? [];
   const errors = sum(nodes.map((it) => it.errorsPerSecond));
   const unled = cluster?.arcs.filter((it) => it.leader == null).length;
   const hurt = cluster?.arcs.filter((it) => it.tone === "warning").length;
@@ -62,11 +90,25 @@ function figures(cluster, status) {
     ["Read p99", micros(most(nodes.map((it) => it.readP99Us))), "on the slowest node"],
     ["Write p99", micros(most(nodes.map((it) => it.writeP99Us))), "on the slowest node"],
     ["Shards", count(cluster?.arcs.length), shardNote],
-    ["Data", bytes(status?.withoutLeader.length ? null : status?.stateBytes), status && plural(status.keyspaces, "keyspace")],
-    ["Can lose", survives(status), status?.role ? badge("busy", status.role) : "and keep serving"],
+    [
+      "Data",
+      bytes(status?.withoutLeader.length ? null : status?.stateBytes),
+      status && plural(status.keyspaces, "keyspace"),
+    ],
+    status?.role === "standby"
+      ? ["Standby", duration(fresh(read("Standby", {}, 2000))?.behindMs), "behind its primary"]
+      : [
+          "Can lose",
+          survives(status),
+          status?.role ? badge("busy", "Retired") : "and keep serving",
+        ],
   ];
   const drawn = tiles.map(
-    ([name, figure, note]) => html`<div><dt>${name}</dt><dd><b>${figure}</b><small>${note}</small></dd></div>`,
+    ([name, figure, note]) =>
+      html`<div>
+        <dt>${name}</dt>
+        <dd><b>${figure}</b><small>${note}</small></dd>
+      </div>`,
   );
   return html`<dl class="figures">${drawn}</dl>`;
 }
@@ -84,10 +126,15 @@ function ring(cluster, isDemo) {
   const led = cluster.arcs.filter((it) => it.leader != null).length;
   const input = { cluster, selected: current().shard, isStill: state.isFrozen };
   const label = `${count(led)} of ${plural(cluster.arcs.length, "shard")} have a leader`;
-  const centre = html`<b>${count(led)}</b><span>of ${plural(cluster.arcs.length, "shard")}<br />have a leader</span>`;
+  const centre = html`<b>${count(led)}</b
+    ><span>of ${plural(cluster.arcs.length, "shard")}<br />have a leader</span>`;
   return html`<div class="ring">
-      <shard-ring .input=${input} tabindex="0" role="application"
-        aria-label="The ring: ${label}. The arrow keys select a shard."></shard-ring>
+      <shard-ring
+        .input=${input}
+        tabindex="0"
+        role="application"
+        aria-label="The ring: ${label}. The arrow keys select a shard."
+      ></shard-ring>
       <div class="centre">${isDemo ? ledger() : centre}</div>
     </div>
     <div class="legend">
@@ -107,20 +154,38 @@ function regions(all) {
   };
   /** @param {Region} it */
   const up = ({ nodes, nodesUp }) =>
-    badge(nodesUp === nodes ? "good" : nodesUp ? "warning" : "critical", `${nodesUp} of ${nodes} up`);
+    badge(
+      nodesUp === nodes ? "good" : nodesUp ? "warning" : "critical",
+      `${nodesUp} of ${nodes} up`,
+    );
   /** @type {Column<Region>[]} */
   const columns = [
-    ["Region", (it) => html`<strong>${visible(it.name)}</strong> ${it.home ? html`<span class="tag">home</span>` : ""}`],
+    [
+      "Region",
+      (it) =>
+        html`<strong>${visible(it.name)}</strong>
+          ${it.home ? html`<span class="tag">home</span>` : ""}`,
+    ],
     ["Nodes", up],
     ["Voters", (it) => count(it.voters), "number"],
     ["Read replicas", (it) => count(it.readReplicas), "number"],
     ["Leaders", (it) => count(it.leaders), "number"],
-    ...all.map((to) => /** @type {Column<Region>} */ ([`Round trip to ${to.name}`, (it) => trip(it, to), "number"])),
+    ...all.map(
+      (to) =>
+        /** @type {Column<Region>} */ ([
+          `Round trip to ${to.name}`,
+          (it) => trip(it, to),
+          "number",
+        ]),
+    ),
   ];
   return table("Regions", columns, all);
 }
 
-/** A timeline in which the changes away from one node, at about one time, are one entry. @param {History} history */
+/**
+ * A timeline in which the changes away from one node, at about one time, are one entry.
+ * @param {History} history
+ */
 function leaderChanges(history) {
   /** @type {History["leaderChanges"][]} */
   const bursts = [];
@@ -129,21 +194,37 @@ function leaderChanges(history) {
     if (burst && burst[0].noticedMs - change.noticedMs < BURST_MS) burst.push(change);
     else bursts.push([change]);
   }
-  if (!bursts.length) return history.timesMs.length ? empty("No leader has changed.") : noSamples(history);
+  if (!bursts.length)
+    return history.timesMs.length ? empty("No leader has changed.") : noSamples(history);
   const entries = bursts.map((burst) => {
     const [{ noticedMs, previous }] = burst;
     const heirs = groups(burst, (it) => String(it.leader)).map(([id]) => Number(id));
     const shards = [...new Set(burst.map((it) => it.shard))].sort((a, b) => a - b);
     const isRecent = Date.now() - noticedMs < 86_400_000;
-    const what = heirs.length === 1 && heirs[0] === previous
-      ? html`${nodeLink(previous)} was elected again`
-      : html`${some(heirs, nodeLink, 4)} took over${previous ? html` from ${nodeLink(previous)}` : ""}`;
+    const what =
+      heirs.length === 1 && heirs[0] === previous
+        ? html`${nodeLink(previous)} was elected again`
+        : html`${some(heirs, nodeLink, 4)} took
+          over${previous ? html` from ${nodeLink(previous)}` : ""}`;
     return html`<li>
-      <time title=${date(noticedMs)}>${isRecent ? clock(noticedMs) : date(noticedMs).slice(5, 10)}</time>
-      <p>${what}<br /><span class="muted">${shards.length > 1 ? "Shards" : "Shard"} ${some(shards, (it) => shardLink(it))}</span></p>
+      <time title=${date(noticedMs)}
+        >${isRecent ? clock(noticedMs) : date(noticedMs).slice(5, 10)}</time
+      >
+      <p>
+        <span>${what}</span>
+        <span class="muted"
+          >${shards.length > 1 ? "Shards" : "Shard"} ${some(shards, (it) => shardLink(it))}</span
+        >
+      </p>
     </li>`;
   });
-  const earlier = () => html`<ol class="timeline">${entries.slice(BURSTS_SHOWN)}</ol>`;
-  return html`<ol class="timeline">${entries.slice(0, BURSTS_SHOWN)}</ol>
-    ${entries.length > BURSTS_SHOWN ? disclosure("changes", `${entries.length - BURSTS_SHOWN} earlier`, earlier) : ""}`;
+  const more = entries.length - BURSTS_SHOWN;
+  const earlier = () =>
+    html`<ol class="timeline">
+      ${entries.slice(BURSTS_SHOWN)}
+    </ol>`;
+  return html`<ol class="timeline">
+      ${entries.slice(0, BURSTS_SHOWN)}
+    </ol>
+    ${more > 0 ? disclosure("changes", `${more} earlier`, earlier) : ""}`;
 }

@@ -3,8 +3,29 @@
 import { current, link } from "../address.js";
 import { charts, readHistory } from "../chart.js";
 import { ifLed, nodeState, readCluster } from "../cluster.js";
-import { bytes, cores, count, duration, micros, percent, rate, sentence, title, UNKNOWN } from "../format.js";
-import { answered, badge, command, disclosure, empty, facts, nodeLink, shardLink, table } from "../parts.js";
+import {
+  bytes,
+  cores,
+  count,
+  duration,
+  micros,
+  percent,
+  rate,
+  sentence,
+  title,
+  UNKNOWN,
+} from "../format.js";
+import {
+  answered,
+  badge,
+  command,
+  disclosure,
+  empty,
+  facts,
+  nodeLink,
+  shardLink,
+  table,
+} from "../parts.js";
 import { ONCE, read } from "../store.js";
 import { visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -38,7 +59,8 @@ export function panel() {
   if (!name) return "";
   return html`<aside aria-labelledby="selected">
     <header>
-      <h2 id="selected" aria-live="polite">${name}</h2>${standing}
+      <h2 id="selected" aria-live="polite">${name}</h2>
+      ${standing}
       <a class="button small" href=${link({})} aria-keyshortcuts="Escape">Close</a>
     </header>
     ${content}
@@ -51,7 +73,10 @@ function ofRunbook(problem) {
   return [title(problem), "", answered(runbook, (it) => prose(it.text))];
 }
 
-/** Reflows the paragraphs and lists of a runbook, which is Markdown for a terminal. @param {string} text */
+/**
+ * Reflows the paragraphs and lists of a runbook, which is Markdown for a terminal.
+ * @param {string} text
+ */
 function prose(text) {
   const inline = (/** @type {string} */ words) =>
     words
@@ -59,11 +84,15 @@ function prose(text) {
       .split(/(`[^`]+`|\*\*[^*]+\*\*)/)
       .map((part, index) => {
         if (index % 2 === 0) return part;
-        return part[0] === "`" ? html`<code>${part.slice(1, -1)}</code>` : html`<strong>${part.slice(2, -2)}</strong>`;
+        return part[0] === "`"
+          ? html`<code>${part.slice(1, -1)}</code>`
+          : html`<strong>${part.slice(2, -2)}</strong>`;
       });
   const blocks = text.split(/^ *```.*\n?/m).flatMap((part, index) => {
     if (index % 2) return [command(part.trim().replace(/^ +/gm, ""))];
-    return part.split(/\n\n+|\n(?= *(?:\d+\.|-) )/).filter((it) => it.trim() && !it.startsWith("#"))
+    return part
+      .split(/\n\n+|\n(?= *(?:\d+\.|-) )/)
+      .filter((it) => it.trim() && !it.startsWith("#"))
       .map((it) => (it.startsWith("|") ? html`<pre>${it}</pre>` : html`<p>${inline(it)}</p>`));
   });
   return html`<div class="prose">${blocks}</div>`;
@@ -75,7 +104,11 @@ function ofNode(id) {
   const past = answered(readHistory(), (history) => {
     const series = history.nodes.find((it) => it.id === id);
     if (series?.state === "up") return charts("node", history, series, LINES);
-    return empty(series?.state === "unsupported" ? "This node's version keeps no history." : "A node's history is in its memory, and this one does not answer.");
+    return empty(
+      series?.state === "unsupported"
+        ? "This node's version keeps no history."
+        : "A node's history is in its memory, and this one does not answer.",
+    );
   });
   const status = read("NodeStatus", { node: id });
   const content = html`${facts([
@@ -85,8 +118,8 @@ function ofNode(id) {
       ["Weight", count(node?.weight)],
     ])}
     ${answered(status, vitals)}
-    <h3>History</h3>${past}
-    ${status.data ? answered(status, relations) : ""}`;
+    <h3>History</h3>
+    ${past} ${status.data ? answered(status, relations) : ""}`;
   return [`Node n${id}`, node ? badge(...nodeState(node)) : "", content];
 }
 
@@ -95,7 +128,9 @@ function vitals({ uptimeMs, logBytes, diskFreeBytes, diskTotalBytes, vitals, pro
   const troubles = [...problems, ...warnings].map(
     (it, index) =>
       html`<p>
-        <a href=${link({ runbook: it.name })}>${badge(index < problems.length ? "critical" : "warning", title(it.name))}</a>
+        <a href=${link({ runbook: it.name })}
+          >${badge(index < problems.length ? "critical" : "warning", title(it.name))}</a
+        >
         ${visible(sentence(it.detail))}
       </p>`,
   );
@@ -111,47 +146,74 @@ function vitals({ uptimeMs, logBytes, diskFreeBytes, diskTotalBytes, vitals, pro
 /** @param {NodeStatus} status */
 function relations({ peers, groups }) {
   const replicas = () =>
-    table("Replicas", [
-      ["Shard", (it) => shardLink(it.shard)],
-      ["Role", (it) => sentence(it.role)],
-      ["Size", (it) => bytes(it.stateBytes), "number"],
-      ["Applied", (it) => count(it.appliedIndex), "number"],
-    ], groups, (it) => it.shard);
+    table(
+      "Replicas",
+      [
+        ["Shard", (it) => shardLink(it.shard)],
+        ["Role", (it) => sentence(it.role)],
+        ["Size", (it) => bytes(it.stateBytes), "number"],
+        ["Applied", (it) => count(it.appliedIndex), "number"],
+      ],
+      groups,
+      (it) => it.shard,
+    );
   const others = () =>
-    table("Peers", [
-      ["Peer", (it) => nodeLink(it.node)],
-      ["Link", (it) => (it.connected ? badge("good", "Connected") : badge("warning", "None"))],
-      ["Round trip", (it) => micros(it.roundTripUs || null), "number"],
-      ["Heard", (it) => (it.silentMs == null ? "never" : `${duration(it.silentMs)} ago`), "number"],
-    ], peers, (it) => it.node);
+    table(
+      "Peers",
+      [
+        ["Peer", (it) => nodeLink(it.node)],
+        ["Link", (it) => (it.connected ? badge("good", "Connected") : badge("warning", "None"))],
+        ["Round trip", (it) => micros(it.roundTripUs || null), "number"],
+        [
+          "Heard",
+          (it) => (it.silentMs == null ? "never" : `${duration(it.silentMs)} ago`),
+          "number",
+        ],
+      ],
+      peers,
+      (it) => it.node,
+    );
   return html`${disclosure("peers", html`<strong>Peers</strong> ${peers.length}`, others, true)}
-    ${disclosure("replicas", html`<strong>Replicas</strong> ${groups.length}`, replicas, true)}`;
+  ${disclosure("replicas", html`<strong>Replicas</strong> ${groups.length}`, replicas, true)}`;
 }
 
 /** @param {number} id */
 function ofShard(id) {
   const shard = readCluster().data?.shards.find((it) => it.id === id);
-  const figures = shard && facts([
-    ["Leader", nodeLink(shard.leader)],
-    ["Term", count(shard.term || null)],
-    id !== 0 && ["Starts at", html`<code>${shard.start}</code>`],
-    id !== 0 && ["Share of the ring", shard.to - shard.from < 0.01 ? "under 1 %" : percent(shard.to - shard.from)],
-    ["Size", bytes(ifLed(shard, shard.stateBytes))],
-    ["Applied index", count(ifLed(shard, shard.appliedIndex))],
-    ["Reads/s", rate(ifLed(shard, shard.readsPerSecond))],
-    ["Writes/s", rate(ifLed(shard, shard.writesPerSecond))],
-  ]);
-  const content = html`${figures}<h3>Members</h3>${answered(read("Shard", { shard: id }), members)}
-    <h3>In a terminal</h3>${command(`coracle shard show ${id}`)}`;
+  const figures =
+    shard &&
+    facts([
+      ["Leader", nodeLink(shard.leader)],
+      ["Term", count(shard.term || null)],
+      id !== 0 && ["Starts at", html`<code>${shard.start}</code>`],
+      id !== 0 && [
+        "Share of the ring",
+        shard.to - shard.from < 0.01 ? "under 1 %" : percent(shard.to - shard.from),
+      ],
+      ["Size", bytes(ifLed(shard, shard.stateBytes))],
+      ["Applied index", count(ifLed(shard, shard.appliedIndex))],
+      ["Reads/s", rate(ifLed(shard, shard.readsPerSecond))],
+      ["Writes/s", rate(ifLed(shard, shard.writesPerSecond))],
+    ]);
+  const content = html`${figures}
+    <h3>Members</h3>
+    ${answered(read("Shard", { shard: id }), members)}
+    <h3>In a terminal</h3>
+    ${command(`coracle shard show ${id}`)}`;
   return [id ? `Shard ${id}` : "Meta group", shard ? badge(shard.tone, shard.word) : "", content];
 }
 
 /** @param {Reads["Shard"]} shard */
 function members({ replicas }) {
-  return table("Members", [
-    ["Node", (it) => html`${nodeLink(it.node)} <span class="muted">${it.role}</span>`],
-    ["State", (it) => badge(TONES[it.state], sentence(it.state))],
-    ["Entries behind", (it) => count(it.lagEntries), "number"],
-    ["Lag", (it) => duration(it.lagMs), "number"],
-  ], replicas, (it) => it.replica);
+  return table(
+    "Members",
+    [
+      ["Node", (it) => html`${nodeLink(it.node)} <span class="muted">${it.role}</span>`],
+      ["State", (it) => badge(TONES[it.state], sentence(it.state))],
+      ["Entries behind", (it) => count(it.lagEntries), "number"],
+      ["Lag", (it) => duration(it.lagMs), "number"],
+    ],
+    replicas,
+    (it) => it.replica,
+  );
 }

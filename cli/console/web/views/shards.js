@@ -31,9 +31,19 @@ const COLUMNS = [
   ["Arc", arc, (it) => it.from, "minor arc-column"],
   ["Leader", (it) => nodeLink(it.leader), (it) => it.leader ?? 0, "id lesser"],
   ["Replicas", replicas, (it) => -it.voters.length, "lesser replicas"],
-  ["Size", (it) => bytes(ifLed(it, it.stateBytes)), (it) => largestFirst(ifLed(it, it.stateBytes)), "number lesser"],
+  [
+    "Size",
+    (it) => bytes(ifLed(it, it.stateBytes)),
+    (it) => largestFirst(ifLed(it, it.stateBytes)),
+    "number lesser",
+  ],
   ["Keys/s", (it) => rate(loadOf(it)), (it) => largestFirst(loadOf(it)), "number"],
-  ["Lag", (it) => count(ifLed(it, it.lag)), (it) => largestFirst(ifLed(it, it.lag)), "number minor"],
+  [
+    "Lag",
+    (it) => count(ifLed(it, it.lag)),
+    (it) => largestFirst(ifLed(it, it.lag)),
+    "number minor",
+  ],
 ];
 
 const sort = { column: 1, direction: 1 };
@@ -43,7 +53,9 @@ let order = { basis: "", ids: /** @type {number[]} */ ([]) };
 /** @param {Arc} shard */
 function arc({ id, from, to, start }) {
   if (id === 0) return UNKNOWN;
-  return html`<span class="arc"><i .style=${`left:${from * 100}%;width:${(to - from) * 100}%`}></i></span>
+  return html`<span class="arc"
+      ><i .style=${`left:${from * 100}%;width:${(to - from) * 100}%`}></i
+    ></span>
     <code>${start.slice(0, 4)}</code>`;
 }
 
@@ -74,9 +86,14 @@ function ordered({ shards }) {
 /** @param {(typeof COLUMNS)[number]} column @param {number} index */
 function heading([name, , , kind], index) {
   const isSorted = index === sort.column;
-  const choose = on(() => Object.assign(sort, { column: index, direction: isSorted ? -sort.direction : 1 }));
+  const choose = on(() =>
+    Object.assign(sort, { column: index, direction: isSorted ? -sort.direction : 1 }),
+  );
   const ascends = sort.direction > 0 !== kind.includes("number");
-  return html`<th class=${kind} aria-sort=${isSorted ? (ascends ? "ascending" : "descending") : nothing}>
+  return html`<th
+    class=${kind}
+    aria-sort=${isSorted ? (ascends ? "ascending" : "descending") : nothing}
+  >
     <button @click=${choose}>${name}</button>
   </th>`;
 }
@@ -89,18 +106,26 @@ function list(cluster) {
   const first = Math.max(0, Math.floor(scrolled / ROW_PX) - ROWS_SPARE);
   const shown = ids.slice(first, first + Math.ceil(innerHeight / ROW_PX) + 2 * ROWS_SPARE);
   const selected = current().shard;
+  const below = ids.length - first - shown.length;
+  /** @param {Arc} shard */
+  const cells = (shard) =>
+    COLUMNS.map(([, draw, , kind]) => html`<td class=${kind}>${draw(shard, cluster.silent)}</td>`);
   /** @param {number} id @param {number} index */
   const row = (id, index) =>
     html`<tr aria-rowindex=${first + index + 2} aria-current=${id === selected || nothing}>
-      ${COLUMNS.map(([, draw, , kind]) => html`<td class=${kind}>${draw(/** @type {Arc} */ (byId.get(id)), cluster.silent)}</td>`)}
+      ${cells(/** @type {Arc} */ (byId.get(id)))}
     </tr>`;
   const spacer = (/** @type {number} */ rows) =>
     html`<tr class="spacer" aria-hidden="true" .style=${`height:${rows * ROW_PX}px`}></tr>`;
   return html`<div class="table shards" @scroll=${on(() => {})}>
     <table aria-label="Shards" aria-rowcount=${ids.length + 1}>
-      <thead><tr aria-rowindex="1">${COLUMNS.map(heading)}</tr></thead>
+      <thead>
+        <tr aria-rowindex="1">
+          ${COLUMNS.map(heading)}
+        </tr>
+      </thead>
       <tbody>
-        ${spacer(first)}${repeat(shown, (id) => id, row)}${spacer(ids.length - first - shown.length)}
+        ${spacer(first)}${repeat(shown, (id) => id, row)}${spacer(below)}
       </tbody>
     </table>
   </div>`;
@@ -109,8 +134,9 @@ function list(cluster) {
 export function shards() {
   const cluster = readCluster();
   const arcs = cluster.data?.arcs;
-  const legend = html`<span class="key leader">Leader</span><span class="key follower">Follower</span>
-    <span class="key learner">Learner</span><span class="key silent">Silent</span>`;
+  const legend = html`<span class="key leader">Leader</span
+    ><span class="key follower">Follower</span> <span class="key learner">Learner</span
+    ><span class="key silent">Silent</span>`;
   const heading = arcs ? `${plural(arcs.length, "shard")} and the meta group` : "Shards";
   return card(heading, answered(cluster, list), legend);
 }

@@ -10,13 +10,18 @@ import { html } from "../vendor/lit-html/lit-html.js";
 const SHOWN_MAX = 100;
 
 export function slow() {
-  return card("Latest slow requests", answered(read("SlowRequestList", {}, 2000), (it) => slowRequests(it, SHOWN_MAX)));
+  return card(
+    "Latest slow requests",
+    answered(read("SlowRequestList", {}, 2000), (it) => slowRequests(it, SHOWN_MAX)),
+  );
 }
 
 /** Names the nodes that a list lacks. @param {TopList<unknown>} list */
 export function absent({ missingNodes }) {
   if (!missingNodes.length) return "";
-  return html`<p class="note">Without ${some(missingNodes, (it) => `n${it.id} (${it.state})`)}.</p>`;
+  return html`<p class="note">
+    Without ${some(missingNodes, (it) => `n${it.id} (${it.state})`)}.
+  </p>`;
 }
 
 /** @param {Reads["SlowRequestList"]} list @param {number} limit */
@@ -25,18 +30,24 @@ export function slowRequests(list, limit) {
   const shown = list.items.slice(0, limit);
   const longest = Math.max(...shown.map((it) => it.tookUs));
   const more = list.items.length - shown.length + list.omitted;
-  return html`<ol class="requests">${shown.map((it) => request(it, longest))}</ol>
-    ${more ? html`<p class="note">${count(more)} earlier ones are not shown.</p>` : ""}${absent(list)}`;
+  return html`<ol class="requests">
+      ${shown.map((it) => request(it, longest))}
+    </ol>
+    ${more ? html`<p class="note">${count(more)} earlier ones are not shown.</p>` : ""}
+    ${absent(list)}`;
 }
 
 /** @param {SlowRequest} it @param {number} longest */
 function request(it, longest) {
   const parts = it.stages.map(
-    ({ name, tookUs }) => html`<i class="stage-${name}" .style=${`width:${(tookUs / it.tookUs) * 100}%`}></i>`,
+    ({ name, tookUs }) =>
+      html`<i class="stage-${name}" .style=${`width:${(tookUs / it.tookUs) * 100}%`}></i>`,
   );
   const labels = it.stages.map(
     ({ name, node, tookUs }) =>
-      html`<span class="key stage-${name}">${name}${node ? ` to n${node}` : ""} ${micros(tookUs)}</span>`,
+      html`<span class="key stage-${name}"
+        >${name}${node ? ` to n${node}` : ""} <b>${micros(tookUs)}</b></span
+      >`,
   );
   return html`<li>
     <div>

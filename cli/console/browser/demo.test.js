@@ -1,0 +1,155 @@
+// Breaks a real demo with the page's buttons. The tests share it, and run in order.
+
+import assert from "node:assert/strict";
+import { after, afterEach, before, test } from "node:test";
+
+import { Home } from "./program.js";
+import { launch, open, shows, until, VIEWS, visit } from "./tab.js";
+
+/** @import { Reads } from "../web/views.js" */
+
+const home = new Home();
+const browser = await launch();
+/** @type {import("playwright-core").Page} */
+let page;
+/** @type {string[]} */
+let faults = [];
+
+before(async () => {
+  const link = await home.start("demo --nodes 3 --load 100 --no-open --plain");
+  ({ page, faults } = await open(browser, link));
+});
+afterEach(() => assert.deepEqual(faults, []));
+after(() => Promise.all([browser.close(), home.end()]));
+
+/** @param {string} name */
+const press = (name) => page.getByRole("button", { name, exact: true }).click();
+
+/** @param {string} command */
+const json = async (command) => JSON.parse(await home.run(`${command} -o json`));
+
+/** @param {number} node */
+async function restore(node) {
+  await press(`Restore n${node}`);
+  await shows(page, ".victims", new RegExp(`n${node} zone \\w+ Running`));
+  await shows(page, ".top", /3 of 3 nodes answer/);
+}
+
+/** @param {string} kind */
+function verdict(kind) {
+  const words = "(Writes resumed after [\\d.]+ s|It led no shard)\\. [1-9][\\d,]* keys read back";
+  return shows(
+    page,
+    ".failover",
+    new RegExp(`n(\\d) was ${kind}.* ${words}, 0 acknowledged writes lost`),
+  );
+}
+
+test("every view draws real answers", async () => {
+  await shows(page, ".centre", /[1-9][\d,]* writes acknowledged 0 lost/);
+  assert.equal(new URL(page.url()).hash, "#/overview", "the secret has left the address");
+  for (const address of [
+    ...VIEWS,
+    "nodes?node=1",
+    "shards?shard=1",
+    "overview?runbook=node_down",
+  ]) {
+    await visit(page, address);
+    await until(`no failure in ${address}`, async () => !(await page.locator(".failure").count()));
+    assert.doesNotMatch(
+      await page.locator("body").innerText(),
+      /undefined|NaN|null|\[object/,
+      address,
+    );
+  }
+  await shows(page, "aside", /Cause: The node's process has ended/);
+});
+
+test("the figures are those of the commands", async () => {
+  await visit(page, "shards");
+  // A leader may change between the two readings.
+  await until("the same shards", async () => {
+    /** @type {Reads["ShardList"]} */
+    const { items } = await json("shard ls");
+    const wanted = items.map((it) =>
+      [it.id || "meta", `n${it.leader}`, it.voters.map((id) => `n${id}`).join("")].join(),
+    );
+    const rows = (await page.locator("tbody tr[aria-rowindex]").allInnerTexts()).map((it) =>
+      it.split("\t"),
+    );
+    const found = rows.map((cells) => [0, 3, 4].map((at) => cells[at].trim()).join());
+    return found.sort().join() === wanted.sort().join();
+  });
+  await visit(page, "nodes");
+  await until("the same nodes", async () => {
+    /** @type {Reads["NodeList"]} */
+    const { items } = await json("node ls");
+    const cards = (await page.locator(".node").allInnerTexts()).map((it) =>
+      it.replace(/\s+/g, " "),
+    );
+    return items.every(({ id, address, version, leaders, replicas }) =>
+      cards.some(
+        (it) =>
+          it.startsWith(`n${id} Up ${address} · ${version}`) &&
+          it.includes(`Leaders ${leaders} of ${replicas} `),
+      ),
+    );
+  });
+});
+
+test("a killed leader loses no write", async () => {
+  await visit(page, "overview");
+  await press("Kill the busiest leader");
+  const node = Number((await verdict("killed"))?.[1]);
+  await shows(page, ".top", /2 of 3 nodes answer/);
+  await shows(page, ".findings", new RegExp(`Node down n${node}`));
+  await restore(node);
+});
+
+test("neither does an isolated node", async () => {
+  await press("Isolate n2");
+  await verdict("isolated");
+  await restore(2);
+});
+
+test("without a quorum the page draws, and old answers show their age", async () => {
+  await visit(page, "backups");
+  await shows(page, "main", /has no backup/);
+  await visit(page, "overview");
+  await press("Pause n1");
+  await shows(page, ".victims", /n1 zone \w+ Paused/);
+  await press("Pause n3");
+  await shows(page, ".centre", /0 lost/);
+  await shows(page, ".figures", /16 leaderless/);
+  await visit(page, "backups");
+  await shows(page, ".age", /Read .* ago.*See the findings/);
+  await page.goto(page.url().replace("backups", "shards"));
+  await page.reload();
+  await shows(page, "tbody", /meta No quorum/);
+  assert.doesNotMatch(await page.locator("tbody").innerText(), /\b0 B\b/, "unknown is not zero");
+  await visit(page, "overview");
+  await shows(page, ".findings", /Critical/);
+  await press("Restore n1");
+  await restore(3);
+  await verdict("paused");
+});
+
+test("a hot key shows in the load", async () => {
+  await press("Make a key hot");
+  await visit(page, "load");
+  await shows(page, "[aria-label='Hot keys']", /\bhot default/);
+  await page.locator("heat-map canvas").waitFor();
+  await visit(page, "overview");
+  await press("Cool the hot key");
+  await shows(page, ".timeline", /took over from n\d/);
+});
+
+test("keys deleted behind the load's back count as lost", async () => {
+  await home.run("delete-range --prefix load/");
+  await shows(page, ".centre", /[1-9][\d,]* lost/);
+});
+
+test("a node can be added", async () => {
+  await press("Add a node");
+  await shows(page, ".top", /4 of 4 nodes answer/);
+});
