@@ -1,9 +1,7 @@
 // Generates the documents of a cluster of any size. They have the types of views.d.ts.
 
-/**
- * @import { Backup, Finding, History, Node, Operation, Reads, Series, Shard } from
- * "../web/views.js"
- */
+/** @import { Backup, Finding, History, Node, Operation } from "../web/views.js" */
+/** @import { Reads, Series, Shard } from "../web/views.js" */
 /**
  * @typedef {{ nodes: number, shards: number, down?: number[], regions?: string[], demo?: boolean }}
  * World

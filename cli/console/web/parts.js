@@ -2,7 +2,7 @@
 
 import { link } from "./address.js";
 import { ago, count, sentence, UNKNOWN } from "./format.js";
-import { isOld, on, retry } from "./store.js";
+import { isOld, on, read, retry } from "./store.js";
 import { visible } from "./text.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
@@ -19,6 +19,9 @@ import { html, nothing } from "./vendor/lit-html/lit-html.js";
 const ROWS_MAX = 200;
 /** Tables with more columns become a block for each row where they are narrow. */
 const NARROW_COLUMNS_MAX = 4;
+
+/** @type {Record<number, string>} */
+const FAILURES = { 400: "Not valid", 403: "Refused", 404: "Not found", 409: "Not available" };
 
 /** The disclosures that the user has opened or closed. @type {Map<string, boolean>} */
 const opened = new Map();
@@ -88,11 +91,22 @@ export function command(text) {
   </div>`;
 }
 
+/**
+ * A command of `coracle` that names this cluster, so that pasting it reaches no other.
+ * @param {string} words
+ */
+export function coracle(words) {
+  const { context, endpoints = [] } = read("Console").data ?? {};
+  const name = context ?? endpoints[0] ?? "";
+  const quoted = /^[\w.:-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`;
+  return command(`coracle ${words} ${context ? "--context" : "--endpoints"} ${quoted}`);
+}
+
 /** Says that there is nothing, and which command changes that. @param {string} text */
 export function empty(text, next = "") {
   return html`<div class="empty">
     <p>${text}</p>
-    ${next ? command(next) : ""}
+    ${next ? coracle(next) : ""}
   </div>`;
 }
 
@@ -165,7 +179,7 @@ export function failure(error) {
   const isRefusal = error.status === 403;
   return html`<div class="failure">
     <p>
-      ${badge("warning", isRefusal ? "Refused" : "No answer")} ${visible(sentence(error.message))}
+      ${badge("warning", FAILURES[error.status] ?? "No answer")} ${visible(sentence(error.message))}
     </p>
     ${error.next ? html`<p class="muted">${visible(error.next, true)}</p>` : ""}
     ${error.status === 503 ? html`<p><a href="#/overview">See the findings</a></p>` : ""}

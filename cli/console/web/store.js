@@ -11,6 +11,7 @@ import { CallError, get, post, queryText } from "./api.js";
  * @property {CallError} [failure] Of the latest call.
  * @property {number} atMs When `data` arrived.
  * @property {number} askedMs When the latest call began.
+ * @property {number} [oldMs] When `data` counts as old, if the running call has not ended by then.
  * @property {boolean} isRunning
  */
 
@@ -20,6 +21,10 @@ export const ONCE = Infinity;
 const ANSWERS_MAX = 64;
 /** A call that has run this long marks its last answer as old. Silent nodes cost up to 2 s. */
 const OVERDUE_MS = 4000;
+/**
+ * The same, for an answer that was already old when its view returned. It only avoids a flicker.
+ */
+const RETURNED_MS = 500;
 const TICK_MS = 100;
 
 export const state = {
@@ -70,7 +75,7 @@ export async function retry() {
 /** @param {Answer<unknown>} answer */
 export function isOld(answer) {
   if (answer.failure) return true;
-  return answer.isRunning && Date.now() - answer.askedMs > OVERDUE_MS;
+  return answer.isRunning && Date.now() > (answer.oldMs ?? Infinity);
 }
 
 /**
@@ -129,11 +134,14 @@ function poll() {
 }
 
 /**
- * @param {string} key @param {{ kind: string, query: object }} want @param {Answer<unknown>} answer
+ * @param {string} key @param {{ kind: string, query: object, everyMs: number }} want @param {Answer<unknown>} answer
  */
-async function ask(key, { kind, query }, answer) {
+async function ask(key, { kind, query, everyMs }, answer) {
   const wasFrozen = state.isFrozen;
-  Object.assign(answer, { isRunning: true, askedMs: Date.now() });
+  const now = Date.now();
+  const hasRested = answer.atMs > 0 && now - answer.atMs > everyMs + OVERDUE_MS;
+  const oldMs = now + (hasRested ? RETURNED_MS : OVERDUE_MS);
+  Object.assign(answer, { isRunning: true, askedMs: now, oldMs });
   try {
     let data = await get(kind, query);
     while (data === undefined && wanted.has(key) && !document.hidden) data = await get(kind, query);

@@ -40,7 +40,8 @@ export function visible(text, keepsLines = false) {
 /** Shows up to `limit` characters or bytes. @param {Text} text */
 export function exact(text, limit = Infinity, keepsLines = false) {
   const whole = "utf8" in text ? text.utf8 : atob(text.base64);
-  const shown = whole.slice(0, limit);
+  // A mere slice would keep the whole of a long value in memory.
+  const shown = [...whole.slice(0, limit)].join("");
   const byte = (/** @type {string} */ it) => `\\x${it.charCodeAt(0).toString(16).padStart(2, "0")}`;
   const parts = "utf8" in text ? visible(shown, keepsLines) : marked(shown, /([^ -~]+)/, byte);
   const more = whole.length > limit ? html`<span class="escape">…</span>` : "";

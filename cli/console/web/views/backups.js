@@ -27,7 +27,7 @@ export function backups() {
     if (items.length) return items.map(backup);
     return empty(
       "This cluster has no backup. This command makes one every day:",
-      "coracle backup create main --to s3://BUCKET/PREFIX --every 1d",
+      "backup create main --to s3://BUCKET/PREFIX --every 1d",
     );
   });
   const isPlain = (standby.data?.role ?? "primary") === "primary";

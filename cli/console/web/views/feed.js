@@ -1,7 +1,7 @@
 // Shows subscriptions with their lag, and on request the queues and dead letters.
 
 import { ago, count, duration, sentence } from "../format.js";
-import { answered, badge, bar, card, command, empty, table } from "../parts.js";
+import { answered, badge, bar, card, coracle, empty, table } from "../parts.js";
 import { on, ONCE, read, refresh } from "../store.js";
 import { bytesOf, exact } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -54,7 +54,7 @@ function subscriptions({ items }) {
   if (!items.length)
     return empty(
       "There is no subscription. This command creates one:",
-      "coracle subscription create NAME --keyspace KEYSPACE",
+      "subscription create NAME --keyspace KEYSPACE",
     );
   const tones = /** @type {const} */ ({ active: "good", loading: "busy", orphaned: "warning" });
   return table(
@@ -75,7 +75,7 @@ function subscriptions({ items }) {
 /** @param {Reads["QueueList"]} list */
 function queues({ items }) {
   if (!items.length)
-    return empty("There is no queue. This command creates one:", "coracle queue create NAME");
+    return empty("There is no queue. This command creates one:", "queue create NAME");
   return table(
     "Queues",
     [
@@ -122,7 +122,7 @@ function deadOnes() {
           ["Created", (it) => ago(it.createdMs), "number"],
         ],
         items,
-      )}${command(`coracle queue retry ${name} --all`)}`,
+      )}${coracle(`queue retry ${name} --all`)}`,
   );
   return card(`Dead tasks of ${name}`, tasks);
 }

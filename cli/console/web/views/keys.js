@@ -6,7 +6,7 @@ import {
   answered,
   card,
   choice,
-  command,
+  coracle,
   empty,
   facts,
   failure,
@@ -177,7 +177,7 @@ function list({ items }) {
   if (!items.length)
     return empty(
       "There is no such key. This command writes one:",
-      `coracle put --keyspace ${keyspace()} KEY VALUE`,
+      `put --keyspace ${keyspace()} KEY VALUE`,
     );
   const rows = items.map((it) => ({ ...it, id: hex(bytesOf(it.key)) }));
   const row = (/** @type {(typeof rows)[number]} */ { id, key }) =>
@@ -235,7 +235,7 @@ function value() {
       <div class="tools">${choice("Show the value as", names, form, (it) => (view.form = it))}</div>
       <pre class="value" tabindex="0" role="region" aria-label="Value">${forms[form]}</pre>
       ${size > VALUE_BYTES_MAX ? html`<p class="note">${SHORTENED}</p>` : ""}
-      ${command(`coracle get --keyspace ${query.keyspace} ${name}`)}`;
+      ${coracle(`get --keyspace ${query.keyspace} ${name}`)}`;
   });
 }
 

@@ -9,7 +9,7 @@ import {
   badge,
   bar,
   card,
-  command,
+  coracle,
   disclosure,
   empty,
   facts,
@@ -49,10 +49,7 @@ export function operations() {
   const running = answered(list, ({ items }) => {
     const open = items.filter((it) => it.endedMs == null);
     if (!open.length)
-      return empty(
-        "No operation is running. This one evens out the replicas:",
-        "coracle rebalance apply",
-      );
+      return empty("No operation is running. This one evens out the replicas:", "rebalance apply");
     return open.map(operation);
   });
   const ended = list.data?.items.some((it) => it.endedMs != null);
@@ -247,6 +244,6 @@ function plan(plan) {
     )}
     <div class="tools">
       <button @click=${() => save(plan)}>Save plan.json</button
-      >${command("coracle rebalance apply plan.json")}
+      >${coracle("rebalance apply plan.json")}
     </div>`;
 }

@@ -19,6 +19,7 @@ import {
   answered,
   badge,
   command,
+  coracle,
   disclosure,
   empty,
   facts,
@@ -199,7 +200,7 @@ function ofShard(id) {
     <h3>Members</h3>
     ${answered(read("Shard", { shard: id }), members)}
     <h3>In a terminal</h3>
-    ${command(`coracle shard show ${id}`)}`;
+    ${coracle(`shard show ${id}`)}`;
   return [id ? `Shard ${id}` : "Meta group", shard ? badge(shard.tone, shard.word) : "", content];
 }
 
