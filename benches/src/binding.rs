@@ -141,7 +141,8 @@ impl Binding {
             Binding::Etcd(kv) => {
                 let range = |key| RangeRequest { key, range_end: Bytes::new(), limit: 0 };
                 let op = |key| RequestOp { op: Some(Op::Range(range(key))) };
-                let request = TxnRequest { success: keys.into_iter().map(op).collect() };
+                let success = keys.into_iter().map(op).collect();
+                let request = TxnRequest { compare: Vec::new(), success };
                 let answer = kv.txn(request).await.map_err(status_kind)?;
                 let found = answer.responses.into_iter().map(|response| {
                     let entry = response.range.and_then(|range| range.kvs.into_iter().next());
@@ -164,11 +165,12 @@ impl Binding {
         match self {
             Binding::Etcd(kv) => {
                 let put = |(key, value)| RequestOp { op: Some(Op::Put(PutRequest { key, value })) };
-                let request = TxnRequest { success: entries.into_iter().map(put).collect() };
+                let success = entries.into_iter().map(put).collect();
+                let request = TxnRequest { compare: Vec::new(), success };
                 kv.txn(request).await.map(|_| ()).map_err(status_kind)
             }
             Binding::Redis(binding) => binding.put(entries).await,
-            // A batch is limited to one entity, and each of these keys is its own entity.
+            // Each of these keys is its own entity, so a batch would be a two-phase commit.
             Binding::Coracle(_) | Binding::Unary(_) => {
                 Err("batches across entities are not supported".to_owned())
             }

@@ -1,6 +1,6 @@
 //! Parses the `coracle-bench` command line and runs the benchmark. Exits with 1 if the run produced
-//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `clients` or `watch`
-//! missed an aim.
+//! no figures, a response was wrong, or `security`, `tenants`, `backup`, `standby`, `clients` or
+//! `watch` missed an aim.
 //!
 //! Unlike the server, this binary uses the system allocator. With jemalloc it reaches 77,000 to
 //! 92,000 gets/s instead of 109,000 to 117,000.
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use coracle_benches::aims::{self, Aim};
 use coracle_benches::answer_check::AnswerChecker;
+use coracle_benches::backup::standby::{self, StandbyOptions};
 use coracle_benches::backup::{self, BackupOptions};
 use coracle_benches::baseline::Baseline;
 use coracle_benches::binding::System;
@@ -32,11 +33,13 @@ use coracle_benches::report::{self, Row};
 use coracle_benches::report_run::{self, ReportOptions};
 use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
+use coracle_benches::scale::{self, ScaleOptions};
 use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
 use coracle_benches::suite::{Suite, Timing};
 use coracle_benches::tenants::{self, GreedyOptions, TenantsOptions};
 use coracle_benches::testbed::{Testbed, TestbedOptions, scan};
+use coracle_benches::transactions::{self, TransactionsOptions};
 use coracle_benches::versus::{self, VersusOptions};
 use coracle_benches::watch::{self, WatchOptions};
 use coracle_benches::workload::{self, Distribution, Mix, Workload};
@@ -96,10 +99,16 @@ enum Command {
     Tenants(TenantsOptions),
     /// Measures latency during a backup, and the speed and memory of backups and restores
     Backup(BackupOptions),
+    /// Measures what a continuous backup costs, whether a standby keeps up, and restore times
+    Standby(StandbyOptions),
     /// Compares the Python and Node.js clients with the Rust client, redis-py and ioredis
     Clients(RoundsOptions),
     /// Compares watches with etcd's, and measures what they and the change log cost
     Watch(WatchOptions),
+    /// Compares batches with puts, and transfers with etcd's; fails if an aim is missed
+    Transactions(TransactionsOptions),
+    /// Measures 10,000 idle clients, and the rates of 3, 6 and 9 nodes; requires root
+    Scale(ScaleOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -322,8 +331,11 @@ fn main() -> ExitCode {
         Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
         Command::Tenants(opts) => runtime.block_on(tenants::run(opts, &progress)),
         Command::Backup(opts) => runtime.block_on(backup::run(opts, &progress)),
+        Command::Standby(opts) => runtime.block_on(standby::run(opts, &progress)),
         Command::Clients(opts) => runtime.block_on(clients::run(opts, &progress)),
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
+        Command::Transactions(opts) => runtime.block_on(transactions::run(opts, &progress)),
+        Command::Scale(opts) => runtime.block_on(scale::run(opts, &progress)),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),

@@ -11,8 +11,8 @@ use coracle_cli_commands::context::EnvVars;
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::{
-    access, admin, backup, cert, data, delete_range, demo, doctor, export, feed, import, lock,
-    recover, restore, slips, standby, top, watch,
+    access, admin, backup, cert, data, delete_range, doctor, export, feed, import, lock, recover,
+    restore, slips, standby, top, watch,
 };
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
@@ -83,6 +83,7 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Increment(increment) => {
             run_request(data::increment(increment, &global, output), &global, output).await
         }
+        Command::Touch(it) => run_request(data::touch(it, &global, output), &global, output).await,
         Command::Delete(delete) => {
             run_request(data::delete(delete, &global, output), &global, output).await
         }
@@ -104,6 +105,9 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         }
         Command::Support => interruptible(doctor::support::run(&global, output)).await,
         Command::Top(args) => interruptible(top::run(args, &global, output)).await,
+        Command::Console { port, no_open } => {
+            interruptible(coracle_cli_console::run(port, no_open, &global, output)).await
+        }
         Command::Node(Node::Ls { all, watch }) => {
             let list = async || admin::node::run(Node::Ls { all, watch }, &global, output).await;
             interruptible(watch::show(watch, output, list)).await
@@ -116,6 +120,9 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Node(node) => interruptible(admin::node::run(node, &global, output)).await,
         Command::Shard(shard) => interruptible(admin::shard::run(shard, &global, output)).await,
         Command::Replica(args) => interruptible(admin::replica::run(args, &global, output)).await,
+        Command::Ring(ring) => interruptible(admin::layout::run(ring, &global, output)).await,
+        Command::Region(_) => interruptible(admin::region::list(&global, output)).await,
+        Command::Scale(scale) => interruptible(admin::scale::run(scale, &global, output)).await,
         Command::Rebalance(it) => interruptible(admin::rebalance::run(it, &global, output)).await,
         Command::Operation(it) => interruptible(admin::operation::run(it, &global, output)).await,
         Command::Keyspace(args) => interruptible(admin::keyspace::run(args, &global, output)).await,
@@ -140,7 +147,7 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
         Command::Lock(args) => lock::run(args, &global, output).await.map(|code| *done = code),
         Command::Restore(args) => restore::run(args, &global, output).await,
         Command::Server(server) => server::run(server, output).await,
-        Command::Demo(demo) => demo::run(demo, output).await,
+        Command::Demo(demo) => coracle_cli_console::demo(demo, output).await,
     }
 }
 

@@ -13,11 +13,13 @@ use tokio_util::task::TaskTracker;
 
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
+use coracle_proto::trace_context::TraceContext;
 
 use crate::admin::Admin;
 use crate::cache_store::{CacheSettings, CacheStats};
 use crate::connection::Dialer;
 use crate::credentials::{Credentials, Token};
+use crate::distance::Distance;
 use crate::driver::{CallSettings, Driver, TIMEOUT_MAX};
 use crate::error::{Error, ErrorKind};
 use crate::map_watcher::{KnownCluster, MapWatcher};
@@ -25,10 +27,11 @@ use crate::net::{AddressMap, MappedNet, Net, RealNet};
 use crate::pipeline::{Pool, Tasks, WhenFull};
 use crate::range::DeleteRange;
 use crate::renewal::Renewal;
-use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put};
+use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put, Touch};
 use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, Session, SessionMark};
 use crate::snapshot::Snapshot;
+use crate::span::ContextSource;
 use crate::stats::Stats;
 use crate::watch::Watch;
 
@@ -44,6 +47,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Default connect timeout with TLS, whose handshake adds round trips and signatures.
 const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Limit up to which a default connect timeout doubles. The map, which names the distance, comes
+/// only over a connection.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// Prefixes that a seed may have. None of them decides whether the client uses TLS.
 const SEED_SCHEMES: [&str; 3] = ["coracle://", "grpc://", "http://"];
@@ -74,6 +81,7 @@ pub struct Builder {
     seeds: Vec<String>,
     name: String,
     settings: CallSettings,
+    distance: Distance,
     /// `None` for the default, which depends on `credentials`.
     connect_timeout: Option<Duration>,
     credentials: Option<Credentials>,
@@ -94,6 +102,16 @@ impl Client {
         Client::builder().seeds(seeds.split(',').map(str::trim)).connect().await
     }
 
+    /// Returns the timeout of a call that names none. See [`Builder::operation_timeout`].
+    pub fn operation_timeout(&self) -> Duration {
+        self.default.context.driver.operation_timeout()
+    }
+
+    /// Lengthens a timeout by `round_trips` of the cluster's longest.
+    pub(crate) fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
+        self.default.context.driver.watcher.routes.stretch(timeout, round_trips)
+    }
+
     /// Returns a builder with the default settings.
     pub fn builder() -> Builder {
         Builder {
@@ -106,8 +124,10 @@ impl Client {
                 fresh_request_ids: false,
                 zone: None,
                 hedge_reads: true,
+                trace: None,
                 cache: CacheSettings::default(),
             },
+            distance: Distance::from_environment(),
             connect_timeout: None,
             credentials: None,
             token: None,
@@ -206,6 +226,11 @@ impl Client {
         self.default.delete(key)
     }
 
+    /// See [`Keyspace::touch`].
+    pub fn touch(&self, key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Touch {
+        self.default.touch(key, ttl)
+    }
+
     /// See [`Keyspace::increment`].
     pub fn increment(&self, key: impl Into<Bytes>, by: i64) -> Increment {
         self.default.increment(key, by)
@@ -297,6 +322,11 @@ impl Keyspace {
         Delete::new(self.context.clone(), key.into())
     }
 
+    /// Sets a key's TTL, or removes it with `None`. The key keeps its value and gets a new version.
+    pub fn touch(&self, key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Touch {
+        Touch::new(self.context.clone(), key.into(), ttl.into())
+    }
+
     /// Adds to a decimal counter; an absent key counts as 0. Yields [`Counter`](crate::Counter).
     ///
     /// It clears the key's TTL, unless [`Increment::keep_ttl`] or [`Increment::ttl`] follows.
@@ -304,7 +334,8 @@ impl Keyspace {
         Increment::new(self.context.clone(), key.into(), by)
     }
 
-    /// Writes keys of one entity atomically. Yields [`BatchOutcome`](crate::BatchOutcome).
+    /// Applies operations on any keys and keyspaces atomically, or none if a condition fails.
+    /// Yields [`BatchOutcome`](crate::BatchOutcome). See [`Batch`] for the costs.
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
         Batch::new(self.context.clone(), operations)
     }
@@ -385,20 +416,25 @@ impl Builder {
         self
     }
 
-    /// Sets the timeout of a call, retries included. Default 5 s.
+    /// Sets the timeout of a call, retries included. Default 5 s, plus 60 times the nodes'
+    /// `--round-trip`.
     pub fn operation_timeout(mut self, timeout: Duration) -> Builder {
+        self.distance.operation_round_trips = 0;
         self.settings.operation_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
-    /// Sets how long to wait for one node before trying another. Default 1 s. If a node is
-    /// slow but responds, the call's later attempts last up to eight times as long.
+    /// Sets how long to wait for one node before trying another. Default 1 s, plus six times the
+    /// nodes' `--round-trip`. If a node is slow but responds, the call's later attempts last up to
+    /// eight times as long.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Builder {
+        self.distance.attempt_round_trips = 0;
         self.settings.attempt_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
-    /// Sets the timeout for establishing a connection. Default 250 ms, or 1 s with TLS.
+    /// Sets the timeout for establishing a connection. Default 250 ms, or 1 s with TLS; the
+    /// default doubles each time that it passes, up to 2 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Builder {
         self.connect_timeout = Some(timeout);
         self
@@ -424,12 +460,30 @@ impl Builder {
         self
     }
 
+    /// Sets the client's region, named as on the nodes. Reads that any replica may serve, scans and
+    /// watches prefer its nodes. Default: the environment variable `CORACLE_REGION`.
+    pub fn region(mut self, region: impl Into<String>) -> Builder {
+        self.distance.region = Some(region.into());
+        self
+    }
+
     /// Enables hedging of reads that any replica may serve. If the first replica has not responded
     /// within the p95 of recent reads (at least 1 ms), the client asks a second one and uses the
     /// first response. At most 2% of reads are hedged. Writes and reads routed to the leader never
     /// are. Default: enabled.
     pub fn hedge_reads(mut self, hedge: bool) -> Builder {
         self.settings.hedge_reads = hedge;
+        self
+    }
+
+    /// Turns on distributed traces. Each read and write then opens a `tracing` span at the level
+    /// `INFO`, and calls `current` inside it. The nodes record their spans below the ids that it
+    /// returns. Default: no spans.
+    pub fn trace_context(
+        mut self,
+        current: impl Fn() -> Option<TraceContext> + Send + Sync + 'static,
+    ) -> Builder {
+        self.settings.trace = Some(ContextSource(Arc::new(current)));
         self
     }
 
@@ -509,10 +563,12 @@ impl Builder {
         };
         let mut dialer = Dialer::new(net, &self.name, connect_timeout, renewal, id_secret);
         dialer.any_role = self.any_role;
+        dialer.connect_timeout_max = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT_MAX);
         let pool = Pool::new(dialer, self.in_flight_max, tasks.clone());
         let attempt_timeout = self.settings.attempt_timeout;
         let mut watcher =
             MapWatcher::new(pool, session, self.seeds, attempt_timeout, rng.next_u64());
+        watcher.distance = self.distance;
         if let Some(cluster) = self.earlier {
             watcher.rejoin(cluster);
         }

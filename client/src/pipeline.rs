@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
 use coracle_proto::reason::{Outcome, Reason};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
 use coracle_proto::v1::{PipelineRequest, PipelineRequests, PipelineResponse, ShardMap};
@@ -29,6 +30,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use crate::adaptive_limit::Access;
 use crate::cluster_header::Era;
 use crate::connection::{Connection, Dialer, fault_of, refusal_of};
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
@@ -218,11 +220,22 @@ impl Pipeline {
     /// Queues an operation.
     pub(crate) fn submit(
         self: &Arc<Self>,
-        slot: Slot,
+        mut slot: Slot,
         operation: Operation,
         timeout: Duration,
+        trace: Option<TraceContext>,
     ) -> InFlight {
         let (sender, answer) = oneshot::channel();
+        if matches!(
+            operation,
+            Operation::Put(_)
+                | Operation::Delete(_)
+                | Operation::Write(_)
+                | Operation::Commit(_)
+                | Operation::DeleteRange(_)
+        ) {
+            slot.access = Access::Write;
+        }
         let mut state = self.inner.state.lock();
         state.next_id += 1;
         let id = state.next_id;
@@ -233,6 +246,7 @@ impl Pipeline {
             timeout_ms,
             needs: 0,
             keyspace_id: 0,
+            trace_context: trace.map(TraceContext::encode).unwrap_or_default(),
             operation: Some(operation),
         };
         state.queued.insert(id, Queued { queued_at: slot.queued_at, request });
@@ -288,7 +302,9 @@ impl InFlight {
         let reply = (&mut self.answer).await;
         self.outcome = match &reply {
             Ok(Completion::Answer(pipeline_response::Result::Error(error))) => {
-                (error.reason != Reason::RateLimited.as_str()).then_some(SlotOutcome::Refused)
+                // These refusals come late on purpose, and say nothing about the node's load.
+                let waits = [Reason::RateLimited.as_str(), Reason::KeyLocked.as_str()];
+                (!waits.contains(&error.reason.as_str())).then_some(SlotOutcome::Refused)
             }
             Ok(Completion::Answer(_)) => Some(SlotOutcome::Served),
             _ => Some(SlotOutcome::NoResponse),
@@ -486,7 +502,7 @@ mod tests {
 
     async fn submit(pipeline: &Arc<Pipeline>) -> InFlight {
         let slot = pipeline.limiter().try_acquire(None).expect("room");
-        pipeline.submit(slot, Operation::Get(Default::default()), Duration::from_secs(1))
+        pipeline.submit(slot, Operation::Get(Default::default()), Duration::from_secs(1), None)
     }
 
     async fn next_ids(outgoing: &mut Outgoing) -> Vec<u64> {
@@ -505,7 +521,7 @@ mod tests {
         let mut in_flight = Vec::new();
         for bytes in [1, PIPELINE_FRAME_BYTES, 1] {
             let slot = pipeline.limiter().try_acquire(None).expect("room");
-            in_flight.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1)));
+            in_flight.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1), None));
         }
         assert_eq!(next_ids(&mut outgoing).await, [in_flight[0].id, in_flight[1].id]);
         assert_eq!(next_ids(&mut outgoing).await, [in_flight[2].id]);
@@ -555,7 +571,7 @@ mod tests {
             let (pipeline, shard) = (pipeline(1), ShardId(1));
             let slot = pipeline.limiter().try_acquire(Some(shard)).expect("room");
             let get = Operation::Get(Default::default());
-            let mut sent = pipeline.submit(slot, get, Duration::from_secs(1));
+            let mut sent = pipeline.submit(slot, get, Duration::from_secs(1), None);
             tokio::time::advance(Duration::from_millis(500)).await;
             let error = pipeline_response::Result::Error(Fault::new(reason, "").to_pipeline());
             pipeline.inner.deliver(PipelineResponse { id: sent.id, result: Some(error) });

@@ -128,7 +128,7 @@ impl DeleteRange {
     /// stream starts no further step.
     pub fn stream(self) -> DeleteStream {
         let CallContext { driver, timeout, .. } = self.context.clone();
-        let timeout = timeout.unwrap_or(driver.settings.operation_timeout).min(TIMEOUT_MAX);
+        let timeout = timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX);
         let may_be_more = Arc::new(AtomicBool::new(false));
         let deleter = RangeDeleter {
             may_be_more: may_be_more.clone(),
@@ -304,10 +304,10 @@ impl Resumable for v1::DeleteRangeRequest {
     const NAMES: (&'static str, &'static str) = ("delete-range", "progress");
 
     async fn open(
-        self,
+        request: tonic::Request<Self>,
         connection: &Connection,
     ) -> Result<Response<Streaming<v1::DeleteRangeResponse>>, Status> {
-        connection.kv().delete_range(self).await
+        connection.kv().delete_range(request).await
     }
 
     fn range(&self) -> v1::ScanRequest {

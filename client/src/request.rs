@@ -12,11 +12,19 @@ use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
 use futures_util::future::join_all;
 
-use crate::answer::{BatchOutcome, Cas, Counter, Entry, Read, Served, Version, Written};
+use crate::answer::{Cas, Counter, Entry, Read, Served, Version, Written};
 use crate::driver::{Call, Driver};
 use crate::error::{Error, ErrorKind};
 use crate::mark::WriteMark;
 use crate::session::Consistency;
+
+mod batch;
+mod operation;
+mod small;
+
+pub use batch::Batch;
+pub use operation::Operation;
+pub use small::{Replaced, Touch};
 
 /// The future of an awaited builder.
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
@@ -170,17 +178,23 @@ pub struct Put<C = Always> {
     key: Bytes,
     value: Bytes,
     ttl: Option<Duration>,
+    keeps_ttl: bool,
     condition: C,
 }
 
 impl Put {
     pub(crate) fn new(context: CallContext, key: Bytes, value: Bytes) -> Put {
-        Put { context, key, value, ttl: None, condition: Always(()) }
+        Put { context, key, value, ttl: None, keeps_ttl: false, condition: Always(()) }
     }
 
     /// Writes only if the key is absent or expired.
     pub fn if_absent(self) -> Put<When> {
         self.when(v1::condition::Kind::IfAbsent(true))
+    }
+
+    /// Writes only if the key exists.
+    pub fn if_present(self) -> Put<When> {
+        self.when(v1::condition::Kind::IfPresent(true))
     }
 
     /// Writes only if the key has this version.
@@ -194,8 +208,8 @@ impl Put {
     }
 
     fn when(self, condition: v1::condition::Kind) -> Put<When> {
-        let Put { context, key, value, ttl, .. } = self;
-        Put { context, key, value, ttl, condition: When(condition) }
+        let Put { context, key, value, ttl, keeps_ttl, .. } = self;
+        Put { context, key, value, ttl, keeps_ttl, condition: When(condition) }
     }
 }
 
@@ -213,6 +227,9 @@ impl<C> Put<C> {
     }
 
     async fn send(self, condition: Option<v1::condition::Kind>) -> Result<Cas, Error> {
+        if self.keeps_ttl {
+            return Box::pin(self.send_as_batch(condition)).await;
+        }
         let request = v1::PutRequest {
             keyspace: self.context.keyspace_name(),
             key: self.key.clone(),
@@ -262,6 +279,11 @@ pub struct Delete<C = Always> {
 impl Delete {
     pub(crate) fn new(context: CallContext, key: Bytes) -> Delete {
         Delete { context, key, condition: Always(()) }
+    }
+
+    /// Deletes only if the key exists, and so tells whether it did.
+    pub fn if_present(self) -> Delete<When> {
+        self.when(v1::condition::Kind::IfPresent(true))
     }
 
     /// Deletes only if the key has this version.
@@ -320,136 +342,6 @@ impl IntoFuture for Delete<When> {
     fn into_future(self) -> Pending<Cas> {
         let condition = self.condition.0.clone();
         Box::pin(self.send(Some(condition)))
-    }
-}
-
-/// One operation of an atomic batch.
-#[derive(Clone, Debug)]
-#[must_use = "an operation does nothing by itself"]
-pub struct Operation(pub(crate) v1::Operation);
-
-impl Operation {
-    /// Writes a value.
-    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-        let put = v1::PutOperation { value: value.into(), ttl_ms: 0 };
-        Operation::of(key, v1::operation::Kind::Put(put))
-    }
-
-    /// Deletes a key.
-    pub fn delete(key: impl Into<Bytes>) -> Operation {
-        Operation::of(key, v1::operation::Kind::Delete(v1::DeleteOperation {}))
-    }
-
-    /// Adds to a decimal counter; an absent key counts as 0. Clears the key's TTL, unless
-    /// [`Operation::keep_ttl`] or [`Operation::ttl`] follows.
-    pub fn increment(key: impl Into<Bytes>, by: i64) -> Operation {
-        let increment = v1::IncrementOperation { by };
-        Operation::of(key, v1::operation::Kind::Increment(increment))
-    }
-
-    /// Checks a condition without writing.
-    pub fn check(key: impl Into<Bytes>) -> Operation {
-        Operation::of(key, v1::operation::Kind::Check(v1::CheckOperation {}))
-    }
-
-    /// Sets the TTL of a put. For an increment see [`Increment::ttl`]. Other operations ignore it.
-    pub fn ttl(self, ttl: Duration) -> Operation {
-        // Zero would mean no expiry on the wire. Like an overflow, it becomes a value that fails
-        // the limit check when the batch is sent.
-        let ttl_ms = ttl_ms(Some(ttl)).unwrap_or(u64::MAX);
-        let mut operation = self.keep_ttl();
-        match &mut operation.0.kind {
-            Some(v1::operation::Kind::Put(put)) => put.ttl_ms = ttl_ms,
-            Some(v1::operation::Kind::IncrementKeepTtl(increment)) => increment.ttl_ms = ttl_ms,
-            _ => {}
-        }
-        operation
-    }
-
-    /// See [`Increment::keep_ttl`]. Other operations ignore it.
-    pub fn keep_ttl(mut self) -> Operation {
-        if let Some(v1::operation::Kind::Increment(v1::IncrementOperation { by })) = self.0.kind {
-            let increment = v1::IncrementKeepTtlOperation { by, ttl_ms: 0 };
-            self.0.kind = Some(v1::operation::Kind::IncrementKeepTtl(increment));
-        }
-        self
-    }
-
-    /// Requires the key to be absent or expired.
-    pub fn if_absent(self) -> Operation {
-        self.when(v1::condition::Kind::IfAbsent(true))
-    }
-
-    /// Requires the key to have this version.
-    pub fn if_version(self, version: Version) -> Operation {
-        self.when(v1::condition::Kind::IfVersion(version.0))
-    }
-
-    /// Requires the key to have this value.
-    pub fn if_value(self, value: impl Into<Bytes>) -> Operation {
-        self.when(v1::condition::Kind::IfValue(value.into()))
-    }
-
-    /// Returns the value that [`Operation::if_value`] has set, as in a lock's guard.
-    pub fn required_value(&self) -> Option<&Bytes> {
-        match self.0.condition.as_ref()?.kind.as_ref()? {
-            v1::condition::Kind::IfValue(value) => Some(value),
-            _ => None,
-        }
-    }
-
-    fn of(key: impl Into<Bytes>, kind: v1::operation::Kind) -> Operation {
-        Operation(v1::Operation { key: key.into(), condition: None, kind: Some(kind) })
-    }
-
-    fn when(mut self, condition: v1::condition::Kind) -> Operation {
-        self.0.condition = Some(v1::Condition { kind: Some(condition) });
-        self
-    }
-}
-
-/// Builder of an atomic batch within one entity. Awaiting it yields [`BatchOutcome`].
-#[must_use = "a call does nothing unless awaited"]
-pub struct Batch {
-    context: CallContext,
-    operations: Vec<v1::Operation>,
-}
-
-impl Batch {
-    pub(crate) fn new(
-        context: CallContext,
-        operations: impl IntoIterator<Item = Operation>,
-    ) -> Batch {
-        Batch { context, operations: operations.into_iter().map(|operation| operation.0).collect() }
-    }
-
-    /// Sets the call's timeout, retries included.
-    pub fn timeout(mut self, timeout: Duration) -> Batch {
-        self.context.timeout = Some(timeout);
-        self
-    }
-
-    async fn send(self) -> Result<BatchOutcome, Error> {
-        limits::check_batch(&self.operations)?;
-        let key = self.operations[0].key.clone();
-        let request = v1::WriteRequest {
-            keyspace: self.context.keyspace_name(),
-            operations: self.operations,
-            ..Default::default()
-        };
-        match self.context.call(key, WireOperation::Write(request)).await? {
-            Answer::Write(response) => Ok(BatchOutcome::from_wire(response)),
-            _ => Err(Error::wrong_response(true)),
-        }
-    }
-}
-
-impl IntoFuture for Batch {
-    type Output = Result<BatchOutcome, Error>;
-    type IntoFuture = Pending<BatchOutcome>;
-
-    fn into_future(self) -> Pending<BatchOutcome> {
-        Box::pin(self.send())
     }
 }
 
@@ -546,10 +438,17 @@ impl MultiGet {
 
     /// Reads the keys and returns a separate result for each, in request order.
     pub async fn each(mut self) -> Vec<Result<Option<Entry>, Error>> {
-        let read = match self.context.read_options_at(self.at) {
-            Ok(read) => read,
-            Err(error) => return vec![Err(error); self.keys.len()],
-        };
+        match self.context.read_options_at(self.at) {
+            Ok(read) => self.each_with(read).await,
+            Err(error) => vec![Err(error); self.keys.len()],
+        }
+    }
+
+    /// Like [`MultiGet::each`], with these options in each request.
+    pub(crate) async fn each_with(
+        self,
+        read: Option<v1::ReadOptions>,
+    ) -> Vec<Result<Option<Entry>, Error>> {
         let mut results: Vec<Option<Result<Option<Entry>, Error>>> = vec![None; self.keys.len()];
         let mut parts: BTreeMap<_, Vec<(usize, Bytes)>> = BTreeMap::new();
         for (index, key) in self.keys.into_iter().enumerate() {
@@ -608,7 +507,8 @@ async fn read_chunk(
     keys.into_iter().map(|(index, _)| (index, Err(error.clone()))).collect()
 }
 
-async fn batch_get(
+/// Reads keys in one request. Their indexes are ignored.
+pub(crate) async fn batch_get(
     context: CallContext,
     keys: &[(usize, Bytes)],
     read: Option<v1::ReadOptions>,

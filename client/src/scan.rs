@@ -22,6 +22,10 @@ use crate::error::Error;
 use crate::request::{CallContext, version_zero_error};
 use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 
+mod list;
+
+pub use list::Listing;
+
 /// A range of keys: `a..b`, `a..`, `..b` or `..`.
 pub trait KeyRange {
     /// Returns the inclusive start and the exclusive end; `None` means unbounded.
@@ -88,6 +92,11 @@ impl Scan {
         Scan { context, request, is_empty }
     }
 
+    /// Scans with a complete request.
+    pub(crate) fn of(context: CallContext, request: v1::ScanRequest) -> Scan {
+        Scan { context, request, is_empty: false }
+    }
+
     /// Restricts the range to keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> Scan {
         self.request.prefix = prefix.into();
@@ -146,7 +155,7 @@ impl Scan {
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
         let driver = self.context.driver.clone();
-        let timeout = self.context.timeout.unwrap_or(driver.settings.operation_timeout);
+        let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
         let timeout = timeout.min(TIMEOUT_MAX);
         let cache = driver.cache.clone();
         let pages = ResumingCall::new(driver, timeout, self.request);
@@ -213,7 +222,9 @@ impl Pager {
         if !self.checked {
             limits::check_scan(&self.pages.request)?;
             // On the wire 0 would mean the newest.
-            if self.pages.request.read.as_ref().is_some_and(|read| read.at_version == 0) {
+            let is_zero =
+                |read: &v1::ReadOptions| read.at_version == 0 && read.unchanged_since == 0;
+            if self.pages.request.read.as_ref().is_some_and(is_zero) {
                 return Err(version_zero_error());
             }
             self.checked = true;
@@ -243,10 +254,10 @@ impl Resumable for v1::ScanRequest {
     const NAMES: (&'static str, &'static str) = ("scan", "page");
 
     async fn open(
-        self,
+        request: tonic::Request<Self>,
         connection: &Connection,
     ) -> Result<Response<Streaming<v1::ScanResponse>>, Status> {
-        connection.scans().scan(self).await
+        connection.scans().scan(request).await
     }
 
     fn range(&self) -> v1::ScanRequest {

@@ -10,13 +10,31 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Number of nodes. Three survive the loss of one.
+# Number of nodes. Three survive the loss of one. With autoscaling, only the number at install.
 replicas: 3
 # Allows one upgrade to remove pods. Decommission their nodes first.
 scaleIn: false
+autoscaling:
+  # Runs as many pods as `coracle scale` asks for. Needs KEDA.
+  enabled: false
+  # Lets only `users` lower the number of pods. Needs Kubernetes 1.30, and the right to create a
+  # ValidatingAdmissionPolicy.
+  guard: true
+  # The names under which the HPA controller may call the API server.
+  users:
+    - system:serviceaccount:kube-system:horizontal-pod-autoscaler
+    - system:kube-controller-manager
 # Lets empty pods form a new cluster. Set it for the first install only: otherwise an empty cluster
 # would start serving after the loss of the first three volumes. Changing it restarts no pod.
 bootstrap: false
+
+# For one cluster in several regions, with a release in each: see docs/regions.md.
+# This release's region, such as fra. A node's region can be set only once.
+region: ""
+# The longest round trip between two regions, such as 100ms. Give all releases the same.
+roundTrip: ""
+# Peer addresses of some pods in the other regions, as HOST:7500.
+seeds: []
 
 # Name of the Secret with the nodes' certificate. Required unless `insecure` is set.
 credentials: ""
@@ -44,6 +62,8 @@ persistence:
   size: 100Gi
   # Default: the default class. Choose one whose volumes can be expanded.
   storageClass: ""
+  # `Delete` deletes the volume of a pod that the autoscaler removes. Needs autoscaling.guard.
+  whenScaled: Retain
 
 # RollingUpdate replaces one pod at a time. OnDelete replaces only the pods that you delete.
 updateStrategy:

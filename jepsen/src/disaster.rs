@@ -2,6 +2,7 @@
 //! A run without one draws nothing for them, so they change no other trace.
 
 mod ledger;
+mod faults;
 pub(crate) mod backup;
 pub(crate) mod majority;
 
@@ -23,6 +24,8 @@ pub enum Disaster {
     Backup,
     /// After the faults, a group's majority is destroyed under load, and recovered
     Majority,
+    /// The same, while links fail and the remaining nodes lose power
+    MajorityInFaults,
 }
 
 impl Disaster {
@@ -34,7 +37,7 @@ impl Disaster {
 }
 
 /// Repeats `attempt` until it succeeds. Otherwise returns `rule` with the last error.
-async fn eventually<T>(
+pub(crate) async fn eventually<T>(
     rule: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
@@ -48,6 +51,6 @@ async fn eventually<T>(
     }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+pub(crate) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }

@@ -12,6 +12,8 @@
 //!
 //! A run with `--slow` has one lasting slowness instead of faults, and also checks `progress`.
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
+//! One with `--transactions` has a workload of transactions, and a single register client.
+//! One with `--regions` has its own faults and checks, in `regions`.
 
 mod params;
 mod draw;
@@ -20,6 +22,7 @@ mod state;
 mod leaks;
 mod write_delays;
 mod final_checks;
+mod regions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +30,7 @@ use std::time::Duration;
 
 use coracle_client::Error;
 use coracle_jepsen_check::checker::{Violation, search, witness};
+use coracle_jepsen_check::history::calls::CallEnd;
 use coracle_jepsen_check::history::{Action, EventKind, History, Outcome, Response, SeenValue};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::situation::Situation;
@@ -39,7 +43,8 @@ use crate::disaster::backup::ContinuousBackup;
 use crate::disaster::{Disaster, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
-pub use params::{FeedWorkload, Options, RunParams};
+pub use params::{FeedWorkload, Options, RunParams, TransactionWorkload};
+pub use regions::{LATE_FAILOVER, REGION_LOST};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.
@@ -122,6 +127,10 @@ pub fn run(seed: u64, options: &Options) -> Report {
 
 impl Run {
     async fn execute(mut self) -> Report {
+        if let Some(world) = self.world {
+            regions::execute(&mut self, world).await;
+            return self.report();
+        }
         nemesis::skew_initial_clock(&self.cluster, &self.mix, self.seed);
         match tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.cluster.bootstrap()).await {
             Ok(Ok(())) => {
@@ -136,9 +145,12 @@ impl Run {
                 }
                 final_checks::check(&mut self).await;
                 // Last, because the other checks allow no write to be lost.
-                if disaster == Some(Disaster::Majority) && self.violations.is_empty() {
+                let in_faults = disaster == Some(Disaster::MajorityInFaults);
+                let loses_majority = in_faults || disaster == Some(Disaster::Majority);
+                if loses_majority && self.violations.is_empty() {
+                    let (cluster, trace) = (&self.cluster, &self.trace);
                     let recovered =
-                        majority::destroy_and_recover(&self.cluster, self.seed, &self.trace).await;
+                        majority::destroy_and_recover(cluster, self.seed, trace, in_faults).await;
                     self.violations.extend(recovered.err());
                 }
             }
@@ -288,8 +300,11 @@ impl Run {
         let half_open = self.cluster.net.stats().half_open;
         coverage.record_times(Situation::HalfOpenConnection, half_open);
         let hit_counts = self.cluster.failpoints.hit_counts();
-        let count_of = |kind: EventKind| {
-            history.events.iter().filter(|event| event.kind == kind).count() as u64
+        // With transactions, the side workload is the main load.
+        let main = self.sides.first().filter(|_| self.options.params.transactions.is_some());
+        let count_of = |kind: EventKind, end: CallEnd| match main {
+            Some(side) => (side.count)(end),
+            None => history.events.iter().filter(|event| event.kind == kind).count() as u64,
         };
         let mut draws: Vec<String> =
             self.sides.iter().map(|side| format!("workload {}", side.name)).collect();
@@ -302,9 +317,9 @@ impl Run {
             trace_hash: format!("{:016x}", self.trace.hash()),
             messages: self.trace.messages(),
             virtual_ms: self.trace.elapsed().as_millis() as u64,
-            ok: count_of(EventKind::Ok),
-            failed: count_of(EventKind::Fail),
-            unknown: count_of(EventKind::Info),
+            ok: count_of(EventKind::Ok, CallEnd::Ok),
+            failed: count_of(EventKind::Fail, CallEnd::Fail),
+            unknown: count_of(EventKind::Info, CallEnd::Unknown),
             acknowledged: final_checks::acknowledged(&history).count() as u64,
             elections: self.monitor.borrow().elections(),
             faults: self.faults,

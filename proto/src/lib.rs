@@ -49,6 +49,8 @@ pub mod feed;
 
 pub mod shard_map;
 
+pub mod layout;
+
 pub mod token;
 
 pub mod delete_range;
@@ -58,5 +60,7 @@ pub mod sequences;
 pub mod cluster;
 
 pub mod features;
+
+pub mod trace_context;
 
 pub mod credentials;

@@ -20,20 +20,25 @@
 //!    from a replica with an unknown role, and use the rest of the map.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
 use crate::reason::Fault;
 use crate::ring::{self, Arc, Position};
-use crate::{cluster, formats, v1};
+use crate::{cluster, formats, layout, v1};
 
+mod delta;
 mod descriptor;
+mod marked;
 
+pub use delta::DeltaError;
 use descriptor::check_count;
 pub use descriptor::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, DELETED_KEYSPACE_PREFIX, Epoch, Keyspace, KeyspaceId,
     META_SHARD, Node, NodeId, NodeState, ReadReplicas, Replica, ReplicaId, ReplicaRole,
     SYSTEM_KEYSPACE, SYSTEM_KEYSPACE_NAME, Shard, ShardId, ShardMapError, fenced_name, split_fence,
 };
+pub use marked::MarkedMap;
 
 /// Fence of a default keyspace that starts closed. Restores draw higher ones.
 pub const FIRST_FENCE: u64 = 1;
@@ -76,6 +81,9 @@ pub struct ShardMap {
     role: i32,
     /// Empty unless the cluster is a standby, or has taken over by a switchover.
     standby_of: String,
+    round_trip_ms: u32,
+    /// The name and layout of each ring that has one.
+    rings: Vec<(String, Vec<v1::RegionReplicas>)>,
 }
 
 impl ShardMap {
@@ -148,6 +156,8 @@ impl ShardMap {
             active_version: map.active_version,
             role: map.role,
             standby_of: map.standby_of.clone(),
+            round_trip_ms: map.round_trip_ms,
+            rings: map.rings.iter().map(|ring| (ring.name.clone(), ring.regions.clone())).collect(),
         };
         Ok((checked, unsupported))
     }
@@ -155,12 +165,22 @@ impl ShardMap {
     /// Converts to the wire form: shard 0 first, then ring order.
     pub fn to_proto(&self) -> v1::ShardMap {
         v1::ShardMap {
-            cluster_id: self.cluster_id.clone(),
-            hash_seed: self.hash_seed,
-            epoch: self.epoch.0,
             shards: self.all_shards().map(Shard::to_proto).collect(),
             nodes: self.nodes.values().map(Node::to_proto).collect(),
             keyspaces: self.keyspaces.values().map(Keyspace::to_proto).collect(),
+            ..self.own_fields()
+        }
+    }
+
+    /// Converts to the wire form, without shards, nodes and keyspaces.
+    fn own_fields(&self) -> v1::ShardMap {
+        v1::ShardMap {
+            cluster_id: self.cluster_id.clone(),
+            hash_seed: self.hash_seed,
+            epoch: self.epoch.0,
+            shards: Vec::new(),
+            nodes: Vec::new(),
+            keyspaces: Vec::new(),
             losses: self.losses.clone(),
             server_time_ms: self.server_time_ms,
             read_replicas: self.read_replicas.iter().map(rule_to_proto).collect(),
@@ -170,6 +190,13 @@ impl ShardMap {
             active_version: self.active_version,
             role: self.role,
             standby_of: self.standby_of.clone(),
+            round_trip_ms: self.round_trip_ms,
+            rings: self
+                .rings
+                .iter()
+                .cloned()
+                .map(|(name, regions)| v1::Ring { name, regions })
+                .collect(),
         }
     }
 
@@ -318,6 +345,22 @@ impl ShardMap {
     /// Returns the desired voters per shard, given enough nodes.
     pub fn replicas(&self) -> usize {
         if self.replicas == 0 { REPLICAS_DEFAULT } else { self.replicas as usize }
+    }
+
+    /// Returns the longest round trip between nodes that the cluster's timeouts allow for.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms.into())
+    }
+
+    /// Returns the [`layout`] of the ring `default`; empty if it has none.
+    pub fn layout(&self) -> &[v1::RegionReplicas] {
+        let ring = self.rings.iter().find(|(name, _)| name == layout::DEFAULT_RING);
+        ring.map(|(_, regions)| regions.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns a node's region; empty if it names none or is unknown.
+    pub fn region_of(&self, id: NodeId) -> &str {
+        self.node(id).map_or("", |node| node.region.as_str())
     }
 
     /// Looks up a node.

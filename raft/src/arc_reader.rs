@@ -8,6 +8,8 @@
 //!   below the version while the group has no writes.
 //! - **The version ceiling has reached the version.** Every fixed version is at or below the
 //!   ceiling at its index, so this exposes a version that was never fixed here.
+//! - **No write lock in the arc is at or below the version.** Its batch may belong to the version.
+//!   The leader waited for such locks before it named the index.
 //! - **The arc covers the requested one.** After a split, compaction may have dropped the rest.
 //! - **No keyspace's GC threshold is above the version.** A compaction uses a state that was
 //!   flushed before it began. A checkpoint with its output therefore has that state or a later
@@ -18,8 +20,9 @@ use std::path::Path;
 
 use coracle_storage::state::{Engines, LiveKey, MetaName, SliceRequest, View, key, read_slice};
 
-use crate::apply::GroupState;
+use crate::apply::{GroupState, stored_locks};
 use crate::command::entity_rules::EntityRules;
+use crate::locks::Locks;
 use crate::state_machine::decode_applied;
 
 /// The data that a checkpoint must hold.
@@ -97,7 +100,11 @@ impl ArcReader {
         let state = GroupState::read(&mut |name| view.get(&key::meta(name))).map_err(unreadable)?;
         let applied = view.get(&key::meta(MetaName::APPLIED)).map_err(unreadable)?;
         let applied = applied.map(decode_applied).transpose().map_err(unreadable)?;
-        check(&state, applied.flatten().map_or(0, |id| id.index()), &wanted)?;
+        let applied = applied.flatten().map_or(0, |id| id.index());
+        check(&state, applied, &wanted)?;
+        if may_lack_batch(&stored_locks(&*view).map_err(unreadable)?, &wanted) {
+            return Err(CheckpointError::Behind { applied, version: wanted.version });
+        }
         Ok(ArcReader { view, wanted })
     }
 
@@ -148,6 +155,11 @@ fn check(state: &GroupState, applied: u64, wanted: &ArcAtVersion) -> Result<(), 
     }
 }
 
+fn may_lack_batch(locks: &Locks, wanted: &ArcAtVersion) -> bool {
+    let mut held = locks.iter().filter(|lock| contains(wanted.arc, lock.entity.position));
+    held.any(|lock| lock.is_write() && lock.version <= wanted.version)
+}
+
 fn contains((start, end): (u64, u64), position: u64) -> bool {
     (start..=end.wrapping_sub(1)).contains(&position)
 }
@@ -159,6 +171,7 @@ fn unreadable(error: impl std::fmt::Display) -> CheckpointError {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Arc;
 
     use coracle_proto::entity::EntityRule;
 
@@ -166,6 +179,8 @@ mod tests {
     use crate::apply::history::RETENTION_MS;
     use crate::clock::HybridTime;
     use crate::command::descriptor::Descriptor;
+    use crate::command::{Entity, RequestId};
+    use crate::locks::{Lifetime, Lock, ProvisionalWrite};
 
     const VERSION_MS: u64 = 1_000_000;
 
@@ -188,6 +203,30 @@ mod tests {
         assert_eq!(verdict(1, |_| {}), "Ok(())");
         assert!(verdict(1, |wanted| wanted.index += 1).contains("Behind"));
         assert!(verdict(1, |wanted| wanted.version += 1).contains("Behind"));
+    }
+
+    #[test]
+    fn write_lock_in_the_arc_must_lie_above_the_version() {
+        let entity = Entity { keyspace: 1, position: 15 };
+        let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 1 };
+        let write = ProvisionalWrite { key: "k".into(), value: None, lifetime: Lifetime::Ttl(0) };
+        let mut locks = Locks::default();
+        locks.insert(Arc::new(Lock {
+            entity,
+            version: 7,
+            id,
+            home: entity,
+            deadline: 9,
+            expiry: u64::MAX,
+            checksum: 0,
+            counters: Vec::new(),
+            writes: vec![write],
+        }));
+        let lacks = |(arc, version)| {
+            let rules = EntityRules { hash_seed: 7, keyspaces: BTreeMap::new() };
+            may_lack_batch(&locks, &ArcAtVersion { arc, version, index: 5, rules })
+        };
+        assert_eq!([((10, 20), 7), ((10, 20), 6), ((10, 15), 7)].map(lacks), [true, false, false]);
     }
 
     #[test]

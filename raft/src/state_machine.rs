@@ -7,6 +7,7 @@ pub mod local_groups;
 mod child_backlog;
 mod live_state;
 mod applied_state;
+mod lock_waits;
 mod inline;
 mod replay;
 mod durability;
@@ -38,7 +39,7 @@ use crate::apply::{CHILD_START, SplitChild};
 use crate::command::AbsorbShard;
 use crate::job::blocking;
 use crate::network::snapshot::{CHECKPOINT_TTL, CheckpointDir, SnapshotData};
-use crate::observer::{Observer, Stage};
+use crate::observer::{EntryWork, Observer, Stage};
 use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
@@ -51,6 +52,7 @@ use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
 pub(crate) use applied_state::AppliedState;
 pub(crate) use live_state::{applied_bytes, decode_applied};
+pub use lock_waits::WriterTurn;
 pub use read_view::ReadView;
 pub(crate) use sweep::SweepSchedule;
 
@@ -440,7 +442,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 std::mem::swap(&mut first.payload, &mut second.payload);
             }
             let started = Instant::now();
+            let indexes = batch[0].log_id.index()..=batch[batch.len() - 1].log_id.index();
             self.apply_all(batch, responders).await?;
+            self.parts.observer.entries(self.parts.replica, EntryWork::Apply, indexes, started);
             self.parts.observer.stage(Stage::Apply, started.elapsed());
         }
         Ok(())

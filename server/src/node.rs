@@ -9,6 +9,7 @@
 //! `diagnosis` collects what `coracle_server_diagnosis` judges. `recovery` rebuilds groups that
 //! have lost their majority.
 
+mod entry_times;
 mod adapters;
 mod catch_up;
 pub mod data_dir;
@@ -29,6 +30,7 @@ mod older_peers;
 mod problems;
 mod health;
 mod operator;
+mod traces;
 mod peer_handler;
 mod peer_statuses;
 mod alerts;
@@ -36,6 +38,7 @@ mod diagnosis;
 mod stored_lease;
 mod recovery;
 mod assembly;
+mod scale;
 mod shutdown;
 mod in_flight;
 mod auto_init;
@@ -407,7 +410,8 @@ impl NodeContext {
             let commands = ctx.commands();
             match stored_nonce.await {
                 Ok(Ok(nonce)) => {
-                    control::join_cluster(&*commands, &*ctx.data_dir, nonce, stop).await;
+                    let slot = ctx.parts.config.node.slot;
+                    control::join_cluster(&*commands, &*ctx.data_dir, nonce, slot, stop).await;
                 }
                 Ok(Err(error)) => tracing::error!(error, "this node cannot join automatically"),
                 Err(_) => {}

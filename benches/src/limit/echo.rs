@@ -58,6 +58,10 @@ impl KvService for EchoService {
         unsupported()
     }
 
+    async fn commit(&self, _: Request<v1::CommitRequest>) -> Answer<v1::CommitResponse> {
+        unsupported()
+    }
+
     async fn delete_range(
         &self,
         _: Request<v1::DeleteRangeRequest>,
@@ -185,6 +189,7 @@ fn frame(choices: &mut Generator, frames: FrameOptions) -> v1::PipelineRequests 
             timeout_ms: 1_000,
             needs: 0,
             keyspace_id: 0,
+            trace_context: Default::default(),
             operation: Some(operation),
         }
     };

@@ -23,6 +23,8 @@ mod standby;
 mod doctor;
 mod recover;
 mod upgrade;
+mod regions;
+mod scale;
 pub mod tips;
 
 pub use crate::options::{ColorMode, Format, Global};
@@ -36,14 +38,16 @@ pub use cluster::{
 };
 pub use data::{
     Addressing, Batch, Delete, DeleteRange, Get, Increment, Put, ReadLevel, Scan, SessionFile,
-    parse_increment,
+    Touch, parse_increment,
 };
 pub use doctor::DoctorArgs;
 pub use feed::{CreateSubscription, Feed, ListTasks, Queue, Subscription, Watch};
 pub use files::{Column, Export, Import, RecordFormat, Table};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;
+pub use regions::{LayoutArgs, Region, Ring};
 pub use restore::RestoreArgs;
+pub use scale::{Scale, ScaleOptions};
 pub use source::{BackupChanges, LocationArgs, SourceArgs};
 pub use standby::{AbortArgs, FollowArgs, PromoteArgs, Standby};
 pub use time::At;
@@ -99,12 +103,18 @@ pub enum Command {
         alias = "incr",
         after_help = "Examples:\n  \
              coracle increment visits\n  \
-             coracle increment stock/7 -5\n  \
+             coracle increment stock/7 -5 --min 0\n  \
              coracle increment rate/ada --ttl 60s\n\nA missing key counts as 0. A value that \
              is not an integer is left unchanged (exit code 2).\nIncrementing a key removes \
              its time to live, unless --ttl or --keep-ttl is given."
     )]
     Increment(Increment),
+    /// Change a key's time to live
+    #[command(after_help = "Examples:\n  \
+         coracle touch session/7 --ttl 30m\n  \
+         coracle touch session/7 --no-ttl\n\nThe key keeps its value and gets a new version. \
+         Exits with code 3 if it does not exist.")]
+    Touch(Touch),
     /// Delete a key
     #[command(
         alias = "del",
@@ -116,15 +126,19 @@ pub enum Command {
     /// Apply several operations atomically
     #[command(after_help = "Examples:\n  \
          coracle batch -k orders 'put 7/state paid --if-value open' 'increment 7/events'\n  \
+         coracle batch 'delete cart/7' 'put 17 paid -k orders --if-absent' 'push mails 17'\n  \
          coracle batch -k orders - <changes.txt\n\nOperations:\n  \
-         put KEY VALUE [--ttl TIME]\n  \
+         put KEY VALUE [--ttl TIME] [--keep-ttl]\n  \
+         touch KEY --ttl TIME\n  \
          delete KEY\n  \
-         increment KEY [BY] [--ttl TIME] [--keep-ttl]\n  \
-         check KEY                   only checks a condition\n\nEach accepts one condition: \
-         --if-absent, --if-version VERSION or --if-value VALUE. If any\ncondition fails, \
-         nothing changes (exit code 8). Use '…' or \"…\" around arguments that \
-         contain\nspaces or start with -- or a quote. All keys must have the same entity: \
-         see\ncoracle keyspace create --help")]
+         increment KEY [BY] [--ttl TIME] [--keep-ttl] [--min N] [--max N]\n  \
+         check KEY                   only checks a condition\n  \
+         push QUEUE BODY             adds a task\n\nAll but push accept -k KEYSPACE and one \
+         condition:\n\
+         --if-absent, --if-present, --if-version VERSION or --if-value VALUE.\nIf any condition \
+         fails, nothing changes (exit code 8).\nUse '…' or \"…\" around arguments \
+         that contain\nspaces or start with -- or a quote. A batch is fastest if its keys have the same \
+         entity: see\ncoracle keyspace create --help")]
     Batch(Batch),
     /// Delete a range of keys
     #[command(after_help = "Examples:\n  \
@@ -210,6 +224,20 @@ pub enum Command {
         coracle top slow --once -o json\n\nOn a terminal, refreshes every 2 seconds until \
         Ctrl-C. Needs no quorum. Only callers who may\nscan a key see it.")]
     Top(Top),
+    /// Show the cluster in a browser
+    #[command(after_help = "Examples:\n  \
+        coracle console --context prod\n  \
+        coracle console --port 7701 --no-open\n\nServes a page on this machine until Ctrl-C, with \
+        your credentials. It changes nothing. Whoever\nhas the printed link sees what you may \
+        see. See docs/console.md")]
+    Console {
+        /// Port on 127.0.0.1 (default 7700, or a free one if that is in use)
+        #[arg(long, value_name = "PORT")]
+        port: Option<u16>,
+        /// Print the link, but open no browser
+        #[arg(long)]
+        no_open: bool,
+    },
     /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
@@ -219,6 +247,15 @@ pub enum Command {
     /// List replicas and configure read replicas
     #[command(subcommand)]
     Replica(Replica),
+    /// Show and set the regions of replicas and leaders
+    #[command(subcommand)]
+    Ring(Ring),
+    /// List the regions and their round trips
+    #[command(subcommand)]
+    Region(Region),
+    /// Change the number of nodes or voters
+    #[command(subcommand)]
+    Scale(Scale),
     /// Balance replicas across nodes
     #[command(subcommand)]
     Rebalance(Rebalance),
@@ -323,7 +360,10 @@ pub struct Settings {
     /// Failure domain, such as a rack or an availability zone
     #[arg(long)]
     pub zone: Option<String>,
-    // The next two have the names and types of global options, which they therefore replace.
+    // The next three have the names and types of global options, which they therefore replace.
+    /// Region that contains the zone; see coracle ring set
+    #[arg(long)]
+    pub region: Option<String>,
     /// This node's certificate, key and CA, from coracle cert new; turns on TLS
     #[arg(long, value_name = "FILE")]
     pub credentials: Option<PathBuf>,
@@ -333,6 +373,9 @@ pub struct Settings {
     /// Allow plain text on non-loopback addresses, or in addition to TLS
     #[arg(long)]
     pub insecure: bool,
+    /// Longest round trip between two nodes, such as 100ms, if they are far apart
+    #[arg(long, value_name = "DURATION")]
+    pub round_trip: Option<String>,
     /// Log format: auto, text or json
     #[arg(long, value_name = "HOW")]
     pub log_format: Option<String>,
@@ -366,7 +409,11 @@ pub struct Init {
     pub shards: u32,
     /// Voters per shard (default 3, or fewer in a smaller cluster)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    #[arg(conflicts_with = "regions")]
     pub replicas: u32,
+    /// The layout of the ring `default`.
+    #[command(flatten)]
+    pub layout: LayoutArgs,
     /// Start with the default keyspace closed, so that nothing is served before a restore
     #[arg(long)]
     pub closed: bool,
@@ -390,7 +437,7 @@ pub enum Keyspace {
     #[command(after_help = "Examples:\n  \
          coracle keyspace create orders --entity delimiter:/\n  \
          coracle keyspace create cache --history 0s\n\nKeys with the same entity are on one \
-         shard, and only such keys can be written in one batch.\nThe entity rule cannot be \
+         shard, and a batch of such keys costs one write.\nThe entity rule cannot be \
          changed later. For advice and pitfalls, see docs/keys.md")]
     Create {
         /// Keyspace name: a to z, 0 to 9, _ and -
@@ -542,6 +589,12 @@ pub struct Demo {
     /// Zones, assigned to nodes round-robin
     #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "a,b,c")]
     pub zones: Vec<String>,
+    /// Spread the nodes over this many regions, with delays between them; must be 3
+    #[arg(long, value_name = "N", conflicts_with_all = ["zones", "script"], value_parser = clap::value_parser!(u8).range(3..=3))]
+    pub regions: Option<u8>,
+    /// Round trip between two of those regions, up to 400ms
+    #[arg(long, value_name = "TIME", default_value = "100ms", requires = "regions", value_parser = parse_duration)]
+    pub round_trip: Duration,
     /// Keep the data in this directory
     #[arg(long, value_name = "DIR", conflicts_with = "in_memory")]
     pub data_dir: Option<PathBuf>,
@@ -557,6 +610,9 @@ pub struct Demo {
     /// Print plain text without styling
     #[arg(long)]
     pub plain: bool,
+    /// Print the console's link, but open no browser
+    #[arg(long)]
+    pub no_open: bool,
     /// Run a script unattended and report pass or fail
     #[arg(long, value_name = "NAME", conflicts_with = "in_memory")]
     pub script: Option<Script>,
@@ -574,7 +630,18 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Try it", &["demo"]),
     (
         "Key-value",
-        &["put", "get", "increment", "delete", "batch", "delete-range", "scan", "import", "export"],
+        &[
+            "put",
+            "get",
+            "increment",
+            "touch",
+            "delete",
+            "batch",
+            "delete-range",
+            "scan",
+            "import",
+            "export",
+        ],
     ),
     ("Coordination", &["lock"]),
     ("Change feed", &["watch", "subscription", "queue"]),
@@ -586,9 +653,13 @@ const GROUPS: &[(&str, &[&str])] = &[
             "status",
             "doctor",
             "top",
+            "console",
             "node",
             "shard",
             "replica",
+            "ring",
+            "region",
+            "scale",
             "rebalance",
             "operation",
             "keyspace",

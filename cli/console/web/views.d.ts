@@ -287,6 +287,7 @@ export interface Node {
   id: number;
   state: NodeState;
   recordedState: NodeState;
+  region?: string;
   answers: boolean;
   region?: string;
   zone: string;

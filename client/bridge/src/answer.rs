@@ -1,9 +1,12 @@
 //! Defines the results of calls as plain data.
 
 use bytes::Bytes;
-use coracle_client::{BatchOutcome, DeleteProgress, Entry, Page, Read, Served, Stats, Version};
+use coracle_client::{
+    BatchOutcome, DeleteProgress, Entry, KeyValue, Page, Read, Served, Stats, Version,
+};
 
 use crate::failure::Failure;
+use crate::named::Value;
 
 /// The number of a call, and its result.
 pub type Reply = (u64, Result<Answer, Failure>);
@@ -17,6 +20,8 @@ pub enum Answer {
     Read(Read),
     /// One entry per key, in request order; `None` for an absent key.
     Entries(Vec<Option<Entry>>),
+    /// All keys of a scan within a transaction.
+    Items(Vec<KeyValue>),
     /// The result of a single write.
     Write(WriteResult),
     /// The result of a batch, and its mark if it was applied.
@@ -41,6 +46,8 @@ pub enum Answer {
     Begun(u64),
     /// Whether the function must run again. If not, the caller returns its result or its error.
     Again(bool),
+    /// The result of a call by name.
+    Value(Value),
 }
 
 /// An acquired lock.

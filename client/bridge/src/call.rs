@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::scan::KeyRange;
-use coracle_client::{Consistency, Version};
+use coracle_client::{Consistency, TraceContext, Version};
 
 use crate::failure::Failure;
+use crate::named::Named;
+use crate::operations;
 
 /// One call to a client.
 #[derive(Clone, Debug)]
@@ -17,6 +19,8 @@ pub struct Call {
     pub keyspace: Option<Arc<str>>,
     /// Time from submission to the answer, retries included. `None` for the operation timeout.
     pub timeout: Option<Duration>,
+    /// The caller's span, which the nodes get as their parent.
+    pub trace: Option<TraceContext>,
     /// What to do.
     pub kind: Kind,
 }
@@ -32,7 +36,7 @@ pub enum Kind {
     MultiGet(Vec<Bytes>, ReadOptions),
     /// Runs one put, delete, increment or check. Answers `Write`.
     Write(Operation),
-    /// Runs operations on one entity atomically. Answers `Batch`.
+    /// Runs operations on any keys atomically. Answers `Batch`.
     Batch(Vec<Operation>),
     /// Reads one page; no scan stays open. Answers `Page`.
     ScanPage(Scan),
@@ -53,8 +57,10 @@ pub enum Kind {
     /// Starts a transaction, which the handle keeps until this call is cancelled. The timeout
     /// covers all its runs. Answers `Begun`.
     Begin,
-    /// Reads keys in the current run of a transaction. Answers `Entries`.
+    /// Reads keys of the call's keyspace in the current run of a transaction. Answers `Entries`.
     ReadIn(Step, Vec<Bytes>),
+    /// Reads a range likewise, with only its `limit` and `reverse`. Answers `Items`.
+    ScanIn(Step, Scan),
     /// Ends the current run of a transaction. Answers `Again`.
     Finish {
         /// The transaction, and the run's last writes.
@@ -62,6 +68,9 @@ pub enum Kind {
         /// Whether the function raised an error. The run's reads are then only validated.
         has_failed: bool,
     },
+    /// Runs a call by name. Answers `Value`. A stream, delivery or task stays with the handle under
+    /// the number of this call, until that is cancelled.
+    Named(Named),
     /// Answers `SessionMark`.
     SessionMark,
     /// Merges another client's session mark. Answers `Done`.
@@ -97,7 +106,7 @@ pub struct Step {
     /// The number of the run's writes before `writes`. A caller repeats writes until a call with
     /// them is answered, because a cancelled call may never have started.
     pub skipped: usize,
-    /// Puts and deletes without a condition, and checks.
+    /// Puts and deletes without a condition, checks and pushes.
     pub writes: Vec<Operation>,
 }
 
@@ -118,7 +127,9 @@ pub struct ReadOptions {
 /// A write of one key, alone or in a batch.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// The key.
+    /// `None` for the keyspace of the call, or of the transaction.
+    pub keyspace: Option<String>,
+    /// The key, or the queue's name for a push.
     pub key: Bytes,
     /// The change.
     pub action: Action,
@@ -136,6 +147,15 @@ pub enum Action {
         /// `None` for no expiry.
         ttl: Option<Duration>,
     },
+    /// Stores a value, and keeps the key's TTL.
+    PutKeepTtl {
+        /// The value.
+        value: Bytes,
+        /// TTL of a key that was absent.
+        ttl: Option<Duration>,
+    },
+    /// Sets the TTL of a present key; `None` for no expiry.
+    Touch(Option<Duration>),
     /// Deletes the key.
     Delete,
     /// Adds to a decimal counter.
@@ -149,6 +169,8 @@ pub enum Action {
     },
     /// Only checks the condition, which it needs.
     Check,
+    /// Adds a task with this body to a queue.
+    Push(Bytes),
 }
 
 /// A requirement on a key's current state.
@@ -156,6 +178,8 @@ pub enum Action {
 pub enum Condition {
     /// The key is absent or expired.
     Absent,
+    /// The key is present.
+    Present,
     /// The key has this version.
     Version(Version),
     /// The key has this value.
@@ -222,11 +246,14 @@ pub enum DeleteMode {
 impl Call {
     /// Creates a call on the default keyspace, with the default timeout.
     pub fn new(kind: Kind) -> Call {
-        Call { keyspace: None, timeout: None, kind }
+        Call { keyspace: None, timeout: None, trace: None, kind }
     }
 
     /// Returns whether the call may change data.
     pub fn is_write(&self) -> bool {
+        if let Kind::Named(named) = &self.kind {
+            return operations::is_write(named);
+        }
         matches!(
             self.kind,
             Kind::Write(_)
@@ -248,7 +275,7 @@ impl Call {
             Kind::Write(operation) => operation.check(),
             Kind::Batch(operations) => operations.iter().try_for_each(Operation::check),
             Kind::DeleteRange(delete) => delete.check(),
-            Kind::ReadIn(step, _) | Kind::Finish { step, .. } => {
+            Kind::ReadIn(step, _) | Kind::ScanIn(step, _) | Kind::Finish { step, .. } => {
                 step.writes.iter().try_for_each(Operation::check)
             }
             _ => Ok(()),
@@ -293,6 +320,8 @@ impl Operation {
     fn check(&self) -> Result<(), Failure> {
         match self.action {
             Action::Put { ttl: Some(Duration::ZERO), .. }
+            | Action::PutKeepTtl { ttl: Some(Duration::ZERO), .. }
+            | Action::Touch(Some(Duration::ZERO))
             | Action::Increment { ttl: Some(Duration::ZERO), .. } => {
                 Err(Failure::invalid("ttl is zero: omit it for no expiry"))
             }

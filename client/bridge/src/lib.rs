@@ -10,6 +10,8 @@ mod process;
 mod failure;
 pub mod options;
 mod call;
+mod trace;
+mod named;
 mod answer;
 mod settings;
 mod mailbox;
@@ -20,6 +22,8 @@ mod execute;
 mod pending;
 mod locks;
 mod transaction;
+mod feed;
+mod operations;
 mod worker;
 mod handle;
 mod memory;
@@ -34,10 +38,12 @@ pub use coracle_client::{
     BatchOutcome, Consistency, DeleteProgress, Entry, ErrorKind, KeyValue, NodeId,
     OperationOutcome, Outcome, Page, Read, Served, ShardId, Stats, Version, WhenFull,
 };
+pub use coracle_proto::trace_context::TraceContext;
 pub use engine::Engine;
 pub use failure::{Details, Failure};
 pub use handle::Handle;
 pub use mailbox::Mailbox;
 pub use memory::MemoryCluster;
+pub use named::{ARGUMENTS, Named, Type, Value};
 pub use pending::PENDING_MAX;
 pub use settings::{Secret, Settings};

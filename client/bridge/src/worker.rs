@@ -21,6 +21,7 @@ use crate::failure::{Failure, interrupted};
 use crate::pending::{Next, PendingCalls, Queued};
 use crate::resume::Resumption;
 use crate::settings::{TIMEOUT_MAX, Target};
+use crate::trace::TRACE;
 
 /// The task that owns a handle's Rust client. However it ends, it answers all pending calls.
 pub(crate) struct Worker {
@@ -108,7 +109,8 @@ impl Worker {
     }
 
     fn spawn(&mut self, Queued { id, call, submitted }: Queued) -> Result<AbortHandle, Failure> {
-        let timeout = call.timeout.unwrap_or(self.target.operation_timeout()).min(TIMEOUT_MAX);
+        let timeout =
+            call.timeout.unwrap_or(self.open()?.client.operation_timeout()).min(TIMEOUT_MAX);
         let is_explicit = call.timeout.is_some();
         let deadline = Deadline { at: submitted + timeout, timeout, is_explicit };
         let resumption = self.resumption.clone();
@@ -119,7 +121,7 @@ impl Worker {
             let caller = Caller { calls: &calls, id };
             let running =
                 pin!(execute(&client, &resumption, caller, keyspace, call.kind, deadline));
-            let result = catch_panic(running, is_write).await;
+            let result = catch_panic(TRACE.scope(call.trace, running), is_write).await;
             resumption.note_cluster(&client);
             calls.finish(id, result);
         });

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar
 
 from ._errors import CoracleError, InvalidArgumentError
-from ._native import Call, Calls, Handle
-from ._operations import Check, Delete, Increment, Operation, Put, condition_of
+from ._native import Call, Calls, Entry, Handle
+from ._operations import Check, Delete, Increment, Operation, Push, Put, Touch, condition_of
 from ._results import BatchResult, OperationResult, Written
 from ._types import Consistency, Data, Duration
 
@@ -23,7 +23,7 @@ _INSTEAD = {
     "setex": "use put(key, value, ttl=seconds)",
     "psetex": "use put(key, value, ttl=seconds)",
     "setnx": "use put(key, value, if_absent=True)",
-    "mset": "use pipeline([Put(key, value), ...]), or batch to write one entity atomically",
+    "mset": "use pipeline([Put(key, value), ...]), or batch to write atomically",
     "mget": "use multi_get(keys)",
     "incr": "use increment(key)",
     "incrby": "use increment(key, by)",
@@ -31,22 +31,25 @@ _INSTEAD = {
     "decrby": "use increment(key, -by)",
     "exists": "use get(key) is not None",
     "unlink": "use delete(key)",
-    "getdel": "get the entry, then delete(key, if_version=entry.version)",
-    "getset": "get the entry, then put(key, value, if_version=entry.version)",
-    "expire": "get the entry, then put(key, entry.value, ttl=seconds, if_version=entry.version)",
-    "persist": "get the entry, then put(key, entry.value, if_version=entry.version)",
+    "getdel": "use get_and_delete(key)",
+    "getset": "use get_and_put(key, value)",
+    "expire": "use touch(key, seconds)",
+    "persist": "use touch(key, None)",
     "ttl": "get the entry, and read entry.expires_at_ms",
     "keys": "use scan(prefix=..., keys_only=True)",
     "scan_iter": "use scan(prefix=...)",
     "flushdb": "use delete_range(all=True)",
-    "watch": "pass if_version=entry.version to the write",
     "transaction": "use transact(function)",
     "ping": "use connect()",
     "aclose": "use close()",
     **dict.fromkeys(["hset", "hget", "hgetall"], f"Coracle has no hashes; {_JSON}"),
-    **dict.fromkeys(["lpush", "rpush", "lrange"], f"Coracle has no lists; {_JSON}"),
+    **dict.fromkeys(
+        ["lpush", "rpush", "lrange"], f"Coracle has no lists; use queue(name), or {_JSON}"
+    ),
     **dict.fromkeys(["sadd", "zadd"], "Coracle has no sets; use one key per member, and scan"),
-    **dict.fromkeys(["publish", "pubsub"], "Coracle has no pub/sub"),
+    **dict.fromkeys(
+        ["publish", "pubsub"], "put keys, and use watch(prefix=...) or subscribe(name)"
+    ),
     "eval": "Coracle runs no scripts; use transact(function)",
 }
 
@@ -81,6 +84,7 @@ class BaseClient:
         max_in_flight_per_node: int | None = None,
         when_full: Literal["wait", "refuse"] = "wait",
         zone: str | None = None,
+        region: str | None = None,
         hedge_reads: bool = True,
         address_map: Mapping[str, str] | None = None,
         consistency: Consistency | None = None,
@@ -99,7 +103,7 @@ class BaseClient:
             node_name: The DNS name in the nodes' certificates, if `tls.node_name` is set.
             token: A token or JWT. It needs credentials with at least the CA.
             token_file: Instead of `token`: a file that holds it. It is read again every 10 s.
-            timeout: Deadline of a call, retries included; 5 s by default.
+            timeout: Deadline of a call, retries included; 5 s by default, more across regions.
             attempt_timeout: Wait for one node before trying another; 1 s by default.
             connect_timeout: Wait for a connection; 250 ms by default, 1 s with TLS.
             idle_timeout: Time without a call after which the connections are closed until the
@@ -107,6 +111,7 @@ class BaseClient:
             max_in_flight_per_node: Upper bound of the concurrency limit: 1 to 1,024, the default.
             when_full: Whether calls beyond that limit wait, or raise `OverloadedError`.
             zone: This client's zone. Reads that any replica may serve prefer it.
+            region: This client's region, which they prefer next; `CORACLE_REGION` by default.
             hedge_reads: Whether such a read also asks a second replica if the first is slow.
             address_map: Addresses to dial instead of advertised ones, behind NAT or a tunnel.
             consistency: The default of `get` and `multi_get`.
@@ -128,6 +133,7 @@ class BaseClient:
             "max_in_flight_per_node": max_in_flight_per_node,
             "when_full": when_full,
             "zone": zone,
+            "region": region,
             "hedge_reads": hedge_reads,
             "address_map": list(dict(address_map or {}).items()),
         }
@@ -231,27 +237,43 @@ def key_list(keys: Iterable[Data]) -> list[Data]:
     return list(keys)
 
 
+def cached_call(
+    calls: Calls, key: Data, cached: Duration, others: tuple[object, ...], timeout: object
+) -> Call[Entry | None]:
+    """Prepares a cached read. `others` are the options of `get` that exclude it."""
+    if any(option is not None for option in others):
+        raise InvalidArgumentError("a cached read takes no other option than timeout: omit them")
+    return calls.named("cachedGet", [("key", key), ("cached", cached)], timeout)
+
+
 def batch_call(calls: Calls, operations: Iterable[Operation], timeout: object) -> Call[Any]:
     """Prepares a batch."""
     return calls.batch([batch_part(operation) for operation in operations], timeout)
 
 
-def batch_part(operation: object) -> tuple[Any, ...]:
-    """Returns an operation as the native module takes it."""
+def batch_part(operation: object, keyspace: str | None = None) -> tuple[Any, ...]:
+    """Returns an operation as the native module takes it, in `keyspace` unless it names one."""
+    change: tuple[Any, ...]
     match operation:
         case Put():
-            when = condition_of(operation)
-            return ("put", operation.key, operation.value, operation.ttl, False, when)
+            change = ("put", operation.key, operation.value, operation.ttl, operation.keep_ttl)
+        case Touch():
+            change = ("touch", operation.key, None, operation.ttl, False)
         case Increment():
-            rest = (operation.by, operation.ttl, operation.keep_ttl, condition_of(operation))
-            return ("increment", operation.key, *rest)
+            change = ("increment", operation.key, operation.by, operation.ttl, operation.keep_ttl)
         case Delete():
-            return ("delete", operation.key, None, None, False, condition_of(operation))
+            change = ("delete", operation.key, None, None, False)
         case Check():
-            return ("check", operation.key, None, None, False, condition_of(operation))
+            change = ("check", operation.key, None, None, False)
+        case Push():
+            return ("push", operation.queue, operation.body, None, False, None, None)
         case _:
             found = type(operation).__name__
-            raise TypeError(f"a batch takes Put, Delete, Increment and Check, not {found}")
+            raise TypeError(
+                f"a batch takes Put, Delete, Increment, Check and Push, or Touch, not {found}"
+            )
+    own = operation.keyspace
+    return (*change, condition_of(operation), keyspace if own is None else own)
 
 
 def batch_result(version: int | None, mark: str | None, parts: list[Any]) -> BatchResult:
@@ -271,10 +293,12 @@ def pipeline_calls(
 
 
 def _single_call(calls: Calls, operation: object, timeout: object) -> Call[Any]:
+    if isinstance(operation, Put | Delete | Increment) and operation.keyspace is not None:
+        calls = calls.in_keyspace(operation.keyspace)
     match operation:
         case Put():
-            when = condition_of(operation)
-            return calls.put(operation.key, operation.value, operation.ttl, when, timeout)
+            # `calls` has the keyspace. Naming it again would make the put a batch.
+            return calls.write((*batch_part(operation)[:-1], None), timeout)
         case Delete():
             return calls.delete(operation.key, condition_of(operation), timeout)
         case Increment() if condition_of(operation) is None:

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_bridge::{
-    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Operation,
+    self as bridge, Acquire, Action, Consistency, DeleteMode, DeleteRange, Kind, Named, Operation,
     ReadOptions, Scan, Step,
 };
 use pyo3::exceptions::PyTypeError;
@@ -27,9 +27,16 @@ type Read<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 /// The `limit`, `reverse`, `keys_only`, `at` and `page_bytes` of a scan.
 type ScanOptions<'py> = (Object<'py>, Object<'py>, Object<'py>, Object<'py>, Object<'py>);
 
-/// The kind, key, value or amount, `ttl`, `keep_ttl` and condition of a batch's operation.
-type Part<'py> =
-    (Bound<'py, PyString>, Object<'py>, Object<'py>, Object<'py>, Object<'py>, When<'py>);
+/// The kind, key, value or amount, `ttl`, `keep_ttl`, condition and keyspace of an operation.
+type Part<'py> = (
+    Bound<'py, PyString>,
+    Object<'py>,
+    Object<'py>,
+    Object<'py>,
+    Object<'py>,
+    When<'py>,
+    Object<'py>,
+);
 
 /// A prepared call. It has its number before it is submitted, so that an exception at any point
 /// can cancel it.
@@ -67,6 +74,24 @@ impl Call {
         self.handle.cancel(self.id);
     }
 
+    /// Returns the operation, keyspace and number of items for the call's span. `None` if it gets
+    /// no span, or has one.
+    fn traced_as(&self) -> Option<(&'static str, String, usize)> {
+        let call = self.call.lock().unwrap_or_else(PoisonError::into_inner);
+        let call = call.as_ref().filter(|call| call.trace.is_none())?;
+        let (operation, items) = call.traced_as()?;
+        Some((operation, call.traced_keyspace().to_owned(), items))
+    }
+
+    /// Sets the call's span. Returns false if `traceparent` is invalid.
+    fn set_trace(&self, traceparent: &str) -> bool {
+        let trace = bridge::TraceContext::parse(traceparent);
+        if let Some(call) = self.call.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+            call.trace = trace;
+        }
+        trace.is_some()
+    }
+
     /// Returns whether the lock that this call acquired is still held.
     fn is_held(&self) -> bool {
         self.handle.is_held(self.id)
@@ -91,6 +116,21 @@ impl Calls {
         })
     }
 
+    #[getter]
+    fn name(&self) -> String {
+        self.keyspace.to_string()
+    }
+
+    /// Returns the same calls on another keyspace.
+    fn in_keyspace(&self, name: &Object<'_>) -> PyResult<Calls> {
+        Ok(Calls {
+            handle: self.handle.clone(),
+            keyspace: text("keyspace", name)?.into(),
+            consistency: self.consistency,
+            any_replica: self.any_replica,
+        })
+    }
+
     fn get(
         &self,
         key: &Object<'_>,
@@ -112,17 +152,6 @@ impl Calls {
         self.timed(Kind::MultiGet(keys, self.read(&read, None)?), timeout)
     }
 
-    fn put(
-        &self,
-        key: &Object<'_>,
-        value: &Object<'_>,
-        ttl: &Object<'_>,
-        when: When<'_>,
-        timeout: &Object<'_>,
-    ) -> PyResult<Call> {
-        self.timed(Kind::Write(operation(key, put(value, ttl)?, when)?), timeout)
-    }
-
     fn delete(&self, key: &Object<'_>, when: When<'_>, timeout: &Object<'_>) -> PyResult<Call> {
         self.timed(Kind::Write(operation(key, Action::Delete, when)?), timeout)
     }
@@ -140,6 +169,21 @@ impl Calls {
 
     fn batch(&self, parts: Vec<Part<'_>>, timeout: &Object<'_>) -> PyResult<Call> {
         self.timed(Kind::Batch(operations(parts)?), timeout)
+    }
+
+    /// Prepares a single write from its description in a batch.
+    fn write(&self, part: Part<'_>, timeout: &Object<'_>) -> PyResult<Call> {
+        self.timed(Kind::Write(operations(vec![part])?.remove(0)), timeout)
+    }
+
+    fn named(
+        &self,
+        call: String,
+        given: Vec<(String, Object<'_>)>,
+        timeout: &Object<'_>,
+    ) -> PyResult<Call> {
+        let given = given.iter().map(|(name, object)| arguments::named(name, object));
+        self.timed(Kind::Named(Named { call, arguments: given.collect::<PyResult<_>>()? }), timeout)
     }
 
     fn scan_page(
@@ -238,6 +282,24 @@ impl Calls {
         Ok(self.untimed(Kind::ReadIn(step, keys)))
     }
 
+    fn scan_in(
+        &self,
+        number: u64,
+        skipped: usize,
+        parts: Vec<Part<'_>>,
+        bounds: Bounds<'_>,
+        options: (Object<'_>, Object<'_>),
+    ) -> PyResult<Call> {
+        let scan = Scan {
+            range: range(&bounds)?,
+            limit: optional("limit", &options.0, integer)?,
+            reverse: flag("reverse", &options.1)?,
+            ..Scan::default()
+        };
+        let step = Step { number, skipped, writes: operations(parts)? };
+        Ok(self.untimed(Kind::ScanIn(step, scan)))
+    }
+
     fn finish(
         &self,
         number: u64,
@@ -279,14 +341,17 @@ impl Calls {
     /// operation sends none.
     fn timed(&self, kind: Kind, timeout: &Object<'_>) -> PyResult<Call> {
         let keyspace = Some(self.keyspace.clone());
-        let call =
-            bridge::Call { keyspace, timeout: optional("timeout", timeout, duration)?, kind };
+        let timeout = optional("timeout", timeout, duration)?;
+        let call = bridge::Call { keyspace, timeout, trace: None, kind };
         call.check().map_err(|failure| refused(timeout.py(), failure))?;
         Ok(self.prepare(call))
     }
 
     fn untimed(&self, kind: Kind) -> Call {
-        self.prepare(bridge::Call { keyspace: Some(self.keyspace.clone()), timeout: None, kind })
+        self.prepare(bridge::Call {
+            keyspace: Some(self.keyspace.clone()),
+            ..bridge::Call::new(kind)
+        })
     }
 
     fn prepare(&self, call: bridge::Call) -> Call {
@@ -312,15 +377,23 @@ impl Calls {
 }
 
 fn operations(parts: Vec<Part<'_>>) -> PyResult<Vec<Operation>> {
-    let operations = parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when)| {
-        let action = match kind.to_str()? {
-            "put" => put(&argument, &ttl)?,
-            "increment" => increment(&argument, &ttl, &keep_ttl)?,
-            "delete" => Action::Delete,
-            _ => Action::Check,
-        };
-        operation(&key, action, when)
-    });
+    let operations =
+        parts.into_iter().map(|(kind, key, argument, ttl, keep_ttl, when, keyspace)| {
+            let action = match kind.to_str()? {
+                "put" if flag("keep_ttl", &keep_ttl)? => Action::PutKeepTtl {
+                    value: data("value", &argument)?,
+                    ttl: optional("ttl", &ttl, duration)?,
+                },
+                "touch" => Action::Touch(optional("ttl", &ttl, duration)?),
+                "put" => put(&argument, &ttl)?,
+                "increment" => increment(&argument, &ttl, &keep_ttl)?,
+                "delete" => Action::Delete,
+                "push" => Action::Push(data("body", &argument)?),
+                _ => Action::Check,
+            };
+            let keyspace = optional("keyspace", &keyspace, text)?;
+            Ok(Operation { keyspace, ..operation(&key, action, when)? })
+        });
     operations.collect()
 }
 
@@ -330,7 +403,7 @@ fn acquire(name: &Object<'_>, ttl: &Object<'_>, waits: bool) -> PyResult<Acquire
 }
 
 fn operation(key: &Object<'_>, action: Action, when: When<'_>) -> PyResult<Operation> {
-    Ok(Operation { key: data("key", key)?, action, condition: condition(when)? })
+    Ok(Operation { keyspace: None, key: data("key", key)?, action, condition: condition(when)? })
 }
 
 fn put(value: &Object<'_>, ttl: &Object<'_>) -> PyResult<Action> {

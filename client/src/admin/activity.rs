@@ -98,6 +98,8 @@ pub struct SlowRequest {
     pub stages: Vec<SlowStage>,
     /// Number of stages before those.
     pub stages_omitted: u32,
+    /// The id of its distributed trace, in hexadecimal.
+    pub trace_id: Option<String>,
 }
 
 /// One stage of a slow request.
@@ -124,6 +126,19 @@ impl DiagnosisAdmin {
             node.connection().diagnosis().node_activity(v1::NodeActivityRequest {}).await
         });
         Ok(NodeActivity::from_wire(response.await?))
+    }
+
+    /// Returns a node's figures of the last day or hour as they were sent. Not a stable API.
+    #[doc(hidden)]
+    pub async fn wire_history(
+        &self,
+        address: &str,
+        day: bool,
+    ) -> Result<v1::NodeHistoryResponse, Error> {
+        let response = self.read(address, |node: Arc<Pipeline>| async move {
+            node.connection().diagnosis().node_history(v1::NodeHistoryRequest { day }).await
+        });
+        response.await
     }
 
     /// Makes a node log at `level` (error, warn, info, debug or trace) for at most a day. Libraries
@@ -204,6 +219,7 @@ impl SlowRequest {
             origin: slow.origin,
             stages: slow.stages.into_iter().map(stage).collect(),
             stages_omitted: slow.stages_omitted,
+            trace_id: (!slow.trace_id.is_empty()).then_some(slow.trace_id),
         }
     }
 }

@@ -25,6 +25,8 @@ mod handle;
 mod harness;
 mod history;
 mod feed;
+mod small;
+mod transactions;
 
 pub use handle::{Call, Handle};
 pub use harness::KEYSPACE;
@@ -51,6 +53,18 @@ pub async fn run(kv: &Client, mut started: impl FnMut(&str)) {
     feed::snapshots_span_keyspaces(kv).await;
     started("a watch continues its snapshot");
     feed::watches_continue_snapshots(kv).await;
+    started("a touch changes only the TTL, and a put can keep it");
+    small::ttls_change_apart_from_values(kv).await;
+    started("a write returns the entry that it replaced");
+    small::writes_return_the_replaced_entry(kv).await;
+    started("a counter stays within its bounds, also across entities");
+    small::counters_stay_within_bounds(kv).await;
+    started("a list pages in both directions");
+    small::lists_page_in_both_directions(kv).await;
+    started("a transaction notices a new key in its scan, and pushes once");
+    transactions::scans_exclude_phantoms_and_push_once(kv).await;
+    started("a transaction without writes notices a key that came and went");
+    transactions::reads_are_validated(kv).await;
 }
 
 /// Runs the checks of [`run`], except those of watches and snapshots, through `subject`, which is a
@@ -79,8 +93,8 @@ async fn run_checks(testbed: &Testbed, mut started: impl FnMut(&str)) {
     conditional_writes(testbed).await;
     started("a batch is atomic");
     batches_are_atomic(testbed).await;
-    started("a cross-entity batch is rejected, naming both keys");
-    entities_are_not_crossed(testbed).await;
+    started("a batch over several entities is atomic too");
+    batches_span_entities(testbed).await;
     started("counters are decimal and reject other values");
     decimal_counters(testbed).await;
     started("a counter keeps its TTL, and gets one when it is created");
@@ -109,8 +123,10 @@ async fn run_checks(testbed: &Testbed, mut started: impl FnMut(&str)) {
     history::historical_scans(testbed).await;
     started("a longer history does not restore dropped versions");
     history::history_is_set(testbed).await;
-    started("a session reads its own writes and exports its mark");
-    session_reads(testbed).await;
+    if testbed.plain.has(Detail::Sessions) {
+        started("a session reads its own writes and exports its mark");
+        session_reads(testbed).await;
+    }
     started("a read after a write's mark includes that write");
     reads_after_writes(testbed).await;
     started("a request that exceeds a limit is not applied");
@@ -203,14 +219,17 @@ async fn batches_are_atomic(testbed: &Testbed) {
     assert_eq!(value(kv, "b/3").await, None);
 }
 
-async fn entities_are_not_crossed(testbed: &Testbed) {
-    let crossing = || [Operation::put("e1/a", "1"), Operation::put("e2/b", "1")];
+async fn batches_span_entities(testbed: &Testbed) {
     for kv in [&testbed.entities, &testbed.plain] {
-        let error = refused(kv.batch(crossing()).await, ErrorKind::CrossEntity);
-        assert_eq!(error.reason.as_deref(), Some("CROSS_ENTITY"));
-        let text = error.to_string();
-        assert!(text.contains("e1/a") && text.contains("e2/b"), "both keys are named: {text}");
-        assert_eq!(value(kv, "e1/a").await, None, "nothing was written");
+        let done = ok(kv.batch([Operation::put("e1/a", "1"), Operation::put("e2/b", "1")]).await);
+        let stale = [Operation::put("e1/a", "2"), Operation::put("e2/b", "2").if_absent()];
+        let failed = ok(kv.batch(stale).await);
+        assert!(failed.applied.is_none() && failed.results[1].condition_failed, "{failed:?}");
+        for key in ["e1/a", "e2/b"] {
+            let entry = ok(kv.get(key).await).expect("the key was written");
+            assert_eq!(Some(entry.version), done.applied, "{key}: one version for all");
+        }
+        ok(kv.batch([Operation::delete("e1/a"), Operation::delete("e2/b")]).await);
     }
 }
 

@@ -250,6 +250,17 @@ impl KvService for FakeNode {
         .await
     }
 
+    async fn commit(
+        &self,
+        request: Request<v1::CommitRequest>,
+    ) -> Result<Response<v1::CommitResponse>, Status> {
+        self.unary(Operation::Commit(request.into_inner()), |answer| match answer {
+            Answer::Commit(answer) => Some(answer),
+            _ => None,
+        })
+        .await
+    }
+
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
@@ -295,7 +306,7 @@ impl ClusterService for FakeNode {
         _: Request<v1::WatchMapRequest>,
     ) -> Result<Response<Self::WatchMapStream>, Status> {
         let maps = WatchStream::new(self.cluster.published.subscribe());
-        let maps = maps.map(|map| Ok(v1::WatchMapResponse { map: Some(map) }));
+        let maps = maps.map(|map| Ok(v1::WatchMapResponse { map: Some(map), delta: None }));
         Ok(Response::new(Box::pin(maps)))
     }
 
@@ -304,7 +315,7 @@ impl ClusterService for FakeNode {
         _: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapResponse>, Status> {
         let map = Some(self.cluster.state.lock().model.wire_map());
-        Ok(Response::new(v1::GetMapResponse { map }))
+        Ok(Response::new(v1::GetMapResponse { map, delta: None }))
     }
 
     async fn list_keyspaces(
@@ -490,6 +501,34 @@ impl AdminService for FakeNode {
         let address = request.into_inner().peer_address;
         let node = self.cluster.state.lock().model.node_at(&address)?;
         Ok(Response::new(v1::AddNodeResponse { node: Some(node) }))
+    }
+
+    async fn set_ring(
+        &self,
+        _: Request<v1::SetRingRequest>,
+    ) -> Result<Response<v1::SetRingResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster has no regions"))
+    }
+
+    async fn get_scale(
+        &self,
+        _: Request<v1::GetScaleRequest>,
+    ) -> Result<Response<v1::GetScaleResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster does not scale"))
+    }
+
+    async fn set_scale(
+        &self,
+        _: Request<v1::SetScaleRequest>,
+    ) -> Result<Response<v1::SetScaleResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster does not scale"))
+    }
+
+    async fn set_voters(
+        &self,
+        _: Request<v1::SetVotersRequest>,
+    ) -> Result<Response<v1::SetVotersResponse>, Status> {
+        Err(Status::unimplemented("the in-memory cluster does not scale"))
     }
 
     async fn set_node_weight(

@@ -39,8 +39,11 @@ pub mod restart;
 pub mod security;
 pub mod backup;
 pub mod clients;
+pub mod transactions;
 pub mod near_cache;
 pub mod upgrade;
+pub mod regions;
+pub mod traces;
 pub mod slow;
 pub mod everything;
 

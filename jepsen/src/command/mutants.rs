@@ -28,8 +28,9 @@
 //! second, the workload resolves a future version and then transfers a leadership.
 //!
 //! Mutants that take slow for dead need `sim --slow`, and those of the lease need
-//! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`. `RunKind` gives
-//! each mutant the runs that it needs.
+//! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`, and those of
+//! transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also detects
+//! `trusts-own-lease`. `RunKind` gives each mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -50,7 +51,7 @@ use coracle_storage_env::Mutant;
 use super::sim::cores;
 use crate::disaster::Disaster;
 use crate::nemesis::Slowness;
-use crate::simulation::{FeedWorkload, RunParams};
+use crate::simulation::{FeedWorkload, RunParams, TransactionWorkload};
 use crate::sweep::{Summary, Sweep, reproduction};
 
 /// See [`Command::Mutants`](super::Command::Mutants).
@@ -92,8 +93,10 @@ struct Detection {
 #[derive(Clone, Copy, Default, Eq, Ord, PartialEq, PartialOrd)]
 struct RunKind {
     feed: Option<FeedWorkload>,
+    transactions: Option<TransactionWorkload>,
     slow: Option<Slowness>,
     disaster: Option<Disaster>,
+    regions: bool,
     mixed_timeouts: bool,
 }
 
@@ -112,18 +115,33 @@ impl RunKind {
             Mutant::RecordsCursorEarly | Mutant::DropsBackupHold => {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
             }
+            Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
             Mutant::SkipsSurvivorTail => RunKind { disaster: Some(Disaster::Majority), ..ordinary },
+            Mutant::CommitsUnprepared
+            | Mutant::ReportsUnstoredAbort
+            | Mutant::DiscardsUndecided
+            | Mutant::ForgetsRecordEarly
+            | Mutant::DiscardsWithoutInquiry
+            | Mutant::FixedReadsIgnoreLocks
+            | Mutant::FeedIgnoresLocks => {
+                RunKind { transactions: Some(TransactionWorkload::Transfer), ..ordinary }
+            }
+            Mutant::GetsIgnoreLocks | Mutant::ValidatesNothing => {
+                RunKind { transactions: Some(TransactionWorkload::Append), ..ordinary }
+            }
             _ => ordinary,
         }
     }
 }
 
 fn selected(cmd: &Mutants) -> Vec<Mutant> {
+    // These need sequences that the raft crate's model reaches far sooner.
+    let all = Mutant::ALL.iter().copied().filter(|mutant| !Mutant::OF_STEPS.contains(mutant));
     if cmd.quick {
         let days = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 86_400;
-        return Mutant::ALL.iter().copied().skip(days as usize % 7).step_by(7).collect();
+        return all.skip(days as usize % 7).step_by(7).collect();
     }
-    if cmd.only.is_empty() { Mutant::ALL.to_vec() } else { cmd.only.clone() }
+    if cmd.only.is_empty() { all.collect() } else { cmd.only.clone() }
 }
 
 pub(super) fn run(cmd: &Mutants) -> Result<bool, String> {
@@ -188,7 +206,10 @@ fn sweep(
     let (from, jobs) = (cmd.from, cmd.jobs.unwrap_or_else(cores));
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
-    let params = RunParams { mutant, feed, slow, disaster, mixed_timeouts, ..ordinary };
+    let transactions = kind.transactions.map(Some);
+    let ordinary = RunParams { regions: kind.regions, ..ordinary };
+    let params =
+        RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })
 }
 

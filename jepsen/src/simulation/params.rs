@@ -45,6 +45,9 @@ pub struct RunParams {
     /// Run this workload of the change feed; with a mutant, only its violations count
     #[arg(long, value_name = "NAME")]
     pub feed: Option<FeedWorkload>,
+    /// Run a workload of transactions (default: drawn from the seed) and little other load
+    #[arg(long, value_name = "NAME", conflicts_with = "feed")]
+    pub transactions: Option<Option<TransactionWorkload>>,
     /// Instead of breaking nodes, keep them slow (default: a kind drawn from the seed); every
     /// operation must succeed
     #[arg(long, value_name = "KIND")]
@@ -52,6 +55,9 @@ pub struct RunParams {
     /// Add a disaster to the faults
     #[arg(long, value_name = "KIND")]
     pub disaster: Option<Disaster>,
+    /// Spread the cluster over three distant regions, and lose one instead of other faults
+    #[arg(long, conflicts_with_all = ["feed", "transactions", "slow", "disaster"])]
+    pub regions: bool,
     /// Give each start of a node its own Raft timeouts
     #[arg(long)]
     pub mixed_timeouts: bool,
@@ -86,6 +92,17 @@ impl FeedWorkload {
     }
 }
 
+/// A workload of transactions over several entities.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Ord, PartialOrd, ValueEnum)]
+pub enum TransactionWorkload {
+    /// Appends to lists, checked for cycles
+    Append,
+    /// Transfers that push a task each
+    Transfer,
+    /// Counted insertions, and a counter under a named lock
+    Ticket,
+}
+
 impl RunParams {
     /// Sets only the duration.
     pub fn seconds(seconds: u64) -> RunParams {
@@ -100,8 +117,10 @@ impl RunParams {
             keys,
             without,
             feed,
+            transactions: None,
             slow,
             disaster,
+            regions: false,
             mixed_timeouts,
             lying_disks,
             mutant,
@@ -127,6 +146,13 @@ impl RunParams {
             Some(kind) => format!("--slow={}", kind.name()),
             None => "--slow".to_owned(),
         }));
+        args.extend(self.transactions.map(|named| {
+            match named.and_then(|workload| workload.to_possible_value()) {
+                Some(workload) => format!("--transactions={}", workload.get_name()),
+                None => "--transactions".to_owned(),
+            }
+        }));
+        args.extend(self.regions.then(|| "--regions".to_owned()));
         args.extend(self.mixed_timeouts.then(|| "--mixed-timeouts".to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
         args

@@ -32,6 +32,10 @@ pub struct KnownNode {
     /// neither sends nor relays it.
     #[prost(uint32, tag = "9")]
     pub newest_version: u32,
+    /// The region that the node names. Empty if it names none, or if that is unknown: releases up to
+    /// 0.2 do not relay it.
+    #[prost(string, tag = "10")]
+    pub region: ::prost::alloc::string::String,
 }
 /// One process start of a node, as a peer recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -233,7 +237,7 @@ pub struct ClusterCommand {
     pub call: u64,
     #[prost(
         oneof = "cluster_command::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 29, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 27, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28"
     )]
     pub kind: ::core::option::Option<cluster_command::Kind>,
 }
@@ -256,6 +260,10 @@ pub mod cluster_command {
         /// The latest coracle.v1.ShardMap, pushed by the controller.
         #[prost(bytes, tag = "6")]
         Map(::prost::bytes::Bytes),
+        /// A coracle.v1.MapDelta, only for a node whose response to `map` had the body 0x01, as has the
+        /// response to this. After an error, the whole map follows.
+        #[prost(bytes, tag = "29")]
+        MapDelta(::prost::bytes::Bytes),
         /// The first map of a new cluster, for the controller to write. Idempotent.
         #[prost(bytes, tag = "7")]
         FirstMap(::prost::bytes::Bytes),
@@ -319,7 +327,23 @@ pub mod cluster_command {
         /// Asks the receiver to mark its data directory. The response is a VersionReport.
         #[prost(message, tag = "26")]
         MarkVersion(super::MarkVersion),
+        /// Asks the receiver for the spans of a log entry. The sender ignores the response.
+        #[prost(message, tag = "28")]
+        TracedEntry(super::TracedEntry),
     }
+}
+/// A committed log entry that holds a sampled write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TracedEntry {
+    /// The entry's shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Its index.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// The parent of the replicas' spans, as in coracle.v1.PipelineRequest.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub trace_context: ::prost::bytes::Bytes,
 }
 /// Succeeds once no program that lacks this version of formats can start on the receiver's data
 /// directory. Idempotent.
@@ -952,6 +976,12 @@ pub struct NodeReport {
     /// Free space below which the node accepts no writes and no replicas; 0 if unknown.
     #[prost(uint64, tag = "16")]
     pub disk_reserve_bytes: u64,
+    /// The setting node.slot.
+    #[prost(uint32, optional, tag = "17")]
+    pub slot: ::core::option::Option<u32>,
+    /// Recent processor use, in thousandths of the node's cores. Only a node with a slot reports it.
+    #[prost(uint32, optional, tag = "18")]
+    pub cpu_permille: ::core::option::Option<u32>,
 }
 /// The last contact with a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1080,7 +1110,10 @@ pub struct Elastic {
     /// means none.
     #[prost(uint64, tag = "12")]
     pub request: u64,
-    #[prost(oneof = "elastic::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13")]
+    #[prost(
+        oneof = "elastic::Kind",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17"
+    )]
     pub kind: ::core::option::Option<elastic::Kind>,
 }
 /// Nested message and enum types in `Elastic`.
@@ -1123,6 +1156,18 @@ pub mod elastic {
         /// coracle.v1.FinalizeUpgradeRequest.
         #[prost(bytes, tag = "13")]
         FinalizeUpgrade(::prost::bytes::Bytes),
+        /// coracle.v1.SetRingRequest.
+        #[prost(bytes, tag = "14")]
+        SetRing(::prost::bytes::Bytes),
+        /// coracle.v1.GetScaleRequest.
+        #[prost(bytes, tag = "15")]
+        GetScale(::prost::bytes::Bytes),
+        /// coracle.v1.SetScaleRequest.
+        #[prost(bytes, tag = "16")]
+        SetScale(::prost::bytes::Bytes),
+        /// coracle.v1.SetVotersRequest.
+        #[prost(bytes, tag = "17")]
+        SetVoters(::prost::bytes::Bytes),
     }
 }
 /// Removes a replica and its data from the receiver and records its id as destroyed, even if it was
@@ -1174,6 +1219,9 @@ pub struct Join {
     /// The joining node.
     #[prost(message, optional, tag = "1")]
     pub from: ::core::option::Option<KnownNode>,
+    /// Its setting node.slot.
+    #[prost(uint32, optional, tag = "2")]
+    pub slot: ::core::option::Option<u32>,
 }
 /// See ClusterCommand.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1266,6 +1314,51 @@ pub struct Operations {
     /// Recent admin requests, newest last.
     #[prost(message, repeated, tag = "12")]
     pub asked: ::prost::alloc::vec::Vec<AskedOperation>,
+    /// The regions whose size the cluster manages. Needs active version 4.
+    #[prost(message, repeated, tag = "13")]
+    pub scales: ::prost::alloc::vec::Vec<ScaleRecord>,
+    /// Whether an operator has set the number of voters, so that surplus ones go even without
+    /// balancing. Needs active version 4.
+    #[prost(bool, tag = "14")]
+    pub sheds_voters: bool,
+}
+/// The managed size of one region. See coracle.v1.Scale.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScaleRecord {
+    /// The region; empty for nodes that name none.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The fewest nodes.
+    #[prost(uint32, tag = "2")]
+    pub min: u32,
+    /// The most nodes.
+    #[prost(uint32, tag = "3")]
+    pub max: u32,
+    /// The nodes that should hold replicas.
+    #[prost(uint32, tag = "4")]
+    pub target: u32,
+    /// The nodes that should run.
+    #[prost(uint32, tag = "5")]
+    pub wanted: u32,
+    /// When `wanted` last fell, in milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub fell_ms: u64,
+    /// The slot of each node.
+    #[prost(message, repeated, tag = "7")]
+    pub slots: ::prost::alloc::vec::Vec<NodeSlot>,
+}
+/// A node's place in the order in which an autoscaler adds and removes machines.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSlot {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its setting node.slot.
+    #[prost(uint32, tag = "2")]
+    pub slot: u32,
+    /// Whether it was decommissioned to shrink the cluster, and so returns when that grows.
+    #[prost(bool, tag = "3")]
+    pub retired: bool,
 }
 /// Deduplication record of an admin request. A retry returns the same operation and changes nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1474,6 +1567,9 @@ pub struct PolledShard {
     /// may have changed.
     #[prost(bool, tag = "5")]
     pub skipped: bool,
+    /// The poll asked to confirm, but a lock lasted, so `upto` may lie below an acknowledged batch.
+    #[prost(bool, tag = "6")]
+    pub unconfirmed: bool,
 }
 /// A key in a PolledShard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -30,7 +30,7 @@ pub struct RequestId {
 /// A condition on the key's current state; without one the write is unconditional.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    #[prost(oneof = "condition::Kind", tags = "1, 2, 3")]
+    #[prost(oneof = "condition::Kind", tags = "1, 2, 3, 4")]
     pub kind: ::core::option::Option<condition::Kind>,
 }
 /// Nested message and enum types in `Condition`.
@@ -40,12 +40,16 @@ pub mod condition {
         /// The key must be absent (or expired).
         #[prost(bool, tag = "1")]
         IfAbsent(bool),
-        /// The key's current version must be this one.
+        /// The key's current version must be this one. No key has version 0: use if_absent.
         #[prost(uint64, tag = "2")]
         IfVersion(u64),
         /// The key's current value must be these bytes.
         #[prost(bytes, tag = "3")]
         IfValue(::prost::bytes::Bytes),
+        /// The key must exist and not have expired. Needs the cluster's active version 4, or fails with
+        /// UNSUPPORTED. Nodes of earlier releases refuse it with INVALID_ARGUMENT.
+        #[prost(bool, tag = "4")]
+        IfPresent(bool),
     }
 }
 /// Consistency options of a read.
@@ -63,6 +67,12 @@ pub struct ReadOptions {
     /// Reads the state at this version instead of the newest; 0 reads the newest.
     #[prost(uint64, tag = "4")]
     pub at_version: u64,
+    /// If not 0, the read is linearizable, and fails if a key that it covers was written, was deleted
+    /// or has expired after this version. The error is TRANSACTION_ABORTED with the cause "changed",
+    /// the "key", and in "version" a version that includes the change. It takes no locks. For gets,
+    /// batch gets and scans within one entity; not with at_version. Send the feature 1 with it.
+    #[prost(uint64, tag = "5")]
+    pub unchanged_since: u64,
 }
 /// The client's cached route. Servers return STALE_ROUTE if it is out of date.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -267,7 +277,7 @@ pub struct Operation {
     /// Optional condition. If any condition fails, the whole batch is not applied.
     #[prost(message, optional, tag = "2")]
     pub condition: ::core::option::Option<Condition>,
-    #[prost(oneof = "operation::Kind", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "operation::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub kind: ::core::option::Option<operation::Kind>,
 }
 /// Nested message and enum types in `Operation`.
@@ -290,6 +300,20 @@ pub mod operation {
         /// with UNSUPPORTED. A node of the first release refuses it with INVALID_ARGUMENT.
         #[prost(message, tag = "7")]
         IncrementKeepTtl(super::IncrementKeepTtlOperation),
+        /// Changes the key's TTL. This kind and the following need the cluster's active version 4, or
+        /// fail with UNSUPPORTED. Nodes of earlier releases refuse them with INVALID_ARGUMENT.
+        #[prost(message, tag = "8")]
+        Touch(super::TouchOperation),
+        /// Writes the value. A key that exists keeps its expiry, or stays without one. An absent or
+        /// expired key gets ttl_ms.
+        #[prost(message, tag = "9")]
+        PutKeepTtl(super::PutOperation),
+        /// Adds to a decimal counter, unless the sum is out of bounds.
+        #[prost(message, tag = "10")]
+        IncrementWithin(super::IncrementWithinOperation),
+        /// Returns the key's entry from before the batch.
+        #[prost(message, tag = "11")]
+        Get(super::GetOperation),
     }
 }
 /// Writes a value.
@@ -324,6 +348,40 @@ pub struct IncrementKeepTtlOperation {
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
 }
+/// Writes the key's value again with a new TTL, so the key gets a new version and watches see a put.
+/// If the key is absent or expired, the operation fails like a condition. It needs the roles read and
+/// write. A batch holds at most 4, because each may write 1 MiB.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TouchOperation {
+    /// TTL in milliseconds, counted from the write's version; 0 means no expiry.
+    #[prost(uint64, tag = "1")]
+    pub ttl_ms: u64,
+}
+/// Like IncrementKeepTtlOperation, but fails like a condition if the sum is below min or above max.
+/// The result's current entry is then the one from before the batch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncrementWithinOperation {
+    /// May be negative; overflow fails the batch with INVALID_ARGUMENT.
+    #[prost(sint64, tag = "1")]
+    pub by: i64,
+    /// TTL in milliseconds of a counter that this operation creates; 0 means no expiry.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+    /// The lowest sum allowed; absent means no bound.
+    #[prost(sint64, optional, tag = "3")]
+    pub min: ::core::option::Option<i64>,
+    /// The highest sum allowed, not below min; absent means no bound.
+    #[prost(sint64, optional, tag = "4")]
+    pub max: ::core::option::Option<i64>,
+}
+/// If the batch is applied, returns in OperationResult.current the key's entry from before the batch.
+/// With a put or delete of the same key, that is the replaced entry. It needs the role read. Valid in
+/// Write only: Commit refuses it with INVALID_ARGUMENT.
+///
+/// A retry returns the same entry. Stored results hold no values, so a retry that comes after the
+/// write has left the keyspace's history gets value_left_out.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOperation {}
 /// Only checks the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckOperation {}
@@ -349,14 +407,14 @@ pub struct OperationResult {
     /// With applied = false: whether this operation's condition failed.
     #[prost(bool, tag = "1")]
     pub condition_failed: bool,
-    /// The key's current entry, if the condition failed.
+    /// The key's entry from before the batch, if the condition failed or for a get that was applied.
     #[prost(message, optional, tag = "2")]
     pub current: ::core::option::Option<Entry>,
     /// The new value of an increment.
     #[prost(sint64, tag = "3")]
     pub counter: i64,
     /// The current entry has only its version and expiry, because the response's values would exceed
-    /// BATCH_CURRENT_BYTES_MAX.
+    /// BATCH_CURRENT_BYTES_MAX, or a late retry finds the write outside the keyspace's history.
     #[prost(bool, tag = "4")]
     pub value_left_out: bool,
 }
@@ -375,6 +433,87 @@ pub struct WriteResponse {
     /// Log position of the write.
     #[prost(message, optional, tag = "4")]
     pub served: ::core::option::Option<Served>,
+}
+/// Checks that a range of one entity is as it was read. Bounds are keys; the range is \[start, end).
+/// It needs the role scan, and has the limits of an atomic delete-range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeCheck {
+    /// Inclusive; empty means from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty means to the last key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// Only keys with this prefix; combines with start and end.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The range must hold exactly this many keys that have not expired.
+    #[prost(uint32, tag = "4")]
+    pub keys: u32,
+    /// None of them may have a higher version.
+    #[prost(uint64, tag = "5")]
+    pub version: u64,
+}
+/// One part of a batch over any keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitItem {
+    /// Empty means "default".
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    #[prost(oneof = "commit_item::Kind", tags = "2, 3")]
+    pub kind: ::core::option::Option<commit_item::Kind>,
+}
+/// Nested message and enum types in `CommitItem`.
+pub mod commit_item {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// As in WriteRequest.
+        #[prost(message, tag = "2")]
+        Operation(super::Operation),
+        /// Sees the state before the batch.
+        #[prost(message, tag = "3")]
+        RangeCheck(super::RangeCheck),
+    }
+}
+/// See KvService.Commit.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitRequest {
+    /// 1 to 1,000 items of at most 128 entities and 4 MiB. The first item's entity is the home, whose
+    /// leader coordinates the batch. All others are locked meanwhile, so name the busiest one first.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<CommitItem>,
+    /// Makes retries safe. Use the client id of the home's shard.
+    #[prost(message, optional, tag = "2")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// Optional route check, for the home.
+    #[prost(message, optional, tag = "3")]
+    pub route: ::core::option::Option<Route>,
+    /// Between nodes: if not empty, the id of the keyspace for which each item was authorized. Ignored
+    /// in a client's request.
+    #[prost(uint32, repeated, tag = "4")]
+    pub keyspace_ids: ::prost::alloc::vec::Vec<u32>,
+}
+/// See KvService.Commit.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitResponse {
+    /// False when a condition or a range check failed: nothing was changed.
+    #[prost(bool, tag = "1")]
+    pub applied: bool,
+    /// The version of all writes of the batch; 0 if it was not applied.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// One result per item, in request order. A refusal marks at least one failed condition, but
+    /// perhaps not all. Current entries may come without their values; see value_left_out.
+    #[prost(message, repeated, tag = "3")]
+    pub results: ::prost::alloc::vec::Vec<OperationResult>,
+    /// Log positions: the home's first, then those of the other entities that answered. Merge them all
+    /// into the session.
+    #[prost(message, repeated, tag = "4")]
+    pub served: ::prost::alloc::vec::Vec<Served>,
+    /// If applied is false: the highest version at which a condition failed. A read at this version
+    /// sees the cause.
+    #[prost(uint64, tag = "5")]
+    pub failed_at: u64,
 }
 /// See KvService.Scan. Bounds are keys; the range is \[start, end).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -532,18 +671,23 @@ pub struct PipelineRequest {
     #[prost(uint64, tag = "2")]
     pub timeout_ms: u64,
     /// Bit mask of features required of every node that handles the operation. A node that lacks one
-    /// returns UNSUPPORTED and does nothing; other unknown fields may be dropped silently. No feature
-    /// is defined yet. Outside pipelines, send the mask as a decimal number in the header
-    /// "coracle-needs".
+    /// returns UNSUPPORTED and does nothing; other unknown fields may be dropped silently. Feature 1
+    /// is ReadOptions.unchanged_since. Outside pipelines, send the mask as a decimal number in the
+    /// header "coracle-needs".
     #[prost(uint64, tag = "12")]
     pub needs: u64,
     /// Between nodes: if not 0, the id of the keyspace for which the caller was authorized. Ignored in
     /// a client's request.
     #[prost(uint32, tag = "13")]
     pub keyspace_id: u32,
+    /// The caller's span: 16 bytes of trace id, 8 of span id, and W3C's trace flags, whose lowest bit
+    /// means sampled. Anything else, or an id of zeros, is ignored. Outside pipelines, send the W3C
+    /// header "traceparent".
+    #[prost(bytes = "bytes", tag = "17")]
+    pub trace_context: ::prost::bytes::Bytes,
     #[prost(
         oneof = "pipeline_request::Operation",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 14"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 14, 15, 16"
     )]
     pub operation: ::core::option::Option<pipeline_request::Operation>,
 }
@@ -583,6 +727,12 @@ pub mod pipeline_request {
         /// See ImportArcRequest.
         #[prost(message, tag = "14")]
         ImportArc(super::ImportArcRequest),
+        /// See KvService.
+        #[prost(message, tag = "15")]
+        Commit(super::CommitRequest),
+        /// See StepRequest.
+        #[prost(message, tag = "16")]
+        Step(super::StepRequest),
     }
 }
 /// Fixes a version on one shard, so that all later writes get higher versions. A multi-shard scan
@@ -684,6 +834,26 @@ pub struct ImportArcRequest {
 /// See ImportArcRequest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportArcResponse {}
+/// A step of the two-phase commit behind KvService.Commit. For nodes only; clients get NOT_ALLOWED.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepRequest {
+    /// The step with its entity, encoded as in the log.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub step: ::prost::bytes::Bytes,
+    /// For a prepare: the keyspace's name with its fence.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Optional route check.
+    #[prost(message, optional, tag = "3")]
+    pub route: ::core::option::Option<Route>,
+}
+/// See StepRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepResponse {
+    /// The step's outcome, encoded as in the store.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub outcome: ::prost::bytes::Bytes,
+}
 /// A put or a deletion that another cluster has applied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportRecord {
@@ -711,7 +881,7 @@ pub struct PipelineResponse {
     pub id: u64,
     #[prost(
         oneof = "pipeline_response::Result",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
     )]
     pub result: ::core::option::Option<pipeline_response::Result>,
 }
@@ -752,6 +922,12 @@ pub mod pipeline_response {
         /// See ImportArcRequest.
         #[prost(message, tag = "12")]
         ImportArc(super::ImportArcResponse),
+        /// See KvService.
+        #[prost(message, tag = "13")]
+        Commit(super::CommitResponse),
+        /// See StepRequest.
+        #[prost(message, tag = "14")]
+        Step(super::StepResponse),
     }
 }
 /// Error of a pipelined operation, equivalent to a gRPC status with ErrorInfo.
@@ -1238,6 +1414,32 @@ pub mod kv_service_client {
                 .insert(GrpcMethod::new("coracle.v1.KvService", "Write"));
             self.inner.unary(req, path, codec).await
         }
+        /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
+        /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper.
+        ///
+        /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
+        /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
+        pub async fn commit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CommitRequest>,
+        ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KvService/Commit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KvService", "Commit"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes a range: atomically within one entity, up to DELETE_RANGE_KEYS_MAX keys, or in steps
         /// across all shards, with a progress report after each round.
         ///
@@ -1366,6 +1568,15 @@ pub mod kv_service_server {
             &self,
             request: tonic::Request<super::WriteRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
+        /// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper.
+        ///
+        /// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
+        /// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
+        async fn commit(
+            &self,
+            request: tonic::Request<super::CommitRequest>,
+        ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status>;
         /// Server streaming response type for the DeleteRange method.
         type DeleteRangeStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::DeleteRangeResponse, tonic::Status>,
@@ -1698,6 +1909,49 @@ pub mod kv_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WriteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.KvService/Commit" => {
+                    #[allow(non_camel_case_types)]
+                    struct CommitSvc<T: KvService>(pub Arc<T>);
+                    impl<T: KvService> tonic::server::UnaryService<super::CommitRequest>
+                    for CommitSvc<T> {
+                        type Response = super::CommitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CommitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KvService>::commit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CommitSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2453,6 +2707,9 @@ pub struct Node {
     /// Share of replicas in thousandths of the default; 0 means 1,000.
     #[prost(uint32, tag = "9")]
     pub weight: u32,
+    /// The region that contains its zone; empty if it names none. Set once. Needs active version 4.
+    #[prost(string, tag = "10")]
+    pub region: ::prost::alloc::string::String,
 }
 /// The versioned mapping from ring positions to shards and replicas.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2505,6 +2762,37 @@ pub struct ShardMap {
     /// `continues` if the cluster has every write of that one, with its version: watches may go on.
     #[prost(string, tag = "14")]
     pub standby_of: ::prost::alloc::string::String,
+    /// The longest round trip between nodes that the cluster's timeouts allow for, in milliseconds:
+    /// the setting raft.round_trip. Clients lengthen their default timeouts by it.
+    #[prost(uint32, tag = "16")]
+    pub round_trip_ms: u32,
+    /// The rings that have a layout. Every shard is in the ring `default`. Needs active version 4.
+    #[prost(message, repeated, tag = "17")]
+    pub rings: ::prost::alloc::vec::Vec<Ring>,
+}
+/// A set of shards whose arcs cover all positions, and the regions of their replicas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Ring {
+    /// The name; always `default` so far.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The replicas of each shard. Leaders prefer earlier regions, and the first is the home. This
+    /// layout replaces ShardMap.replicas and ShardMap.read_replicas.
+    #[prost(message, repeated, tag = "2")]
+    pub regions: ::prost::alloc::vec::Vec<RegionReplicas>,
+}
+/// The replicas that each shard of a ring has in one region.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionReplicas {
+    /// The region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// Voters, which the meta group has too.
+    #[prost(uint32, tag = "2")]
+    pub voters: u32,
+    /// Read replicas.
+    #[prost(uint32, tag = "3")]
+    pub read_replicas: u32,
 }
 /// Desired number of read replicas per data shard in one zone.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2516,6 +2804,42 @@ pub struct ReadReplicas {
     #[prost(uint32, tag = "2")]
     pub learners: u32,
 }
+/// What has changed in the shard map. A receiver whose map is older than since_epoch, or gets
+/// another sum, must fetch the whole map. One whose map is newer than the delta takes only the
+/// leaders.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MapDelta {
+    /// The oldest epoch that the delta fits.
+    #[prost(uint64, tag = "1")]
+    pub since_epoch: u64,
+    /// The new map, without the shards, nodes and keyspaces that have not changed. A shard replaces
+    /// the one with its id and all that it overlaps.
+    #[prost(message, optional, tag = "2")]
+    pub changed: ::core::option::Option<ShardMap>,
+    /// Whether `changed` has all nodes and keyspaces, because one was removed.
+    #[prost(bool, tag = "3")]
+    pub lists_all: bool,
+    /// The new leaders of shards that are not in `changed`.
+    #[prost(message, repeated, tag = "4")]
+    pub leaders: ::prost::alloc::vec::Vec<LeaderHint>,
+    /// A checksum of all entries of the new map, without leaders. `ShardMap::sum` in the crate
+    /// coracle-proto defines it.
+    #[prost(fixed64, tag = "5")]
+    pub sum: u64,
+}
+/// The last known leader of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderHint {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The leader's node.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// Its term: the higher term wins.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+}
 /// See ClusterService.WatchMap.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchMapRequest {
@@ -2526,9 +2850,12 @@ pub struct WatchMapRequest {
 /// See ClusterService.WatchMap. Also sent, with the same epoch, when only leaders changed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchMapResponse {
-    /// The whole map.
+    /// The whole map, unless there is a delta.
     #[prost(message, optional, tag = "1")]
     pub map: ::core::option::Option<ShardMap>,
+    /// What has changed. Only for a call with the header `coracle-have-epoch`.
+    #[prost(message, optional, tag = "2")]
+    pub delta: ::core::option::Option<MapDelta>,
 }
 /// See ClusterService.GetMap.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2536,9 +2863,12 @@ pub struct GetMapRequest {}
 /// See ClusterService.GetMap.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetMapResponse {
-    /// The whole map.
+    /// The whole map, unless there is a delta.
     #[prost(message, optional, tag = "1")]
     pub map: ::core::option::Option<ShardMap>,
+    /// What has changed. Only for a call with the header `coracle-have-epoch`.
+    #[prost(message, optional, tag = "2")]
+    pub delta: ::core::option::Option<MapDelta>,
 }
 /// See ClusterService.ListKeyspaces.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2839,7 +3169,8 @@ pub mod cluster_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Streams the current map and then every newer one.
+        /// Streams the current map and then every newer one. With the header `coracle-have-epoch`,
+        /// whatever its number, the messages after the first may be deltas.
         pub async fn watch_map(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchMapRequest>,
@@ -2864,7 +3195,8 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("coracle.v1.ClusterService", "WatchMap"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns the current map.
+        /// Returns the current map. With the header `coracle-have-epoch`, the epoch of the caller's map in
+        /// decimal digits, the response may be a delta.
         pub async fn get_map(
             &mut self,
             request: impl tonic::IntoRequest<super::GetMapRequest>,
@@ -3007,12 +3339,14 @@ pub mod cluster_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams the current map and then every newer one.
+        /// Streams the current map and then every newer one. With the header `coracle-have-epoch`,
+        /// whatever its number, the messages after the first may be deltas.
         async fn watch_map(
             &self,
             request: tonic::Request<super::WatchMapRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchMapStream>, tonic::Status>;
-        /// Returns the current map.
+        /// Returns the current map. With the header `coracle-have-epoch`, the epoch of the caller's map in
+        /// decimal digits, the response may be a delta.
         async fn get_map(
             &self,
             request: tonic::Request<super::GetMapRequest>,
@@ -3777,7 +4111,7 @@ pub mod import_service_server {
     }
 }
 /// See AdminService.Init.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InitRequest {
     /// Number of shards; 0 means 16.
     #[prost(uint32, tag = "1")]
@@ -3800,6 +4134,9 @@ pub struct InitRequest {
     /// With standby_of, the primary's ShardMap.hash_seed.
     #[prost(uint64, tag = "7")]
     pub hash_seed: u64,
+    /// The layout of the ring `default`, instead of `replicas`. Every node must know active version 4.
+    #[prost(message, optional, tag = "8")]
+    pub layout: ::core::option::Option<LayoutOptions>,
 }
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4044,6 +4381,12 @@ pub struct PeerStatus {
     /// Whether it has a connection to this node that it dialled. Always false up to release 0.2.
     #[prost(bool, tag = "7")]
     pub dials_in: bool,
+    /// The lowest recent round trip to it in microseconds; 0 if none was measured.
+    #[prost(uint64, tag = "8")]
+    pub round_trip_us: u64,
+    /// Bytes recently sent to it per second.
+    #[prost(uint64, tag = "9")]
+    pub sent_bytes_per_second: u64,
 }
 /// A problem that a node has detected in itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4159,6 +4502,9 @@ pub struct NodeVitals {
     /// Links on which its entries or snapshots have queued for 10 s or more.
     #[prost(message, repeated, tag = "16")]
     pub slow_links: ::prost::alloc::vec::Vec<SlowLink>,
+    /// Entities that batches have locked on the shards that the node leads.
+    #[prost(uint64, tag = "17")]
+    pub locked_entities: u64,
 }
 /// A link that moves fewer bytes than wait for it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4261,6 +4607,162 @@ pub struct SetReadReplicasResponse {
     pub removed: ::prost::alloc::vec::Vec<ReplicaChange>,
     /// Cases in which there will be fewer replicas than requested, with their causes.
     #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What an operator asks of a layout. Unset fields keep their value.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LayoutOptions {
+    /// The regions of the voters. Leaders prefer earlier ones, and the first is the home.
+    #[prost(string, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The failure to survive.
+    #[prost(enumeration = "Survive", tag = "2")]
+    pub survive: i32,
+    /// Voters per shard: 3 or 5. If 0 and `survive` changes, 3 for ZONE and 5 for REGION.
+    #[prost(uint32, tag = "3")]
+    pub voters: u32,
+    /// Read replicas per shard in these regions; 0 removes them. Their `voters` are ignored.
+    #[prost(message, repeated, tag = "4")]
+    pub read_replicas: ::prost::alloc::vec::Vec<RegionReplicas>,
+}
+/// See AdminService.SetRing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetRingRequest {
+    /// The ring; empty means `default`.
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    /// The changes of its layout.
+    #[prost(message, optional, tag = "2")]
+    pub layout: ::core::option::Option<LayoutOptions>,
+    /// Only report what would happen.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+}
+/// See AdminService.SetRing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetRingResponse {
+    /// The ring with its new layout.
+    #[prost(message, optional, tag = "1")]
+    pub ring: ::core::option::Option<Ring>,
+    /// Replicas to copy, voters and read replicas together.
+    #[prost(uint32, tag = "2")]
+    pub copies: u32,
+    /// Their estimated bytes.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Regions that have no replica yet and will get some.
+    #[prost(string, repeated, tag = "4")]
+    pub new_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether every shard survives the loss of any region after each of the moves, and before them.
+    #[prost(bool, tag = "5")]
+    pub survives_region_meanwhile: bool,
+    /// What the layout cannot reach for now, and other risks.
+    #[prost(string, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The size of one region, or of a cluster without regions. Its nodes fill the slots from 0 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Scale {
+    /// The region; empty for nodes that name none.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The fewest nodes. Equal to `max` if the size is set by hand.
+    #[prost(uint32, tag = "2")]
+    pub min: u32,
+    /// The most nodes.
+    #[prost(uint32, tag = "3")]
+    pub max: u32,
+    /// The nodes that should hold replicas. Nodes in the slots from here on are emptied.
+    #[prost(uint32, tag = "4")]
+    pub target: u32,
+    /// The nodes that should run. It never excludes one that holds a replica or owes an upload.
+    #[prost(uint32, tag = "5")]
+    pub wanted: u32,
+    /// The slots below the target with a reachable node in service.
+    #[prost(uint32, tag = "6")]
+    pub serving: u32,
+    /// What limits the size, or what a change waits for; empty if nothing does.
+    #[prost(string, tag = "7")]
+    pub limit: ::prost::alloc::string::String,
+    /// Whether the limit has held back growth or a requested size for ten minutes.
+    #[prost(bool, tag = "8")]
+    pub stalled: bool,
+    /// Processor use if one node failed, in thousandths; absent if unknown.
+    #[prost(uint32, optional, tag = "9")]
+    pub cpu_permille: ::core::option::Option<u32>,
+    /// Disk use if one node failed, in thousandths; absent if unknown.
+    #[prost(uint32, optional, tag = "10")]
+    pub disk_permille: ::core::option::Option<u32>,
+}
+/// See AdminService.GetScale.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetScaleRequest {}
+/// See AdminService.GetScale.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetScaleResponse {
+    /// The regions whose size the cluster manages.
+    #[prost(message, repeated, tag = "1")]
+    pub scales: ::prost::alloc::vec::Vec<Scale>,
+}
+/// See AdminService.SetScale.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetScaleRequest {
+    /// The region. May be empty if all nodes are in one.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The fewest nodes. If it is 0 and so is `max`, the cluster stops managing the size.
+    #[prost(uint32, tag = "2")]
+    pub min: u32,
+    /// The most nodes. Equal to `min` for a fixed size.
+    #[prost(uint32, tag = "3")]
+    pub max: u32,
+    /// Only report what would happen.
+    #[prost(bool, tag = "4")]
+    pub validate_only: bool,
+}
+/// See AdminService.SetScale.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetScaleResponse {
+    /// The new state; absent if the size is no longer managed.
+    #[prost(message, optional, tag = "1")]
+    pub scale: ::core::option::Option<Scale>,
+    /// The nodes that are emptied.
+    #[prost(uint64, repeated, tag = "2")]
+    pub leaving: ::prost::alloc::vec::Vec<u64>,
+    /// Risks, such as a change that an autoscaler may ignore.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// See AdminService.SetVoters.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVotersRequest {
+    /// Voters per shard: 1, 3 or 5. A layout allows 3 or 5.
+    #[prost(uint32, tag = "1")]
+    pub voters: u32,
+    /// Only report what would happen.
+    #[prost(bool, tag = "2")]
+    pub validate_only: bool,
+}
+/// See AdminService.SetVoters.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVotersResponse {
+    /// The number that was set before.
+    #[prost(uint32, tag = "1")]
+    pub voters_before: u32,
+    /// Voters to copy to a node.
+    #[prost(uint32, tag = "2")]
+    pub copies: u32,
+    /// Voters to remove without a replacement.
+    #[prost(uint32, tag = "3")]
+    pub removals: u32,
+    /// Estimated bytes to copy.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// Estimated duration in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub estimate_ms: u64,
+    /// What the change risks, or cannot reach for now.
+    #[prost(string, repeated, tag = "6")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One replica move of a plan.
@@ -4932,6 +5434,39 @@ impl ReplicaVerdict {
         }
     }
 }
+/// The largest failure that a ring is laid out to survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Survive {
+    /// As before. For a first layout, REGION with several regions and otherwise ZONE.
+    Unspecified = 0,
+    /// All voters are in different zones of one region.
+    Zone = 1,
+    /// The voters are in three or more regions, none of which has half of them.
+    Region = 2,
+}
+impl Survive {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SURVIVE_UNSPECIFIED",
+            Self::Zone => "SURVIVE_ZONE",
+            Self::Region => "SURVIVE_REGION",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SURVIVE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SURVIVE_ZONE" => Some(Self::Zone),
+            "SURVIVE_REGION" => Some(Self::Region),
+            _ => None,
+        }
+    }
+}
 /// Purpose of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5557,6 +6092,109 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("coracle.v1.AdminService", "SetReadReplicas"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets the regions of a ring's replicas and leaders. Returns once the layout is recorded; replicas
+        /// move afterwards, even while balancing is off. Idempotent. Needs active version 4.
+        pub async fn set_ring(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetRingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetRingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/SetRing",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "SetRing"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the sizes that the cluster asks for, from a confirmed read.
+        pub async fn get_scale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetScaleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/GetScale",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "GetScale"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs active
+        /// version 4, and the setting node.slot on every node of the region.
+        pub async fn set_scale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetScaleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/SetScale",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "SetScale"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the number of voters per shard. Returns once that is recorded; replicas follow, even while
+        /// balancing is off. Idempotent. Needs active version 4.
+        pub async fn set_voters(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetVotersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVotersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.AdminService/SetVoters",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.AdminService", "SetVoters"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Computes a rebalance plan without changing anything. Any node forwards it to the controller.
         pub async fn plan_rebalance(
             &mut self,
@@ -5981,6 +6619,38 @@ pub mod admin_service_server {
             request: tonic::Request<super::SetReadReplicasRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetReadReplicasResponse>,
+            tonic::Status,
+        >;
+        /// Sets the regions of a ring's replicas and leaders. Returns once the layout is recorded; replicas
+        /// move afterwards, even while balancing is off. Idempotent. Needs active version 4.
+        async fn set_ring(
+            &self,
+            request: tonic::Request<super::SetRingRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetRingResponse>, tonic::Status>;
+        /// Returns the sizes that the cluster asks for, from a confirmed read.
+        async fn get_scale(
+            &self,
+            request: tonic::Request<super::GetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetScaleResponse>,
+            tonic::Status,
+        >;
+        /// Sets the number of nodes, or its bounds. Returns once that is recorded. Idempotent. Needs active
+        /// version 4, and the setting node.slot on every node of the region.
+        async fn set_scale(
+            &self,
+            request: tonic::Request<super::SetScaleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetScaleResponse>,
+            tonic::Status,
+        >;
+        /// Sets the number of voters per shard. Returns once that is recorded; replicas follow, even while
+        /// balancing is off. Idempotent. Needs active version 4.
+        async fn set_voters(
+            &self,
+            request: tonic::Request<super::SetVotersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVotersResponse>,
             tonic::Status,
         >;
         /// Computes a rebalance plan without changing anything. Any node forwards it to the controller.
@@ -6472,6 +7142,186 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetReadReplicasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/SetRing" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetRingSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetRingRequest>
+                    for SetRingSvc<T> {
+                        type Response = super::SetRingResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetRingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_ring(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetRingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/GetScale" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetScaleSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::GetScaleRequest>
+                    for GetScaleSvc<T> {
+                        type Response = super::GetScaleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetScaleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::get_scale(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetScaleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/SetScale" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetScaleSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetScaleRequest>
+                    for SetScaleSvc<T> {
+                        type Response = super::SetScaleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetScaleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_scale(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetScaleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.AdminService/SetVoters" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetVotersSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetVotersRequest>
+                    for SetVotersSvc<T> {
+                        type Response = super::SetVotersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetVotersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_voters(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetVotersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -10223,6 +11073,9 @@ pub struct SlowRequest {
     /// Stages before those.
     #[prost(uint32, tag = "8")]
     pub stages_omitted: u32,
+    /// The id of its distributed trace in 32 hexadecimal digits; empty if it has none.
+    #[prost(string, tag = "9")]
+    pub trace_id: ::prost::alloc::string::String,
 }
 /// One stage of a slow request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10236,6 +11089,101 @@ pub struct SlowStage {
     /// Its duration in microseconds.
     #[prost(uint64, tag = "3")]
     pub took_us: u64,
+}
+/// See DiagnosisService.NodeHistory.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeHistoryRequest {
+    /// Whether to return a day in samples of 5 minutes, instead of an hour in samples of 10 seconds.
+    #[prost(bool, tag = "1")]
+    pub day: bool,
+}
+/// See DiagnosisService.NodeHistory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeHistoryResponse {
+    /// Upper bounds of the latency buckets in microseconds, ascending; empty before any request.
+    #[prost(uint64, repeated, tag = "1")]
+    pub latency_bounds_us: ::prost::alloc::vec::Vec<u64>,
+    /// The samples, oldest first. Each begins where the previous one ended.
+    #[prost(message, repeated, tag = "2")]
+    pub samples: ::prost::alloc::vec::Vec<HistorySample>,
+    /// The last 1,024 new leaders that this node's replicas have seen, oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub leader_changes: ::prost::alloc::vec::Vec<LeaderChange>,
+}
+/// What one node did during one period.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistorySample {
+    /// The period's end, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub ended_ms: u64,
+    /// Its length in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub lasted_ms: u64,
+    /// Completed client requests that entered the cluster at this node.
+    #[prost(uint64, tag = "3")]
+    pub requests: u64,
+    /// Those among them that failed, apart from redirects and the caller's mistakes.
+    #[prost(uint64, tag = "4")]
+    pub errors: u64,
+    /// Gets by latency: one count per bound, then one for the slower ones. Empty before any get.
+    #[prost(uint64, repeated, tag = "5")]
+    pub read_latency_buckets: ::prost::alloc::vec::Vec<u64>,
+    /// The same for writes.
+    #[prost(uint64, repeated, tag = "6")]
+    pub write_latency_buckets: ::prost::alloc::vec::Vec<u64>,
+    /// The highest processor use, in thousandths of a core.
+    #[prost(uint64, tag = "7")]
+    pub cpu_millicores: u64,
+    /// The highest memory use.
+    #[prost(uint64, tag = "8")]
+    pub memory_bytes: u64,
+    /// Free disk space at the period's end.
+    #[prost(uint64, tag = "9")]
+    pub disk_free_bytes: u64,
+    /// Names of the problems that this node found, its own or the cluster's.
+    #[prost(string, repeated, tag = "10")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The 32 replicas that served most keys.
+    #[prost(message, repeated, tag = "11")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaLoad>,
+}
+/// Keys that one replica served during one period.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaLoad {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// First ring position of its arc at the period's end.
+    #[prost(fixed64, tag = "2")]
+    pub start: u64,
+    /// The position after its arc; 0 for the end of the ring.
+    #[prost(fixed64, tag = "3")]
+    pub end: u64,
+    /// Keys read.
+    #[prost(uint64, tag = "4")]
+    pub reads: u64,
+    /// Keys written or deleted.
+    #[prost(uint64, tag = "5")]
+    pub writes: u64,
+}
+/// A shard's leader in a new term. Nodes look every 5 seconds, and so miss a shorter leadership.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderChange {
+    /// When this node noticed it, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub noticed_ms: u64,
+    /// The shard.
+    #[prost(uint64, tag = "2")]
+    pub shard: u64,
+    /// The new term.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    /// The node that leads in it.
+    #[prost(uint64, tag = "4")]
+    pub leader_node: u64,
+    /// The node that led before, which may be the same.
+    #[prost(uint64, tag = "5")]
+    pub previous_node: u64,
 }
 /// See DiagnosisService.SetLogLevel.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10451,6 +11399,32 @@ pub mod diagnosis_service_client {
                 .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "NodeActivity"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns this node's figures of the last hour or day. It keeps them in memory, so they begin at
+        /// its start. They contain no key, value, principal or error message. Needs MONITOR.
+        pub async fn node_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NodeHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.DiagnosisService/NodeHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.DiagnosisService", "NodeHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Changes this node's log level for a limited time. Needs OPERATE.
         pub async fn set_log_level(
             &mut self,
@@ -10531,6 +11505,15 @@ pub mod diagnosis_service_server {
             request: tonic::Request<super::NodeActivityRequest>,
         ) -> std::result::Result<
             tonic::Response<super::NodeActivityResponse>,
+            tonic::Status,
+        >;
+        /// Returns this node's figures of the last hour or day. It keeps them in memory, so they begin at
+        /// its start. They contain no key, value, principal or error message. Needs MONITOR.
+        async fn node_history(
+            &self,
+            request: tonic::Request<super::NodeHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::NodeHistoryResponse>,
             tonic::Status,
         >;
         /// Changes this node's log level for a limited time. Needs OPERATE.
@@ -10718,6 +11701,51 @@ pub mod diagnosis_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/coracle.v1.DiagnosisService/NodeHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct NodeHistorySvc<T: DiagnosisService>(pub Arc<T>);
+                    impl<
+                        T: DiagnosisService,
+                    > tonic::server::UnaryService<super::NodeHistoryRequest>
+                    for NodeHistorySvc<T> {
+                        type Response = super::NodeHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NodeHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DiagnosisService>::node_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NodeHistorySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/coracle.v1.DiagnosisService/SetLogLevel" => {
                     #[allow(non_camel_case_types)]
                     struct SetLogLevelSvc<T: DiagnosisService>(pub Arc<T>);
@@ -10874,15 +11902,15 @@ pub struct SurveyNodeResponse {
     /// The nodes that it has heard in the last 5 s.
     #[prost(uint64, repeated, tag = "5")]
     pub hears: ::prost::alloc::vec::Vec<u64>,
-    /// Its running replicas. Those that are damaged or rolled back are left out, and cannot be
-    /// survivors. So are those that an unfinished plan has stopped.
+    /// Its running replicas, and those that an unfinished plan has stopped. Those that are damaged or
+    /// rolled back are left out, and cannot be survivors.
     #[prost(message, repeated, tag = "6")]
     pub replicas: ::prost::alloc::vec::Vec<SurveyedReplica>,
     /// The plan that it has stored and not finished, if any.
     #[prost(message, optional, tag = "7")]
     pub unfinished: ::core::option::Option<RecoveryPlan>,
 }
-/// One running replica.
+/// One intact replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SurveyedReplica {
     /// Its shard; 0 is the meta group.
@@ -10907,12 +11935,30 @@ pub struct SurveyedReplica {
     /// sets. Trust the replica with the highest last_term and last_index.
     #[prost(bool, tag = "7")]
     pub keeps_majority: bool,
-    /// Whether it takes part in an unfinished split or merge. RECOVERY_PHASE_CHECK then refuses.
+    /// Whether it takes part in an unfinished split or merge. RECOVERY_PHASE_CHECK then refuses,
+    /// unless the plan rebuilds its arc.
     #[prost(bool, tag = "8")]
     pub reshaping: bool,
-    /// Its group clock. It has applied every committed write up to this version.
+    /// Its group clock, or the version below its oldest write lock. It has applied every committed
+    /// write up to this version.
     #[prost(uint64, tag = "9")]
     pub clock: u64,
+    /// The start of the arc that it has applied. It may differ from the map's.
+    #[prost(uint64, tag = "10")]
+    pub start: u64,
+    /// The end of that arc; 0 is the end of the ring.
+    #[prost(uint64, tag = "11")]
+    pub end: u64,
+    /// Its shard's epoch. Of two shards that hold a position, that with the higher epoch is newer.
+    #[prost(uint64, tag = "12")]
+    pub epoch: u64,
+    /// The positions of the splits that it has logged and not applied.
+    #[prost(uint64, repeated, tag = "13")]
+    pub splits_at: ::prost::alloc::vec::Vec<u64>,
+    /// Its locks and transaction records. Each is a part of a batch over several entities that has
+    /// not ended.
+    #[prost(uint64, tag = "14")]
+    pub pending_batch_parts: u64,
 }
 /// What a recovery does. The nodes derive the new shard and replica ids from it, so all of them must
 /// get the same plan.
@@ -10934,12 +11980,16 @@ pub struct RecoveryPlan {
     /// data shard is recovered, reads and watches of earlier versions get VERSION_GONE.
     #[prost(uint64, tag = "5")]
     pub time_ms: u64,
-    /// One for each shard of the map that has no majority, the meta group included.
+    /// For each shard of the map that has no majority, the meta group included: one, or several whose
+    /// arcs follow each other and make up the shard's.
     #[prost(message, repeated, tag = "6")]
     pub survivors: ::prost::alloc::vec::Vec<Survivor>,
     /// The lowest surveyed clock of the data shards' survivors. See Losses.kept_upto.
     #[prost(uint64, tag = "7")]
     pub kept_upto: u64,
+    /// Higher than that of every unfinished plan, which this one then replaces; at most 100.
+    #[prost(uint32, tag = "8")]
+    pub generation: u32,
 }
 /// The replica from which a group is rebuilt: that with the highest last_term, then last_index. A
 /// data shard gets a new id; the meta group keeps 0.
@@ -10951,9 +12001,16 @@ pub struct Survivor {
     /// The replica's node.
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The replica.
+    /// The replica, which may belong to another shard whose arc covers this one. With 0, the group
+    /// begins empty on that node.
     #[prost(uint64, tag = "3")]
     pub replica: u64,
+    /// The start of the new group's arc. If it and the end are 0, that is the shard's arc.
+    #[prost(uint64, tag = "4")]
+    pub start: u64,
+    /// The end of that arc.
+    #[prost(uint64, tag = "5")]
+    pub end: u64,
 }
 /// See RecoveryService.AdvanceRecovery.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10992,7 +12049,7 @@ pub struct StoredRecovery {
     pub stopped: ::prost::alloc::vec::Vec<StoppedReplica>,
 }
 /// See StoredRecovery.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoppedReplica {
     /// Its shard.
     #[prost(uint64, tag = "1")]
@@ -11000,6 +12057,9 @@ pub struct StoppedReplica {
     /// Its id.
     #[prost(uint64, tag = "2")]
     pub replica: u64,
+    /// What it held when it was stopped, if it was intact. A later plan may take it as a survivor.
+    #[prost(message, optional, tag = "3")]
+    pub surveyed: ::core::option::Option<SurveyedReplica>,
 }
 /// The phases of a recovery, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -11066,7 +12126,8 @@ pub mod recovery_service_client {
     ///
     /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
     ///   nor decommissioned. Give up if one is silent, or hears a lost node.
-    /// 1. If any node reports an unfinished plan, take that plan unchanged. Otherwise make one.
+    /// 1. If nodes report unfinished plans, take that of the highest generation unchanged. If there is
+    ///   none, or if a further node is lost, make one.
     /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
     ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
     ///   previous one. Every round of a phase must call all nodes that are not done, because one may
@@ -11246,7 +12307,8 @@ pub mod recovery_service_server {
     ///
     /// 1. Call SurveyNode on every remaining node: those of the newest map that are neither lost, gone
     ///   nor decommissioned. Give up if one is silent, or hears a lost node.
-    /// 1. If any node reports an unfinished plan, take that plan unchanged. Otherwise make one.
+    /// 1. If nodes report unfinished plans, take that of the highest generation unchanged. If there is
+    ///   none, or if a further node is lost, make one.
     /// 1. For each RecoveryPhase in order, call AdvanceRecovery on every remaining node, and repeat the
     ///   call until that node answers `done`. Begin a phase only once all nodes are done with the
     ///   previous one. Every round of a phase must call all nodes that are not done, because one may

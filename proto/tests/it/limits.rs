@@ -177,6 +177,7 @@ fn assert_request_fits(name: &str, operation: v1::pipeline_request::Operation) {
         timeout_ms: MOST,
         needs: MOST,
         keyspace_id: 0,
+        trace_context: Default::default(),
         operation,
     };
     let requests = vec![request(before), request(Some(operation))];
@@ -256,6 +257,7 @@ fn the_largest_read_fits_into_a_message() {
         session: vec![0; SESSION_TOKEN_BYTES_MAX].into(),
         max_staleness_ms: MOST,
         at_version: MOST,
+        unchanged_since: MOST,
     };
     let get = v1::BatchGetRequest {
         keyspace: "k".repeat(KEYSPACE_NAME_MAX),
@@ -310,6 +312,7 @@ fn the_largest_map_fits_into_a_message() {
         address: address.clone(),
         peer_address: address.clone(),
         zone: address.clone(),
+        region: "r".repeat(64),
         state: 1,
         version: address.clone(),
         http_address: address,
@@ -344,6 +347,8 @@ fn the_largest_map_fits_into_a_message() {
         active_version: u32::MAX,
         role: 2,
         standby_of: "c".repeat(64),
+        round_trip_ms: u32::MAX,
+        rings: Vec::new(),
     };
-    assert_fits("map", &v1::WatchMapResponse { map: Some(map) });
+    assert_fits("map", &v1::WatchMapResponse { map: Some(map), delta: None });
 }

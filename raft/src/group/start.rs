@@ -70,6 +70,7 @@ pub(super) async fn start_core(
     stop: &CancellationToken,
 ) -> Result<Raft, Error> {
     let mut log = LogStore::new(context.log.clone(), spec.replica, context.exec.clone())
+        .observed_by(context.observer.clone())
         .reporting_to(networks.campaigns.clone());
     let config = Arc::new(config);
     let mut startup = Arc::new(Startup::default());
@@ -164,6 +165,7 @@ mod tests {
                     heartbeat: Duration::from_millis(heartbeat),
                     election_min: Duration::from_millis(election_min),
                     election_max: Duration::from_millis(heartbeat * 5),
+                    ..Timing::default()
                 };
                 assert_eq!(timing.check(), None);
                 let omission = omission_ms(&timing);

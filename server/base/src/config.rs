@@ -66,10 +66,14 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// The failure domain.
     pub zone: String,
+    /// The region that contains the zone; empty if the node names none.
+    pub region: String,
     /// How long the node keeps serving after a stop request.
     pub stop_delay: Duration,
     /// Thousandths of cores that are reserved for the node; 0 if none are.
     pub cpu_millicores: u64,
+    /// The node's place in the order in which an autoscaler adds machines.
+    pub slot: Option<u32>,
 }
 
 impl Node {
@@ -134,7 +138,7 @@ pub struct Cluster {
     pub bootstrap_expect: u32,
 }
 
-/// Raft timing.
+/// Raft timing. The timeouts are the settings plus their allowance for the round trip.
 #[derive(Clone, Debug)]
 pub struct Raft {
     /// Interval between a leader's heartbeats.
@@ -143,6 +147,8 @@ pub struct Raft {
     pub election_timeout_min: Duration,
     /// Maximum of that wait, and the lease duration: at least five heartbeats.
     pub election_timeout_max: Duration,
+    /// The longest round trip between two nodes.
+    pub round_trip: Duration,
 }
 
 /// Memory and disk. Sizes are in bytes.
@@ -254,8 +260,16 @@ impl Config {
             node: Node {
                 data_dir: values.text("node.data_dir").into(),
                 zone: values.text("node.zone"),
+                region: match &values.0["node.region"].value {
+                    Value::Text(region) => region.clone(),
+                    _ => String::new(),
+                },
                 stop_delay: values.duration("node.stop_delay"),
                 cpu_millicores: values.number("node.cpu_millicores"),
+                slot: match values.0["node.slot"].value {
+                    Value::Count(slot) => u32::try_from(slot).ok(),
+                    _ => None,
+                },
             },
             listen: Listen {
                 client: values.socket("listen.client"),
@@ -273,11 +287,7 @@ impl Config {
                 issuer_token_host: values.text("tls.issuer_token_host"),
             },
             cluster: values.cluster(),
-            raft: Raft {
-                heartbeat_interval: values.duration("raft.heartbeat_interval"),
-                election_timeout_min: values.duration("raft.election_timeout_min"),
-                election_timeout_max: values.duration("raft.election_timeout_max"),
-            },
+            raft: values.raft(),
             storage: Storage {
                 memory_budget: values.number("storage.memory_budget"),
                 log_segment_bytes: values.number("storage.log_segment_bytes"),
@@ -379,6 +389,19 @@ pub fn split_set(text: &str) -> Result<(String, String), Box<Problem>> {
 struct TypedValues<'a>(&'a BTreeMap<&'static str, Setting>);
 
 impl TypedValues<'_> {
+    /// The allowances have the ratios of the defaults, so valid settings stay valid.
+    fn raft(&self) -> Raft {
+        let round_trip = self.duration("raft.round_trip");
+        // openraft counts in whole milliseconds.
+        let per_heartbeat = Duration::from_millis(round_trip.as_millis() as u64 * 6 / 5);
+        Raft {
+            heartbeat_interval: self.duration("raft.heartbeat_interval") + per_heartbeat,
+            election_timeout_min: self.duration("raft.election_timeout_min") + round_trip * 3,
+            election_timeout_max: self.duration("raft.election_timeout_max") + round_trip * 6,
+            round_trip,
+        }
+    }
+
     fn cluster(&self) -> Cluster {
         Cluster {
             join: self.addresses("cluster.join"),

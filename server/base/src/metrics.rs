@@ -202,8 +202,18 @@ metrics! {
             "Reads, by how the local replica established freshness";
         slow_requests: Counter, "coracle_slow_requests_total", [],
             "Requests that took longer than observability.slow_request";
+        trace_spans_dropped: Counter, "coracle_trace_spans_dropped_total", [],
+            "Spans of sampled requests that a limit or a failed export has dropped";
         stage_duration_seconds: Family<Histogram, 1>, "coracle_stage_duration_seconds", ["stage"],
             "Duration of each stage of a request";
+    }
+    "Transactions" {
+        transactions: Family<Counter, 1>, "coracle_transactions_total", ["outcome"],
+            "Batches over any keys that this node has coordinated: `committed`, \
+             `condition_failed`, `aborted`, or `undecided` if it stored no result";
+        provisional_writes: Gauge, "coracle_provisional_writes", [],
+            "Entities with a prepared write that is not resolved yet, on the shards that this node \
+             leads";
     }
     "Change feed" {
         watches: Gauge, "coracle_watches", [],
@@ -280,6 +290,8 @@ metrics! {
     "Operations" {
         operations_active: Gauge, "coracle_operations_active", [],
             "Operations in progress; only on the node that leads the meta group";
+        nodes_wanted: Family<Gauge, 1>, "coracle_nodes_wanted", ["region"],
+            "Nodes that an autoscaler should run; only on the node that leads the meta group";
         balancer_automatic: Gauge, "coracle_balancer_automatic", [],
             "1 if automatic balancing is on; only on the node that leads the meta group";
         balancer_split_bytes: Gauge, "coracle_balancer_split_bytes", [],
@@ -332,6 +344,13 @@ metrics! {
             "Time since a JWT issuer's keys were fetched; only on the node that leads the meta \
              group";
     }
+    "Distance" {
+        peer_round_trip_seconds: Family<GaugeF64, 1>, "coracle_peer_round_trip_seconds", ["peer"],
+            "Shortest recent round trip to a peer, in steps of a millisecond";
+        region_sent_bytes_per_second: Family<Gauge, 1>, "coracle_region_sent_bytes_per_second",
+            ["region"],
+            "Bytes that this node has recently sent to the nodes of a region";
+    }
     "Clock" {
         clock_offset_seconds: Family<GaugeF64, 1>, "coracle_clock_offset_seconds", ["peer"],
             "How far a peer's wall clock is ahead of this node's";
@@ -365,6 +384,7 @@ const LABELS: &[(&str, &str)] = &[
     ("problem", "name of a problem, and of its section in `docs/runbooks.md`"),
     ("queue", "name of a queue"),
     ("reason", "error reason; empty for `OK` and for errors that do not come from Coracle"),
+    ("region", "a region; empty for nodes that name none"),
     ("rocksdb", "version of RocksDB"),
     (
         "served",

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId};
-use coracle_proto::{formats, peer, v1};
+use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId, ShardMapError};
+use coracle_proto::{formats, layout, peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::host::Host;
 use coracle_raft::raft_status::RaftRole;
@@ -24,8 +24,10 @@ use coracle_server_base::load::Loads;
 use coracle_server_base::release::Release;
 use coracle_server_base::rounds::Rounds;
 use coracle_server_base::shard_map::MapCache;
+use coracle_server_planner::decide::scale;
 use coracle_server_planner::observed::ObservedState;
-use coracle_server_planner::record_set::RecordsError;
+use coracle_server_planner::record_set::{RecordSet, RecordsError};
+use coracle_server_planner::size;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
@@ -45,7 +47,7 @@ use super::interfaces::{DataPlane, IdentityStore, PeerCommands};
 use super::node_backup::Uploader;
 use super::nodes::run_on_peer;
 use super::parts::ControllerParts;
-use super::publisher::Publisher;
+use super::publisher::{Publisher, receive_delta, receive_map};
 use super::records::Records;
 use super::reply::{records_failure, refused, refused_for};
 use super::reporter::Reporter;
@@ -162,7 +164,8 @@ impl Controller {
         let result = match command {
             Kind::Adopt(adopt) => self.identity_store.adopt(&adopt).map(|()| Bytes::new()),
             Kind::Create(create) => self.create_replica(create).await.map(|()| Bytes::new()),
-            Kind::Map(bytes) => self.handle_map(bytes).map(|()| Bytes::new()),
+            Kind::Map(bytes) => receive_map(&self.map, bytes),
+            Kind::MapDelta(bytes) => receive_delta(&self.map, bytes),
             Kind::FirstMap(bytes) => return self.reply(self.handle_first_map(bytes).await),
             Kind::Join(join) => return self.handle_join(join).await,
             Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
@@ -199,7 +202,7 @@ impl Controller {
             Kind::MarkVersion(mark) => {
                 self.handle_mark_version(mark).await.map(|it| it.encode_to_vec().into())
             }
-            Kind::NodeStatus(_) | Kind::Stopping(_) => {
+            Kind::NodeStatus(_) | Kind::Stopping(_) | Kind::TracedEntry(_) => {
                 Err("this command is for the node, not for its controller".to_owned())
             }
             Kind::Done(_) => Err("expected a command, got a reply".to_owned()),
@@ -242,11 +245,6 @@ impl Controller {
         Ok(())
     }
 
-    fn handle_map(&self, bytes: Bytes) -> Result<(), String> {
-        let map = v1::ShardMap::decode(bytes).map_err(|error| error.to_string())?;
-        self.map.update_from_proto(&map).map_err(|error| error.to_string())
-    }
-
     /// Admits a node under a new id. A retry gets the same id.
     async fn handle_join(&self, join: peer::Join) -> peer::CommandDone {
         let Some(from) = join.from else {
@@ -260,7 +258,16 @@ impl Controller {
             );
             return refused_for(Reason::Conflict, &why);
         }
-        let changed = self.records.change(|map, ids| {
+        // Only a refusal with a reason appears in the joining node's log.
+        let cached = self.map.current().map(|map| map.to_proto());
+        if let Some(Err(why)) =
+            cached.map(|it| layout::check_region(&it, 0, &from.zone, &from.region))
+        {
+            return refused_for(Reason::Conflict, &why);
+        }
+        let changed = self.records.change_all(|records| {
+            let is_needed = scale::check_join(records, &from.region, join.slot);
+            let (map, ids) = (&mut records.map, &mut records.ids);
             // The handshake may have preceded `coracle upgrade finalize`.
             let (newest, active) = (formats::from_wire(from.newest_version), map.active_version);
             if newest < active {
@@ -272,11 +279,13 @@ impl Controller {
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
                 return Ok(false);
             }
+            is_needed.and_then(|()| layout::check_region(map, 0, &from.zone, &from.region))?;
             map.nodes.push(v1::Node {
                 id: ids.next_node,
                 address: from.address.clone(),
                 peer_address: from.peer_address.clone(),
                 zone: from.zone.clone(),
+                region: from.region.clone(),
                 state: v1::NodeState::Active.into(),
                 version: Release::name_of_sender(&from.version),
                 http_address: from.http_address.clone(),
@@ -298,6 +307,7 @@ impl Controller {
                 let body = adopt.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
             }
+            Err(RecordsError::Refused(why)) => refused_for(Reason::Conflict, &why),
             Err(error) => self.reply(Err(error)),
         }
     }
@@ -319,7 +329,7 @@ impl Controller {
         let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // Number of replicas created, and when it last changed.
         let mut progress = (0, Instant::now());
-        let mut relayed_at = Instant::now();
+        let (mut relayed_at, mut merged) = (Instant::now(), None);
         loop {
             let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
             loop {
@@ -332,6 +342,7 @@ impl Controller {
                 }
             }
             self.learn_leaders();
+            self.rank_successors();
             self.forget_pruned();
             if relayed_at.elapsed() >= RELAY_INTERVAL {
                 relayed_at = Instant::now();
@@ -342,7 +353,7 @@ impl Controller {
             let Some(records) = self.records.load_local().await else {
                 continue;
             };
-            let cached = self.map.update_from_proto(&records.map);
+            let cached = self.cache_recorded_map(&records, &mut merged);
             self.rounds.record("use the recorded shard map", &cached);
             if let Err(error) = cached {
                 tracing::error!(%error, "recorded shard map is invalid");
@@ -358,13 +369,34 @@ impl Controller {
             if progress.0 != count {
                 progress = (count, Instant::now());
             }
-            self.form_shards(&records.map, progress.1.elapsed() >= FORMING_STALL_MAX).await;
+            self.form_shards(
+                &records.map,
+                progress.1.elapsed() >= self.host.timing().stretch(FORMING_STALL_MAX, 24),
+            )
+            .await;
             self.refresh_addresses(&records.map).await;
+            self.record_regions(&records.map).await;
             // A leader keeps its role without a quorum. See `map_to_relay` for the danger.
             if self.host.group(META_SHARD).is_some_and(|group| !group.leads_without_quorum()) {
                 sending.extend(self.push_map(&records.map, &mut in_flight));
             }
         }
+    }
+
+    /// Merges the recorded map into the cache. Validating a large one takes milliseconds, so that
+    /// is skipped while the records' version and the cache's change are those in `merged`. Equal
+    /// epochs would not suffice: after a recovery, the cache can have another map under the same.
+    fn cache_recorded_map(
+        &self,
+        records: &RecordSet,
+        merged: &mut Option<(u64, u64)>,
+    ) -> Result<(), ShardMapError> {
+        let state = self.map.marked().map(|marked| (records.version, marked.change()));
+        if state.is_none() || state != *merged || !size::is_large(&records.map) {
+            self.map.update_from_proto(&records.map)?;
+            *merged = state;
+        }
+        Ok(())
     }
 
     /// Returns the map on a meta voter other than the controller, if some node may lack it. A node
@@ -378,7 +410,8 @@ impl Controller {
         if !votes || self.leads_meta() || self.publisher.stale_nodes(&map.to_proto()).is_empty() {
             return None;
         }
-        let confirmed = self.records.load_confirmed(Instant::now() + RELAY_READ_TIMEOUT).await;
+        let within = self.host.timing().stretch(RELAY_READ_TIMEOUT, 3);
+        let confirmed = self.records.load_confirmed(Instant::now() + within).await;
         confirmed.map(|records| records.map)
     }
 
@@ -491,7 +524,7 @@ impl Controller {
         }
         let started = Instant::now();
         let created = self.send_create(node, create).await;
-        if created.is_err() && started.elapsed() >= STALLED_AFTER {
+        if created.is_err() && started.elapsed() >= self.host.timing().stretch(STALLED_AFTER, 2) {
             stalled.insert(node);
         }
         created
@@ -513,12 +546,15 @@ impl Controller {
         let peer = self.commands.known_nodes();
         let moved = |node: &v1::Node| {
             let peer = peer.iter().find(|peer| peer.node == node.id)?;
+            // A zone of another region is not recorded.
+            let fits = layout::check_region(map, node.id, &peer.zone, &node.region).is_ok();
+            let zone = if fits { &peer.zone } else { &node.zone };
             let same = peer.address == node.address
                 && peer.peer_address == node.peer_address
                 && peer.http_address == node.http_address
-                && peer.zone == node.zone
+                && *zone == node.zone
                 && (peer.version.is_empty() || peer.version == node.version);
-            (!same).then(|| peer.clone())
+            (!same).then(|| peer::KnownNode { zone: zone.clone(), ..peer.clone() })
         };
         if map.nodes.iter().all(|node| moved(node).is_none()) {
             return;

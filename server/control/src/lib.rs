@@ -33,12 +33,14 @@ mod access;
 mod restore;
 mod backup;
 mod controller;
+mod planning;
 mod compare;
 mod standby;
 mod bootstrap;
 mod commands;
 mod api;
 mod reconcile;
+mod scale;
 #[cfg(test)]
 mod reshape_tests;
 
@@ -46,9 +48,11 @@ pub use access::AccessControl;
 pub use backup::{BackupControl, ChangeFeed, FeedPlace, KeyspaceArc};
 pub use bootstrap::{InitError, InitOptions, join_cluster, plan_and_adopt, store_new_plan};
 pub use controller::Controller;
+pub use coracle_server_planner::size::is_large;
 pub use failpoints::{Failpoint, Failpoints};
 pub use interfaces::{
     CommandError, CommandTarget, DataPlane, FixedArc, FixedRing, IdentityStore, PeerCommands,
 };
 pub use parts::ControllerParts;
 pub use reply::is_unknown_command;
+pub use scale::SlotReport;

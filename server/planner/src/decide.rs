@@ -7,6 +7,10 @@
 pub mod operations;
 pub mod planning;
 pub mod balancer;
+pub mod ring;
+pub mod voters;
+pub mod scale;
+pub mod shard_count;
 pub mod replica_step;
 pub mod replica_backoff;
 pub mod replica_records;

@@ -3,24 +3,33 @@
 //!
 //! Node reports update it; the balancer reads it.
 
+mod reported_shards;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::{peer, v1};
 use prost::Message;
+pub use reported_shards::ReportedShards;
 use tokio::time::Instant;
 use v1::NodeState;
 
 use super::operations_record::Operations;
 use super::replica_status::{is_damaged_voter, is_lost_role};
+use crate::decide::scale::ScaleState;
 use crate::placement::model::{Disk, NodeRole};
+use crate::plan_cache::PlanCache;
 use crate::record_set::RecordSet;
+use crate::size::MISSING_ONE_IN;
 
 /// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
 /// one by one. All nodes must also be reachable.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time without contact after which a node is unreachable and gets no replicas or leaderships.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+/// Time for which a node must be reachable again before leaders come home to it. A link that flaps
+/// would otherwise cost an election each time.
+const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
 /// may briefly differ from the controller's.
 const REPLICA_LOST_AFTER: Duration = Duration::from_secs(10);
@@ -46,8 +55,12 @@ pub struct BalancerSettings {
 pub struct ObservedState {
     /// Balancer settings.
     pub settings: BalancerSettings,
+    /// Slots, processor use and the last decision about the size.
+    pub scale: ScaleState,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
+    /// The last time at which each node was unreachable, if it ever was.
+    pub missed_at: BTreeMap<u64, Instant>,
     /// Unreachable nodes whose peer address belongs to a node that joined later.
     pub replaced: BTreeSet<u64>,
     /// Last reported disk usage of each node.
@@ -74,6 +87,10 @@ pub struct ObservedState {
     pub damaged_voting: BTreeSet<u64>,
     /// Lost replicas in each node's last report.
     pub reported_lost: BTreeMap<u64, BTreeSet<u64>>,
+    /// The shards in each node's last report.
+    pub reported_shards: BTreeMap<u64, ReportedShards>,
+    /// The latest plans of a large cluster.
+    pub plans: PlanCache,
     /// Nodes that get no new replicas for now.
     pub avoided_nodes: BTreeSet<u64>,
     /// The (shard, node) pairs that get no new replicas for now.
@@ -105,6 +122,8 @@ impl ObservedState {
     ) -> BTreeMap<u64, u64> {
         self.reported_at.insert(node, now);
         self.starting.remove(&node);
+        self.scale.slots.extend(report.slot.map(|slot| (node, slot)));
+        self.scale.cpu.extend(report.cpu_permille.map(|cpu| (node, cpu)));
         for contact in &report.heard {
             let at = now.checked_sub(Duration::from_millis(contact.silent_ms)).unwrap_or(now);
             let last = self.last_contact.entry(contact.node).or_insert(at);
@@ -122,7 +141,7 @@ impl ObservedState {
             };
         }
         let (mut led_terms, mut lost) = (BTreeMap::new(), BTreeSet::new());
-        self.loads.retain(|(_, at), _| *at != node);
+        let mut shards = Vec::with_capacity(report.replicas.len());
         for replica in &report.replicas {
             let Ok(replica) = v1::GroupStatus::decode(replica.clone()) else { continue };
             match is_damaged_voter(&replica) {
@@ -137,6 +156,7 @@ impl ObservedState {
             self.damaged.remove(&replica.replica);
             let load = replica.reads_per_second.saturating_add(replica.writes_per_second);
             self.loads.insert((replica.shard, node), load);
+            shards.push(reported_shards::entry(&replica));
             if replica.role == "leader" {
                 led_terms.insert(replica.shard, replica.term);
                 self.bytes.insert(replica.shard, replica.state_bytes);
@@ -146,6 +166,7 @@ impl ObservedState {
                 };
             }
         }
+        self.note_shards(node, shards);
         // A freshly started node may briefly report the child of a pending split as absent.
         let before = self.reported_lost.insert(node, lost.clone()).unwrap_or_default();
         for replica in before.difference(&lost) {
@@ -156,6 +177,7 @@ impl ObservedState {
 
     /// Copies the balancer settings and the number of active operations.
     pub fn note_settings(&mut self, operations: &Operations) {
+        self.scale.is_managed = !operations.scales.is_empty();
         self.settings = BalancerSettings {
             active: operations.active().count(),
             automatic: !operations.balancing_off,
@@ -176,11 +198,15 @@ impl ObservedState {
         let replicas = replicas.filter(|replica| !self.unreachable.contains_key(&replica.node));
         let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
         self.disks.retain(|node, _| is_node(node));
+        self.scale.slots.retain(|node, _| is_node(node));
+        self.scale.cpu.retain(|node, _| is_node(node));
         // An unreachable node takes no replicas anyway, and reports its disk when it returns.
         self.full.retain(|node| is_node(node) && !self.unreachable.contains_key(node));
         self.reported_at.retain(|node, _| is_node(node));
         self.last_contact.retain(|node, _| is_node(node));
+        self.missed_at.retain(|node, _| is_node(node));
         self.reported_lost.retain(|node, _| is_node(node));
+        self.reported_shards.retain(|node, _| is_node(node));
         self.starting.retain(|node, _| is_node(node));
         self.bytes.retain(|shard, _| is_shard(shard));
         self.cleaned.retain(is_shard);
@@ -195,6 +221,11 @@ impl ObservedState {
         let since = self.starting.get(&node);
         age.is_some_and(|age| age < UNREACHABLE_AFTER)
             && since.is_none_or(|since| now.duration_since(*since) < UNREACHABLE_AFTER)
+    }
+
+    /// Returns whether a node has been reachable for long enough to take leaders from other regions.
+    pub fn is_steady(&self, node: u64, now: Instant) -> bool {
+        self.missed_at.get(&node).is_none_or(|at| now.duration_since(*at) >= STEADY_AFTER)
     }
 
     /// Returns whether any node may be in contact with this one. True until the first reports.
@@ -382,17 +413,25 @@ impl ObservedState {
         expected.filter(move |node| self.unreachable.contains_key(node))
     }
 
-    /// Returns whether the cluster is stable enough to balance: the node set is unchanged for a
+    /// Returns whether the cluster is stable enough to reshape: the node set is unchanged for a
     /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
     pub(crate) fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
+        self.missing_nodes(records, now).next().is_none() && self.may_balance(records, now)
+    }
+
+    /// Like [`Self::is_stable`], but one node in [`MISSING_ONE_IN`] may be unreachable.
+    pub(crate) fn may_balance(&self, records: &RecordSet, now: Instant) -> bool {
+        let missing_max = self.expected_nodes(records, now).count() / MISSING_ONE_IN;
+        let is_known =
+            |id: u64| self.reported_at.contains_key(&id) || self.unreachable.contains_key(&id);
         let since = self.nodes.as_ref().map(|(_, since)| *since);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
         since.is_some_and(|at| now.duration_since(at) >= STABLE_AFTER)
-            && self.missing_nodes(records, now).next().is_none()
+            && self.missing_nodes(records, now).count() <= missing_max
             && self.damaged.is_empty()
             && records.map.shards.iter().all(sized)
-            && self.expected_nodes(records, now).all(|node| self.reported_at.contains_key(&node.id))
+            && self.expected_nodes(records, now).all(|node| is_known(node.id))
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId};
+use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
@@ -44,10 +45,12 @@ impl Router {
         late: &mut u32,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
-        let (began, limit) =
-            (Instant::now(), FORWARD_TIMEOUT * (1u32 << (*late).min(DOUBLINGS_MAX)));
+        let (began, timing) = (Instant::now(), self.timing());
+        let limit = timing.stretch(FORWARD_TIMEOUT, 4) * (1u32 << (*late).min(DOUBLINGS_MAX));
         let remaining = ctx.remaining().min(limit);
         let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
+        // The leader may be near, so a short deadline is still worth an attempt.
+        let margin = margin + timing.round_trip.min(remaining / 4);
         let Some(timeout) = remaining.checked_sub(margin).filter(|remaining| !remaining.is_zero())
         else {
             self.stages.count_expired(Stage::Queue);
@@ -56,7 +59,9 @@ impl Router {
         let timeout_ms = (timeout.as_millis() as u64).max(1);
         let (needs, operation) = (ctx.required_features, Some(operation));
         let keyspace_id = ctx.keyspace_id;
-        let request = v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id, operation };
+        let trace_context = ctx.trace.map(TraceContext::encode).unwrap_or_default();
+        let request =
+            v1::PipelineRequest { id: 0, timeout_ms, needs, keyspace_id, trace_context, operation };
         self.parts.metrics.forwarded_requests.inc();
         let body = Bytes::from(request.encode_to_vec());
         let forwarded = self.parts.forwarder.forward(to, body, remaining);

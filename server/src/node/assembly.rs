@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_server_base::metrics::Stage;
 use coracle_server_control::node_backup::{Uploader, UploaderParts};
@@ -31,7 +30,7 @@ use coracle_storage_env::fs::Fs;
 use super::adapters::{ForwardOverTransport, GatedTransport, GroupMetrics, LocalMapSource};
 use super::catch_up::CatchUp;
 use super::change_feed;
-use super::context::{NodeContext, NodeParts};
+use super::context::{NodeContext, timing};
 use super::data_dir::NodeIdentity;
 use super::data_plane::LocalDataPlane;
 use super::gossip::LeaderClock;
@@ -121,6 +120,7 @@ impl Member {
             uploader,
             metrics: ctx.metrics.clone(),
         }));
+        super::scale::report_slot(ctx, &controller);
         let router = new_router(ctx, identity.node, &controller, clock);
         controller.set_data_plane(new_data_plane(ctx, &router));
         spawn_loops(ctx, &controller, &router);
@@ -220,6 +220,7 @@ fn new_host(
         observer: Arc::new(GroupMetrics {
             stages: ctx.metrics.stages(),
             reads: ctx.metrics.reads(),
+            entry_times: ctx.entry_times.clone(),
             metrics: ctx.metrics.clone(),
         }),
         incarnation: start_count,
@@ -290,16 +291,9 @@ fn new_router(
         metrics: ctx.metrics.clone(),
         loads: controller.loads.clone(),
         slow_threshold: config.observability.slow_request.unwrap_or(std::time::Duration::MAX),
+        exec: ctx.parts.exec.clone(),
+        lease: timing(&ctx.parts).lease(),
     })
-}
-
-fn timing(parts: &NodeParts) -> Timing {
-    let raft = &parts.config.raft;
-    Timing {
-        heartbeat: raft.heartbeat_interval,
-        election_min: raft.election_timeout_min,
-        election_max: raft.election_timeout_max,
-    }
 }
 
 /// Opens the log and records this start. Only then may the node contact its peers.

@@ -110,9 +110,10 @@ async fn changed_on(
         confirm: true,
         ..Default::default()
     };
+    let within = peers.router().timing().stretch(POLL_TIMEOUT, 3);
     let mut answers = Vec::new();
     if let Some(node) = node
-        && let Ok(Ok(response)) = timeout(POLL_TIMEOUT, peers.poll(node, request)).await
+        && let Ok(Ok(response)) = timeout(within, peers.poll(node, request)).await
     {
         answers = response.shards;
     }
@@ -130,6 +131,7 @@ fn changed_keyspaces(
     answer: Option<&PolledShard>,
     all: &[u32],
 ) -> BTreeSet<u32> {
+    let answer = answer.filter(|it| !it.unconfirmed);
     match answer.filter(|it| it.error.is_empty() && !it.skipped && it.end == cursor.end) {
         Some(answer) => answer.keys.iter().map(|key| key.keyspace).collect(),
         None => all.iter().copied().collect(),
@@ -174,6 +176,7 @@ mod tests {
             None,
             Some(PolledShard { end: 4, ..full.clone() }),
             Some(PolledShard { skipped: true, ..full.clone() }),
+            Some(PolledShard { unconfirmed: true, ..full.clone() }),
             Some(PolledShard { error: "no leader".into(), ..full }),
         ] {
             assert_eq!(changed_keyspaces(&cursor, answer.as_ref(), &[1, 2]).len(), 2, "{answer:?}");

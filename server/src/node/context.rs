@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_backup::{Buckets, Keys};
 use coracle_proto::peer::{self, KnownNode};
 use coracle_proto::v1::StoredRecovery;
+use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_server_base::clock::{Clock, PeerClocks};
 use coracle_server_base::config::Config;
@@ -30,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::adapters::CommandsOverTransport;
 use super::data_dir::DataDir;
+use super::entry_times::EntryTimes;
 use super::gossip::Gossip;
 use super::member::{Member, OpenLog};
 use super::planned_stops::PlannedStops;
@@ -80,6 +82,7 @@ pub(crate) struct NodeContext {
     pub(super) lateness: Arc<Lateness>,
     pub(super) vitals: Arc<Vitals>,
     pub(super) planned_stops: PlannedStops,
+    pub(super) entry_times: Arc<EntryTimes>,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) transport: PeerTransport,
     /// `None` on a node without credentials.
@@ -150,6 +153,7 @@ impl NodeContext {
             stop.clone(),
         );
         transport.name_lease(parts.config.raft.election_timeout_max);
+        transport.set_timing(timing(&parts));
         transport.restore_starts(starts_to_proto(&data_dir.peer_starts()));
         if let Some(tls) = &tls {
             transport.use_tls(tls.clone());
@@ -162,6 +166,7 @@ impl NodeContext {
             lateness,
             vitals,
             planned_stops: PlannedStops::default(),
+            entry_times: Arc::default(),
             gossip,
             transport,
             tls,
@@ -254,6 +259,7 @@ fn transport_settings(
             peer_address: addresses.peer.clone(),
             address: addresses.client.clone(),
             zone: config.node.zone.clone(),
+            region: config.node.region.clone(),
             start_count: identity.as_ref().map_or(1, |identity| identity.start_count),
             http_address: addresses.http.clone(),
             incarnation: rng.random_range(1..u64::MAX),
@@ -273,4 +279,15 @@ fn starts_to_proto(starts: &PeerStarts) -> Vec<(NodeId, peer::Start)> {
         (*node, peer::Start { start_count, incarnation, log_end })
     };
     starts.0.iter().map(start).collect()
+}
+
+/// Returns the timeouts that the node's settings give.
+pub(super) fn timing(parts: &NodeParts) -> Timing {
+    let raft = &parts.config.raft;
+    Timing {
+        heartbeat: raft.heartbeat_interval,
+        election_min: raft.election_timeout_min,
+        election_max: raft.election_timeout_max,
+        round_trip: raft.round_trip,
+    }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_proto::shard_map::NodeState;
 use coracle_server_diagnosis::stop_obstacle;
+use futures_util::future::BoxFuture;
 
 use super::catch_up::CATCH_UP_MAX;
 use super::context::{NodeContext, NodeParts};
@@ -193,6 +194,14 @@ impl Probe for NodeHealth {
         Check { name: "primary", ok, detail: obstacle.unwrap_or_else(|| "yes".to_owned()) }
     }
 
+    fn scale(&self) -> BoxFuture<'_, Result<(u32, u32), String>> {
+        Box::pin(async move {
+            let member = self.0.member().ok_or("the node is not yet a member of a cluster")?;
+            let scale = member.controller.own_scale().await?;
+            Ok::<_, String>((scale.wanted, scale.target))
+        })
+    }
+
     fn metrics(&self) -> String {
         let NodeParts { fs, engines, .. } = &self.0.parts;
         gauges::collect_process(&self.0.metrics, &**fs, &self.0.parts.config.node);
@@ -200,6 +209,8 @@ impl Probe for NodeHealth {
         if let Some(member) = self.0.member() {
             let (clocks, space) = (&self.0.gossip.clocks, self.0.gossip.space());
             gauges::collect(&self.0.metrics, &member, clocks, space);
+            let round_trip = |peer| self.0.gossip.round_trip(peer);
+            gauges::collect_links(&self.0.metrics, &self.0.transport.status(), round_trip);
             let (_, requests) = member.router.admission().in_flight();
             memory::observe(&self.0.metrics, &member.log, &**engines, requests);
         }

@@ -98,6 +98,7 @@ impl Operator for NodeContext {
                 address: local.address,
                 peer_address: local.peer_address,
                 zone: local.zone,
+                region: local.region,
                 state: v1::NodeState::Active.into(),
                 version: local.version,
                 http_address: local.http_address,
@@ -119,7 +120,10 @@ impl Operator for NodeContext {
                 .collect(),
             peers: {
                 let peers = self.transport.status().into_iter();
-                let peers = peers.map(|peer| peer_status(peer, &self.planned_stops));
+                let peers = peers.map(|peer| {
+                    let round_trip = self.gossip.round_trip(NodeId(peer.known.node));
+                    peer_status(peer, round_trip, &self.planned_stops)
+                });
                 peers.chain(self.unjoined_peers()).collect()
             },
             disk_free_bytes: space.map_or(0, |space| space.free_bytes),
@@ -136,10 +140,13 @@ impl Operator for NodeContext {
                 let issuers = member.iter().flat_map(|member| member.controller.access.warnings());
                 let backups = member.iter().flat_map(|member| member.controller.backup.warnings());
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
+                let own =
+                    own.chain(member.iter().flat_map(|it| super::scale::warnings(&it.controller)));
                 let own = own.chain(self.distance_warning());
                 let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
                 let own = own.chain(differences);
                 let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
+                let own = own.chain(member.as_ref().and_then(|it| it.router.locks_warning()));
                 let own = own.chain(rounds_warning(&self.metrics.rounds.failing()));
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
@@ -158,6 +165,7 @@ impl NodeContext {
             disk_reserve_bytes: self.gossip.reserve_bytes(),
             cpu_limit_millicores: config.node.available_millicores(&*self.parts.fs),
             hot_shards: self.member().as_deref().map(hot_shards).unwrap_or_default(),
+            locked_entities: self.member().map_or(0, |member| member.router.locked_entities()),
             shared_settings: config.shared().map(setting).collect(),
             ..self.vitals.report()
         }
@@ -225,7 +233,11 @@ fn damage_reports(member: &Member) -> Vec<String> {
     member.damaged.iter().filter(exists).map(describe).chain(member.host.failed()).collect()
 }
 
-fn peer_status(status: crate::transport::PeerStatus, stops: &PlannedStops) -> v1::PeerStatus {
+fn peer_status(
+    status: crate::transport::PeerStatus,
+    round_trip: Option<std::time::Duration>,
+    stops: &PlannedStops,
+) -> v1::PeerStatus {
     v1::PeerStatus {
         stopping: stops.is_stopping(&status.known),
         node: status.known.node,
@@ -235,5 +247,7 @@ fn peer_status(status: crate::transport::PeerStatus, stops: &PlannedStops) -> v1
         connected: status.dialled.contains(&crate::transport::Connection::Control),
         dials_in: status.accepted.contains(&crate::transport::Connection::Control),
         silent_ms: status.since_contact.map_or(u64::MAX, |silence| silence.as_millis() as u64),
+        round_trip_us: round_trip.map_or(0, |trip| trip.as_micros() as u64),
+        sent_bytes_per_second: status.sent_bytes_per_second,
     }
 }

@@ -129,6 +129,13 @@ impl NodeRecovery {
                      stop a node of that shard and add it to --lost"
                 ));
             }
+            // It would not be stopped, and so could not be copied.
+            if plan.groups.iter().any(|new| new.survivor.replica == group.replica().0) {
+                return refuse(format!(
+                    "has a replica of shard {shard} that lacks a split of that shard: repeat \
+                     `coracle recover` when it has caught up or was removed"
+                ));
+            }
         }
         let replicas = self.replicas(member, &plan.proto.lost).await?;
         for new in plan.groups.iter().filter(|new| new.survivor.node == local) {
@@ -331,7 +338,7 @@ async fn describe(
     group: &Group,
     lost: &[u64],
 ) -> Result<v1::SurveyedReplica, Fault> {
-    let (clock, descriptor) = (group.clock(), group.descriptor());
+    let (clock, locks, descriptor) = (group.clock(), group.locks(), group.descriptor());
     let survey = member.host.survey(group).await;
     let survey = survey.map_err(|error| unreadable(member, group, &error))?;
     let voters = group.status().members.into_values().filter(|it| it.role == Role::Voter);
@@ -342,7 +349,8 @@ async fn describe(
         last_term: survey.last.term,
         last_index: survey.last.index,
         clock_ms: HybridTime(clock).ms(),
-        clock,
+        clock: locks.oldest_write().map_or(clock, |lock| clock.min(lock - 1)),
+        pending_batch_parts: (locks.len() + locks.records().len()) as u64,
         voter_nodes: voters.map(|voter| voter.node.0).collect(),
         keeps_majority: group.has_majority_without(lost),
         reshaping: survey.reshaping,

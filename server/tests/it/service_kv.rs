@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::cluster::HEADER;
+use coracle_proto::cluster::{HAVE_EPOCH, HEADER};
 use coracle_proto::feed::UNREAD_MAX;
 use coracle_proto::limits::{MESSAGE_BYTES_MAX, SCAN_PAGE_BYTES};
 use coracle_proto::reason::{Fault, Outcome, Reason};
@@ -145,7 +145,7 @@ async fn client_of_another_cluster_is_refused_by_every_method() {
     let key = key_on(1);
     let write = || put(&key, "v");
     let operation = Some(Operation::Put(write()));
-    let request = v1::PipelineRequest { id: 1, timeout_ms: 0, needs: 0, keyspace_id: 0, operation };
+    let request = v1::PipelineRequest { id: 1, timeout_ms: 0, operation, ..Default::default() };
     let requests = stream::iter([v1::PipelineRequests { requests: vec![request] }]);
     let (scan, delete) = (v1::ScanRequest::default(), v1::DeleteRangeRequest::default());
     let refused = [
@@ -191,7 +191,7 @@ async fn pipeline_answers_every_operation_and_ends_when_the_node_drains() {
             0 => Some(Operation::Put(put(&key, "v"))),
             _ => Some(Operation::Get(get(&key))),
         };
-        v1::PipelineRequest { id, timeout_ms: 5_000, needs: 0, keyspace_id: 0, operation }
+        v1::PipelineRequest { id, timeout_ms: 5_000, operation, ..Default::default() }
     };
     // The request stream stays open; only the drain ends it.
     let batch =
@@ -268,6 +268,34 @@ async fn map_is_watched_with_its_leaders() {
 
     let create = v1::CreateKeyspaceRequest { name: "UPPER".into(), ..Default::default() };
     assert_eq!(cluster.create_keyspace(create).await.unwrap_err().code(), Code::InvalidArgument);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn caller_that_names_its_epoch_gets_deltas() {
+    let nodes = Nodes::start().await;
+    let (channel, _) = serve(&nodes).await;
+    let mut cluster = ClusterServiceClient::new(channel);
+    let watch = with_header(v1::WatchMapRequest { from_epoch: 0 }, HAVE_EPOCH, "0");
+    let mut watched = cluster.watch_map(watch).await.unwrap().into_inner();
+    assert_eq!(watched.next().await.unwrap().unwrap().map.unwrap().epoch, 1);
+    assert!(nodes.one.map.observe_leader(ShardId(3), 4, NodeId(2)));
+    let response = watched.next().await.unwrap().unwrap();
+    let (map, delta) = (response.map, response.delta.unwrap());
+    assert!(delta.leaders.contains(&v1::LeaderHint { shard: 3, node: 2, term: 4 }), "{delta:?}");
+    let changed = delta.changed.unwrap();
+    assert!(map.is_none() && changed.shards.is_empty() && changed.server_time_ms > 0);
+    for (have, is_delta) in [("1", true), ("0", false), ("none", false)] {
+        let request = with_header(v1::GetMapRequest {}, HAVE_EPOCH, have);
+        let response = cluster.get_map(request).await.unwrap().into_inner();
+        assert_eq!((response.delta.is_some(), response.map.is_none()), (is_delta, is_delta));
+    }
+    let next = v1::ShardMap { epoch: 2, ..nodes.one.map.current().unwrap().to_proto() };
+    nodes.one.map.update_from_proto(&next).unwrap();
+    let request = with_header(v1::GetMapRequest {}, HAVE_EPOCH, "2");
+    let leaders = cluster.get_map(request).await.unwrap().into_inner().delta.unwrap().leaders;
+    let elected_earlier = v1::LeaderHint { shard: 3, node: 2, term: 4 };
+    assert!(leaders.contains(&elected_earlier), "{leaders:?}");
     nodes.stop().await;
 }
 
@@ -368,7 +396,7 @@ async fn unread_pipeline_completes_requests_and_counts_responses() {
     nodes.one.put(put(&key, &"v".repeat(100 << 10))).await.unwrap();
     let operation = move |id: u64| {
         let operation = Some(Operation::Get(get(&key)));
-        v1::PipelineRequest { id, timeout_ms: 5_000, needs: 0, keyspace_id: 0, operation }
+        v1::PipelineRequest { id, timeout_ms: 5_000, operation, ..Default::default() }
     };
     let requests = v1::PipelineRequests { requests: (1..=COUNT).map(operation).collect() };
     let mut answers = kv.pipeline(stream::iter([requests])).await.unwrap().into_inner();

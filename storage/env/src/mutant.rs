@@ -55,6 +55,14 @@ mutants! {
     DropsHistory = "drops-history",
     /// A leader serves reads without confirming its leadership.
     SkipsReadIndex = "skips-read-index",
+    /// A get, or a choice of a version, does not wait for the locks of acknowledged batches.
+    GetsIgnoreLocks = "gets-ignore-locks",
+    /// A read at a fixed version does not wait for the locks that block it.
+    FixedReadsIgnoreLocks = "fixed-reads-ignore-locks",
+    /// The feed resolves versions at which a locked entity may still change.
+    FeedIgnoresLocks = "feed-ignores-locks",
+    /// `unchanged_since` reports no change.
+    ValidatesNothing = "validates-nothing",
     /// A leader trusts its last check for twenty leases.
     LeaseTooLong = "lease-too-long",
     /// A leader reads under its own lease, although its followers' leases are shorter.
@@ -123,6 +131,34 @@ mutants! {
     LosesPermits = "loses-permits",
     /// A full delete-range step skips its first key.
     LeavesFirstKeys = "leaves-first-keys",
+    /// A write ignores the lock on its entity.
+    WritesPastLocks = "writes-past-locks",
+    /// A delete-range ignores locks.
+    DeletesPastLocks = "deletes-past-locks",
+    /// A prepare ignores the locks of other batches.
+    PreparesPastLocks = "prepares-past-locks",
+    /// A commit ignores the lock on its home.
+    CommitsPastLocks = "commits-past-locks",
+    /// An entity that a batch only checks can be written before the batch ends.
+    ChecksDoNotLock = "checks-do-not-lock",
+    /// A check lock admits other checks after one of its keys has expired.
+    SharesExpiredChecks = "shares-expired-checks",
+    /// A batch may commit after a key that it checked has expired.
+    DeadlineIgnoresExpiry = "deadline-ignores-expiry",
+    /// A batch may commit after a participant's deadline.
+    CommitsLate = "commits-late",
+    /// The failure of a batch is not stored under its id.
+    ForgetsAborts = "forgets-aborts",
+    /// A resolve also applies a later prepare of its batch.
+    ResolvesAnyPrepare = "resolves-any-prepare",
+    /// A shard answers an inquiry about a home outside its arc.
+    InquiresAnywhere = "inquires-anywhere",
+    /// Both sides of a split keep all locks and transaction records.
+    SplitKeepsLocks = "split-keeps-locks",
+    /// A merge loses the absorbed shard's transaction records.
+    AbsorbsNoRecords = "absorbs-no-records",
+    /// A range check ignores the versions of its keys.
+    OnlyCountsRanges = "only-counts-ranges",
     /// Conditions and increments see expired values.
     SeesExpiredValues = "sees-expired-values",
     /// The first write after a store is copied is missing from the copy.
@@ -163,15 +199,48 @@ mutants! {
     DropsChangesEarly = "drops-changes-early",
     /// A near cache keeps an answer although its key changed during the read.
     KeepsChanged = "keeps-changed",
+    /// A coordinator commits although a participant has not answered.
+    CommitsUnprepared = "commits-unprepared",
+    /// A coordinator reports an abort without storing it.
+    ReportsUnstoredAbort = "reports-unstored-abort",
+    /// A coordinator discards the provisional writes when its commit has no stored result.
+    DiscardsUndecided = "discards-undecided",
+    /// A transaction record is deleted before its participants have resolved.
+    ForgetsRecordEarly = "forgets-record-early",
+    /// A lock past its deadline is discarded without asking the home.
+    DiscardsWithoutInquiry = "discards-without-inquiry",
     /// A continuous backup records its cursor before it has put the delta.
     RecordsCursorEarly = "records-cursor-early",
     /// Shards do not hold the changes that a continuous backup still needs.
     DropsBackupHold = "drops-backup-hold",
+    /// The replacement of a lost node ignores the regions of the layout.
+    RepairsAbroad = "repairs-abroad",
+    /// The wanted number of nodes falls before the leaving ones are empty.
+    WantedEarly = "wanted-early",
     /// A recovery skips the uncommitted entries of a survivor's log.
     SkipsSurvivorTail = "skips-survivor-tail",
 }
 
 impl Mutant {
+    /// The mutants in the apply of batches over several entities. The raft crate's model detects
+    /// them, in `transaction_rules`.
+    pub const OF_STEPS: &'static [Mutant] = &[
+        Mutant::WritesPastLocks,
+        Mutant::DeletesPastLocks,
+        Mutant::PreparesPastLocks,
+        Mutant::CommitsPastLocks,
+        Mutant::ChecksDoNotLock,
+        Mutant::SharesExpiredChecks,
+        Mutant::DeadlineIgnoresExpiry,
+        Mutant::CommitsLate,
+        Mutant::ForgetsAborts,
+        Mutant::ResolvesAnyPrepare,
+        Mutant::InquiresAnywhere,
+        Mutant::SplitKeepsLocks,
+        Mutant::AbsorbsNoRecords,
+        Mutant::OnlyCountsRanges,
+    ];
+
     /// Returns whether this mutant is enabled.
     #[inline]
     pub fn enabled(self) -> bool {

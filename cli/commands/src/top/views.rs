@@ -16,7 +16,7 @@ use crate::output::{Column, bytes, count, latency, timestamp};
 
 /// Methods whose latency is shown. Scans and delete-ranges take as long as their range is.
 const READS: &[&str] = &["Get", "BatchGet"];
-const WRITES: &[&str] = &["Put", "Delete", "Write"];
+const WRITES: &[&str] = &["Put", "Delete", "Write", "Commit"];
 
 /// A node. A figure is `None` if the node did not report it, or served no such request.
 #[derive(Serialize)]
@@ -208,6 +208,8 @@ pub(super) struct SlowView {
     reason: Option<String>,
     stages: Vec<SlowStage>,
     stages_omitted: u32,
+    /// `None` outside a distributed trace.
+    trace_id: Option<String>,
 }
 
 pub(super) const SLOW: &[Column<SlowView>] = &[
@@ -233,6 +235,7 @@ pub(super) fn slow(now: &Reading) -> Vec<SlowView> {
         reason: slow.reason.clone(),
         stages: slow.stages.clone(),
         stages_omitted: slow.stages_omitted,
+        trace_id: slow.trace_id.clone(),
     };
     let mut requests = Vec::new();
     for (node, activity) in now.activities() {

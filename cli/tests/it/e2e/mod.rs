@@ -18,7 +18,6 @@ mod lock;
 mod log_reader;
 mod moves;
 mod python;
-mod feed_python;
 mod ranges;
 mod read_replicas;
 mod replicas;

@@ -14,7 +14,7 @@ const EDGES: &Edges = &[
     ("server-base", &["backup", "proto", "storage-env"]),
     ("server-security", &["proto", "server-base", "storage-env"]),
     ("server-diagnosis", &["proto"]),
-    ("server-planner", &["proto"]),
+    ("server-planner", &["proto", "storage-env"]),
     (
         "server-request",
         &["proto", "raft", "server-base", "server-security", "storage", "storage-env"],
@@ -55,7 +55,19 @@ const EDGES: &Edges = &[
         "cli-commands",
         &["backup", "client", "proto", "server-base", "server-diagnosis", "server-security"],
     ),
-    ("cli", &["cli-commands", "client", "proto", "server", "server-base", "server-security"]),
+    ("cli-console", &["cli-commands", "client", "proto"]),
+    (
+        "cli",
+        &[
+            "cli-commands",
+            "cli-console",
+            "client",
+            "proto",
+            "server",
+            "server-base",
+            "server-security",
+        ],
+    ),
     ("cli-tidy", &[]),
     ("jepsen-check", &["client", "proto", "storage-env"]),
     (
@@ -81,6 +93,7 @@ const EDGES: &Edges = &[
             "raft",
             "server",
             "server-base",
+            "server-planner",
             "storage",
             "storage-env",
         ],
@@ -89,7 +102,7 @@ const EDGES: &Edges = &[
 ];
 
 /// Further dependencies that only a crate's tests have.
-const TEST_EDGES: &Edges = &[("server-planner", &["storage-env"]), ("cli", &["server-diagnosis"])];
+const TEST_EDGES: &Edges = &[("cli", &["server-diagnosis"])];
 
 /// The crate that only selects the features of the whole workspace. It depends on every other crate
 /// and is never built.
@@ -127,10 +140,10 @@ fn openraft_and_rocksdb_stay_in_one_crate() {
     );
 }
 
-/// The crates with a build script. Neither generates code. That of `storage` checks whether
+/// The crates with a build script. That of `storage` checks whether
 /// `./x setup` compiled RocksDB's fault-injection environment, which the power-loss tests need.
-/// That of `node` passes linker flags.
-const BUILD_SCRIPT_CRATES: &[&str] = &["storage", "node"];
+/// That of `node` passes linker flags, and that of `cli-console` lists the page's files.
+const BUILD_SCRIPT_CRATES: &[&str] = &["storage", "node", "cli-console"];
 
 #[test]
 fn our_crates_have_no_build_scripts() {

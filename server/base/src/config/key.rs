@@ -107,6 +107,7 @@ pub(super) const SHARED: &[&str] = &[
     "raft.heartbeat_interval",
     "raft.election_timeout_min",
     "raft.election_timeout_max",
+    "raft.round_trip",
     "backup.allow",
 ];
 
@@ -136,6 +137,13 @@ pub(super) const KEYS: &[Key] = &[
              a shard are spread over zones first. An empty environment variable is ignored.",
     },
     Key {
+        name: "node.region",
+        kind: Kind::Name,
+        default_value: DefaultValue::Unset("none"),
+        doc: "The region that contains the node's zone, for coracle ring set. The cluster records \
+             it once, and ignores later changes. An empty environment variable is ignored.",
+    },
+    Key {
         name: "node.stop_delay",
         kind: Kind::Duration(ms(0), ms(600_000)),
         default_value: DefaultValue::Fixed("0ms"),
@@ -151,6 +159,14 @@ pub(super) const KEYS: &[Key] = &[
         doc: "Thousandths of cores that are reserved for this node on a shared machine, such as a \
              pod's CPU request. Reports measure the node's processor use against it; it limits \
              nothing. With 0, they use all cores that the process may run on.",
+    },
+    Key {
+        name: "node.slot",
+        kind: Kind::Count(0, coracle_proto::limits::NODES_MAX as u64 - 1),
+        default_value: DefaultValue::Unset("none"),
+        doc: "The node's place, from 0, in the order in which an autoscaler adds the machines of \
+             its region, such as a pod's ordinal. coracle scale needs it on every node, and empties \
+             the highest slots first.",
     },
     Key {
         name: "listen.client",
@@ -252,8 +268,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "raft.heartbeat_interval",
         kind: Kind::Duration(ms(10), ms(10_000)),
         default_value: DefaultValue::Fixed("100ms"),
-        doc: "Interval between a leader's heartbeats. Raise it, together with the election \
-             timeouts, if round trips between nodes take longer than 200 ms.",
+        doc: "Interval between a leader's heartbeats. For distant nodes, set raft.round_trip \
+             instead.",
     },
     Key {
         name: "raft.election_timeout_min",
@@ -270,6 +286,15 @@ pub(super) const KEYS: &[Key] = &[
              leader's lease. At least five times the heartbeat interval. If nodes differ, \
              a leader reads under the shortest lease. A restarted node grants no votes for this \
              long, or for its earlier lease if that was longer.",
+    },
+    Key {
+        name: "raft.round_trip",
+        kind: Kind::Duration(ms(0), ms(400)),
+        default_value: DefaultValue::Fixed("0ms"),
+        doc: "The longest round trip between two nodes. Set it if they are in several regions. It \
+             adds 1.2 times itself to the heartbeat interval, three and six times itself to the \
+             election timeouts, and lengthens every other wait for a node, and the default \
+             timeouts of clients. Failover takes longer accordingly.",
     },
     Key {
         name: "storage.memory_budget",
@@ -338,7 +363,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.connections",
         kind: Kind::Count(16, 1_000_000),
-        default_value: DefaultValue::Fixed("4096"),
+        default_value: DefaultValue::Fixed("20000"),
         doc: "Maximum number of client connections. Further connections are closed \
              immediately, as are new ones while three quarters of the process's file \
              descriptors are in use. Where TLS is required, unauthenticated connections get a \

@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::NodeId;
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
 use coracle_server_planner::decide::operations::{self, OperationSpec};
 use coracle_server_planner::decide::planning::{
     self, make_plan, plan_within, settings, to_proto, view,
 };
-use coracle_server_planner::decide::{merge_step, reshape, reshape_records};
+use coracle_server_planner::decide::{merge_step, reshape, reshape_records, ring, scale};
 use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
@@ -54,6 +54,10 @@ impl Controller {
             Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
             Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
+            Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
+            Asked::GetScale(_) => self.handle_get_scale().await,
+            Asked::SetScale(bytes) => self.handle_set_scale(bytes).await,
+            Asked::SetVoters(bytes) => self.handle_set_voters(bytes).await,
             Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
             Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
             Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)).await,
@@ -98,7 +102,9 @@ impl Controller {
         let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
         let jobs = self.jobs(request.id).await.map_err(|fault| self.fault_reply(fault))?;
         let observed = self.observed.lock().clone();
-        let balancing = balancer_status(&records, &observed, Instant::now());
+        let (is_long, now) = (coracle_server_planner::size::is_large(&records.map), Instant::now());
+        let status = self.run_planner(is_long, move || balancer_status(&records, &observed, now));
+        let balancing = status.await.map_err(|error| self.reply(Err(error)))?;
         encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing), jobs })
     }
 
@@ -164,6 +170,8 @@ impl Controller {
                     request.to_node, request.shard
                 )));
             }
+            layout::check_move(&records.map, request.shard, request.from_node, request.to_node)
+                .map_err(conflict)?;
             let moves = vec![v1::PlannedMove {
                 shard: request.shard,
                 from_node: request.from_node,
@@ -273,6 +281,33 @@ impl Controller {
         encode(&v1::SetNodeWeightResponse { node })
     }
 
+    async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let request: v1::SetRingRequest = decode(bytes)?;
+        let observed = self.observed.lock().clone();
+        let mut response = v1::SetRingResponse::default();
+        let changed = self.records.change_all(|records| {
+            let before = records.map.rings.clone();
+            let set = ring::set_layout(records, &observed, &request, Instant::now());
+            response = set.map_err(pack_refusal)?;
+            if request.validate_only || before == records.map.rings {
+                return Ok(false);
+            }
+            // Its remaining moves and transfers lead to the earlier layout.
+            let operations = records.operations.list.iter_mut();
+            let outdated =
+                operations.filter(|it| is_active(it) && it.kind() == OperationKind::Balance);
+            for operation in outdated {
+                (operation.state, operation.cancelling) = (OperationState::Running.into(), true);
+            }
+            Ok(true)
+        });
+        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        if !request.validate_only {
+            self.publisher.publish(&records.map).await;
+        }
+        encode(&response)
+    }
+
     /// Applies `change` to the records and returns the operation that it names. Deduplicates by
     /// `request`, since the caller may retry after a lost reply.
     pub(crate) async fn change_once(
@@ -297,7 +332,7 @@ impl Controller {
         operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
     }
 
-    fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
+    pub(crate) fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
         if let RecordsError::Refused(packed) = &error
             && let Some((reason, why)) = packed.split_once('\n')
         {
@@ -312,7 +347,7 @@ impl Controller {
 }
 
 /// Encodes a refusal as a string, the only error type of a records change.
-fn pack_refusal((reason, why): Refusal) -> String {
+pub(crate) fn pack_refusal((reason, why): Refusal) -> String {
     format!("{}\n{why}", reason.as_str())
 }
 
@@ -328,7 +363,7 @@ fn check_weight(weight: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
     }
 }
 
-fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
+pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
     M::decode(bytes)
         .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
 }
@@ -345,6 +380,9 @@ fn set_node_state(
 ) -> Result<(), Refusal> {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
     let id = request.node;
+    if matches!(request.state(), Active | Draining) {
+        scale::check_return(records, id).map_err(conflict)?;
+    }
     let Some(node) = records.map.nodes.iter_mut().find(|node| node.id == id) else {
         return Err((Reason::UnknownNode, format!("there is no n{id}")));
     };

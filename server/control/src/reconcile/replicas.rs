@@ -25,6 +25,7 @@ mod liveness;
 mod schedule;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::shard_map::NodeId;
@@ -37,6 +38,7 @@ use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use coracle_server_planner::replica_status::is_lost_role;
+use coracle_server_planner::size;
 use futures_util::{FutureExt, StreamExt};
 use peer::MemberChange;
 use peer::cluster_command::Kind;
@@ -66,7 +68,8 @@ impl Controller {
         // The loops are independent, so a hung node or an election in one does not delay the
         // others.
         let (access, backups) = (self.access.run(&stop), self.backup.run(&stop));
-        let others = futures_util::future::join3(access, backups, self.watch_role(&stop));
+        let (role, scale) = (self.watch_role(&stop), self.reconcile_scale(&stop));
+        let others = futures_util::future::join4(access, backups, role, scale);
         futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
     }
 
@@ -97,9 +100,12 @@ impl Controller {
     }
 
     async fn reconcile_round<'a>(&'a self, state: &mut Reconciler, turns: &mut ShardTurns<'a>) {
-        let loaded = self.records.load().await;
+        let loaded = self.records.load_shared().await;
         self.note_round("read the cluster's records", &loaded);
         let Ok(records) = loaded else { return };
+        if state.is_resting(records.version, Instant::now()) {
+            return;
+        }
         self.observed.lock().note_settings(&records.operations);
         self.refresh_observed(&records.map, state);
         state.forget_gone(&records.leaving);
@@ -113,7 +119,7 @@ impl Controller {
             joining.collect()
         };
         state.backoff.track(Instant::now(), &joining);
-        let planned = self.record_plan(records, state).await;
+        let planned = self.record_plan(Arc::unwrap_or_clone(records), state).await;
         self.note_round("record repairs and moves", &planned);
         let records = match planned {
             Ok(records) => records,
@@ -125,6 +131,11 @@ impl Controller {
         let jobs = self.next_jobs(&records, state);
         state.in_flight.extend(jobs.iter().map(|job| job.shard.id));
         let ShardTurns { working, publishing } = turns;
+        let is_idle = state.in_flight.is_empty()
+            && publishing.is_empty()
+            && records.operations.active().next().is_none();
+        let may_rest = is_idle && size::is_large(&records.map);
+        state.rests_from = may_rest.then(|| (records.version, Instant::now()));
         working.extend(jobs.into_iter().map(|job| self.reconcile_shard(job).boxed()));
         let mut round_end = std::pin::pin!(tokio::time::sleep(ROUND_MAX));
         while !(working.is_empty() && publishing.is_empty()) {
@@ -151,7 +162,7 @@ impl Controller {
     /// Records the replicas to add and remove. Returns the updated records.
     async fn record_plan(
         &self,
-        records: RecordSet,
+        mut records: RecordSet,
         state: &mut Reconciler,
     ) -> Result<RecordSet, RecordsError> {
         let uploading = self.backup.departing_uploaders(&records.map).await;
@@ -175,22 +186,25 @@ impl Controller {
             lost,
             cut_off: observed.cut_off_shards(now),
             uploading,
+            damaged: observed.damaged.keys().copied().collect(),
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };
-        let apply = |records: &mut RecordSet| {
+        let apply = Arc::new(move |records: &mut RecordSet| {
             let learners = apply_plan(records, &constraints);
             let started = balance_due && balancer::schedule(records, &observed, now, now_ms);
             operations::advance(records, &reach, now_ms) | started | learners
-        };
-        let mut records = records;
-        let changed = apply(&mut records);
+        });
+        let (is_long, first) = (balance_due && size::is_large(&records.map), apply.clone());
+        let planned = self.run_planner(is_long, move || (first(&mut records), records));
+        let (changed, records) = planned.await?;
         state.balanced_at =
             if balance_due { Some((now, now.elapsed())) } else { state.balanced_at };
         if !changed {
             return Ok(records);
         }
         let mut before = Operations::default();
+        // A large cluster finds its plans in the cache, unless the records have changed meanwhile.
         let applied = self.records.change_all(|records| {
             before.clone_from(&records.operations);
             Ok(apply(records))
@@ -234,10 +248,12 @@ impl Controller {
             outcome.changes.push(change);
             return outcome;
         }
+        outcome.agreed = agreed_epoch(&job, &group);
         for (replica, node, recorded) in candidates(&job, &group) {
             let member = group.members.iter().find(|member| member.replica == replica);
             outcome.matched.extend(member.map(|it| (replica, it.matched_index, it.lag_entries)));
-            let member_state = member.map_or(MemberState::Absent, to_member_state);
+            let member_state =
+                member.map_or(MemberState::Absent, |it| to_member_state(it, self.host.timing()));
             if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {
                 outcome.removed.push(replica);
             }
@@ -459,6 +475,12 @@ fn candidates(job: &ShardJob, group: &v1::GroupStatus) -> Vec<(u64, u64, Recorde
     listed.into_iter().chain(strays).collect()
 }
 
+/// Returns the epoch of a group with the recorded voters, if it needs no step and no new record.
+fn agreed_epoch(job: &ShardJob, group: &v1::GroupStatus) -> Option<u64> {
+    let agrees = !group.joint && group.epoch == job.shard.epoch;
+    (agrees && candidates(job, group).is_empty()).then_some(group.epoch)
+}
+
 /// Returns the map change needed to match the group's quorum-confirmed voters.
 fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaChange> {
     if group.joint || group.epoch < shard.epoch {
@@ -477,12 +499,12 @@ fn voters_changed(shard: &v1::Shard, group: &v1::GroupStatus) -> Option<ReplicaC
     })
 }
 
-fn to_member_state(member: &v1::MemberStatus) -> MemberState {
+fn to_member_state(member: &v1::MemberStatus, timing: coracle_raft::lease::Timing) -> MemberState {
     if member.role() == v1::ReplicaRole::Voter {
         return MemberState::Voter;
     }
-    let within_lag = member.lag_entries <= CAUGHT_UP_ENTRIES
-        && u128::from(member.lag_ms) <= CAUGHT_UP_LAG.as_millis();
+    let within_lag = member.lag_entries <= timing.widen(CAUGHT_UP_ENTRIES as usize) as u64
+        && u128::from(member.lag_ms) <= timing.stretch(CAUGHT_UP_LAG, 2).as_millis();
     // The lag of a learner that has never responded is unknown.
     MemberState::Learner { caught_up: member.matched_index > 0 && within_lag }
 }

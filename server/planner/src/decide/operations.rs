@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::limits::REPLICAS_MAX;
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
+use coracle_storage_env::Mutant;
 use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
 use crate::operations_record::{Operations, has_ended, is_active};
-use crate::record_set::RecordSet;
+use crate::record_set::{RecordSet, is_voter};
 
 /// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
 /// operations are few.
@@ -50,6 +51,8 @@ pub struct Reachability {
     pub cut_off: BTreeSet<u64>,
     /// Decommissioning nodes whose checkpoints a running base may still need.
     pub uploading: BTreeSet<u64>,
+    /// Replicas that are reported as damaged, absent or stopped.
+    pub damaged: BTreeSet<u64>,
 }
 
 impl Reachability {
@@ -60,6 +63,16 @@ impl Reachability {
         !self.unreachable.contains(&step.to_node)
             && !self.cut_off.contains(&step.shard)
             && shard.is_some_and(|shard| has_majority(shard, &self.unreachable))
+    }
+
+    /// Returns whether a majority works after a move that only removes a voter.
+    fn can_spare(&self, shard: &v1::Shard, step: &v1::OperationMove) -> bool {
+        let rest = shard.replicas.iter().filter(|it| is_voter(it) && it.id != step.from_replica);
+        let is_out = |it: &&v1::Replica| {
+            self.unreachable.contains(&it.node) || self.damaged.contains(&it.id)
+        };
+        let out = rest.clone().filter(is_out).count();
+        step.to_node != 0 || out == 0 || 2 * out < rest.count()
     }
 
     /// Returns whether a node became unreachable only recently. No move to it starts, or it would
@@ -385,7 +398,7 @@ fn update_move(records: &mut RecordSet, step: &mut v1::OperationMove, cancelling
 
 /// Starts moves up to the concurrency limit: repairs first, then older operations.
 fn start_moves(records: &mut RecordSet, reach: &Reachability) {
-    let mut slots = records.operations.moves_at_a_time() as usize;
+    let mut slots = crate::size::moves_at_a_time(records) as usize;
     let mut inbound: BTreeMap<u64, usize> = BTreeMap::new();
     // A shard's voters change one at a time, and never during a split or merge.
     let shards = records.map.shards.iter().map(|shard| shard.id);
@@ -420,6 +433,8 @@ fn start_moves(records: &mut RecordSet, reach: &Reachability) {
         let count = inbound.entry(step.to_node).or_default();
         let full = step.to_node != 0 && *count >= MOVES_PER_NODE;
         if full || reach.is_briefly_down(step.to_node) || moving.contains(&step.shard) {
+            // Under a layout, a shard's moves are safe only in their planned order.
+            moving.extend((!records.map.rings.is_empty()).then_some(step.shard));
             continue;
         }
         let shard = records.map.shards.iter().find(|shard| shard.id == step.shard);
@@ -430,6 +445,12 @@ fn start_moves(records: &mut RecordSet, reach: &Reachability) {
                 step.state = OperationState::Cancelled.into();
                 step.message = format!("no majority of s{} answers", step.shard);
             }
+            continue;
+        }
+        // A repair removes what is broken, and preempts a move that waits here.
+        let is_repair = kind == OperationKind::Repair;
+        if !is_repair && shard.is_some_and(|shard| !reach.can_spare(shard, step)) {
+            moving.insert(step.shard);
             continue;
         }
         if reach.cut_off.contains(&step.shard) {
@@ -470,6 +491,9 @@ fn start_move(
 ) -> Result<bool, String> {
     if let Some(why) = reach.ineligible.get(&step.to_node) {
         return Err(format!("n{} {why}", step.to_node));
+    }
+    if !Mutant::RepairsAbroad.enabled() {
+        layout::check_move(&records.map, step.shard, step.from_node, step.to_node)?;
     }
     let on_target = |leaving: &peer::LeavingReplica| {
         leaving.shard == step.shard && leaving.node == step.to_node

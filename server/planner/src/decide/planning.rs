@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::shard_map::{Epoch, NodeId, ReplicaId, ShardId};
-use coracle_proto::v1;
+use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 
 use super::operations;
 use crate::observed::ObservedState;
-use crate::placement;
 use crate::placement::model::{
     ClusterView, Goal, NodeRole, NodeView, PlacementPlan, PlanSettings, ShardView, Stall, Voter,
     WEIGHT_ONE,
 };
+use crate::plan_cache::PlanInputs;
 use crate::record_set::{RecordSet, is_voter};
+use crate::{placement, size};
 
 /// Free space that suffices on a disk of any size, subject to [`FREE_SHARDS`].
 const FREE_ENOUGH: u64 = 8 << 30;
@@ -29,11 +30,16 @@ pub fn view(
     now: Instant,
     promote: bool,
 ) -> ClusterView {
+    let abroad = layout::nodes_abroad(&records.map);
     let nodes = records.map.nodes.iter().map(|node| NodeView {
         id: NodeId(node.id),
         zone: node.zone.clone(),
+        region: node.region.clone(),
         weight: weight(node.weight),
-        role: observed.role(node, &records.operations, now),
+        role: match observed.role(node, &records.operations, now) {
+            NodeRole::Serving if abroad.contains(&node.id) => NodeRole::Cordoned,
+            role => role,
+        },
         disk: observed.disks.get(&node.id).copied(),
     });
     let nodes: Vec<NodeView> = nodes.collect();
@@ -90,6 +96,12 @@ pub fn weight(recorded: u32) -> u16 {
     }
 }
 
+/// Converts a layout to [`PlanSettings::regions`].
+pub fn voting_regions(layout: &[v1::RegionReplicas]) -> Vec<(String, usize)> {
+    let voting = layout.iter().filter(|region| region.voters > 0);
+    voting.map(|it| (it.region.clone(), it.voters as usize)).collect()
+}
+
 /// Derives the settings of a plan from the records and the shards' sizes.
 pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> PlanSettings {
     let largest = observed.bytes.values().copied().max().unwrap_or(0);
@@ -98,16 +110,34 @@ pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> Pl
             0 => PlanSettings::default().replicas,
             count => (count as usize).min(operations::REPLICAS_AT_REST_MAX),
         },
+        regions: voting_regions(layout::of(&records.map)),
         goal,
         fill_max: records.operations.disk_fill_max(),
         free_enough: FREE_ENOUGH.max(largest.saturating_mul(FREE_SHARDS)),
-        moves_at_a_time: records.operations.moves_at_a_time() as usize,
+        moves_at_a_time: size::moves_at_a_time(records) as usize,
         ..PlanSettings::default()
     }
 }
 
-/// Plans from the records and the observed state.
+/// Plans from the records and the observed state. A large cluster reuses its latest plans.
 pub fn make_plan(
+    records: &RecordSet,
+    observed: &ObservedState,
+    goal: Goal,
+    now: Instant,
+) -> PlacementPlan {
+    if !size::is_large(&records.map) {
+        return plan_anew(records, observed, goal, now);
+    }
+    let inputs = PlanInputs {
+        view: view(records, observed, now, false),
+        settings: settings(records, observed, goal),
+        threshold: threshold(records),
+    };
+    observed.plans.get_or_plan(inputs, now, || plan_anew(records, observed, goal, now))
+}
+
+fn plan_anew(
     records: &RecordSet,
     observed: &ObservedState,
     goal: Goal,
@@ -116,8 +146,12 @@ pub fn make_plan(
     let settings = settings(records, observed, goal);
     let planned = plan_within(&view(records, observed, now, false), &settings, threshold(records));
     let shortages = |plan: &PlacementPlan| {
-        let short =
-            |stall: &Stall| matches!(stall, Stall::TooFewNodes { .. } | Stall::NotEmptied { .. });
+        let short = |stall: &Stall| {
+            matches!(
+                stall,
+                Stall::TooFewNodes { .. } | Stall::RegionShort { .. } | Stall::NotEmptied { .. }
+            )
+        };
         plan.stalls.iter().filter(|stall| short(stall)).count()
     };
     // Promote read replicas only if no other node can take a voter.

@@ -71,7 +71,7 @@ impl Fixer {
     }
 
     /// Fixes a version now, outside the rate limit, and waits until its writes are applied. `None`
-    /// fixes the newest.
+    /// fixes the newest. It waits for no lock, since reads of the log end below them.
     pub(super) async fn fix(
         &self,
         group: &Arc<Group>,
@@ -79,7 +79,7 @@ impl Fixer {
         deadline: Instant,
     ) -> Result<(), GroupError> {
         let fixed = read::fix(group, version, deadline).await?;
-        group.wait_for_version(fixed, deadline).await?;
+        group.wait_until_applied(fixed, deadline).await?;
         self.metrics.feed_fixed_versions.inc();
         self.with_replica(group, |replica| {
             replica.fixed.send_modify(|known| *known = fixed.version.max(*known));
@@ -106,7 +106,9 @@ impl Fixer {
     }
 
     async fn fix_newest(&self, group: Arc<Group>) {
-        if let Err(error) = self.fix(&group, None, Instant::now() + FIX_TIMEOUT).await {
+        if let Err(error) =
+            self.fix(&group, None, Instant::now() + group.timing().stretch(FIX_TIMEOUT, 2)).await
+        {
             tracing::debug!(shard = %group.shard(), %error, "cannot fix a version for watches");
         }
     }

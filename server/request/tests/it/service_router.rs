@@ -177,6 +177,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
         timeout_ms: 1_000,
         needs: 0,
         keyspace_id: 0,
+        trace_context: Default::default(),
         operation: Some(Operation::Get(get(&key))),
     };
     let body = request.encode_to_vec().into();
@@ -211,7 +212,7 @@ async fn every_hop_checks_required_features() {
         nodes.one.router.admit_and_execute(1, Some(Operation::Get(get(&key))), &newer).await;
     assert_eq!(entering.err().map(|fault| fault.reason), Some(Reason::Unsupported));
     let mut metadata = tonic::metadata::MetadataMap::new();
-    for (needs, reason) in [("1", Reason::Unsupported), ("all", Reason::InvalidArgument)] {
+    for (needs, reason) in [("1024", Reason::Unsupported), ("all", Reason::InvalidArgument)] {
         metadata.insert(features::HEADER, needs.parse().unwrap());
         assert_eq!(RequestContext::from_metadata(&metadata).unwrap_err().reason, reason);
     }

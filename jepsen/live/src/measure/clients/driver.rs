@@ -42,14 +42,15 @@ const EXIT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// A language with one way to make concurrent calls.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Mode {
+pub(in crate::measure) enum Mode {
     PythonAsyncio,
     PythonThreads,
     Node,
+    Go,
 }
 
 /// A running driver. Dropping it kills the process.
-pub(super) struct Driver {
+pub(in crate::measure) struct Driver {
     child: Child,
     pipe: Pipe,
     writer: AbortHandle,
@@ -82,29 +83,37 @@ struct OpenStream {
 
 impl Mode {
     /// Returns the name in the output and in keyspaces.
-    pub(super) fn name(self) -> &'static str {
+    pub(in crate::measure) fn name(self) -> &'static str {
         match self {
             Mode::PythonAsyncio => "python-asyncio",
             Mode::PythonThreads => "python-threads",
             Mode::Node => "node",
+            Mode::Go => "go",
         }
     }
 
     fn command(self) -> Command {
+        self.script("driver")
+    }
+
+    /// Returns the command that runs a script among the tests of the language's package.
+    pub(in crate::measure) fn script(self, name: &str) -> Command {
         let python = |mode: &str| {
             let package = Path::new(CLIENTS).join("python");
             let venv = package.join(".venv/bin/python");
             let mut command = Command::new(if venv.exists() { venv } else { "python3".into() });
-            command.arg("-B").arg(package.join("tests/driver.py")).arg(mode);
+            command.arg("-B").arg(package.join(format!("tests/{name}.py"))).arg(mode);
             command.env("PYTHONPATH", package);
             command
         };
         match self {
+            // `client/go/check driver` builds it.
+            Mode::Go => Command::new(Path::new(CLIENTS).join("go/target/driver")),
             Mode::PythonAsyncio => python("asyncio"),
             Mode::PythonThreads => python("threads"),
             Mode::Node => {
                 let mut command = Command::new("node");
-                command.arg(Path::new(CLIENTS).join("node/test/driver.js"));
+                command.arg(Path::new(CLIENTS).join(format!("node/test/{name}.js")));
                 command
             }
         }
@@ -117,8 +126,20 @@ impl Driver {
         mode: Mode,
         address_map: &BTreeMap<String, String>,
     ) -> Result<Driver, String> {
+        Driver::start_as(mode, address_map, None)
+    }
+
+    /// Starts a driver whose client uses a credentials file, or else plain text.
+    pub(in crate::measure) fn start_as(
+        mode: Mode,
+        address_map: &BTreeMap<String, String>,
+        credentials: Option<&Path>,
+    ) -> Result<Driver, String> {
         let seeds: Vec<&str> = address_map.keys().map(String::as_str).collect();
-        let settings = json!({ "seeds": seeds.join(","), "address_map": address_map });
+        let mut settings = json!({ "seeds": seeds.join(","), "address_map": address_map });
+        if let Some(file) = credentials {
+            settings["credentials"] = file.display().to_string().into();
+        }
         let mut command = mode.command();
         command.arg(settings.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn().map_err(|error| {
@@ -136,7 +157,7 @@ impl Driver {
     }
 
     /// Returns the driver's client.
-    pub(super) fn subject(&self) -> Arc<dyn Subject> {
+    pub(in crate::measure) fn subject(&self) -> Arc<dyn Subject> {
         Arc::new(self.pipe.clone())
     }
 
@@ -179,6 +200,7 @@ impl Subject for Pipe {
         match detail {
             Detail::TokenOnLastPage => self.mode != Mode::Node,
             Detail::AtomicWithToken => self.mode == Mode::Node,
+            Detail::Sessions => self.mode != Mode::Go,
         }
     }
 }
