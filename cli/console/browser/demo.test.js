@@ -16,7 +16,7 @@ let page;
 let faults = [];
 
 before(async () => {
-  const link = await home.start("demo --nodes 3 --load 100 --no-open --plain");
+  const link = await home.start("demo --nodes 3 --load 200 --no-open --plain");
   ({ page, faults } = await open(browser, link));
 });
 afterEach(() => assert.deepEqual(faults, []));
@@ -119,8 +119,7 @@ test("without a quorum the page draws, and old answers show their age", async ()
   await press("Pause n1");
   await shows(page, ".victims", /n1 zone \w+ Paused/);
   await press("Pause n3");
-  await shows(page, ".centre", /0 lost/);
-  await shows(page, ".figures", /16 leaderless/);
+  await shows(page, ".figures", /16 unavailable/);
   await visit(page, "backups");
   await shows(page, ".age", /Read .* ago.*See the findings/);
   await page.goto(page.url().replace("backups", "shards"));

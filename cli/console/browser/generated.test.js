@@ -72,8 +72,9 @@ test("every view is accessible and fits, in both themes and at both widths", asy
 
 test("the keyboard reaches views, nodes and shards, and freezes updates", async (context) => {
   const server = await serve(SMALL);
-  const page = await tab(context, server);
+  const page = await tab(context, server, { reducedMotion: "no-preference" });
   await page.locator("shard-ring").focus();
+  server.documents.ShardList.items[1].leader = 4;
   for (const [key, shard] of [
     ["ArrowRight", 1],
     ["ArrowRight", 2],
@@ -130,6 +131,12 @@ test("the heat map zooms and filters; costly and refused reads rest", async (con
   const times = (/** @type {string} */ kind) => server.asked.filter((it) => it === kind).length;
   await until("further polls", () => times("OperationList") > 2);
   assert.deepEqual(["Diagnosis", "QueueList", "RebalancePlan"].map(times), [1, 0, 0]);
+});
+
+test("a leader without a quorum does not count as available", async (context) => {
+  const server = await serve({ nodes: 3, shards: 4, down: [2, 3] });
+  for (const shard of server.documents.ShardList.items) shard.leader = 1;
+  await shows(await tab(context, server), ".centre", /^0 of 4 shards are available/);
 });
 
 test("100 nodes and 4,096 shards draw within 2 s, without a quorum", async (context) => {

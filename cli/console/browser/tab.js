@@ -84,7 +84,12 @@ export async function until(what, probe) {
 export async function shows(page, selector, pattern) {
   let text = "";
   const probe = async () => {
-    text = (await page.locator(selector).allInnerTexts()).join(" ").replace(/\s+/g, " ");
+    // The page may be loading anew.
+    const found = await page
+      .locator(selector)
+      .allInnerTexts()
+      .catch(() => []);
+    text = found.join(" ").replace(/\s+/g, " ");
     return pattern.exec(text);
   };
   return until(`${pattern} in ${selector}`, probe).catch((error) => {

@@ -42,12 +42,10 @@ export function join(all, list) {
 
 /** @param {Shard} shard @param {Set<number>} silent @returns {{ tone: Tone, word: string }} */
 function judge(shard, silent) {
-  const answering = shard.voters.filter((it) => !silent.has(it)).length;
-  if (shard.leader == null) {
-    const word = answering * 2 <= shard.voters.length ? "No quorum" : "No leader";
-    return { tone: "critical", word };
-  }
-  const live = Math.min(shard.live, answering);
+  const live = Math.min(shard.live, shard.voters.filter((it) => !silent.has(it)).length);
+  // A leader may stay in office without a quorum, but it serves nothing.
+  if (live * 2 <= shard.voters.length) return { tone: "critical", word: "No quorum" };
+  if (shard.leader == null) return { tone: "critical", word: "No leader" };
   if (live < shard.voters.length) {
     return { tone: "warning", word: `${live} of ${shard.voters.length} live` };
   }

@@ -146,15 +146,15 @@ class Ring extends Drawing {
       const slide = moves ? this.#slide(shape, shard, now) : 0;
       const load = moves ? (loadOf(shard) ?? 0) / Math.max(peak, 10) : 0;
       const pulse = 1 - 0.24 * load * (0.5 + 0.5 * Math.sin(now / 420 + shard.from * 9));
-      const isUnled = cell.shards.some((it) => it.leader == null);
+      const isDown = cell.shards.some((it) => it.tone === "critical");
       const isFaint = input.stressed && !cell.shards.some((it) => input.stressed?.has(it.id));
-      const look = { isUnled, pulse, strength: isFaint ? 0.25 : 1 };
+      const look = { isDown, pulse, strength: isFaint ? 0.25 : 1 };
       slides ||= slide !== 0;
       statesOf(shape, cell, cluster.silent).forEach((state, track) => {
         if (state === NONE) return;
         segment(pen, shape, cell, state === LEADER ? track + slide : track);
         if (cell.shards.length === 1)
-          return this.#replica(pen, state, hatches[Number(isUnled)], look);
+          return this.#replica(pen, state, hatches[Number(isDown)], look);
         // An outline would fill a merged cell, so its tint tells how many of its shards lead here.
         const led = cell.shards.filter((it) => shape.trackOf.get(it.leader ?? 0) === track);
         pen.fillStyle = palette()[state === SILENT ? "warning-mark" : "accent"];
@@ -190,11 +190,11 @@ class Ring extends Drawing {
   /**
    * Paints the current path.
    * @param {Pen} pen @param {number} state @param {CanvasPattern | string} hatch
-   * @param {{ isUnled: boolean, pulse: number, strength: number }} look
+   * @param {{ isDown: boolean, pulse: number, strength: number }} look
    */
-  #replica(pen, state, hatch, { isUnled, pulse, strength }) {
+  #replica(pen, state, hatch, { isDown, pulse, strength }) {
     const usual = state === SILENT ? "warning-mark" : "accent";
-    const colour = palette()[isUnled ? "critical-mark" : usual];
+    const colour = palette()[isDown ? "critical-mark" : usual];
     pen.fillStyle = state === SILENT ? hatch : colour;
     pen.globalAlpha = strength * [0, 0, 0.1, pulse, 1][state];
     pen.fill();
@@ -207,7 +207,7 @@ class Ring extends Drawing {
   }
 
   /**
-   * Paints the wedges of shards without a leader, the selection, and the labels that have room.
+   * Paints the wedges of unavailable shards, the selection, and the labels that have room.
    * @param {Pen} pen @param {Shape} shape @param {number} [selected]
    */
   #marks(pen, shape, selected) {
@@ -217,7 +217,7 @@ class Ring extends Drawing {
       const angle = start + ((cell.from + cell.to) / 2) * turn;
       const [x, y] = [Math.cos(angle) * (outer + 11), Math.sin(angle) * (outer + 11) + 0.5];
       const isSelected = cell.shards.some((it) => it.id === selected);
-      if (cell.shards.some((it) => it.leader == null)) {
+      if (cell.shards.some((it) => it.tone === "critical")) {
         pen.fillStyle = palette()["critical-mark"];
         sector(pen, shape, cell, inner, outer);
         pen.globalAlpha = cell.shards.length > 1 ? 0.85 : 0.2;

@@ -169,6 +169,7 @@ impl Writer {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
+        let mut succeeded = true;
         loop {
             if let Some(ticks) = &mut ticks {
                 tokio::select! {
@@ -183,7 +184,9 @@ impl Writer {
                 let mut rng = rand::rng();
                 (rng.random_range(0..self.keys.len()), rng.random_ratio(1, READ_ONE_IN))
             };
-            let succeeded = match read {
+            // After a failure any key will do, or one lost shard would hold up all writers.
+            let index = if succeeded { self.next_unread(index) } else { index };
+            succeeded = match read {
                 true => self.read(self.keys[index]).await,
                 false => self.write(index).await,
             };
@@ -191,6 +194,13 @@ impl Writer {
                 tokio::time::sleep(BACKOFF).await;
             }
         }
+    }
+
+    /// Returns the first key from `index` on that is still to be read back, or else `index`. Chance
+    /// alone would take several times as long to reach the last one.
+    fn next_unread(&self, index: usize) -> usize {
+        let mut order = (index..self.keys.len()).chain(0..index);
+        order.find(|at| self.ledger.is_unread(self.keys[*at])).unwrap_or(index)
     }
 
     async fn write(&mut self, index: usize) -> bool {

@@ -52,7 +52,7 @@ function backup(it) {
     deltas?.unlogged.length && `No changes are logged for ${deltas.unlogged.join(", ")}`,
   ].filter((text) => typeof text === "string" && text !== "");
   const settings = [
-    it.everyMs ? `every ${duration(it.everyMs)}` : "once",
+    it.everyMs ? `every ${duration(it.everyMs)}` : "not scheduled",
     it.keepMs && `kept for ${duration(it.keepMs)}`,
     it.continuous && "continuous",
     it.encrypted && "encrypted",

@@ -111,6 +111,8 @@ function failover({ kind, node, agoMs, shards, keysReadBack, keysLeft }, lost) {
   const verdict = waiting
     ? `Waiting for a write on ${plural(waiting, "shard")}…`
     : `${resumed} ${keysLeft ? "Reading the keys back…" : checked}`;
+  const progress =
+    keysLeft && !waiting ? bar(keysReadBack / (keysReadBack + keysLeft), "quiet") : "";
   return html`<div class="failover">
     <h3>
       n${node} was ${kind}${shards.length ? ". Time until the next acknowledged write:" : "."}
@@ -119,5 +121,6 @@ function failover({ kind, node, agoMs, shards, keysReadBack, keysLeft }, lost) {
       ${bars}
     </ul>
     <p role="status" class="verdict ${lost ? "critical" : ""}">${verdict}</p>
+    ${progress}
   </div>`;
 }

@@ -21,9 +21,11 @@ export function findings() {
 
 /** @param {Diagnosis} diagnosis */
 function list({ findings, omitted, nodes, nodesHeard, shards, unreached = [] }) {
-  const unheard = unreached.map(
-    (it) => html`<p class="note">${it.address}: ${visible(it.error)}</p>`,
-  );
+  const errors = () =>
+    unreached.map((it) => html`<p class="note">${it.address}: ${visible(it.error)}</p>`);
+  const unheard = unreached.length
+    ? disclosure("unreached", `${plural(unreached.length, "node")} not reached`, errors)
+    : "";
   if (!findings.length) {
     return html`<div class="all-well">
         <svg viewBox="0 0 32 32" aria-hidden="true"><path d="M10 16.5l4 4 8-9" /></svg>

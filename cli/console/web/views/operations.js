@@ -229,7 +229,7 @@ function plan(plan) {
       ["Moves", count(plan.moves.length)],
       ["Leader transfers", count(plan.transfers.length)],
       ["To copy", bytes(plan.bytes)],
-      ["Takes about", duration(plan.estimateMs)],
+      plan.moves.length > 0 && ["Takes about", duration(plan.estimateMs)],
     ])}${stalled}
     <div class="rings">${rings}</div>
     ${table(

@@ -79,11 +79,11 @@ export function overview() {
 function figures(cluster, status) {
   const nodes = fresh(read("TopNodeList"))?.items ?? [];
   const errors = sum(nodes.map((it) => it.errorsPerSecond));
-  const unled = cluster?.arcs.filter((it) => it.leader == null).length;
+  const down = cluster?.arcs.filter((it) => it.tone === "critical").length;
   const hurt = cluster?.arcs.filter((it) => it.tone === "warning").length;
-  let shardNote = /** @type {unknown} */ (cluster && "all have a leader");
+  let shardNote = /** @type {unknown} */ (cluster && "all are available");
   if (hurt) shardNote = badge("warning", `${count(hurt)} degraded`);
-  if (unled) shardNote = badge("critical", `${count(unled)} leaderless`);
+  if (down) shardNote = badge("critical", `${count(down)} unavailable`);
   /** @type {[string, string, unknown][]} */
   const tiles = [
     ["Requests/s", rate(sum(nodes.map((it) => it.requestsPerSecond))), `${rate(errors)} errors/s`],
@@ -92,7 +92,7 @@ function figures(cluster, status) {
     ["Shards", count(cluster?.arcs.length), shardNote],
     [
       "Data",
-      bytes(status?.withoutLeader.length ? null : status?.stateBytes),
+      bytes(cluster?.arcs.some((it) => it.leader == null) ? null : status?.stateBytes),
       status && plural(status.keyspaces, "keyspace"),
     ],
     status?.role === "standby"
@@ -123,11 +123,11 @@ function survives(status) {
 
 /** @param {Cluster} cluster @param {boolean} [isDemo] */
 function ring(cluster, isDemo) {
-  const led = cluster.arcs.filter((it) => it.leader != null).length;
+  const up = cluster.arcs.filter((it) => it.tone !== "critical").length;
   const input = { cluster, selected: current().shard, isStill: state.isFrozen };
-  const label = `${count(led)} of ${plural(cluster.arcs.length, "shard")} have a leader`;
-  const centre = html`<b>${count(led)}</b
-    ><span>of ${plural(cluster.arcs.length, "shard")}<br />have a leader</span>`;
+  const label = `${count(up)} of ${plural(cluster.arcs.length, "shard")} are available`;
+  const centre = html`<b>${count(up)}</b
+    ><span>of ${plural(cluster.arcs.length, "shard")}<br />are available</span>`;
   return html`<div class="ring">
       <shard-ring
         .input=${input}
@@ -140,7 +140,7 @@ function ring(cluster, isDemo) {
     <div class="legend">
       <span class="key leader">Leader</span><span class="key follower">Follower</span>
       <span class="key learner">Learner</span><span class="key silent">Silent</span>
-      <span class="key unled">No leader</span>
+      <span class="key down">Unavailable</span>
     </div>`;
 }
 

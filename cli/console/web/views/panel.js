@@ -27,7 +27,7 @@ import {
   shardLink,
   table,
 } from "../parts.js";
-import { ONCE, read } from "../store.js";
+import { isOld, ONCE, read } from "../store.js";
 import { visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 import { TRAFFIC } from "./overview.js";
@@ -94,7 +94,11 @@ function prose(text) {
     return part
       .split(/\n\n+|\n(?= *(?:\d+\.|-) )/)
       .filter((it) => it.trim() && !it.startsWith("#"))
-      .map((it) => (it.startsWith("|") ? html`<pre>${it}</pre>` : html`<p>${inline(it)}</p>`));
+      .map((it) =>
+        it.startsWith("|")
+          ? html`<pre>${it}</pre>`
+          : html`<p>${inline(it.replace(/^ *- /, "• "))}</p>`,
+      );
   });
   return html`<div class="prose">${blocks}</div>`;
 }
@@ -104,7 +108,8 @@ function ofNode(id) {
   const node = readCluster().data?.nodes.find((it) => it.id === id);
   const past = answered(readHistory(), (history) => {
     const series = history.nodes.find((it) => it.id === id);
-    if (series?.state === "up") return charts("node", history, series, LINES);
+    if (series && (series.state === "up" || series.nodesReporting.some(Boolean)))
+      return charts("node", history, series, LINES);
     return empty(
       series?.state === "unsupported"
         ? "This node's version keeps no history."
@@ -120,19 +125,17 @@ function ofNode(id) {
     ])}
     ${answered(status, vitals)}
     <h3>History</h3>
-    ${past} ${status.data ? answered(status, relations) : ""}`;
+    ${past} ${status.data && !isOld(status) ? relations(status.data) : ""}`;
   return [`Node n${id}`, node ? badge(...nodeState(node)) : "", content];
 }
 
 /** @param {NodeStatus} status */
 function vitals({ uptimeMs, logBytes, diskFreeBytes, diskTotalBytes, vitals, problems, warnings }) {
   const troubles = [...problems, ...warnings].map(
-    (it, index) =>
+    (it) =>
       html`<p>
-        <a href=${link({ runbook: it.name })}
-          >${badge(index < problems.length ? "critical" : "warning", title(it.name))}</a
-        >
-        ${visible(sentence(it.detail))}
+        <a href=${link({ runbook: it.name })}>${badge("warning", title(it.name))}</a>
+        <br />${visible(sentence(it.detail))}
       </p>`,
   );
   return html`${facts([

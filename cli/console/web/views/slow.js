@@ -1,6 +1,6 @@
 // Shows each slow request as a bar of its stages.
 
-import { clock, count, date, micros } from "../format.js";
+import { clock, count, date, micros, sum } from "../format.js";
 import { answered, badge, card, empty, nodeLink, shardLink, some } from "../parts.js";
 import { read } from "../store.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -43,12 +43,17 @@ function request(it, longest) {
     ({ name, tookUs }) =>
       html`<i class="stage-${name}" .style=${`width:${(tookUs / it.tookUs) * 100}%`}></i>`,
   );
-  const labels = it.stages.map(
-    ({ name, node, tookUs }) =>
-      html`<span class="key stage-${name}"
-        >${name}${node ? ` to n${node}` : ""} <b>${micros(tookUs)}</b></span
-      >`,
-  );
+  const named = it.stages.map((it) => ({
+    ...it,
+    label: it.node ? `${it.name} to n${it.node}` : it.name,
+  }));
+  // Retries repeat the same few stages, so each has one label with its sum.
+  const labels = [...new Set(named.map((it) => it.label))].map((label) => {
+    const same = named.filter((it) => it.label === label);
+    const text = same.length > 1 ? `${same.length} × ${label}` : label;
+    const took = micros(sum(same.map((it) => it.tookUs)));
+    return html`<span class="key stage-${same[0].name}">${text} <b>${took}</b></span>`;
+  });
   return html`<li>
     <div>
       <p><strong>${it.operation}</strong> ${it.reason ? badge("warning", it.reason) : ""}</p>
