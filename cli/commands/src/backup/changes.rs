@@ -87,7 +87,10 @@ pub(super) async fn run(args: &BackupChanges, output: &Output) -> Result<(), Fai
     let base = Moment::of(&backup, &name, backup.base(&name).await.map_err(failed)?);
     let Some(newest) = base.series.newest().await.map_err(failed)? else {
         return Err(Failure::new(Exit::Precondition, "the backup has only bases, and no deltas")
-            .next("coracle backup create NAME --continuous makes it record changes"));
+            .next(
+                "if it has just become continuous, repeat the command in a few seconds; otherwise \
+                 coracle backup create NAME --continuous makes it record changes",
+            ));
     };
     let mut erasures = base.erasures(&backup).await.map_err(failed)?;
     erasures.check_keys(&source)?;

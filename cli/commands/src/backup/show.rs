@@ -7,7 +7,7 @@ use coracle_proto::v1;
 use serde::Serialize;
 
 use crate::admin::keyspace::entity_text;
-use crate::args::{LocationArgs, SourceArgs};
+use crate::args::SourceArgs;
 use crate::encoding::{Text, escape, hex};
 use crate::failure::Failure;
 use crate::output::{
@@ -99,12 +99,12 @@ const ERASURES: &[Column<ErasureView>] = &[
 
 /// Runs `coracle backup show`.
 pub(super) async fn run(args: &SourceArgs, output: &Output) -> Result<(), Failure> {
-    let view = BaseView::of(&source::open(args, output).await?, &args.location);
+    let view = BaseView::of(&source::open(args, output).await?, args);
     output.item("Base", &view, || view.text())
 }
 
 impl BaseView {
-    pub(super) fn of(source: &Source, args: &LocationArgs) -> BaseView {
+    pub(super) fn of(source: &Source, args: &SourceArgs) -> BaseView {
         let manifest = source.base.manifest();
         let mut erasures: Vec<ErasureView> = manifest.erasures.iter().map(erasure_view).collect();
         erasures.sort_by_key(|erasure| erasure.erased_at_ms);

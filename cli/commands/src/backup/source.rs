@@ -204,10 +204,16 @@ impl Source {
         self.bucket.url()
     }
 
-    /// Formats the arguments that select this base in a suggested command, even after newer ones.
-    pub fn words(&self, args: &LocationArgs) -> String {
-        let allow = if args.allow_unencrypted { " --allow-unencrypted" } else { "" };
-        format!("{}{allow} --base {}", words(self.url(), &args.key_files), self.name.version)
+    /// Formats the arguments that select the same in a suggested command. It has `--base` only if
+    /// `args` does, because that leaves out the deltas.
+    pub fn words(&self, args: &SourceArgs) -> String {
+        let allow = if args.location.allow_unencrypted { " --allow-unencrypted" } else { "" };
+        let moment = match (args.base, args.at.and_then(At::version)) {
+            (Some(version), _) => format!(" --base {version}"),
+            (None, Some(version)) => format!(" --at {version}"),
+            (None, None) => String::new(),
+        };
+        format!("{}{allow}{moment}", words(self.url(), &args.location.key_files))
     }
 }
 

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use super::source::{self, Location};
 use super::spans::Timelines;
 use super::{list, show};
-use crate::args::{Cli, Command, Global, LocationArgs, SourceArgs};
+use crate::args::{At, Cli, Command, Global, LocationArgs, SourceArgs};
 use crate::failure::{Exit, Failure};
 use crate::output::{DAY_MS, Output};
 
@@ -262,13 +262,28 @@ async fn show_prints_commands_that_parse() {
     let backup = Fixture::new(&[1]);
     let args = SourceArgs { location: backup.location(), ..SourceArgs::default() };
     let source = source::open(&args, &Output::new(&Global::default())).await.unwrap();
-    let text = show::BaseView::of(&source, &args.location).text();
+    let text = show::BaseView::of(&source, &args).text();
     let init = format!("--nodes 5 --shards 1 --replicas 3 --closed --continues {CLUSTER}");
     assert!(text.contains(&init) && text.contains("2020-01-02T00:00:00Z"), "{text}");
     let commands: Vec<&str> = text.lines().filter(|it| it.starts_with("  coracle")).collect();
     assert_eq!(commands.len(), 2, "{text}");
     for command in commands {
         Cli::try_parse_from(command.split_whitespace()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_restore_that_show_prints_leaves_out_deltas_only_if_asked() {
+    let (backup, first) = (Fixture::new(&[1]), version(1));
+    for (base, at, ending) in [
+        (None, None, "main --all".to_owned()),
+        (None, Some(At::Version(version(2))), format!("main --at {} --all", version(2))),
+        (Some(first), None, format!("main --base {first} --all")),
+    ] {
+        let args = SourceArgs { location: backup.location(), base, at, ..SourceArgs::default() };
+        let source = source::open(&args, &Output::new(&Global::default())).await.unwrap();
+        let text = show::BaseView::of(&source, &args).text();
+        assert!(text.ends_with(&ending), "{text}");
     }
 }
 
