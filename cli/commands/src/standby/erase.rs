@@ -3,9 +3,10 @@
 
 use coracle_backup::delta::State;
 use coracle_backup::manifest::Manifest;
+use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
 
-use crate::backup::erasures::{Erased, Erasures};
+use crate::backup::erasures::{Erased, Erasures, version_ms};
 
 use super::decide;
 use super::follower::Follower;
@@ -16,7 +17,7 @@ impl Follower<'_> {
     pub(super) async fn erase_later(&self, applied: &State) -> Result<Vec<v1::Erasure>, Stop> {
         let later = later_erasures(applied, &self.newest_states().await?);
         for keyspace in applied.keyspaces.iter().filter(|it| applied.since(it.id).is_some()) {
-            let erased = erased_in(keyspace, &later);
+            let erased = erased_in(keyspace, &later, version_ms(self.position.applied));
             if erased != Erased::default() {
                 self.erase(keyspace.id, &erased).await?;
             }
@@ -62,9 +63,10 @@ fn later_erasures(applied: &State, newer: &[State]) -> Vec<v1::Erasure> {
     later
 }
 
-fn erased_in(keyspace: &v1::Keyspace, later: &[v1::Erasure]) -> Erased {
-    // With the time 0, each covers all keys with its prefix.
-    let mut erasures = Erasures::new("", 0);
+fn erased_in(keyspace: &v1::Keyspace, later: &[v1::Erasure], applied_ms: u64) -> Erased {
+    // A restore records old erasures anew, and those spare the keys written after them. The
+    // controller's clock dates an erasure, and may be behind.
+    let mut erasures = Erasures::new("", applied_ms.saturating_sub(CLOCK_BOUND.as_millis() as u64));
     erasures.add_manifest(&Manifest { erasures: later.to_vec(), ..Manifest::default() });
     erasures.of(keyspace, None)
 }
@@ -88,8 +90,22 @@ mod tests {
         let later = later_erasures(&applied, &[newer(), newer()]);
         assert_eq!(later, [erasure(b"2/")]);
         let named = |name: &str| v1::Keyspace { name: name.to_owned(), ..Default::default() };
-        let erased = erased_in(&named("users"), &later);
+        let erased = erased_in(&named("users"), &later, 0);
         assert!(erased.covers(b"2/mail", 9) && !erased.covers(b"1/written again", 9));
-        assert_eq!(erased_in(&named("orders"), &later), Erased::default());
+        assert_eq!(erased_in(&named("orders"), &later, 0), Erased::default());
+    }
+
+    #[test]
+    fn an_old_erasure_that_a_restore_has_recorded_spares_newer_keys() {
+        const APPLIED_MS: u64 = 900_000;
+        let covers = |erased_at_ms: u64, written_ms: u64| {
+            let mut erasure = v1::Erasure { prefix_length: 2, erased_at_ms, ..Default::default() };
+            erasure.prefix_hash = Sha256::of(b"1/").0.to_vec().into();
+            erasure.keyspace.get_or_insert_default().name = "users".to_owned();
+            let users = v1::Keyspace { name: "users".to_owned(), ..Default::default() };
+            erased_in(&users, &[erasure], APPLIED_MS).covers(b"1/mail", written_ms << 16)
+        };
+        assert!(covers(500_000, 100_000) && !covers(500_000, 600_000));
+        assert!(covers(APPLIED_MS - 1, APPLIED_MS), "the controller's clock is behind");
     }
 }
