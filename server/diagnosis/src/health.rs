@@ -123,7 +123,7 @@ impl Health {
             replicas::damage_reports(status).map(move |text| format!("n{node}: {text}"))
         });
         let members = view.members.keys().copied();
-        let voters_possible = view.voters_possible();
+        let voters_expected = view.voters_expected();
         let mut health = Health {
             nodes_to_lose: if view.shards.is_empty() { 0 } else { usize::MAX },
             zone_to_lose: !view.shards.is_empty(),
@@ -135,13 +135,13 @@ impl Health {
             draining_nodes: view.members_in(NodeState::Draining).collect(),
             decommissioning_nodes: view.members_in(NodeState::Decommissioning).collect(),
             joining_replicas: all_replicas.filter(|it| it.joining || it.becomes_voter).count(),
-            nodes_missing: view.voters_configured() - voters_possible,
+            nodes_missing: view.voters_configured() - view.voters_possible(),
             ..Health::default()
         };
         let blocked = health.sick_nodes.iter().filter(|sick| !sick.can_write());
         let blocked: BTreeSet<u64> = blocked.map(|sick| sick.node).collect();
         for shard in shards().filter_map(|shard| view.shards.get(&shard.id)) {
-            health.add_shard(&view, shard, voters_possible, &blocked);
+            health.add_shard(&view, shard, voters_expected, &blocked);
         }
         health
     }
@@ -150,7 +150,7 @@ impl Health {
         &mut self,
         view: &View<'_>,
         shard: &ShardView<'_>,
-        voters_possible: usize,
+        voters_expected: usize,
         blocked: &BTreeSet<u64>,
     ) {
         let can_vote = |node: &u64| view.status(*node).is_some() && !shard.is_stopped_on(*node);
@@ -163,7 +163,7 @@ impl Health {
         } else if !has_leader {
             self.without_leader.push(shard.id);
         }
-        if live.len() < shard.voters.len().max(voters_possible) {
+        if live.len() < shard.voters.len().max(voters_expected) {
             self.under_replicated.push(shard.id);
         }
         // Exclude unhealthy voters: after another failure, writes would depend on them.

@@ -71,6 +71,7 @@ fn find(view: &View<'_>) -> Findings {
     vitals::find(view, &mut findings);
     replicas::find_by_node(view, &mut findings);
     replicas::find_by_shard(view, &mut findings);
+    replicas::find_retired(view, &mut findings);
     capacity::find(view, &mut findings);
     zones::find(view, &mut findings);
     super::region_problems::find(view, &mut findings);

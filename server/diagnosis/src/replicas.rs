@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_proto::v1::{self, NodeStatusResponse, ReplicaRole};
+use coracle_proto::v1::{self, ClusterRole, NodeStatusResponse, ReplicaRole, Severity};
 
 use super::finding::{CLUSTER, Draft, Findings};
 use super::problem::Problem;
@@ -33,6 +33,7 @@ impl Lag {
 pub(super) fn find_by_node(view: &View<'_>, findings: &mut Findings) {
     for (node, status) in view.reports() {
         let damaged = status.groups.iter().filter(|group| group.role == "recovering");
+        let is_running = damaged.clone().any(|group| group.term > 0);
         let shards: Vec<u64> = damaged.map(|group| group.shard).collect();
         let reports = damage_reports(status).count();
         if reports > 0 {
@@ -41,6 +42,12 @@ pub(super) fn find_by_node(view: &View<'_>, findings: &mut Findings) {
             let evidence = format!("found damage in {replicas}; coracle status names the files");
             let draft = remedy::for_node(view, Problem::ReplicaDamaged, node, &evidence);
             findings.add(draft.shards(&shards));
+        } else if is_running {
+            // An operator has asked for the rebuild, so it needs no alert.
+            let evidence = format!("has {} marked for a rebuild", count(shards.len(), "replica"));
+            let draft = Draft::new(Problem::ReplicaDamaged, node, evidence)
+                .advice("wait for the repair, which begins after 10 s. See coracle operation ls");
+            findings.add(draft.shards(&shards).quiet_excusing_if(false));
         }
     }
     for (node, lag) in lagging(view) {
@@ -100,7 +107,7 @@ pub(super) fn refusing_writes<'a>(view: &View<'a>) -> BTreeMap<u64, &'a str> {
 /// Adds one finding per problem of shards and node that causes it. Runs after the nodes' rules.
 pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
     let refusing = refusing_writes(view);
-    let voters_possible = view.voters_possible();
+    let voters_expected = view.voters_expected();
     let mut affected: BTreeMap<(Problem, Option<u64>), Vec<u64>> = BTreeMap::new();
     for shard in view.shards.values() {
         let (working, failed): (Vec<u64>, Vec<u64>) =
@@ -123,7 +130,7 @@ pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
         } else if refusing.contains_key(&shard.id) {
             note(Problem::WritesRefused, &shard.voters);
         }
-        if working.len() < shard.voters.len().max(voters_possible) {
+        if working.len() < shard.voters.len().max(voters_expected) {
             note(Problem::UnderReplicated, &failed);
         }
     }
@@ -131,6 +138,17 @@ pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
         let reason = shards.first().and_then(|shard| refusing.get(shard)).copied();
         let draft = of_shards(view, problem, &shards, reason.unwrap_or_default());
         findings.add(draft.shards(&shards).suspect(culprit));
+    }
+}
+
+/// Adds the finding about a retired cluster. Retiring is deliberate, so it raises no alert.
+pub(super) fn find_retired(view: &View<'_>, findings: &mut Findings) {
+    if view.snapshot.map.as_ref().is_some_and(|map| map.role() == ClusterRole::Retired) {
+        let evidence = "the cluster is retired, and serves neither writes nor reads";
+        let draft = Draft::new(Problem::WritesRefused, CLUSTER, evidence)
+            .severity(Severity::Warning)
+            .advice("use the cluster that has taken over. See coracle standby status");
+        findings.add(draft.quiet_excusing_if(false));
     }
 }
 
@@ -168,7 +186,7 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
         ),
         _ => {
             let running = view.members.keys().filter(|node| !view.is_down(**node)).count();
-            let advice = match running < view.voters_max.max(view.voters_possible()) {
+            let advice = match running < view.voters_max.max(view.voters_expected()) {
                 true => "start the nodes that are down, or another node with --join",
                 false => "wait while the controller restores the voters. See coracle operation ls",
             };

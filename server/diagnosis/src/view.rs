@@ -217,6 +217,16 @@ impl<'a> View<'a> {
         let leaving = self.members_in(NodeState::Decommissioning).count();
         self.voters_configured().min(self.members.len() - leaving)
     }
+
+    /// Returns the number of voters below which a shard is under-replicated. A cluster may be small
+    /// by choice, but not after a recovery, which drops the lost voters without replacing them.
+    pub(super) fn voters_expected(&self) -> usize {
+        let losses = self.snapshot.map.as_ref().and_then(|map| map.losses.as_ref());
+        match losses.is_some_and(|losses| !losses.nodes.is_empty()) {
+            true => self.voters_configured(),
+            false => self.voters_possible(),
+        }
+    }
 }
 
 /// Returns whether the reporting node has a working connection to `peer`.

@@ -168,8 +168,7 @@ impl RecoveryView {
             }
             State::Recovered => format!(
                 "Recovered: {} again, from a single copy. Wipe the disks of {lost} before they \
-                 start again.\n{}Next: start new nodes with --join. Once coracle node ls lists \
-                 them: coracle doctor --wait 1h",
+                 start again.\n{}Next: start new nodes with --join, then: coracle doctor --wait 1h",
                 shards_with_verb(&self.shards(), "serves", "serve").to_lowercase(),
                 self.refill()
             ),

@@ -208,6 +208,46 @@ fn no_leader_needs_proof() {
 }
 
 #[test]
+fn a_recovered_cluster_is_under_replicated_until_it_has_all_voters_again() {
+    let recovered = |voters: &[u64]| {
+        let mut snapshot = cluster_with(voters.len() as u64 + 2, 2, |_| voters.to_vec());
+        for lost in [1, 2] {
+            kill(&mut snapshot, lost, HOUR_MS);
+            set_state(&mut snapshot, lost, NodeState::Gone);
+        }
+        map(&mut snapshot).losses = Some(v1::Losses { nodes: vec![1, 2], ..Default::default() });
+        snapshot
+    };
+    for snapshot in [recovered(&[3]), recovered(&[3, 4])] {
+        assert_eq!(found(&snapshot), ["under_replicated"]);
+        assert!(first(&snapshot).advice.contains("--join"));
+        let (_, next) = Health::of(&snapshot).verdict().expect("voters are missing");
+        assert!(next.contains("--join"), "{next}");
+    }
+    assert_eq!(found(&recovered(&[3, 4, 5])), NOTHING);
+}
+
+#[test]
+fn a_retired_cluster_is_not_healthy_but_raises_no_alert() {
+    let mut snapshot = cluster(3);
+    map(&mut snapshot).set_role(v1::ClusterRole::Standby);
+    assert_eq!(found(&snapshot), NOTHING);
+    map(&mut snapshot).set_role(v1::ClusterRole::Retired);
+    assert_eq!(found(&snapshot), ["writes_refused"]);
+    assert_eq!(first(&snapshot).severity(), Severity::Warning);
+    assert_eq!(alerts(&snapshot), NOTHING);
+}
+
+#[test]
+fn a_replica_that_awaits_its_rebuild_is_not_healthy_but_raises_no_alert() {
+    let mut snapshot = cluster(3);
+    status(&mut snapshot, 2).groups[1].role = "recovering".to_owned();
+    assert_eq!(found(&snapshot), ["replica_damaged n2"]);
+    assert_eq!(first(&snapshot).shards, [1]);
+    assert_eq!(alerts(&snapshot), NOTHING);
+}
+
+#[test]
 fn missing_voters_count_only_if_a_node_could_hold_them() {
     assert_eq!(found(&cluster_with(3, 2, |_| vec![1, 2])), ["under_replicated"]);
     assert_eq!(found(&cluster_with(2, 2, |_| vec![1, 2])), NOTHING);
