@@ -341,9 +341,9 @@ impl Calls {
     /// operation sends none.
     fn timed(&self, kind: Kind, timeout: &Object<'_>) -> PyResult<Call> {
         let keyspace = Some(self.keyspace.clone());
-        let timeout = optional("timeout", timeout, duration)?;
+        let (py, timeout) = (timeout.py(), optional("timeout", timeout, duration)?);
         let call = bridge::Call { keyspace, timeout, trace: None, kind };
-        call.check().map_err(|failure| refused(timeout.py(), failure))?;
+        call.check().map_err(|failure| refused(py, failure))?;
         Ok(self.prepare(call))
     }
 
