@@ -33,6 +33,9 @@ test_tools=(openssl ca-certificates curl zstd)
 # Needed by the npm package, unless Node.js is there already.
 node_tools=(nodejs npm)
 
+# Needed only by the console's tests and pictures.
+browser_tools=(chromium fonts-inter pngquant)
+
 # Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
 peers=(etcd-server redis-server valgrind)
 
@@ -206,6 +209,13 @@ test_clients() {
   "$CARGO_TARGET_DIR/debug/coracle-jepsen" clients --quick
 }
 
+# Runs one of the checks of the console's page.
+check_console() {
+  command -v npm >/dev/null || install_packages "${node_tools[@]}"
+  [[ $1 != test ]] || install_packages "${browser_tools[@]}"
+  CORACLE_CACHE=$cache cli/console/check "$@"
+}
+
 # Lints the Python, JavaScript, Go and shell files, and checks the types of their sources.
 verify_scripts() {
   local pins=(ruff==0.17.8 mypy==2.5.0) venv
@@ -226,7 +236,9 @@ verify_scripts() {
   (cd client/node && npm run --silent lint)
   client/node/node_modules/.bin/eslint -c client/node/eslint.config.js client/frameworks benches/clients
   client/go/check lint
-  shellcheck x .cargo/unoptimized-tests .ci/run client/develop client/go/check deploy/tool storage/build-rocksdb
+  shellcheck x .cargo/unoptimized-tests .ci/run client/develop client/go/check cli/console/check \
+    deploy/tool storage/build-rocksdb
+  check_console lint
 }
 
 # --- commands ----------------------------------------------------------------------------------
@@ -260,6 +272,12 @@ case "$command" in
         build --lib --bins --tests --examples
         test_rust
         test_clients
+        check_console test
+        ;;
+      console)
+        cargo test --locked -p coracle-cli-console -p coracle-features
+        build --bin coracle
+        check_console test
         ;;
       clients)
         build --lib --bins
@@ -293,6 +311,7 @@ case "$command" in
     CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace --tests -- \
       config_display the_generated_page third_party help:: generated_rules
     client/go/check generate
+    check_console vendor
     cargo fmt --all
     cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
     ;;
@@ -359,6 +378,7 @@ case "$command" in
 ./x demo      run five local nodes; without a terminal, run the unattended tour
 ./x test      run all tests
 ./x test CRATE [NAME]   run the tests of one crate, such as raft or planner
+./x test console        test the console, also in a browser
 ./x clients   run Python and Node.js frameworks against a real cluster
 ./x verify    check formatting, lints and docs (read-only)
 ./x fix       format, regenerate files, apply lints

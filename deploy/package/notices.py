@@ -20,7 +20,10 @@ def of_program(tree: Path) -> str:
     """Returns the texts for `coracle`."""
     header = "The licence files of the packages that THIRD-PARTY-LICENSES.md lists.\n"
     features = ["--features", ",".join(f"coracle-cli/{name}" for name in FEATURES)]
-    return _collect(tree, header, ["-p", "coracle-cli"], ["--locked", *features])
+    crates = _collect(tree, header, ["-p", "coracle-cli"], ["--locked", *features])
+    page = sorted(tree.glob("cli/console/web/vendor/*/LICENSE"))
+    parts = ("\n".join(["=" * 80, f"{it.parent.name}/LICENSE", "", it.read_text()]) for it in page)
+    return "\n".join([crates, *parts])
 
 
 def of_module(tree: Path, crate: str) -> str:

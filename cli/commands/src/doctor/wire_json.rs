@@ -121,6 +121,7 @@ fn vitals(vitals: &v1::NodeVitals) -> Value {
         "requestsOverloaded": vitals.requests_overloaded,
         "leadershipsLost": vitals.leaderships_lost,
         "hotShards": vitals.hot_shards,
+        "lockedEntities": vitals.locked_entities,
     })
 }
 
@@ -130,6 +131,7 @@ fn peer(peer: &v1::PeerStatus) -> Value {
         "address": peer.address,
         "connected": peer.connected,
         "silentMs": unless_never(peer.silent_ms),
+        "roundTripUs": peer.round_trip_us,
     })
 }
 

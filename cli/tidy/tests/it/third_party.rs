@@ -24,6 +24,9 @@ take under Apache-2.0 (it is also offered under GPL-2.0), with parts of LevelDB 
 `lz4-sys` the LZ4 library, and `tikv-jemalloc-sys` jemalloc, both under BSD-2-Clause;
 `zstd-sys` Zstandard, under BSD-3-Clause; `aws-lc-sys` AWS-LC, a fork of BoringSSL, under the
 licences in the table.
+
+The console's page contains lit-html, under BSD-3-Clause, and uPlot, under MIT. Their licences are
+beside them in `cli/console/web/vendor`, and `cli/console/package.json` has their versions.
 ";
 
 #[test]
