@@ -110,7 +110,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_number_of_voters_changes_under_load() {
-    let mut bench = Testbed::start(5).await;
+    let bench = Testbed::start(5).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     let ledger = Arc::new(Ledger::new("voters"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
