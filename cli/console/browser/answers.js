@@ -391,7 +391,7 @@ export function answers(world) {
         id, zone,
         state: answers ? "running" : "killed",
       })),
-      hotKey: false, acknowledged: 12_480, lost: 0,
+      hotKey: false, acknowledged: 312_480, lost: 0,
       fault: down.length
         ? {
             kind: "killed", node: down[0], agoMs: 9000, keysReadBack: 512, keysLeft: 0,

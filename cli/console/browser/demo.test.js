@@ -35,14 +35,20 @@ async function restore(node) {
   await shows(page, ".top", /3 of 3 nodes answer/);
 }
 
-/** @param {string} kind */
+/**
+ * Waits for the page's verdict on a fault. A failure has the cluster's state.
+ * @param {string} kind
+ */
 function verdict(kind) {
   const words = "(Writes resumed after [\\d.]+ s|It led no shard)\\. [1-9][\\d,]* keys read back";
-  return shows(
-    page,
-    ".failover",
-    new RegExp(`n(\\d) was ${kind}.* ${words}, 0 acknowledged writes lost`),
-  );
+  const pattern = new RegExp(`n(\\d) was ${kind}.* ${words}, 0 acknowledged writes lost`);
+  return shows(page, ".failover", pattern).catch(async (error) => {
+    const commands = ["doctor", "shard ls", "top nodes", "top slow"];
+    const printed = commands.map((it) =>
+      home.run(it).catch(({ stdout, stderr }) => stdout + stderr),
+    );
+    throw new Error([error.message, ...(await Promise.all(printed))].join("\n"));
+  });
 }
 
 test("every view draws real answers", async () => {
@@ -144,7 +150,7 @@ test("a hot key shows in the load", async () => {
 });
 
 test("keys deleted behind the load's back count as lost", async () => {
-  await home.run("delete-range --prefix load/");
+  await home.run("delete-range --prefix load/ --timeout 60s");
   await shows(page, ".centre", /[1-9][\d,]* lost/);
 });
 

@@ -5,8 +5,7 @@ import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 
 import { serve } from "./generated.js";
-import { Home } from "./program.js";
-import { frames, launch, open, shows, VIEWS, visit } from "./tab.js";
+import { launch, open, VIEWS, visit } from "./tab.js";
 
 /** @import { Page } from "playwright-core" */
 
@@ -25,45 +24,28 @@ const browser = await launch();
  */
 async function save(page, name) {
   const path = fileURLToPath(new URL(`../../../docs/console/${name}.png`, import.meta.url));
-  await page.mouse.move(0, 0);
-  await page.mouse.move(600, 20);
-  await frames(page);
   await page.screenshot({ path });
   execFileSync("pngquant", ["--force", "--strip", "--nofs", "--output", path, path]);
 }
 
-/** The demo's picture shows a real failover. */
-async function demo() {
-  const home = new Home();
-  try {
-    const viewport = { width: 1280, height: 900 };
-    const link = await home.start("demo --no-open --plain");
-    const { page } = await open(browser, link, {
-      viewport,
-      colorScheme: "dark",
-      deviceScaleFactor: 1.5,
-    });
-    await shows(page, ".centre", /\d\d,\d{3} writes/);
-    await page.getByRole("button", { name: "Kill the busiest leader" }).click();
-    await shows(page, "main", /keys read back.*Node down/);
-    await save(page, "demo");
-    await page.close();
-  } finally {
-    await home.end();
-  }
-}
-
-/** An hour of history and a lost quorum come from generated answers. */
-async function generated() {
-  for (const [name, world] of /** @type {const} */ ([
-    ["overview", { ...WORLDS.broken, demo: false }],
-    ["load", { nodes: 6, shards: 64 }],
+/** Generated answers make the same pictures on any machine. */
+async function manual() {
+  for (const [name, world, height] of /** @type {const} */ ([
+    ["demo", { nodes: 5, shards: 16, down: [3], demo: true }, 876],
+    ["overview", { ...WORLDS.broken, demo: false }, 1300],
+    ["load", { nodes: 6, shards: 24 }, 842],
   ])) {
     const server = await serve(world);
-    const viewport = { width: 1280, height: name === "load" ? 860 : 1300 };
-    const { page } = await open(browser, server.link, { viewport });
-    await visit(page, name);
+    const viewport = { width: 1280, height };
+    const colorScheme = name === "demo" ? "dark" : "light";
+    const { page } = await open(browser, server.link, {
+      viewport,
+      colorScheme,
+      deviceScaleFactor: 1.5,
+    });
+    await visit(page, name === "load" ? name : "overview");
     await save(page, name);
+    await page.close();
     server.close();
   }
 }
@@ -92,7 +74,7 @@ async function gallery(folder) {
 
 try {
   if (process.argv[2]) await gallery(process.argv[2]);
-  else await demo().then(generated);
+  else await manual();
 } finally {
   await browser.close();
 }
