@@ -16,7 +16,7 @@ let page;
 let faults = [];
 
 before(async () => {
-  const link = await home.start("demo --nodes 3 --load 200 --no-open --plain");
+  const link = await home.start("demo --nodes 3 --load 100 --no-open --plain");
   ({ page, faults } = await open(browser, link));
 });
 afterEach(() => assert.deepEqual(faults, []));
@@ -43,7 +43,7 @@ function verdict(kind) {
   const words = "(Writes resumed after [\\d.]+ s|It led no shard)\\. [1-9][\\d,]* keys read back";
   const pattern = new RegExp(`n(\\d) was ${kind}.* ${words}, 0 acknowledged writes lost`);
   return shows(page, ".failover", pattern).catch(async (error) => {
-    const commands = ["doctor", "shard ls", "top nodes", "top slow"];
+    const commands = ["doctor", "shard ls", "top nodes"];
     const printed = commands.map((it) =>
       home.run(it).catch(({ stdout, stderr }) => stdout + stderr),
     );

@@ -31,12 +31,12 @@ async function save(page, name) {
 /** Generated answers make the same pictures on any machine. */
 async function manual() {
   for (const [name, world, height] of /** @type {const} */ ([
-    ["demo", { nodes: 5, shards: 16, down: [3], demo: true }, 876],
+    ["demo", { nodes: 5, shards: 16, down: [3], demo: true }, 880],
     ["overview", { ...WORLDS.broken, demo: false }, 1300],
     ["load", { nodes: 6, shards: 24 }, 842],
   ])) {
     const server = await serve(world);
-    const viewport = { width: 1280, height };
+    const viewport = { width: 1360, height };
     const colorScheme = name === "demo" ? "dark" : "light";
     const { page } = await open(browser, server.link, {
       viewport,
