@@ -150,8 +150,12 @@ test("a hot key shows in the load", async () => {
 });
 
 test("keys deleted behind the load's back count as lost", async () => {
-  await home.run("delete-range --prefix load/ --timeout 60s");
-  await shows(page, ".centre", /[1-9][\d,]* lost/);
+  // A writer may overwrite a deleted key before it reads it, so one deletion may not show.
+  await until("a loss", async () => {
+    const keys = await home.run("scan --prefix load/ --keys-only --limit 4 --no-headers");
+    await Promise.all(keys.match(/load\/\S+/g)?.map((key) => home.run("delete", key)) ?? []);
+    return /[1-9][\d,]* lost/.test(await page.locator(".centre").innerText());
+  });
 });
 
 test("a node can be added", async () => {
