@@ -42,6 +42,8 @@ fn map(shards: u32) -> v1::ShardMap {
     let arcs = equal_arcs(shards).into_iter().zip(1..);
     let on_ring = arcs.map(|(arc, id)| shard(id, arc.start().0, arc.end()));
     v1::ShardMap {
+        rings: Vec::new(),
+        round_trip_ms: 0,
         cluster_id: "c1".into(),
         hash_seed: 12_626_974,
         epoch: 5,
