@@ -302,6 +302,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's background work fails every time."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#round_failing"
+      - alert: CoracleKeysLocked
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="keys_locked"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: warning
+          problem: keys_locked
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Keys stay locked by batches whose outcome their shard cannot learn."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#keys_locked"
       - alert: CoracleCapacityLow
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="capacity_low"}[2m])) > 0
         for: 30m
@@ -320,6 +329,51 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster has several zones, but shards would lose their quorum with one of them."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#zone_tolerance_lost"
+      - alert: CoracleRegionDown
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="region_down"}[2m])) > 0
+        for: 3m
+        labels:
+          severity: critical
+          problem: region_down
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}No node of a region that holds replicas answers."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#region_down"
+      - alert: CoracleLayoutUnmet
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="layout_unmet"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: layout_unmet
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Shards lack the voters that the ring's layout asks for in each region."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#layout_unmet"
+      - alert: CoracleLeadersAway
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="leaders_away"}[2m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+          problem: leaders_away
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Shards are led from another region than the first one that could lead them."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#leaders_away"
+      - alert: CoracleRoundTripTooLong
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="round_trip_too_long"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+          problem: round_trip_too_long
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The round trip between two regions is longer than the timeouts allow for."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#round_trip_too_long"
+      - alert: CoracleScaleStalled
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="scale_stalled"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+          problem: scale_stalled
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster cannot reach the number of nodes that it needs or was given."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#scale_stalled"
       - alert: CoracleNodeUnused
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="node_unused"}[2m])) > 0
         for: 30m
