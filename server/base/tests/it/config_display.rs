@@ -40,7 +40,8 @@ fn every_key_of_the_sample_can_be_switched_on() {
     assert_eq!(keys, Config::keys().count());
     assert_eq!(
         load(&text).show(false, true),
-        "[listen]\nadvertise_client = \"n1.example.org:7400\"\nadvertise_peer = \"n1.example.org:7500\"\n\
+        "[node]\nregion = \"fra\"\nslot = 0\n\
+         \n[listen]\nadvertise_client = \"n1.example.org:7400\"\nadvertise_peer = \"n1.example.org:7500\"\n\
          \n[tls]\ncredentials = \"node.pem\"\nclient_ca = \"client-ca.crt\"\n\
          issuer_token = \"issuer.token\"\n\
          \n[storage]\nmemory_budget = \"6553MiB\"\n\n[limits]\nrequest_bytes_in_flight = \"1638MiB\"\n"
