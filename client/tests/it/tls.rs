@@ -183,8 +183,13 @@ impl Net for SlowNet {
 async fn default_connect_timeout_is_longer_only_with_tls() {
     let front = Front::start();
     let tls = trusting(&front).net(Arc::new(SlowNet(Arc::new(front.clone()))));
+    // A first attempt that times out adds its 250 ms. The next has twice as long.
+    let (began, two_attempts) = (tokio::time::Instant::now(), Duration::from_millis(750));
     assert!(tls.clone().connect().await.is_ok());
+    assert!(began.elapsed() < two_attempts, "{:?}", began.elapsed());
     assert!(tls.connect_timeout(Duration::from_millis(250)).connect().await.is_err());
     let plain = front.builder().net(Arc::new(SlowNet(Arc::new(front.cluster.clone()))));
-    assert!(plain.connect().await.is_err());
+    let began = tokio::time::Instant::now();
+    assert!(plain.connect().await.is_ok());
+    assert!(began.elapsed() >= two_attempts, "{:?}", began.elapsed());
 }

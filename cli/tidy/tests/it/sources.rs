@@ -102,7 +102,8 @@ const LEFTOVERS: &[&str] = &[
 fn leftovers(files: &[File]) -> Vec<String> {
     let code = [".rs", ".proto", ".toml", ".py", ".js", ".sh", ".yml", "/run"];
     let mut problems = Vec::new();
-    for file in files {
+    // The console's libraries are kept as their authors published them.
+    for file in files.iter().filter(|file| !file.path.starts_with("cli/console/web/vendor/")) {
         if file.path != "x" && !code.iter().any(|end| file.path.ends_with(end)) {
             continue;
         }
