@@ -86,10 +86,10 @@ def test_a_transaction_spans_keyspaces_scans_and_pushes(coracle, kv):
     async def first(tx):
         return [item.key for item in await tx.keyspace("orders").scan(prefix="7/", limit=1)]
 
-    assert kv.transact(move) == ([b"7/b", b"7/a"], "2")
+    assert kv.transact(move) == (["7/b", "7/a"], "2")
     assert kv.keyspace("default").get("count").text == "2"
     assert len(list(kv.keyspace("queues").scan(prefix="mails/due/"))) == 1
-    assert asyncio.run(coracle.async_client().transact(first)) == [b"7/a"]
+    assert asyncio.run(coracle.async_client().transact(first)) == ["7/a"]
 
 
 def test_a_lock_excludes_others_and_its_guard_ends_with_it(kv):

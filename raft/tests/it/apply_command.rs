@@ -278,8 +278,8 @@ fn unknown_version_and_unknown_kinds_are_errors() {
         Err(DecodeError::UnknownKind { what: "condition", found: 9 })
     );
     assert_eq!(
-        changed(operation + 6, 9),
-        Err(DecodeError::UnknownKind { what: "change", found: 9 })
+        changed(operation + 6, 99),
+        Err(DecodeError::UnknownKind { what: "change", found: 99 })
     );
     assert!(matches!(TimestampedCommand::decode(&Bytes::new()), Err(DecodeError::Malformed(_))));
 }

@@ -250,7 +250,7 @@ fn histories_cover_every_outcome() {
     let mut runner = TestRunner::deterministic();
     let mut met = BTreeMap::<&str, u32>::new();
     let mut evicted = 0;
-    for _ in 0..100 {
+    for _ in 0..150 {
         let steps = prop::collection::vec(steps(), 120).new_tree(&mut runner).expect("no filters");
         let mut store = Store::new(BOUNDS);
         for entry in LogBuilder::log(&steps.current()) {
@@ -284,5 +284,5 @@ fn histories_cover_every_outcome() {
     // All but "pinned beyond the bound", which `apply_retention` covers.
     assert_eq!(met.len(), 15, "{met:?}");
     assert!(met.values().all(|count| *count >= 10), "{met:?}");
-    assert!(evicted >= 50, "results were evicted in {evicted} of 100 histories");
+    assert!(evicted >= 75, "results were evicted in {evicted} of 150 histories");
 }

@@ -257,10 +257,7 @@ impl Controller {
             if (recorded, member_state) == (Recorded::Leaving, MemberState::Absent) {
                 outcome.removed.push(replica);
             }
-            let lost = match member {
-                Some(member) => self.is_replica_lost(&job, recorded, member).await,
-                None => false,
-            };
+            let lost = self.is_replica_lost(&job, recorded, member).await;
             let step = job.next_step(replica, node, recorded, member_state, lost);
             if step != ReplicaStep::Wait {
                 tracing::info!(shard = shard.id, replica, node, lost, ?step, "next replica step");
@@ -374,8 +371,9 @@ impl Controller {
         &self,
         job: &ShardJob,
         recorded: Recorded,
-        member: &v1::MemberStatus,
+        member: Option<&v1::MemberStatus>,
     ) -> bool {
+        let Some(member) = member else { return false };
         let expected = matches!(recorded, Recorded::Joining | Recorded::Present);
         if expected && self.observed.lock().is_replica_lost(member.replica, Instant::now()) {
             return true;

@@ -48,7 +48,7 @@ struct Ack {
 /// The client through which a counter is incremented.
 enum Writer {
     Rust(Box<Client>),
-    Driver(Handle),
+    Driver(Box<Handle>),
 }
 
 impl Counters {
@@ -63,7 +63,7 @@ impl Counters {
     /// Adds counters that a client in another language increments.
     pub(super) fn add_driver(&mut self, name: &str, handle: &Handle) {
         for number in 0..COUNTERS_PER_DRIVER {
-            self.add(format!("{PREFIX}{name}-{number}"), Writer::Driver(handle.clone()));
+            self.add(format!("{PREFIX}{name}-{number}"), Writer::Driver(Box::new(handle.clone())));
         }
     }
 

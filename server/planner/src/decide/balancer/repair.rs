@@ -158,6 +158,13 @@ pub(super) fn evacuate_node(
     operation.map(|operation| operation.message = message).is_some()
 }
 
+/// Returns the plan's additions to shards that may move.
+fn additions_of(plan: &PlacementPlan, context: &RepairContext<'_>) -> Vec<v1::PlannedMove> {
+    let mut additions = moves_of(plan);
+    additions.retain(|it| it.from_node == 0 && context.movable.contains(&it.shard));
+    additions
+}
+
 /// Replaces lost voters and adds missing ones, under fresh ids.
 pub(super) fn replace_voters(
     records: &mut RecordSet,
@@ -197,22 +204,15 @@ pub(super) fn replace_voters(
         let voters = shard.into_iter().flat_map(|shard| &shard.replicas);
         voters.filter(|voter| is_voter(voter) && observed.is_replica_lost(voter.id, now))
     };
-    let additions = |plan: &PlacementPlan| {
-        let mut additions = moves_of(plan);
-        additions.retain(|addition| {
-            addition.from_node == 0 && context.movable.contains(&addition.shard)
-        });
-        additions
-    };
     let elsewhere = match lost.is_empty() {
         true => Vec::new(),
         false => {
             let mut observed = observed.clone();
             observed.avoided_targets.extend(lost.iter().map(|it| (it.shard, it.from_node)));
-            additions(&make_plan(records, &observed, Goal::Repair, now))
+            additions_of(&make_plan(records, &observed, Goal::Repair, now), context)
         }
     };
-    let (additions, mut moves) = (additions(context.plan(records)), Vec::new());
+    let (additions, mut moves) = (additions_of(context.plan(records), context), Vec::new());
     for removal in lost {
         // Other lost voters still occupy their nodes: replace one at a time.
         let fits = |addition: &&v1::PlannedMove| {

@@ -31,6 +31,12 @@ pub(super) const CASES: &[Case] = &[
                 "round_failing",
                 "zone_tolerance_lost",
                 "node_unused",
+                "keys_locked",
+                "region_down",
+                "layout_unmet",
+                "leaders_away",
+                "round_trip_too_long",
+                "scale_stalled",
             ],
             ..N3_DOWN
         },
