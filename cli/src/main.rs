@@ -84,12 +84,8 @@ async fn dispatch(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), 
             run_request(data::increment(increment, &global, output), &global, output).await
         }
         Command::Touch(it) => run_request(data::touch(it, &global, output), &global, output).await,
-        Command::Delete(delete) => {
-            run_request(data::delete(delete, &global, output), &global, output).await
-        }
-        Command::Batch(batch) => {
-            run_request(data::batch(batch, &global, output), &global, output).await
-        }
+        Command::Delete(d) => run_request(data::delete(d, &global, output), &global, output).await,
+        Command::Batch(it) => run_request(data::batch(it, &global, output), &global, output).await,
         Command::DeleteRange(args) => interruptible(delete_range::run(args, &global, output)).await,
         Command::Scan(scan) => interruptible(data::scan(scan, &global, output)).await,
         Command::Import(import) => interruptible(import::run(import, &global, output)).await,

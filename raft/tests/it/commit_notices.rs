@@ -28,6 +28,8 @@ struct Net {
     hosts: Mutex<BTreeMap<NodeId, Arc<Host>>>,
     /// The lane of every request sent.
     sent: Mutex<Vec<Lane>>,
+    /// A replica that hears nothing once its log has grown beyond this index.
+    deaf_beyond: Mutex<Option<(Arc<Group>, Option<u64>)>>,
 }
 
 impl Net {
@@ -44,6 +46,12 @@ struct CountingTransport {
 impl Transport for CountingTransport {
     fn ask(&self, to: Address, lane: Lane, message: Bytes, _: Duration) -> ResponseFuture {
         self.net.sent.lock().push(lane);
+        if let Some((deaf, index)) = self.net.deaf_beyond.lock().clone()
+            && deaf.replica() == to.replica
+            && deaf.status().last_index > index
+        {
+            return Box::pin(std::future::pending());
+        }
         let host = self.net.hosts.lock()[&to.node].clone();
         let response = host.handle_request(self.from, to.shard, to.replica, message);
         let arrival = Instant::now() + ROUND_TRIP;
@@ -93,6 +101,13 @@ impl Harness {
 
     pub(crate) fn follower_host(&self) -> Arc<Host> {
         self.net.hosts.lock()[&NodeId(self.follower.replica().0)].clone()
+    }
+
+    /// Lets the follower log one more entry, and never learn that it is committed.
+    pub(crate) async fn cut_follower_off_after_an_entry(&self) {
+        sleep(PAUSE).await;
+        let last_index = self.follower.status().last_index;
+        *self.net.deaf_beyond.lock() = Some((self.follower.clone(), last_index));
     }
 
     /// Writes, and pauses so that openraft issues the commit notice. Returns the entry's index.

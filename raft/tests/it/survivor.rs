@@ -103,12 +103,13 @@ async fn both_halves_of_a_logged_split_come_from_one_survivor() {
     let replicas = (1..=3).map(|id| (ReplicaId(id), ReplicaId(10 + id))).collect();
     let epoch = harness.leader.descriptor().expect("the group runs").epoch;
     let plan = SplitPlan { epoch, at, child: ShardId(77), replicas, rules: EntityRules::default() };
+    harness.cut_follower_off_after_an_entry().await;
     harness.leader.split(plan, soon()).await.expect("a healthy group");
     sleep(Duration::from_millis(5)).await;
 
     let (host, survivor) = (harness.follower_host(), harness.follower.replica());
     let survey = host.survey(&harness.follower).await.expect("a healthy disk");
-    assert_eq!(survey.splits_at, [at], "the commit notice waits");
+    assert_eq!(survey.splits_at, [at], "it has logged the split, and not applied it");
     host.quarantine(&[survivor], "a recovery replaces its group").await;
     for (id, arc) in [(1_000, (0, at)), (1_001, (at, 0))] {
         let descriptor = Descriptor { shard: id, arc: Some(arc), epoch: 1_000 };
