@@ -375,8 +375,30 @@ fn a_merge_is_announced_only_with_exactly_the_members() {
     assert_eq!(announced(&[11, 12]), Ok(PLANNED.epoch));
 }
 
-/// Returns one command of each kind, and for those that end a merge one per refusal reason. The
-/// match has no wildcard, so that new commands must be added here.
+/// Numbers the kinds. The match has no wildcard, so that new ones must join `all_commands`.
+fn kind_of(command: &Command) -> u8 {
+    match command {
+        Command::Writes(_) => 0,
+        Command::RaiseCeiling => 1,
+        Command::InitDescriptor(_) => 2,
+        Command::Settings(_) => 3,
+        Command::Pin(_) => 4,
+        Command::Split(_) => 5,
+        Command::AnnounceMerge(_) => 6,
+        Command::Freeze(_) => 7,
+        Command::Thaw(_) => 8,
+        Command::Absorb(_) => 9,
+        Command::EndMerge(_) => 10,
+        Command::StartLog => 11,
+        Command::Holds { .. } => 12,
+        Command::BeginImports => 13,
+        Command::Import(_) => 14,
+        Command::EndImports => 15,
+        Command::Steps(_) => 16,
+    }
+}
+
+/// Returns one command of each kind, and for those that end a merge one per refusal reason.
 fn all_commands(group: &TestGroup) -> Vec<Command> {
     let now_ms = group.now_ms;
     let epoch = PLANNED.epoch;
@@ -430,26 +452,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
     for (merge, epoch) in [(7, epoch - 1), (7, epoch + 1), (8, epoch)] {
         all.push(Command::Thaw(EndMerge { merge, epoch }));
     }
-    let name = |command: &Command| match command {
-        Command::Writes(_) => 0,
-        Command::RaiseCeiling => 1,
-        Command::InitDescriptor(_) => 2,
-        Command::Settings(_) => 3,
-        Command::Pin(_) => 4,
-        Command::Split(_) => 5,
-        Command::AnnounceMerge(_) => 6,
-        Command::Freeze(_) => 7,
-        Command::Thaw(_) => 8,
-        Command::Absorb(_) => 9,
-        Command::EndMerge(_) => 10,
-        Command::StartLog => 11,
-        Command::Holds { .. } => 12,
-        Command::BeginImports => 13,
-        Command::Import(_) => 14,
-        Command::EndImports => 15,
-        Command::Steps(_) => 16,
-    };
-    assert_eq!(all.iter().map(name).collect::<BTreeSet<_>>(), (0..=16).collect());
+    assert_eq!(all.iter().map(kind_of).collect::<BTreeSet<_>>(), (0..=16).collect());
     all
 }
 

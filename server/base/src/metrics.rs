@@ -374,6 +374,7 @@ const LABELS: &[(&str, &str)] = &[
     ("method", "gRPC method: `Get`, `Put`, …"),
     ("node", "this node: `n1`"),
     ("operation", "id of an unfinished restore"),
+    ("outcome", "of a batch: `committed`, `condition_failed`, `aborted`, `undecided`"),
     (
         "part",
         "memory component: `block_cache`, `write_buffers`, `rows`, `log_cache`, `log_index`, \

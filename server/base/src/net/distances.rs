@@ -135,6 +135,7 @@ fn is_cut(cut_off: &mut watch::Receiver<Option<String>>, regions: [&str; 2]) -> 
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use super::*;
 

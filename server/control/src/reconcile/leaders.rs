@@ -228,6 +228,7 @@ fn evictions(
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use coracle_server_planner::testing;
 
