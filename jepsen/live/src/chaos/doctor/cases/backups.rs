@@ -58,7 +58,7 @@ pub(super) const CASES: &[Case] = &[
     },
     Case {
         name: "backup-gap",
-        about: "a change log is off for a while, and the base that would end the gap fails",
+        about: "a change log is off for a while, just after a base was cancelled",
         layout: LAYOUT,
         expected: Expected::of(Problem::BackupGap, ""),
         needs: Needs::Nothing,
@@ -112,24 +112,35 @@ async fn behind(drill: &mut Drill) -> Result<(), String> {
     fs::remove_file(&bucket).and_then(|()| fs::rename(&aside, &bucket)).map_err(failed)
 }
 
-async fn gap(drill: &mut Drill) -> Result<(), String> {
-    schedule(drill, "1d --continuous").await?;
+/// Starts a base and cancels it. The controller then starts no other for a minute.
+async fn cancel_base(drill: &mut Drill) -> Result<(), String> {
     let backup = drill.testbed.extras.bucket().join("main");
     let failed = |error: std::io::Error| format!("{}: {error}", backup.display());
     let mut series = fs::read_dir(&backup).map_err(failed)?.flatten();
     let bases = series.find_map(|it| Some(it.path().join("base")).filter(|path| path.is_dir()));
     let (bases, aside) = (bases.ok_or("the backup has no base")?, backup.with_extension("aside"));
-    drill.begin().await?;
-    // Only bases fail. The deltas have a folder of their own.
+    // This keeps the base from ending first. It must be brief: deltas, which find the gap, are
+    // written only while the controller sees the latest base.
     fs::rename(&bases, &aside).and_then(|()| fs::write(&bases, "")).map_err(failed)?;
+    drill.run_confirmed("coracle backup now main --no-wait").await?;
+    let backups = drill.testbed.cluster.client().admin().backups();
+    let listed = backups.list().await.map_err(|error| error.to_string())?;
+    let id = listed.into_iter().find_map(|it| it.latest).ok_or("the backup has no job")?.id;
+    drill.run_confirmed(&format!("coracle operation cancel {id}")).await?;
+    fs::remove_file(&bases).and_then(|()| fs::rename(&aside, &bases)).map_err(failed)
+}
+
+async fn gap(drill: &mut Drill) -> Result<(), String> {
+    schedule(drill, "1d --continuous").await?;
+    drill.begin().await?;
+    cancel_base(drill).await?;
     drill.run_confirmed("coracle keyspace set default --change-log off").await?;
     tokio::time::sleep(LOG_OFF).await;
     drill.restart_clock();
     drill.run_confirmed("coracle keyspace set default --change-log on").await?;
     drill.observe().await?;
     drill.follow_advice("wait for the next base");
-    fs::remove_file(&bases).and_then(|()| fs::rename(&aside, &bases)).map_err(failed)?;
-    // Skip the pause before the next attempt.
+    // Skip the pause before that base.
     drill.testbed.extras.set_clocks(6 * 60)
 }
 
