@@ -3,7 +3,7 @@
 /** @import { Backup, Finding, History, Node, Operation } from "../web/views.js" */
 /** @import { Reads, Series, Shard } from "../web/views.js" */
 /**
- * @typedef {{ nodes: number, shards: number, down?: readonly number[], regions?: string[], demo?: boolean }}
+ * @typedef {{ nodes: number, shards: number, down?: number[], regions?: string[], demo?: boolean }}
  * World
  */
 

@@ -12,6 +12,7 @@ import { launch, open, VIEWS, visit } from "./tab.js";
 const REGIONS = ["fra", "ams", "lon"];
 const WORLDS = {
   healthy: { nodes: 5, shards: 16 },
+  demo: { nodes: 5, shards: 16, down: [3], demo: true },
   broken: { nodes: 6, shards: 24, down: [2, 3], regions: REGIONS, demo: true },
   large: { nodes: 100, shards: 4096, down: [7], regions: REGIONS },
 };
@@ -31,7 +32,7 @@ async function save(page, name) {
 /** Generated answers make the same pictures on any machine. */
 async function manual() {
   for (const [name, world, height] of /** @type {const} */ ([
-    ["demo", { nodes: 5, shards: 16, down: [3], demo: true }, 880],
+    ["demo", WORLDS.demo, 880],
     ["overview", { ...WORLDS.broken, demo: false }, 1300],
     ["load", { nodes: 6, shards: 24 }, 842],
   ])) {

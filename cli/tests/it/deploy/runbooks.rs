@@ -60,7 +60,12 @@ fn commands_parse() {
     let prose = text.split("```").step_by(2);
     let spans = prose.flat_map(|prose| prose.split('`').skip(1).step_by(2));
     // Prose also names commands without their arguments.
-    let named = ["coracle backup create", "coracle rebalance set --down-after"];
+    let named = [
+        "coracle backup create",
+        "coracle rebalance set --down-after",
+        "coracle ring set",
+        "coracle scale auto",
+    ];
     let inline = spans.filter(|span| span.starts_with("coracle ") && !named.contains(span));
     let commands: Vec<&str> = blocks.flat_map(str::lines).chain(inline).collect();
     assert!(commands.len() > Problem::ALL.len(), "{commands:?}");
