@@ -130,10 +130,11 @@ fn print_initialized(
     })
 }
 
-/// Returns whether the server may not be listening yet: `init` often runs right after the servers
-/// are launched.
+/// Returns whether the server may not be listening yet, or is still opening its log: `init` often
+/// runs right after the servers are launched.
 fn is_starting(error: &Error) -> bool {
-    error.reason() == Some("UNREACHABLE") && error.outcome() == Outcome::NotApplied
+    matches!(error.reason(), Some("UNREACHABLE" | "NOT_LEADER"))
+        && error.outcome() == Outcome::NotApplied
 }
 
 /// The reason why bootstrap has not finished.
