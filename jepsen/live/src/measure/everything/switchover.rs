@@ -1,17 +1,22 @@
 //! Switches over to a standby under the workloads. It is the cluster of all later steps.
 
 use std::fs;
+use std::time::Duration;
 
-use coracle_client::Credentials;
+use coracle_client::{Credentials, Version};
+use serde_json::Value;
 
 use super::load;
 use super::testbed::{NODES, Testbed};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
 use crate::measure::standby::begin_standby;
+use crate::measure::testbed::until;
 
 /// Shards of the standby; the primary has fewer, so that no arcs match.
 const SHARDS: u32 = 5;
+/// Deadline for the workload's members to acknowledge what is written by now.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts the standby's nodes, which stay empty for now. The workloads need their addresses.
 pub(super) async fn start_nodes(operator: &Operator, primary: Setup) -> Result<Cluster, String> {
@@ -32,6 +37,7 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
     operator.endpoints = standby.addresses();
     let url = format!("{}/main", testbed.extras.bucket);
     let (id, follower) = begin_standby(&operator, &url, SHARDS).await?;
+    wait_for_subscription(testbed).await?;
 
     let from = testbed.operator.endpoints.join(",");
     let to = format!("{}/promoted", testbed.extras.bucket);
@@ -45,4 +51,19 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
     }
     (testbed.cluster, testbed.operator, testbed.extras.bucket) = (standby, operator, to);
     testbed.schedule_backup().await
+}
+
+/// Waits until the workload's subscription has passed the standby's base. A base holds no changes,
+/// so a cursor before it gets a gap (docs/standby.md).
+async fn wait_for_subscription(testbed: &Testbed) -> Result<(), String> {
+    let Version(now) = testbed.version().await?;
+    until("the subscription has passed the standby's base", CATCH_UP_TIMEOUT, async || {
+        let listed = testbed.operator.attempt("subscription ls -o json").await?;
+        let printed = serde_json::from_str::<Value>(&listed.stdout).unwrap_or_default();
+        let mut items = printed["items"].as_array().into_iter().flatten();
+        let found = items.find(|item| item["name"] == "subscription");
+        let cursor = found.and_then(|item| item["acknowledged"].as_str()?.parse::<u64>().ok());
+        cursor.filter(|cursor| *cursor >= now).map(drop).ok_or_else(|| listed.to_string())
+    })
+    .await
 }
