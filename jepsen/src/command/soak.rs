@@ -2,8 +2,8 @@
 //! form, goes on after a failure, and prints one table of verdicts.
 //!
 //! Each part is a command of this program, in a process of its own. Scenarios on real processes run
-//! one at a time, because they have deadlines. The parts in virtual time run beside them, on the
-//! processor time that they leave.
+//! one at a time, because they have deadlines; only those that mostly wait run beside another. The
+//! parts in virtual time get the processor time that they leave.
 
 mod parts;
 
@@ -20,7 +20,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use parts::{Clock, PARTS, Part};
+use parts::{Lane, PARTS, Part};
 
 /// Time for which a part may run before it counts as hung.
 const REAL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
@@ -103,11 +103,12 @@ impl Soak {
         println!("running {} parts; their logs are in {}", self.selected().count(), dir.display());
         let start = Instant::now();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let (real, simulated) =
+        let lane = |lane| self.lane(lane, &dir);
+        let (real, light, simulated) =
             runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(async {
-                tokio::join!(self.lane(Clock::Real, &dir), self.lane(Clock::Virtual, &dir))
+                tokio::join!(lane(Lane::Real), lane(Lane::Light), lane(Lane::Virtual))
             });
-        let rows: Vec<Row> = real?.into_iter().chain(simulated?).collect();
+        let rows: Vec<Row> = real?.into_iter().chain(light?).chain(simulated?).collect();
         print!("\n{}", table(&rows, start.elapsed(), &dir));
         Ok(rows.iter().all(|row| row.verdict == Verdict::Passed))
     }
@@ -129,16 +130,16 @@ impl Soak {
         }
     }
 
-    /// Runs the selected parts of one clock in turn, until they are done or a signal arrives.
-    async fn lane(&self, clock: Clock, dir: &Path) -> Result<Vec<Row>, String> {
+    /// Runs the selected parts of one lane in turn, until they are done or a signal arrives.
+    async fn lane(&self, lane: Lane, dir: &Path) -> Result<Vec<Row>, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("signals: {error}"));
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
-        let limit = if clock == Clock::Real { REAL_TIME_MAX } else { VIRTUAL_TIME_MAX };
+        let limit = if lane == Lane::Virtual { VIRTUAL_TIME_MAX } else { REAL_TIME_MAX };
         // Once, because the path ends in " (deleted)" after a build has replaced the program.
         let program = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
         let mut rows = Vec::new();
-        for part in self.selected().filter(|part| part.clock == clock) {
+        for part in self.selected().filter(|part| part.lane == lane) {
             let (start, log) = (Instant::now(), dir.join(format!("{}.log", part.name)));
             let verdict = match self.start(&program, part, dir, &log) {
                 Ok(mut child) => {
@@ -174,7 +175,7 @@ impl Soak {
 
     /// Starts a part in a process group of its own, which `stop` can end as a whole.
     fn start(&self, program: &Path, part: &Part, dir: &Path, log: &Path) -> Result<Child, String> {
-        let niceness = if part.clock == Clock::Real { "0" } else { "19" };
+        let niceness = if part.lane == Lane::Virtual { "19" } else { "0" };
         let mut command = Command::new("nice");
         command.args(["-n", niceness]).arg(program);
         for word in part.command.split(' ') {

@@ -1,10 +1,12 @@
 //! Lists the parts of `soak`, each with the sizes of its quick form.
 
-/// The time in which a part runs.
+/// A sequence of parts. The lanes run beside each other.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Clock {
-    /// Real processes, which a busy machine can make miss their deadlines.
+pub(super) enum Lane {
+    /// Real processes under load, which a busy machine can make miss their deadlines.
     Real,
+    /// Real processes that mostly wait, and so can run beside those of [`Lane::Real`].
+    Light,
     /// A simulation, whose result does not depend on the machine.
     Virtual,
 }
@@ -15,17 +17,21 @@ pub(super) struct Part {
     pub(super) name: &'static str,
     /// The arguments. `OLD` and `WEED` stand for the options of `soak`, `DIR` for a new directory.
     pub(super) command: &'static str,
-    pub(super) clock: Clock,
+    pub(super) lane: Lane,
     /// Whether this is a negative control, which passes if its command finds a violation.
     pub(super) is_control: bool,
 }
 
 const fn real(name: &'static str, command: &'static str) -> Part {
-    Part { name, command, clock: Clock::Real, is_control: false }
+    Part { name, command, lane: Lane::Real, is_control: false }
+}
+
+const fn light(name: &'static str, command: &'static str) -> Part {
+    Part { lane: Lane::Light, ..real(name, command) }
 }
 
 const fn simulated(name: &'static str, command: &'static str) -> Part {
-    Part { clock: Clock::Virtual, ..real(name, command) }
+    Part { lane: Lane::Virtual, ..real(name, command) }
 }
 
 const fn control(part: Part) -> Part {
@@ -51,26 +57,26 @@ pub(super) const PARTS: &[Part] = &[
     ),
     real("reads", "reads --checks 5000 --bounded 1000 --rounds 0"),
     real("scan", "scan --keys 100000 --kills 1 --pause 5"),
-    real("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
     real("elastic", "elastic --quick --rate 200 --p99-times 1000"),
     real("steps", "steps --quick --point added,promoted,split-done,frozen,absorb-decided"),
     real("plan", "plan --quick"),
     real("hot", "hot --quick"),
     real("lost", "lost --quick"),
-    real("recover", "recover"),
     real("standby", "standby"),
     real("restart", "restart --rounds 1"),
     real("security", "security --quick"),
     real("restore", "restore --quick --weed WEED"),
-    real("rot", "rot --quick"),
     real("everything", "everything --dir DIR"),
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),
-    real("regions", "regions --quick --old OLD --dir DIR"),
-    real("traces", "traces"),
     real("near-cache", "feed near-cache --faults 2"),
-    real("slow-reader", "feed slow-reader --pause 150"),
-    real("upgrade", "upgrade --old OLD"),
+    light("slow-reader", "feed slow-reader --pause 150"),
+    light("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
+    light("regions", "regions --quick --old OLD --dir DIR"),
+    light("recover", "recover"),
+    light("rot", "rot --quick"),
+    light("traces", "traces"),
+    light("upgrade", "upgrade --old OLD"),
     simulated("log-histories", "log-histories --count 1000"),
     control(simulated("lost-vote", "log-histories --sabotage lost-vote")),
     simulated("sim", "sim --seeds 20 --from 51"),
