@@ -145,8 +145,11 @@ develop() {
 # of them share the same builds of the dependencies.
 build() { cargo build --locked --workspace "$@"; }
 
-# Builds the optimized `coracle`, and the other packages given.
-build_release() { cargo build --locked --release -p coracle-cli --features coracle-cli/jemalloc "$@"; }
+# Builds the optimized `coracle` and `coracle-bench`. Selecting fewer could change the features of a
+# dependency, and so build everything again.
+build_release() {
+  cargo build --locked --release -p coracle-cli -p coracle-benches --features coracle-cli/jemalloc,coracle-cli/otlp
+}
 
 # Builds the previous release once, without optimization, and prints the path of its program.
 build_previous() {
@@ -229,7 +232,7 @@ verify_scripts() {
   "$venv/bin/ruff" check --no-cache --quiet .
   "$venv/bin/ruff" format --no-cache --check --quiet .
   (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
-  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py
+  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py benches/observe.py
   develop
   (cd client/python && .venv/bin/mypy --no-error-summary --cache-dir .venv/cache && .venv/bin/pyright)
   (cd client/frameworks && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" ./*.py)
@@ -359,7 +362,7 @@ case "$command" in
     setup
     case "${1:-}" in
       # These are Debian's stock packages. The benchmark starts them only while it measures.
-      setup | report | compare | watch | transactions) install_packages "${peers[@]}" ;;
+      setup | report | compare | watch | transactions | observe) install_packages "${peers[@]}" ;;
       clients)
         install_packages redis-server
         env -u RUSTC_WORKSPACE_WRAPPER python3 -B deploy/package build --only wheel,npm
@@ -368,8 +371,11 @@ case "$command" in
         ;;
     esac
     # Only a release build gives meaningful figures.
-    build_release -p coracle-benches
+    build_release
     [[ ${1:-} == setup ]] && set -- peers
+    if [[ ${1:-} == observe ]]; then
+      exec python3 -B benches/observe.py --programs "$CARGO_TARGET_DIR/release" "${@:2}"
+    fi
     exec "$CARGO_TARGET_DIR/release/coracle-bench" "$@"
     ;;
   *)
