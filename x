@@ -145,10 +145,11 @@ develop() {
 # of them share the same builds of the dependencies.
 build() { cargo build --locked --workspace "$@"; }
 
-# Builds the optimized `coracle` and `coracle-bench`. Selecting fewer could change the features of a
-# dependency, and so build everything again.
+# Builds the optimized `coracle` and `coracle-bench`; with --lib, also the clients' native modules.
+# Selecting fewer packages could change the features of a dependency, and so build everything again.
 build_release() {
-  cargo build --locked --release -p coracle-cli -p coracle-benches --features coracle-cli/jemalloc,coracle-cli/otlp
+  cargo build --locked --release --package=coracle-{cli,benches,python,node} \
+    --features coracle-cli/jemalloc,coracle-cli/otlp --bins "$@"
 }
 
 # Builds the previous release once, without optimization, and prints the path of its program.
@@ -365,8 +366,8 @@ case "$command" in
       setup | report | compare | watch | transactions | observe) install_packages "${peers[@]}" ;;
       clients)
         install_packages redis-server
-        env -u RUSTC_WORKSPACE_WRAPPER python3 -B deploy/package build --only wheel,npm
-        develop "$cache/package/modules"
+        build_release --lib
+        develop "$CARGO_TARGET_DIR/release"
         client/go/check driver
         ;;
     esac
