@@ -124,6 +124,7 @@ impl RunKind {
             | Mutant::DiscardsUndecided
             | Mutant::ForgetsRecordEarly
             | Mutant::DiscardsWithoutInquiry
+            | Mutant::LeavesLocks
             | Mutant::FixedReadsIgnoreLocks
             | Mutant::FeedIgnoresLocks => {
                 RunKind { transactions: Some(TransactionWorkload::Transfer), ..ordinary }

@@ -6,6 +6,7 @@
 //! active version `formats::FULLER_RECORDS`.
 
 use bytes::Bytes;
+use coracle_storage_env::Mutant;
 
 use super::{RequestId, Write};
 
@@ -207,6 +208,9 @@ impl Action {
     /// Returns the version that the step's own must exceed.
     pub fn above(&self) -> u64 {
         match self {
+            Action::Commit { .. } if Mutant::CommitsBelowPrepares.enabled() => 0,
+            Action::Resolve { .. } if Mutant::ResolvesBelowCommit.enabled() => 0,
+            Action::Inquire { .. } if Mutant::InquiresBelowDeadline.enabled() => 0,
             Action::Commit { votes } => {
                 votes.iter().flatten().map(|prepared| prepared.version).max().unwrap_or(0)
             }

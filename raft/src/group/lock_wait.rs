@@ -93,6 +93,7 @@ impl Group {
         let ended = timeout_at(deadline.min(Instant::now() + wait), ended);
         let ended = self.stop.run_until_cancelled(ended).await.ok_or(GroupError::Stopped)?;
         ended.map_err(|_| gave_up())?;
+        has_moved &= !Mutant::WaitsAcrossEpochs.enabled();
         if has_moved { Err(GroupError::TooStale) } else { Ok(()) }
     }
 
@@ -115,6 +116,7 @@ impl Group {
         };
         let fixed = fixed.unwrap_or(Err(GroupError::Expired))?;
         self.wait_until_applied(fixed, deadline).await?;
+        let is_unlocked = is_unlocked || Mutant::ChoosesPastLocks.enabled();
         if is_unlocked && self.state.position_and_clock().0.term == term {
             return Ok(fixed);
         }

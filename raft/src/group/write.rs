@@ -4,6 +4,7 @@
 use std::slice;
 use std::time::Duration;
 
+use coracle_storage_env::Mutant;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -131,7 +132,7 @@ impl Group {
             self.raft_status.leader_term()?;
             let now = HybridTime::at_ms(HostServices::clock(&*self.context).now_ms()).0;
             let allowed = self.clock().max(now + HybridTime::BOUND);
-            if version <= allowed {
+            if version <= allowed || Mutant::SpreadsWrongClocks.enabled() {
                 return Ok(());
             }
             if Instant::now() >= deadline {

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::commit_notices::Harness;
 use crate::learners::{soon, until};
+use crate::transaction_world::enable_mutant;
 use crate::virtual_host::put_request;
 
 /// Many round trips, and far less than a lease.
@@ -30,6 +31,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Prepares a put at a position, and returns its lock.
 pub(crate) async fn prepare(leader: &Group, position: u64) -> Arc<Lock> {
+    enable_mutant();
     let mut write = put_request(100 + position);
     write.position = position;
     write.operations[0].key = position.to_string().into();
@@ -60,6 +62,17 @@ async fn chosen_version_covers_a_batch_from_a_faster_clock() {
         resolve(leader, &lock, committed).await;
         assert!(choosing.await.expect("the lock is gone").version >= committed);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_from_a_wrong_clock_leaves_the_group_clock_alone() {
+    let Harness { leader, .. } = &Harness::start().await;
+    let lock = prepare(leader, 1).await;
+    let committed = lock.version + HybridTime::at_ms(3_600_000).0;
+    let action = Action::Resolve { prepared: lock.version, committed };
+    let sent = leader.step(Step::at(lock.entity, lock.id, action), Instant::now() + PAUSE).await;
+    assert_eq!(sent.err(), Some(GroupError::ClockOutOfBound));
+    assert!(leader.clock() < committed);
 }
 
 #[tokio::test(start_paused = true)]

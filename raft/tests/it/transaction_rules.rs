@@ -1,5 +1,5 @@
 //! Tests each rule of the steps' apply with a fixed sequence, under the checks of
-//! `transaction_world`, and shows that the mutant of each rule fails one of them.
+//! `transaction_world`, and shows that the mutant of each rule fails one of them or of `lock_waits`.
 
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
@@ -72,6 +72,18 @@ fn a_check_lock_is_shared_until_a_key_expires() {
     // The home's next leader has a slower clock, but its group clock has passed the deadline.
     world.now_ms -= 50;
     assert_eq!(cause(world.commit(&first, vec![votes[0].clone()])), Some(Cause::Late));
+    world.check();
+}
+
+#[test]
+fn a_commit_follows_its_prepares_although_the_home_has_a_slower_clock() {
+    let mut world = two_shards();
+    let batch = batch_with(&mut world, put("1/0", "1"));
+    world.now_ms += 50;
+    let vote = world.prepare(&batch, 1);
+    let prepared = vote.as_ref().expect("unlocked").version;
+    world.now_ms -= 50;
+    assert!(world.commit(&batch, vec![vote]).expect("in time").version > prepared);
     world.check();
 }
 
@@ -223,7 +235,8 @@ fn each_mutant_fails_a_rule() {
     // Release builds have no mutants.
     for mutant in Mutant::OF_STEPS.iter().filter(|_| cfg!(debug_assertions)) {
         let output = std::process::Command::new(std::env::current_exe().expect("the test binary"))
-            .args(["transaction_rules::", "--skip", "each_mutant", "--skip", "are_limited"])
+            .args(["transaction_rules::", "lock_waits::"])
+            .args(["--skip", "each_mutant", "--skip", "are_limited"])
             .env(MUTANT, mutant.name())
             .env("RUST_BACKTRACE", "0")
             .output()

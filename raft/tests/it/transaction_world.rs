@@ -108,12 +108,17 @@ impl Shard {
     }
 }
 
+/// Enables the mutant that [`MUTANT`] names, if any.
+pub(crate) fn enable_mutant() {
+    if let Ok(name) = std::env::var(MUTANT) {
+        Mutant::from_name(&name).expect("a known mutant").enable();
+    }
+}
+
 impl World {
     /// Creates one shard that owns the whole ring and logs its changes.
     pub(crate) fn new() -> World {
-        if let Ok(name) = std::env::var(MUTANT) {
-            Mutant::from_name(&name).expect("a known mutant").enable();
-        }
+        enable_mutant();
         let store = Store::new(Bounds::DEFAULT);
         let shards = vec![Shard { state: store.state(), store }];
         let (results, reference, expired) = Default::default();

@@ -159,6 +159,18 @@ mutants! {
     AbsorbsNoRecords = "absorbs-no-records",
     /// A range check ignores the versions of its keys.
     OnlyCountsRanges = "only-counts-ranges",
+    /// A commit may get a version below those of its prepares.
+    CommitsBelowPrepares = "commits-below-prepares",
+    /// A resolve may get a version below the commit version.
+    ResolvesBelowCommit = "resolves-below-commit",
+    /// An inquiry may get a version below the lock's deadline.
+    InquiresBelowDeadline = "inquires-below-deadline",
+    /// A step takes its version however far that is ahead of the leader's clock.
+    SpreadsWrongClocks = "spreads-wrong-clocks",
+    /// A read's wait ends as usual when a split has taken the lock away.
+    WaitsAcrossEpochs = "waits-across-epochs",
+    /// A choice of a version does not wait for locks, although gets do.
+    ChoosesPastLocks = "chooses-past-locks",
     /// Conditions and increments see expired values.
     SeesExpiredValues = "sees-expired-values",
     /// The first write after a store is copied is missing from the copy.
@@ -209,6 +221,8 @@ mutants! {
     ForgetsRecordEarly = "forgets-record-early",
     /// A lock past its deadline is discarded without asking the home.
     DiscardsWithoutInquiry = "discards-without-inquiry",
+    /// Nothing ends a lock that its coordinator has left behind.
+    LeavesLocks = "leaves-locks",
     /// A continuous backup records its cursor before it has put the delta.
     RecordsCursorEarly = "records-cursor-early",
     /// Shards do not hold the changes that a continuous backup still needs.
@@ -222,8 +236,8 @@ mutants! {
 }
 
 impl Mutant {
-    /// The mutants in the apply of batches over several entities. The raft crate's model detects
-    /// them, in `transaction_rules`.
+    /// The mutants in a group's part of batches over several entities. The raft crate's tests
+    /// `transaction_rules` and `lock_waits` detect them.
     pub const OF_STEPS: &'static [Mutant] = &[
         Mutant::WritesPastLocks,
         Mutant::DeletesPastLocks,
@@ -239,6 +253,12 @@ impl Mutant {
         Mutant::SplitKeepsLocks,
         Mutant::AbsorbsNoRecords,
         Mutant::OnlyCountsRanges,
+        Mutant::CommitsBelowPrepares,
+        Mutant::ResolvesBelowCommit,
+        Mutant::InquiresBelowDeadline,
+        Mutant::SpreadsWrongClocks,
+        Mutant::WaitsAcrossEpochs,
+        Mutant::ChoosesPastLocks,
     ];
 
     /// Returns whether this mutant is enabled.

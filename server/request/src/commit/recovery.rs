@@ -45,7 +45,7 @@ impl Router {
             let now_ms = self.now_ms();
             for lock in locks.iter() {
                 provisional_writes += i64::from(lock.is_write());
-                if HybridTime(lock.deadline).ms() < now_ms {
+                if HybridTime(lock.deadline).ms() < now_ms && !Mutant::LeavesLocks.enabled() {
                     self.tend_lock(group, lock);
                 }
             }
