@@ -46,7 +46,7 @@ use crate::disaster::{Disaster, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
 pub use params::{FeedWorkload, Options, RunParams, Scaling, TransactionWorkload};
-pub use regions::{LATE_FAILOVER, REGION_LOST};
+pub use regions::{EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
 
 /// Bootstrap timeout; healthy machines need a second or two.
@@ -315,6 +315,7 @@ impl Run {
         let mut draws: Vec<String> =
             self.sides.iter().map(|side| format!("workload {}", side.name)).collect();
         draws.extend(self.slowness.map(|slowness| format!("slow {}", slowness.name())));
+        draws.extend(self.world.iter().flat_map(|world| world.draws()));
         draws.push(format!("{} nodes", self.cluster.len()));
         draws.push(format!("values of {} bytes", self.load.value_bytes));
         Report {

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use coracle_jepsen_check::situation::Situation;
 use coracle_storage_env::Failpoint;
 
-use crate::nemesis::COMMIT_FAILPOINTS;
 use crate::simulation::{Report, RunParams};
 
 /// Real-time limit after which a run counts as hung; a normal run takes seconds.
@@ -169,38 +168,25 @@ impl Summary {
         faults
     }
 
-    /// Returns the median number of acknowledged writes per seed.
-    pub fn median_acknowledged(&self) -> u64 {
-        let mut acknowledged: Vec<u64> = self.reports.values().map(|r| r.acknowledged).collect();
-        acknowledged.sort_unstable();
-        acknowledged.get(acknowledged.len() / 2).copied().unwrap_or(0)
+    /// Returns the median of a count over the seeds.
+    pub fn median(&self, of: fn(&Report) -> u64) -> u64 {
+        let mut counts: Vec<u64> = self.reports.values().map(of).collect();
+        counts.sort_unstable();
+        counts.get(counts.len() / 2).copied().unwrap_or(0)
     }
 
     /// Returns how many runs reached a situation, and how often in total.
-    fn reached(&self, situation: Situation) -> (usize, u64) {
+    pub fn reached(&self, situation: Situation) -> (usize, u64) {
         let times = |report: &Report| report.situations.get(situation.name()).copied();
         let times: Vec<u64> = self.reports.values().filter_map(times).collect();
         (times.len(), times.iter().sum())
     }
 
     /// Returns how often a failpoint was reached and triggered.
-    fn hit_counts(&self, failpoint: Failpoint) -> [u64; 2] {
+    pub fn hit_counts(&self, failpoint: Failpoint) -> [u64; 2] {
         let name = failpoint.name();
         let times = self.reports.values().filter_map(|report| report.points.get(&name));
         times.fold([0, 0], |sum, times| [sum[0] + times[0], sum[1] + times[1]])
-    }
-
-    /// Returns the situations and failpoints that no run reached. Runs with transactions must reach
-    /// just the failpoints of commits, and other runs all the rest.
-    pub fn missing(&self, with_transactions: bool) -> Vec<String> {
-        let situations =
-            Situation::ALL.iter().filter(|it| !with_transactions && self.reached(**it).0 == 0);
-        let failpoints = Failpoint::ALL.iter().filter(|failpoint| {
-            COMMIT_FAILPOINTS.contains(failpoint) == with_transactions
-                && self.hit_counts(**failpoint)[0] == 0
-        });
-        let situations = situations.map(|it| it.name().to_owned());
-        situations.chain(failpoints.map(|failpoint| failpoint.name())).collect()
     }
 
     /// Formats the situation counts as a table.
@@ -241,7 +227,7 @@ impl Summary {
     /// Formats the summary.
     pub fn text(&self) -> String {
         let sum = |of: fn(&Report) -> u64| self.reports.values().map(of).sum::<u64>();
-        let median = self.median_acknowledged();
+        let median = self.median(|report| report.acknowledged);
         let faults = self.faults().into_iter().map(|(kind, times)| format!("{kind} {times}"));
         format!(
             "{} seeds, {} failed; {} virtual seconds in {:.1} s\n\

@@ -146,8 +146,7 @@ impl SimNet {
             let mut woken = Vec::new();
             for connection in state.connections.values_mut() {
                 for side in 0..2 {
-                    let direction = connection.direction(side);
-                    if blocked.contains(&direction) {
+                    if blocked.contains(&connection.directions[side]) {
                         woken.extend(connection.pipes[side].retransmit());
                     }
                 }
@@ -234,8 +233,8 @@ impl SimNet {
         let Some(connection) = state.connections.get_mut(&id) else {
             return Pull::Broken;
         };
-        let inbound = connection.direction(1 - side);
-        let (is_blocked, link) = (state.blocked.contains(&inbound), state.limits.get_mut(&inbound));
+        let inbound = &connection.directions[1 - side];
+        let (is_blocked, link) = (state.blocked.contains(inbound), state.limits.get_mut(inbound));
         let (pulled, woken) = connection.pull(side, capacity, is_blocked, link, context);
         if let Pull::Bytes(_, true) = &pulled {
             // Trace neither sizes nor read counts: a change in the length of a message alone
@@ -254,12 +253,12 @@ impl SimNet {
         let Some(connection) = state.connections.get_mut(&id) else {
             return Push::Broken;
         };
-        let (outbound, inbound) = (connection.direction(side), connection.direction(1 - side));
-        let is_reachable = !state.blocked.contains(&outbound) && !state.blocked.contains(&inbound);
+        let (outbound, inbound) = (&connection.directions[side], &connection.directions[1 - side]);
+        let is_reachable = !state.blocked.contains(outbound) && !state.blocked.contains(inbound);
         let is_off = state.powered_off.contains(&outbound.1);
         state.stats.half_open += u64::from(is_off);
-        let slowdown = state.slowdowns.get(&outbound).copied().unwrap_or(1);
-        let bytes = state.limits.get(&outbound).map_or(data.len(), |link| link.accepts(data.len()));
+        let slowdown = state.slowdowns.get(outbound).copied().unwrap_or(1);
+        let bytes = state.limits.get(outbound).map_or(data.len(), |link| link.accepts(data.len()));
         let (pushed, woken) =
             connection.push(side, &data[..bytes], slowdown, is_reachable, is_off, context);
         if let Some(waker) = woken {

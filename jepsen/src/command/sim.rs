@@ -1,20 +1,16 @@
 //! Implements the `sim` command: simulates one seed in detail, or sweeps many seeds and checks
 //! their coverage.
 
+mod coverage;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coracle_jepsen_check::trace::Detail;
 
 use crate::minimize;
-use crate::simulation::{self, LATE_FAILOVER, Options, REGION_LOST, Report, RunParams};
-use crate::sweep::{self, REPORT_PREFIX, Summary, Sweep};
-
-/// Sweep size from which every situation and failpoint must be reached.
-const COVERAGE_SEEDS: u64 = 1_000;
-
-/// Minimum acknowledged writes of the median seed in such a sweep; fewer would test too little.
-const ACKNOWLEDGED_MIN: u64 = 200;
+use crate::simulation::{self, Options, Report, RunParams};
+use crate::sweep::{self, REPORT_PREFIX, Sweep};
 
 /// Time limit for minimizing the first failure of a sweep.
 const SWEEP_SHRINK_MAX: Duration = Duration::from_secs(120);
@@ -159,45 +155,19 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     println!("{}", summary.failpoints());
     println!("{}", summary.text());
     let failed = summary.reports.values().find(|report| !report.violations.is_empty());
-    if let Some(failed) = failed.filter(|_| sim.params.mutant.is_none() && !sim.params.lying_disks)
-    {
+    let is_control = sim.params.mutant.is_some() || sim.params.lying_disks;
+    // Runs with regions or scaling have a fixed size.
+    let can_shrink = !sim.params.regions && sim.params.scaling.is_none();
+    if let Some(failed) = failed.filter(|_| can_shrink && !is_control) {
         minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }
-    if sim.params.regions {
-        return Ok(fails_over_in_time(&summary) && failed.is_none());
-    }
-    if sim.params.scaling.is_some() {
-        return Ok(failed.is_none());
-    }
-    // Most situations need faults, which slow runs lack.
-    let is_large = sim.seeds >= COVERAGE_SEEDS && sim.params.slow.is_none();
-    let is_covered = !(sim.all_situations || is_large)
-        || has_coverage(&summary, sim.params.transactions.is_some());
-    Ok(failed.is_none() && is_covered)
-}
-
-/// Returns whether at most one in a hundred losses of a region took more than five leases.
-fn fails_over_in_time(summary: &Summary) -> bool {
-    let faults = summary.faults();
-    let [lost, late] = [REGION_LOST, LATE_FAILOVER].map(|it| faults.get(it).copied().unwrap_or(0));
-    println!("writes resumed within five leases after {} of {lost} losses", lost - late);
-    late <= lost.div_ceil(100)
-}
-
-/// Returns whether a large sweep reached the required coverage.
-fn has_coverage(summary: &Summary, with_transactions: bool) -> bool {
-    let missing = summary.missing(with_transactions);
-    if !missing.is_empty() {
-        println!("never reached: {}", missing.join(", "));
-    }
-    if with_transactions {
-        return missing.is_empty();
-    }
-    let median = summary.median_acknowledged();
-    if median < ACKNOWLEDGED_MIN {
-        println!("the median seed has {median} acknowledged writes, fewer than {ACKNOWLEDGED_MIN}");
-    }
-    missing.is_empty() && median >= ACKNOWLEDGED_MIN
+    // A negative control must fail by a violation.
+    let gaps = match is_control {
+        true => Vec::new(),
+        false => coverage::gaps(&summary, &sim.params, sim.all_situations),
+    };
+    gaps.iter().for_each(|gap| println!("{gap}"));
+    Ok(failed.is_none() && gaps.is_empty())
 }
 
 /// Returns the default number of parallel processes.

@@ -257,7 +257,7 @@ fn without_voters(cluster: &SimCluster) -> Vec<String> {
 }
 
 /// Returns the replicas that hold locks or transaction records.
-fn with_locks(cluster: &SimCluster) -> Vec<String> {
+pub(super) fn with_locks(cluster: &SimCluster) -> Vec<String> {
     let mut problems = Vec::new();
     for at in 0..cluster.len() {
         let host = cluster.node(at).and_then(|node| node.host());

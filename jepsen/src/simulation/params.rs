@@ -56,7 +56,7 @@ pub struct RunParams {
     #[arg(long, value_name = "KIND")]
     pub disaster: Option<Disaster>,
     /// Spread the cluster over three distant regions, and lose one instead of other faults
-    #[arg(long, conflicts_with_all = ["feed", "transactions", "slow", "disaster"])]
+    #[arg(long, conflicts_with_all = ["feed", "slow", "disaster"])]
     pub regions: bool,
     /// Change the number of nodes or of voters among crashes, instead of other faults
     #[arg(long, value_name = "WHAT")]

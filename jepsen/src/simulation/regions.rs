@@ -2,7 +2,8 @@
 //! clients with default timeouts keep working in the regions that stay.
 //!
 //! The run checks the guarantees of `docs/regions.md`, and all invariants. It has no other faults,
-//! because the guarantees about time hold only without them.
+//! because the guarantees about time hold only without them. With `--transactions`, clients in all
+//! three regions run that workload too.
 
 mod world;
 mod view;
@@ -20,19 +21,27 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::final_checks::with_locks;
 use super::state::{Run, client_name};
 use crate::cluster::net::Down;
 use crate::disaster::{eventually, text};
 use crate::invariant::{arcs_tile, replicas_agree};
 use crate::progress::{self, Patient};
 use view::View;
+pub use world::EPISODES;
 use world::{Episode, NAMES, UNNAMED};
 pub(super) use world::{LOAD, World};
 
-/// The counts of a report from which a sweep checks the share of late failovers.
+/// The name under which reports count the losses of a region.
 pub const REGION_LOST: &str = "region lost";
-/// See [`REGION_LOST`].
+/// The name of the losses that leave a shard without a leader. The others would flatter the share
+/// of late failovers.
+pub const FAILOVER: &str = "failover";
+/// The name of the failovers that take too long.
 pub const LATE_FAILOVER: &str = "failover beyond five leases";
+/// The names of the work that begins just before a loss.
+pub const INTERRUPTED_WORK: [&str; 3] =
+    ["loss after a split", "loss after a merge", "loss after a new layout"];
 
 /// Interval between samples: a fraction of the shortest lease.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
@@ -44,6 +53,12 @@ const DOWN_AFTER: Duration = Duration::from_secs(10);
 const LONG_LEASE_CUT: Duration = Duration::from_secs(6);
 /// Elections for moving a leader within the home: abroad, to the nearer region, home, and a spare.
 const MOVE_ELECTIONS_MAX: u64 = 4;
+
+/// Leases in the operation timeout of a transaction's client: too few for some failovers, so that
+/// outcomes stay unknown.
+const TRANSACTION_LEASES: u32 = 3;
+/// Leases in which all locks end, once the clients have stopped.
+const LOCK_LEASES: u32 = 12;
 
 /// The numbers of the clients. None of the first two may see an error.
 const SURVIVING: [u32; 2] = [1, 2];
@@ -126,7 +141,7 @@ impl Story<'_> {
         let (stop, stopped) = watch::channel(false);
         let mut workers = self.start_workers(&stopped).await?;
         sleep(self.world.lease()).await;
-        self.count(&format!("episode {:?}", self.world.episode));
+        self.count(EPISODES[self.world.episode as usize]);
         match self.world.episode {
             Episode::Calm => self.stay_calm().await?,
             Episode::CutOff => self.cut_off().await?,
@@ -141,6 +156,7 @@ impl Story<'_> {
         stop.send_replace(true);
         let finished = async { while workers.join_next().await.is_some() {} };
         timeout(END_TIMEOUT, finished).await.map_err(|_| "every call ends: clients hang")?;
+        self.check_transactions().await?;
         self.check_end().await
     }
 
@@ -177,6 +193,10 @@ impl Story<'_> {
             })
             .await?;
         }
+        for side in &self.run.sides {
+            let made = side.set_up(&self.operator).await;
+            made.map_err(|error| format!("keyspace setup failed: {error}"))?;
+        }
         Ok(())
     }
 
@@ -192,6 +212,13 @@ impl Story<'_> {
             Episode::LongLease => workers.spawn(worker.run_read_only(stopped.clone())),
             _ => workers.spawn(worker.run(stopped.clone())),
         };
+        for side in &run.sides {
+            for (at, name) in side.clients.iter().enumerate() {
+                run.cluster.net.place(name, at % 3);
+            }
+            let limit = TRANSACTION_LEASES * self.world.lease();
+            side.start(&run.cluster, run.seed, limit, stopped, &mut workers)?;
+        }
         Ok(workers)
     }
 
@@ -304,7 +331,9 @@ impl Story<'_> {
 
     /// Begins a split, a merge or a change of the layout, and lets it run for a while.
     async fn begin_work(&self) -> Result<(), String> {
-        match self.below(3) {
+        let work = self.below(3) as usize;
+        self.count(INTERRUPTED_WORK[work]);
+        match work {
             0 => eventually("a split begins", async || self.split().await).await?,
             1 => eventually("a merge begins", async || self.merge().await).await?,
             _ => self.set_layout(self.other_order()).await?,
@@ -318,6 +347,9 @@ impl Story<'_> {
         let (lease, victim, began) = (self.world.lease(), self.world.victim, Instant::now());
         let rest = View { without: Some(victim), ..self.view() };
         self.count(REGION_LOST);
+        if rest.is_led(None).is_err() {
+            self.count(FAILOVER);
+        }
         within(10 * lease, "writes resume after the loss of a region", || rest.is_led(None))
             .await?;
         self.run.trace.event(format_args!("all shards are led after {:?}", began.elapsed()));
@@ -329,6 +361,17 @@ impl Story<'_> {
         within(10 * lease, rule, || rest.is_led(home)).await?;
         // Long enough for the clients to write without that region.
         sleep(2 * lease).await;
+        Ok(())
+    }
+
+    /// Waits for the end of all locks, and reads what the transactions have left.
+    async fn check_transactions(&self) -> Result<(), String> {
+        let (cluster, limit) = (&self.run.cluster, LOCK_LEASES * self.world.lease());
+        let is_unlocked = || with_locks(cluster).pop().map_or(Ok(()), Err);
+        within(limit, "all locks and transaction records end", is_unlocked).await?;
+        for side in &self.run.sides {
+            side.read_final(cluster, END_TIMEOUT).await?;
+        }
         Ok(())
     }
 

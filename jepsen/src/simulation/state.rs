@@ -80,7 +80,7 @@ impl Run {
         if let Some(world) = world {
             (settings, load) = (world.settings(settings), regions::LOAD);
             mix.0.clear();
-            sides.clear();
+            sides.retain(|_| options.params.transactions.is_some());
         }
         if let Some(kind) = options.params.scaling {
             (settings, load) = (scaling::settings(kind, settings), scaling::LOAD);

@@ -148,18 +148,16 @@ impl Pipe {
 /// Two ends, two pipes: `pipes[side]` carries what `side` sends.
 pub(super) struct Connection {
     pub(super) hosts: [String; 2],
+    /// The sending and receiving host of each pipe, as the network's tables name a link.
+    pub(super) directions: [(String, String); 2],
     pub(super) ends: [EndState; 2],
     pub(super) pipes: [Pipe; 2],
 }
 
 impl Connection {
     pub(super) fn new(hosts: [String; 2], pipes: [Pipe; 2]) -> Connection {
-        Connection { hosts, ends: [EndState::Open; 2], pipes }
-    }
-
-    /// Returns the sending and receiving host of a pipe.
-    pub(super) fn direction(&self, side: usize) -> (String, String) {
-        (self.hosts[side].clone(), self.hosts[1 - side].clone())
+        let directions = [0, 1].map(|side| (hosts[side].clone(), hosts[1 - side].clone()));
+        Connection { hosts, directions, ends: [EndState::Open; 2], pipes }
     }
 
     /// Returns whether both ends are closed or dead.

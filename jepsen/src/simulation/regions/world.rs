@@ -23,6 +23,10 @@ const LINK: LinkSpeed = LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_o
 /// The home's timeouts in [`Episode::LongLease`]. Its lease outlasts a failover of the others.
 const LONG_LEASE_RAFT_MS: [u64; 3] = [100, 250, 5_000];
 
+/// The names under which reports count the episodes, in the order of [`Episode`].
+pub const EPISODES: [&str; 5] =
+    ["calm regions", "region cut off", "region destroyed", "node destroyed", "long lease cut off"];
+
 /// What happens in a run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Episode {
@@ -57,7 +61,8 @@ impl World {
         use Episode::{Calm, CutOff, Destroyed, LongLease, NodeLost};
         let mut rng = rng::of(seed, "regions");
         let episodes = [Calm, Calm, CutOff, CutOff, Destroyed, Destroyed, NodeLost, LongLease];
-        let drawn = episodes[rng.below(8) as usize];
+        // They take turns, so that any eight consecutive seeds run each.
+        let drawn = episodes[(seed % 8) as usize];
         let episode = if params.mixed_timeouts { LongLease } else { drawn };
         let round_trips = if episode == LongLease { [30, 70, 100] } else { [70, 250, 400] };
         let round_trip_ms = round_trips[rng.below(3) as usize];
@@ -68,6 +73,14 @@ impl World {
             Calm | NodeLost | LongLease => 0,
         };
         World { episode, round_trip_ms, voters, founders, victim }
+    }
+
+    /// Returns the draws that decide most of the run's cost.
+    pub(in crate::simulation) fn draws(&self) -> [String; 2] {
+        [
+            EPISODES[self.episode as usize].to_owned(),
+            format!("round trip {} ms", self.round_trip_ms),
+        ]
     }
 
     /// Returns `drawn` with this world's nodes, and with links and clocks that keep the setting.

@@ -1,0 +1,149 @@
+//! Decides whether a sweep whose seeds have all passed proves enough: it must have met the faults
+//! of its mode under load, and its failovers must have been quick.
+
+use coracle_jepsen_check::situation::Situation;
+use coracle_storage_env::Failpoint;
+
+use crate::nemesis::COMMIT_FAILPOINTS;
+use crate::simulation::{
+    EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST, RunParams, Scaling,
+};
+use crate::sweep::Summary;
+
+/// Sweep size from which a mode must reach everything that it can.
+const LARGE_SEEDS: u64 = 1_000;
+
+/// Sweep size from which a mode must reach its main events: one turn of the regions' episodes.
+const SMALL_SEEDS: u64 = 8;
+
+/// Minimum acknowledged writes of the median seed in a large ordinary sweep.
+const ACKNOWLEDGED_MIN: u64 = 200;
+
+/// Minimum successful calls of the median seed in the other modes, whose load is light.
+const SUCCESSES_MIN: u64 = 25;
+
+/// The situations in which a lock or a transaction record could get lost.
+const OF_TRANSACTIONS: [Situation; 5] = [
+    Situation::MajorityLosesPower,
+    Situation::EntriesCutOff,
+    Situation::CutOffLeaderIsReplaced,
+    Situation::DiesInASplit,
+    Situation::DiesInAMerge,
+];
+
+/// What a sweep must reach.
+#[derive(Default)]
+struct Required {
+    /// Names in the reports' counts of faults.
+    events: Vec<&'static str>,
+    situations: Vec<Situation>,
+    reached: Vec<Failpoint>,
+    triggered: Vec<Failpoint>,
+    acknowledged: u64,
+    successes: u64,
+}
+
+impl Required {
+    fn of(params: &RunParams, is_large: bool) -> Required {
+        let mut all = Required::default();
+        if params.transactions.is_some() {
+            all.successes = SUCCESSES_MIN;
+            all.reached =
+                if is_large { COMMIT_FAILPOINTS.into() } else { vec![Failpoint::BatchResolved] };
+        }
+        if params.regions && params.mixed_timeouts {
+            all.events.extend(EPISODES.last());
+        } else if params.regions {
+            all.successes = SUCCESSES_MIN;
+            all.events.extend(EPISODES.into_iter().chain([REGION_LOST]));
+            all.events.extend(INTERRUPTED_WORK.into_iter().chain([FAILOVER]).filter(|_| is_large));
+        } else if let Some(kind) = params.scaling {
+            all.successes = SUCCESSES_MIN;
+            all.events = vec!["controller crash", "node crash"];
+            all.events.extend((is_large && kind == Scaling::Nodes).then_some("volume deleted"));
+        } else if is_large && params.transactions.is_some() {
+            all.events = vec!["coordinator overtaken"];
+            (all.situations, all.triggered) = (OF_TRANSACTIONS.into(), COMMIT_FAILPOINTS.into());
+        } else if is_large {
+            let others = Failpoint::ALL.iter().filter(|it| !COMMIT_FAILPOINTS.contains(it));
+            (all.situations, all.reached) = (Situation::ALL.into(), others.copied().collect());
+            all.acknowledged = ACKNOWLEDGED_MIN;
+        }
+        all
+    }
+}
+
+/// Returns why the sweep proves too little. With `as_large`, its size does not matter.
+pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec<String> {
+    let (seeds, faults) = (summary.reports.len() as u64, summary.faults());
+    let mut gaps = Vec::new();
+    let [all, late] = [FAILOVER, LATE_FAILOVER].map(|it| faults.get(it).copied().unwrap_or(0));
+    if late * 100 > all {
+        gaps.push(format!("99 of 100 failovers take at most five leases: {late} of {all} did not"));
+    }
+    if seeds < SMALL_SEEDS && !as_large {
+        return gaps;
+    }
+    // Most situations need faults, which slow runs lack.
+    let required = Required::of(params, as_large || seeds >= LARGE_SEEDS && params.slow.is_none());
+    let events = required.events.into_iter().filter(|it| !faults.contains_key(it));
+    let situations = required.situations.into_iter().filter(|it| summary.reached(*it).0 == 0);
+    let names = events.chain(situations.map(Situation::name));
+    gaps.extend(names.map(|name| format!("never reached: {name}")));
+    for (failpoints, at, how) in
+        [(required.reached, 0, "reached"), (required.triggered, 1, "triggered")]
+    {
+        let missed = failpoints.into_iter().filter(|it| summary.hit_counts(*it)[at] == 0);
+        gaps.extend(missed.map(|it| format!("never {how}: {}", it.name())));
+    }
+    for (median, least, what) in [
+        (summary.median(|it| it.acknowledged), required.acknowledged, "acknowledged writes"),
+        (summary.median(|it| it.ok), required.successes, "successful calls"),
+    ] {
+        if median < least {
+            gaps.push(format!("the median seed has {median} {what}, fewer than {least}"));
+        }
+    }
+    gaps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulation::Report;
+
+    /// Returns the gaps of eight seeds with `ok` successes each, which have these counts in all.
+    fn gaps_of(params: &RunParams, ok: u64, counts: &[(&str, u64)]) -> Vec<String> {
+        let report = |seed| {
+            let counts = counts.iter().filter(|_| seed == 0);
+            let faults = counts.map(|(name, times)| ((*name).to_owned(), *times)).collect();
+            (seed, Report { seed, ok, faults, ..Report::default() })
+        };
+        let summary = Summary { reports: (0..8).map(report).collect(), ..Summary::default() };
+        gaps(&summary, params, false)
+    }
+
+    #[test]
+    fn regions_need_a_loss_load_and_quick_failovers() {
+        let params = RunParams { regions: true, ..RunParams::seconds(1) };
+        let with = |ok, more: &[(&'static str, u64)]| {
+            gaps_of(&params, ok, &[&EPISODES.map(|it| (it, 1))[..], more].concat())
+        };
+        assert_eq!(with(100, &[]), ["never reached: region lost"]);
+        assert_eq!(with(100, &[(REGION_LOST, 100), (FAILOVER, 100), (LATE_FAILOVER, 1)]), [""; 0]);
+        let late = with(100, &[(REGION_LOST, 200), (FAILOVER, 99), (LATE_FAILOVER, 1)]);
+        assert_eq!(late, ["99 of 100 failovers take at most five leases: 1 of 99 did not"]);
+        let idle = with(3, &[(REGION_LOST, 1)]);
+        assert_eq!(idle, ["the median seed has 3 successful calls, fewer than 25"]);
+    }
+
+    #[test]
+    fn transactions_need_a_commit_and_scaling_needs_crashes() {
+        let params = RunParams { transactions: Some(None), ..RunParams::seconds(1) };
+        let expected = format!("never reached: {}", Failpoint::BatchResolved.name());
+        assert_eq!(gaps_of(&params, 100, &[]), [expected]);
+        let params = RunParams { scaling: Some(Scaling::Voters), ..RunParams::seconds(1) };
+        let found = gaps_of(&params, 100, &[("node crash", 1)]);
+        assert_eq!(found, ["never reached: controller crash"]);
+    }
+}
