@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_client::Outcome;
 
-use crate::answer::Answer;
+use crate::answer::{Answer, Reply};
 use crate::call::{Call, Kind};
 use crate::engine::Engine;
 use crate::failure::Failure;
@@ -59,8 +59,39 @@ impl Handle {
     /// Refuses with `InvalidArgument` if options contradict each other, with `Overloaded` beyond
     /// [`PENDING_MAX`](crate::PENDING_MAX) calls, and with `Closed`.
     pub fn submit(&self, id: u64, call: Call, mailbox: &Arc<Mailbox>) -> Result<(), Failure> {
+        self.submit_all([(id, call)], mailbox).pop().map_or(Ok(()), |(_, result)| result.map(drop))
+    }
+
+    /// Starts calls like [`Handle::submit`], and returns the failures of those that it refuses.
+    /// They share one check for a fork and one wake-up of the engine, each a system call.
+    #[must_use]
+    pub fn submit_all(
+        &self,
+        calls: impl IntoIterator<Item = (u64, Call)>,
+        mailbox: &Arc<Mailbox>,
+    ) -> Vec<Reply> {
+        let (process, mut refused, mut must_wake) = (Process::current(), Vec::new(), false);
+        for (id, call) in calls {
+            match self.queue(process, id, call, mailbox) {
+                Ok(is_first) => must_wake |= is_first,
+                Err(failure) => refused.push((id, Err(failure))),
+            }
+        }
+        if must_wake {
+            self.local(process).calls.changed.notify_one();
+        }
+        refused
+    }
+
+    /// Queues a call, and returns whether the worker must be woken for it.
+    fn queue(
+        &self,
+        process: Process,
+        id: u64,
+        call: Call,
+        mailbox: &Arc<Mailbox>,
+    ) -> Result<bool, Failure> {
         call.check()?;
-        let process = Process::current();
         let inbox = mailbox.inbox(process).cloned().ok_or_else(|| {
             Failure::invalid("the mailbox belongs to the parent process: create one after the fork")
         })?;
@@ -71,7 +102,7 @@ impl Handle {
                 true => local.calls.answer_when_ended(id, inbox),
                 false => drop(inbox.put((id, Ok(Answer::Done)))),
             }
-            return Ok(());
+            return Ok(false);
         }
         if self.is_closed() {
             return Err(Failure::closed(Outcome::NotApplied));

@@ -96,8 +96,8 @@ struct Pending {
 }
 
 impl PendingCalls {
-    /// Queues a call, and wakes the worker if it is the first.
-    pub(crate) fn add(&self, id: u64, call: Call, inbox: Arc<Inbox>) -> Result<(), Failure> {
+    /// Queues a call. Returns whether it is the first, for which the caller must notify `changed`.
+    pub(crate) fn add(&self, id: u64, call: Call, inbox: Arc<Inbox>) -> Result<bool, Failure> {
         let submitted = Instant::now();
         let mut state = lock(&self.state);
         if state.is_closed {
@@ -115,12 +115,7 @@ impl PendingCalls {
         let is_acquire = matches!(call.kind, Kind::Acquire(_));
         place.insert(Pending { inbox, is_write: call.is_write(), is_acquire, task: None });
         state.queue.push_back(Queued { id, call, submitted });
-        let is_first = state.queue.len() == 1;
-        drop(state);
-        if is_first {
-            self.changed.notify_one();
-        }
-        Ok(())
+        Ok(state.queue.len() == 1)
     }
 
     /// Moves the oldest queued calls to `taken`.

@@ -100,18 +100,19 @@ impl Handle {
         env: &'env Env,
         encoded: BufferSlice<'_>,
     ) -> Result<Option<BufferSlice<'env>>> {
-        let (mut reader, mut refused) = (Reader(&encoded), Vec::new());
+        let (mut reader, mut accepted, mut refused) = (Reader(&encoded), Vec::new(), Vec::new());
         while !reader.0.is_empty() {
             let (Some(Value::Number(id)), Some(Value::Record(fields))) =
                 (reader.value(), reader.value())
             else {
                 return Err(thrown(malformed("a call")));
             };
-            let submit = |call| self.client.submit(id as u64, call, &self.mailbox);
-            if let Err(failure) = calls::call(&fields).and_then(submit) {
-                refused.push((id as u64, Err(failure)));
+            match calls::call(&fields) {
+                Ok(call) => accepted.push((id as u64, call)),
+                Err(failure) => refused.push((id as u64, Err(failure))),
             }
         }
+        refused.extend(self.client.submit_all(accepted, &self.mailbox));
         (!refused.is_empty()).then(|| encode(env, &refused)).transpose()
     }
 

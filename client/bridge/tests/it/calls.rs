@@ -36,6 +36,18 @@ fn scan(kv: &Caller, mut scan: Scan) -> (String, usize) {
 }
 
 #[test]
+fn a_refused_call_leaves_those_submitted_with_it_running() {
+    let (_engine, _cluster, kv) = start(Settings::default());
+    kv.write(put("k", "0"));
+    let calls = [7, 7, 8].map(|id| (id, Call::new(Kind::Write(increment("k")))));
+    let refused = kv.handle.submit_all(calls, &kv.owner.mailbox);
+    let refused: Vec<_> = refused.iter().map(|(id, result)| (*id, failure_of(result))).collect();
+    assert_eq!(refused, [(7, ("InvalidArgument", "not_applied"))]);
+    assert!(kv.owner.wait(2).iter().all(|(_, result)| result.is_ok()));
+    assert_eq!(kv.value("k").unwrap(), "2");
+}
+
+#[test]
 fn every_write_obeys_every_condition() {
     let (_engine, _cluster, kv) = start(Settings::default());
     for write in [
