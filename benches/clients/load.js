@@ -62,26 +62,36 @@ async function measure(read, seconds) {
   };
 }
 
-/** Writes the changes, and measures a watch that starts before them. */
+/** Returns the most memory that this process has held, in MiB. */
+function peakMib() {
+  const status = require("node:fs").readFileSync("/proc/self/status", "latin1");
+  return Number(/VmHWM:\s*(\d+)/.exec(status)[1]) / 1024;
+}
+
+/** Measures a watch that catches up with the changes, beside one that is left unread. */
 async function measureWatch() {
-  const { Client, Put } = require("../../client/node");
-  const client = new Client(turn.address, { timeoutMs: 30_000 });
-  await client.createKeyspace("watched", { entity: "delimiter:/" });
-  const [kv, value] = [client.keyspace("watched"), Buffer.alloc(turn.value_bytes)];
-  const { version: after } = await client.snapshot();
-  for (let entity = 0; entity < turn.changes / turn.batch; entity++) {
-    await kv.batch(Array.from({ length: turn.batch }, (_, n) => new Put(`${entity}/${n}`, value)));
-  }
-  const [keys, cpuBefore, start] = [new Set(), process.cpuUsage(), performance.now()];
-  for await (const event of kv.watch({ after })) {
-    if (event.type === "change" && keys.add(event.key).size === turn.changes) break;
+  const { Client } = require("../../client/node");
+  const client = new Client(turn.address);
+  const watch = () => client.keyspace("watched").watch({ after: turn.after });
+  await client.connect();
+  const [seen, mibBefore, unread] = [new Uint8Array(turn.changes), peakMib(), watch()];
+  await unread.next();
+  const [cpuBefore, start] = [process.cpuUsage(), performance.now()];
+  let left = turn.changes;
+  for await (const event of watch()) {
+    if (event.type !== "change") continue;
+    const { value } = event.entry;
+    if (value.length !== turn.change_bytes) throw new Error(`wrong value for ${event.key}`);
+    if (seen[value.readUInt32BE(0)]++ === 0 && --left === 0) break;
   }
   const [cpu, elapsedMs] = [process.cpuUsage(cpuBefore), performance.now() - start];
+  await unread.return();
   await client.close();
   return {
     per_second: (turn.changes / elapsedMs) * 1000,
     median_us: (elapsedMs / turn.changes) * 1000,
     cpu_us: (cpu.user + cpu.system) / turn.changes,
+    added_mib: peakMib() - mibBefore,
   };
 }
 

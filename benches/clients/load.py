@@ -7,10 +7,12 @@ ends the program.
 import asyncio
 import json
 import random
+import re
 import statistics
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from types import SimpleNamespace
 
 turn = SimpleNamespace(**json.loads(sys.argv[1]))
@@ -111,37 +113,57 @@ async def measure_async():
     return figures
 
 
+def peak_mib():
+    """Returns the most memory that this process has held."""
+    return int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1]) / 1024
+
+
+class CatchUp:
+    """The changes that a watch reads, from now on."""
+
+    def __init__(self):
+        self.seen, self.left, self.window = bytearray(turn.changes), turn.changes, Window(0)
+
+    def is_last(self, event):
+        if entry := getattr(event, "entry", None):
+            value = entry.value
+            if len(value) != turn.change_bytes:
+                raise AssertionError(f"wrong value for {event.key}")
+            number = int.from_bytes(value[:4])
+            self.left -= not self.seen[number]
+            self.seen[number] = True
+        return self.left == 0
+
+    def figures(self, mib_before):
+        added_mib, seconds = peak_mib() - mib_before, time.perf_counter() - self.window.began
+        self.window.latencies = [seconds / turn.changes] * turn.changes
+        return self.window.figures() | {"added_mib": added_mib}
+
+
 def measure_watch():
-    """Writes the changes, and measures a watch that starts before them."""
-    from coracle_kv import AsyncClient, Change, Client, Put
-
-    client, value = Client(turn.address, timeout=30), bytes(turn.value_bytes)
-    client.create_keyspace("watched", entity="delimiter:/")
-    kv, after = client.keyspace("watched"), client.snapshot().version
-    for entity in range(turn.changes // turn.batch):
-        kv.batch([Put(f"{entity}/{number}", value) for number in range(turn.batch)])
-    keys = set()
-
-    def is_last(event):
-        if isinstance(event, Change):
-            keys.add(event.key)
-        return len(keys) == turn.changes
-
-    async def follow():
-        async for event in AsyncClient(turn.address).keyspace("watched").watch(after=after):
-            if is_last(event):
-                break
-
-    window = Window(0)
-    if turn.asyncio:
-        asyncio.run(follow())
-    else:
-        any(map(is_last, kv.watch(after=after)))
-    window.latencies = [(time.perf_counter() - window.began) / turn.changes] * turn.changes
-    return window.figures()
+    """Measures a watch that catches up with the changes, beside one that is left unread."""
+    kv = connect()[0].keyspace("watched")
+    kv.get("connect")
+    mib_before, unread = peak_mib(), kv.watch(after=int(turn.after))
+    next(unread)
+    changes = CatchUp()
+    any(map(changes.is_last, kv.watch(after=int(turn.after))))
+    return changes.figures(mib_before)
 
 
-if turn.changes:
-    print(json.dumps(measure_watch()))
+async def measure_watch_async():
+    kv = connect()[0].keyspace("watched")
+    await kv.get("connect")
+    mib_before, unread = peak_mib(), kv.watch(after=int(turn.after))
+    await anext(unread)
+    changes = CatchUp()
+    async for event in kv.watch(after=int(turn.after)):
+        if changes.is_last(event):
+            break
+    return changes.figures(mib_before)
+
+
+if turn.asyncio:
+    print(json.dumps(asyncio.run(measure_watch_async() if turn.changes else measure_async())))
 else:
-    print(json.dumps(asyncio.run(measure_async()) if turn.asyncio else measure()))
+    print(json.dumps(measure_watch() if turn.changes else measure()))

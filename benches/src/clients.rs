@@ -9,6 +9,9 @@ mod page;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_client::admin::NewKeyspace;
+use coracle_client::{Client, EntityRule, Error, Operation, Version};
+
 use crate::answer_check::AnswerChecker;
 use crate::binding::{Binding, System};
 use crate::cluster::{Cluster, ClusterOptions, connect, program};
@@ -20,17 +23,20 @@ use crate::results::Results;
 use crate::rounds::{self, KEYS, RoundsOptions, turns};
 use crate::testbed::{SHARDS, preload};
 use crate::workload::{Mix, Workload};
-use plan::{AIMS, Figures, LOADS, Library, Load, Timing};
+use plan::{AIMS, CHANGE_BYTES, CHANGES, Figures, LOADS, Library, Load, Timing};
 use programs::Programs;
 
 /// Rounds, with and without `--quick`.
 const ROUNDS_QUICK: usize = 2;
 const ROUNDS_FULL: usize = 5;
 
+/// Changes that are written in one batch, and so to one entity.
+const BATCH_CHANGES: u32 = 1_000;
+
 /// Runs the benchmark. Fails if a call fails, a value is wrong, or an aim is missed.
 pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
     let (program, dir) = (program(opts.program.clone())?, opts.dir.clone());
-    let programs = Programs::install(&dir, progress).await?;
+    let mut programs = Programs::install(&dir, progress).await?;
     let workload = rounds::workload(Mix::reads(100))?;
 
     let redis = Redis::start(&dir).await?;
@@ -40,7 +46,8 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let (settings, credentials) = (Vec::new(), None);
     let nodes = ClusterOptions { program, nodes: 3, shards: SHARDS, dir, settings, credentials };
     let cluster = Cluster::start(&nodes).await?;
-    let rust = System::from_clients(&connect(&cluster.addresses(), 1)?, "default", checker());
+    let clients = connect(&cluster.addresses(), 1)?;
+    let rust = System::from_clients(&clients, "default", checker());
     preload(&rust, &workload, progress).await?;
     load::read_all(&rust, &workload).await?;
 
@@ -49,6 +56,10 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     let (seeds, redis_address) = (cluster.addresses().join(","), redis.address().to_string());
     for load in LOADS {
         progress(&format!("{}: {rounds} rounds", load.name));
+        if load.is_watch() {
+            let written = write_changes(&clients[0]).await;
+            programs.watch_after = written.map_err(Failure::of("write the watch's changes"))?;
+        }
         for (_, &library) in turns(load.libraries, 0..rounds) {
             let address = if library.is_redis() { &redis_address } else { &seeds };
             let figures = match library {
@@ -67,6 +78,26 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
         0 => Ok(()),
         missed => Err(Failure::new(format!("{missed} of {} aims are missed", AIMS.len()))),
     }
+}
+
+/// Writes the changes that all watches read, and returns the version before them. Each value begins
+/// with its number.
+async fn write_changes(client: &Client) -> Result<Version, Error> {
+    let (name, history) = ("watched".to_owned(), Some(Duration::from_secs(3_600)));
+    let kv = client.keyspace(&name);
+    let entity_rule = EntityRule::Delimiter(b'/');
+    let new = NewKeyspace { name, entity_rule, history, validate_only: false };
+    client.admin().create_keyspace(new).await?;
+    let before = client.snapshot().await?.version();
+    for first in (0..CHANGES).step_by(BATCH_CHANGES as usize) {
+        let puts = (first..first + BATCH_CHANGES).map(|number| {
+            let mut value = number.to_be_bytes().to_vec();
+            value.resize(CHANGE_BYTES, 0);
+            Operation::put(format!("{first}/{number}"), value)
+        });
+        let _applied = kv.batch(puts).timeout(Duration::from_secs(30)).await?;
+    }
+    Ok(before)
 }
 
 /// Runs a load with the Rust client, in this process.
@@ -93,5 +124,6 @@ async fn rust_turn(
         per_second: calls / timing.window.as_secs_f64(),
         median_us: tally.quantile(0.5).as_secs_f64() * 1e6,
         cpu_us: cpu.as_secs_f64() * 1e6 / calls,
+        added_mib: None,
     })
 }

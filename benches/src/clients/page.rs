@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::plan::{AIMS, Bound, Figures, LOADS, Timing};
+use super::plan::{AIMS, Bound, CHANGE_BYTES, CHANGES, Figures, LOADS, Timing};
 use crate::report;
 use crate::results::Results;
 use crate::workload::Workload;
@@ -29,7 +29,7 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
          {versions}.\n\n\
          ## Aims\n\n\
          Each result is the median of the rounds, with quartiles in brackets.\n\n{aims}\n\
-         Two aims are below Redis's rate: gRPC costs more than Redis's protocol, each value\n\
+         Redis has an advantage here: gRPC costs more than its protocol, each value of Coracle\n\
          comes with its version, and three nodes take cores from the client. A lone call wakes\n\
          two more threads than in Rust; asyncio adds a turn of its loop.\n\n\
          ## Figures\n\n{figures}\n\
@@ -40,8 +40,10 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
            have that size and name its key. A wrong value or a failed call ends the run.\n\
          - The clients take turns: {warmup} s of warm-up, then {window} s that count. All but\n  \
            Rust start a new process for each turn. Aims compare turns of one round.\n\
-         - A watch catches up with changes that were written before. Each change counts as a\n  \
-           call, and the mean time per change stands for the median.\n\
+         - A watch catches up with {CHANGES} changes of {CHANGE_BYTES} bytes that were written\n  \
+           before. Each change counts as a call, and the mean time per change stands for the\n  \
+           median. Meanwhile a second watch of the same changes is left unread. The memory is\n  \
+           what both add to the process's peak, in the worst round.\n\
          - CPU time covers all threads of the client's process, including the load generator.\n\
          - redis-py uses hiredis, and one connection per caller. ioredis has its defaults:\n  \
            one connection, without automatic pipelining. Both return bytes, and read 1,000\n  \
@@ -61,6 +63,10 @@ fn aims(results: &Results) -> String {
             Bound::RateMin(min) => (
                 format!("calls/s ≥ {}", report::rate(min)),
                 reached.map(|it| it.format(report::rate)),
+            ),
+            Bound::AddedMibMax(max) => (
+                format!("memory grows ≤ {max} MiB"),
+                reached.map(|it| format!("{:.0} MiB", it.median)),
             ),
             Bound::AddedMicrosMax(max) => (
                 format!("median ≤ {by} + {max} µs"),
@@ -82,7 +88,7 @@ fn figures(results: &Results) -> String {
     for load in LOADS {
         for &library in load.libraries {
             let Some(figures) = Figures::median(load, library, results) else { continue };
-            let Figures { per_second, median_us, cpu_us } = figures;
+            let Figures { per_second, median_us, cpu_us, .. } = figures;
             let (load, library, rate) = (load.name, library.name(), report::rate(per_second));
             let _ =
                 writeln!(text, "| {load} | {library} | {rate} | {median_us:.0} | {cpu_us:.1} |");
@@ -102,7 +108,7 @@ mod tests {
         for (library, per_second) in
             [(Library::Rust, 100.0), (Library::Node, 90.0), (Library::Ioredis, 180.0)]
         {
-            let figures = Figures { per_second, median_us: 20.0, cpu_us: 3.0 };
+            let figures = Figures { per_second, median_us: 20.0, cpu_us: 3.0, added_mib: None };
             figures.record(LOADS[0], library, &mut results);
         }
         let shown = aims(&results) + &figures(&results);

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{env, fs};
 
+use coracle_client::Version;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
-use super::plan::{Figures, Library, Load, Timing};
+use super::plan::{CHANGE_BYTES, CHANGES, Figures, Library, Load, Timing};
 use crate::failure::Failure;
 use crate::peer::redis::Redis;
 use crate::peer::version;
@@ -23,15 +24,14 @@ const PINS: [&str; 3] = ["requirements.txt", "package.json", "package-lock.json"
 const INSTALL: &str = "cd \"$0\"; python3 -m venv --clear venv; \
     venv/bin/pip install --quiet -r requirements.txt; npm ci --ignore-scripts --no-audit";
 
-/// Changes that a watch reads in a turn: a few seconds' worth at the aim.
-const CHANGES: u64 = 64_000;
-
 /// The load programs, ready to run.
 pub(super) struct Programs {
     /// Directory of the installed dependencies.
     installed: PathBuf,
     /// Output of the latest turn.
     log: NamedTempFile,
+    /// The version before the changes that a watch reads.
+    pub(super) watch_after: Version,
 }
 
 impl Programs {
@@ -62,7 +62,7 @@ impl Programs {
         }
         let log = tempfile::Builder::new().prefix("coracle-bench-").tempfile_in(dir);
         let log = log.map_err(Failure::of(format!("create a file in {}", dir.display())))?;
-        Ok(Programs { installed, log })
+        Ok(Programs { installed, log, watch_after: Version(0) })
     }
 
     /// Names the versions of the interpreters, of Redis and of its clients.
@@ -91,6 +91,8 @@ impl Programs {
             "address": address,
             "asyncio": matches!(library, Library::Asyncio | Library::RedisPyAsyncio),
             "changes": if load.is_watch() { CHANGES } else { 0 },
+            "change_bytes": CHANGE_BYTES,
+            "after": self.watch_after.0.to_string(),
             "callers": load.callers,
             "batch": load.batch,
             "keys": workload.keys,
@@ -134,5 +136,6 @@ fn cache() -> Result<PathBuf, Failure> {
 fn parse(line: &str) -> Option<Figures> {
     let line: Value = serde_json::from_str(line).ok()?;
     let [rate, latency, cpu] = ["per_second", "median_us", "cpu_us"].map(|it| line[it].as_f64());
-    Some(Figures { per_second: rate?, median_us: latency?, cpu_us: cpu? })
+    let added_mib = line["added_mib"].as_f64();
+    Some(Figures { per_second: rate?, median_us: latency?, cpu_us: cpu?, added_mib })
 }
