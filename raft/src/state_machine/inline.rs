@@ -19,7 +19,7 @@ use openraft::EntryPayload;
 use super::applied_state::{AppliedState, PreparedBatch, entry_bytes};
 use crate::apply::GroupState;
 use crate::apply::history::physical_ms;
-use crate::command::{Change, Command, TimestampedCommand};
+use crate::command::{Action, Change, Command, Step, TimestampedCommand, Write};
 use crate::types::{Entry, Replies};
 
 /// Operations and reads of data keys in an inline batch: about 200 µs, for which the thread's other
@@ -27,6 +27,10 @@ use crate::types::{Entry, Replies};
 const OPERATIONS_MAX: usize = 16;
 /// Entry bytes in an inline batch, for the same reason.
 const BYTES_MAX: usize = 16 << 10;
+/// Bytes of a provisional write that count as one more operation.
+const OPERATION_BYTES: usize = BYTES_MAX / OPERATIONS_MAX;
+/// Locks and records of a group whose steps are applied inline. Such a batch copies their index.
+const LOCK_TABLE_MAX: usize = 256;
 /// Inline batches after which the task yields, so that a backlog of them holds the thread for at
 /// most about 2 ms.
 pub(super) const BATCHES_PER_YIELD: u64 = 8;
@@ -59,7 +63,7 @@ pub(super) fn try_apply(state: &AppliedState, entries: &[Entry]) -> io::Result<A
     let Ok(mut prepared) = current.draft()?.evaluate(indexed, entries, None) else {
         return Ok(Attempt::Discarded);
     };
-    assert!(prepared.extra_step.is_none(), "writes need no extra step");
+    assert!(prepared.extra_step.is_none(), "writes and steps need no extra step");
     let batch = std::mem::take(&mut prepared.batch);
     let attempt = prepared.store.try_write(batch).map_err(io::Error::other)?;
     if let WriteAttempt::WouldBlock(batch) = attempt
@@ -78,45 +82,73 @@ fn is_short(entries: &[Entry]) -> bool {
 /// Returns whether the entries hold only a few operations on single keys, and the keys and dedup
 /// records that they read are in memory.
 fn is_cheap(store: &ReplicaState, group: &GroupState, entries: &[Entry]) -> bool {
-    let mut cost = 0;
-    for entry in entries {
+    let mut probe = Probe { store, group, cost: 0 };
+    entries.iter().all(|entry| {
         let EntryPayload::Normal(command) = &entry.payload else { return false };
         let Ok(decoded) = TimestampedCommand::decode(&command.0) else { return false };
         let now_ms = physical_ms(decoded.timestamp.max(group.clock));
-        let writes = match decoded.command {
-            Command::Writes(writes) => writes,
-            Command::RaiseCeiling => continue,
-            _ => return false,
-        };
-        cost += writes.iter().map(|write| write.operations.len()).sum::<usize>();
-        for write in &writes {
-            if !group.dedup.admits_from_cache(&write.id, now_ms) {
-                return false;
-            }
-            for operation in &write.operations {
-                let reads = match operation.change {
-                    Change::Put { .. } | Change::Delete | Change::Check => {
-                        operation.condition.is_some()
-                    }
-                    Change::Increment { .. }
-                    | Change::IncrementKeepTtl { .. }
-                    | Change::IncrementWithin { .. }
-                    | Change::PutKeepTtl { .. }
-                    | Change::Touch { .. } => true,
-                    // Its reply reads an older version, which the cache does not hold.
-                    Change::Get => return false,
-                    Change::DeleteRange(_) | Change::CheckRange(_) => return false,
-                };
-                cost += usize::from(reads);
-                if cost > OPERATIONS_MAX
-                    || (reads && !store.is_small_and_cached(write.keyspace, &operation.key))
-                {
-                    return false;
-                }
-            }
+        match decoded.command {
+            Command::Writes(writes) => writes.iter().all(|write| probe.write(write, now_ms)),
+            Command::Steps(steps) => steps.iter().all(|step| probe.step(step, now_ms)),
+            Command::RaiseCeiling => true,
+            _ => false,
+        }
+    })
+}
+
+/// The check of one batch. Each method returns whether the batch is still cheap with its argument.
+struct Probe<'a> {
+    store: &'a ReplicaState,
+    group: &'a GroupState,
+    /// Operations and reads so far.
+    cost: usize,
+}
+
+impl Probe<'_> {
+    fn write(&mut self, write: &Write, now_ms: u64) -> bool {
+        self.group.dedup.admits_from_cache(&write.id, now_ms) && self.operations(write)
+    }
+
+    fn step(&mut self, Step { write, action }: &Step, now_ms: u64) -> bool {
+        let locks = self.group.locks();
+        if locks.len() + locks.records().len() > LOCK_TABLE_MAX {
+            return false;
+        }
+        match *action {
+            Action::Write | Action::Commit { .. } => self.write(write, now_ms),
+            Action::Prepare { .. } => self.operations(write),
+            // Its keys are not in the entry. If its prepare is in this batch, they have counted.
+            Action::Resolve { prepared, .. } => locks
+                .get(write.entity(), prepared)
+                .is_none_or(|lock| self.add(lock.keys().count() + lock.bytes() / OPERATION_BYTES)),
+            Action::Discard { .. } | Action::Inquire { .. } | Action::Forget => self.add(1),
         }
     }
-    true
+
+    fn operations(&mut self, write: &Write) -> bool {
+        write.operations.iter().all(|operation| {
+            let reads = match operation.change {
+                Change::Put { .. } | Change::Delete | Change::Check => {
+                    operation.condition.is_some()
+                }
+                Change::Increment { .. }
+                | Change::IncrementKeepTtl { .. }
+                | Change::IncrementWithin { .. }
+                | Change::PutKeepTtl { .. }
+                | Change::Touch { .. } => true,
+                // Its reply reads an older version, which the cache does not hold.
+                Change::Get => return false,
+                Change::DeleteRange(_) | Change::CheckRange(_) => return false,
+            };
+            self.add(1 + usize::from(reads))
+                && (!reads || self.store.is_small_and_cached(write.keyspace, &operation.key))
+        })
+    }
+
+    fn add(&mut self, cost: usize) -> bool {
+        self.cost += cost;
+        self.cost <= OPERATIONS_MAX
+    }
 }
 
 #[cfg(test)]

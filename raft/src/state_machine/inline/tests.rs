@@ -10,9 +10,10 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::apply::Outcome;
 use crate::apply::dedup::AGE_MS_MAX;
 use crate::command::descriptor::Descriptor;
-use crate::command::{Condition, Operation, RequestId, Write};
+use crate::command::{Condition, Entity, Operation, RequestId, StepOutcome};
 use crate::types::{EncodedCommand, Position, log_id};
 
 const NOW_MS: u64 = 1_000_000;
@@ -92,6 +93,40 @@ fn every_path_gives_the_same_replies_and_bytes() {
     }
     assert_eq!(dump(&state), dump(&model));
     assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
+}
+
+#[test]
+fn steps_are_applied_inline_unless_they_resolve_a_large_write() {
+    let engines = rocks();
+    let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
+    let (home, mut index) = (Entity { keyspace: 1, position: 6 }, 1);
+    // Returns the outcome, and whether the step was declined.
+    let mut run = |step: Step| {
+        index += 1;
+        let (entries, mut counts) = ([entry(index, Command::Steps(vec![step]))], [0; 3]);
+        let replies = apply(&state, &entries, &mut counts);
+        let (expected, _) = model.apply_batch(&entries).expect("a healthy disk");
+        assert_eq!(replies[0].0, expected[0].0, "entry {index}");
+        (replies[0].0[0].outcome.clone(), counts[2] == 1)
+    };
+    run(Step { write: write(1, 1, None, put(1)), action: Action::Write });
+    for (sequence, bytes) in [(2, 1), (3, BYTES_MAX)] {
+        let (part, is_large) = (write(1, sequence, None, put(bytes)), bytes == BYTES_MAX);
+        let (id, entity) = (part.id, part.entity());
+        let voted = run(Step { write: part, action: Action::Prepare { home, span_ms: 3_000 } });
+        let Outcome::Step(StepOutcome::Voted(Ok(vote))) = voted.0 else { panic!("{voted:?}") };
+        let (prepared, action) = (vote.version, Action::Commit { votes: vec![Ok(vote)] });
+        let own = Write { position: home.position, ..write(1, sequence, None, put(1)) };
+        let decided = run(Step { write: own, action });
+        let Outcome::Step(StepOutcome::Decided(Ok(done))) = decided.0 else { panic!("aborted") };
+        let resolve = Action::Resolve { prepared, committed: done.version };
+        let resolved = run(Step::at(entity, id, resolve));
+        let forgotten = run(Step::at(home, id, Action::Forget));
+        let declined = [voted.1, decided.1, resolved.1, forgotten.1];
+        assert_eq!(declined, [is_large, false, is_large, false], "{bytes} bytes");
+        assert_eq!(dump(&state), dump(&model));
+    }
+    assert!(state.locks().is_empty() && state.locks().records().next().is_none());
 }
 
 #[test]
