@@ -25,6 +25,7 @@ use coracle_raft::command::{Entity, RequestId};
 use coracle_raft::group::Group;
 use coracle_storage_env::failpoint::Failpoint;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::router::Router;
 
@@ -39,11 +40,14 @@ pub(crate) struct Transactions {
     running: Mutex<BTreeMap<BatchName, coordinator::Pending>>,
     /// The records and locks that have a task. The shards' limits on those bound it.
     tended: Mutex<BTreeSet<recovery::Chore>>,
+    /// The start of the first period at whose end records are deleted.
+    started: Instant,
 }
 
 impl Transactions {
     pub(crate) fn new(router: Weak<Router>) -> Transactions {
-        Transactions { router, running: Mutex::default(), tended: Mutex::default() }
+        let (running, tended) = Default::default();
+        Transactions { router, running, tended, started: Instant::now() }
     }
 }
 

@@ -3,6 +3,8 @@
 //! A step passes through the router like a write, so it follows elections, splits and merges. Every
 //! step may be repeated.
 
+use std::time::Duration;
+
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::trace_context::TraceContext;
@@ -14,7 +16,7 @@ use coracle_raft::command::{Action, Step, StepOutcome, Write};
 use coracle_raft::group::Group;
 use coracle_raft::types::Position;
 use coracle_storage_env::failpoint::Failpoint;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::batch::{check_active, check_open};
 use crate::context::{Origin, RequestContext};
@@ -24,6 +26,10 @@ use crate::local::only_deletes;
 use crate::response::rejection;
 use crate::router::Router;
 use crate::shard_request::{ShardOp, ShardRequest, at_entity};
+
+/// Period at whose end records are deleted, so that many share one log entry. Nobody waits for
+/// that. A shard would have to commit 500,000 batches a second to reach its limit of records.
+const FORGET_PERIOD_MS: u64 = 20;
 
 /// Validates a step and finds its shard. Only a prepare needs an open keyspace: the other steps end
 /// locks, which nothing may prevent.
@@ -83,6 +89,11 @@ impl Router {
         let deadline = ctx.deadline;
         if !step.action.is_cleanup() {
             self.admit_part(map, group, &step.write, deadline).await?;
+        }
+        if step.action == Action::Forget {
+            let started = self.transactions.started;
+            let periods = started.elapsed().as_millis() as u64 / FORGET_PERIOD_MS + 1;
+            sleep_until(started + Duration::from_millis(periods * FORGET_PERIOD_MS)).await;
         }
         let failpoint = match step.action {
             Action::Prepare { .. } => Some(Failpoint::PrepareApplied),
