@@ -62,6 +62,7 @@ impl Router {
         let reply = match group.stored_decision(batch.home(), deadline).await {
             Some(reply) => reply,
             None => {
+                self.check_map_is_current(map, group, &batch)?;
                 self.admit_part(map, group, batch.home(), deadline).await?;
                 let shard = group.shard();
                 let own = self.parts.host.group(shard);
@@ -183,6 +184,7 @@ impl Router {
         // Before the map is read: see `await_older_requests`.
         let _tracked = self.writes.begin();
         let map = self.current_map()?;
+        self.check_map_is_current(&map, group, batch)?;
         votes.extend(self.check_still_open(&map, group, batch).err().map(Err));
         // Any other refusal, even a false condition, would claim that it was never applied.
         if votes.iter().any(decision::predates_restore) {
@@ -205,6 +207,24 @@ impl Router {
             Err(GroupError::Expired) => Err(error::no_quorum(Some(&*map), group.shard())),
             Err(error) => Err(self.to_api_error(&map, group.shard(), group, error.into())),
         }
+    }
+
+    /// Refuses an attempt, and stores nothing, if the group knows newer settings of any keyspace
+    /// than `map`. The node may have missed a restore whose backup holds the batch: it would apply
+    /// the batch again, or store an abort after which the client does.
+    fn check_map_is_current(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        batch: &Batch,
+    ) -> Result<(), Fault> {
+        let ids = batch.parts.iter().map(|part| KeyspaceId(part.write.keyspace));
+        let mut keyspaces = ids.filter_map(|id| map.keyspace_by_id(id));
+        if keyspaces.all(|keyspace| group.settings_revision(keyspace.id.0) <= keyspace.revision) {
+            return Ok(());
+        }
+        let stale = ServeError::StaleRoute(group.descriptor());
+        Err(self.to_api_error(map, group.shard(), group, stale))
     }
 
     /// Checks all keyspaces again. The commit version is that of the participants' writes too, and

@@ -13,6 +13,7 @@ use coracle_proto::v1::commit_item::Kind as ItemKind;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_raft::command::Settings;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge};
 use coracle_storage::ReplicaId;
@@ -140,6 +141,28 @@ async fn a_restore_that_only_a_participant_knows_leaves_the_outcome_unknown() {
         assert_eq!(fault.number(metadata::INDEX), None, "it would settle earlier attempts");
     }
     assert_eq!(nodes.one.value(&key_on(1)).await, None);
+    nodes.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_home_that_has_missed_a_restore_decides_nothing_until_it_has_the_map() {
+    let nodes = Nodes::start().await;
+    let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
+    let request = v1::CommitRequest { route, ..with_id(&nodes, transfer()) };
+    // The home's log has the closing and the opening, and neither node's map has.
+    let settings = Settings { keyspace: 1, history_ms: 60_000, revision: 2, change_log_off: false };
+    nodes.one.host.group(ShardId(1)).unwrap().update_settings(vec![settings]).await.unwrap();
+    let fault = commit(&nodes.one, request.clone()).await.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::StaleRoute, Outcome::NotApplied));
+    assert_eq!(fault.number(metadata::INDEX), None, "it would settle earlier attempts");
+    assert_eq!(nodes.two.router.locked_entities(), 0);
+
+    let (mut map, from_ms) = (shard_map(2), nodes.one.router.now_ms() + 1);
+    (map.keyspaces[1].revision, map.keyspaces[1].retries_from_ms) = (2, from_ms);
+    nodes.one.map.update_from_proto(&map).unwrap();
+    let fault = commit(&nodes.one, request).await.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::RetryWindowPassed, Outcome::Unknown));
+    assert_eq!(balances(&nodes).await, [None, None]);
     nodes.stop().await;
 }
 
