@@ -30,8 +30,15 @@ pub const RUNS_MAX: u32 = 32;
 /// The default timeout, in operation timeouts: enough for several runs, each with a failover.
 const TIMEOUT_OPERATIONS: u32 = 6;
 
-/// The longest pause between two runs doubles this often, to 16 times a run's duration.
-const DOUBLINGS_MAX: u32 = 4;
+/// The longest pause between two runs doubles this often, to 256 times a run's duration. Runs that
+/// will fail take locks too, so of hundreds of rivals only a few may run at a time.
+const DOUBLINGS_MAX: u32 = 8;
+
+/// The pause exceeds this only up to [`SLOW_PAUSE_RUNS`] times a run's duration.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Limit of the pause after a slow run, as between regions, in durations of that run.
+const SLOW_PAUSE_RUNS: u32 = 16;
 
 /// A run counts as at least this long, the resolution of timers, so that rivals drift apart.
 const RUN_TIME_MIN: Duration = Duration::from_millis(1);
@@ -210,6 +217,7 @@ impl Transact {
             return Err(Error::unsent(ErrorKind::TransactionConflict, message));
         }
         let longest = run_time * 2u32.pow((self.runs - 1).min(DOUBLINGS_MAX));
+        let longest = longest.min(PAUSE_MAX.max(run_time * SLOW_PAUSE_RUNS));
         Ok(longest.min(spare).mul_f64(self.context.driver.watcher.random()))
     }
 
