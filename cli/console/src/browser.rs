@@ -8,9 +8,6 @@ use tokio::process::Command;
 /// Returns the program that opens links. Without a display, `xdg-open` would start a text browser.
 pub(crate) fn program() -> Option<OsString> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    if cfg!(target_os = "macos") {
-        return Some("open".into());
-    }
     variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into())
 }
 

@@ -2,7 +2,10 @@
 //!
 //! Each call carries the secret in a header. There are no cookies and no CORS, so another website
 //! has nothing to use. The check of `Host` stops one whose name was made to resolve to loopback.
+//! Every user can read the launch code in the browser's command line, so only a socket of the
+//! console's own user may redeem it.
 
+use std::net::SocketAddrV4;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -62,6 +65,24 @@ pub(crate) fn is_local(headers: &HeaderMap) -> bool {
     let own = format!("http://{host}");
     ["127.0.0.1", "localhost", "[::1]"].contains(&name)
         && headers.get(header::ORIGIN).is_none_or(|origin| origin.as_bytes() == own.as_bytes())
+}
+
+/// Returns whether one user has both ends of a connection. `sockets` is the text of
+/// `/proc/net/tcp`.
+pub(crate) fn has_one_user(sockets: &str, ends: [SocketAddrV4; 2]) -> bool {
+    const ESTABLISHED: &str = "01";
+    let [ours, theirs] =
+        ends.map(|end| format!("{:08X}:{:04X}", u32::from_ne_bytes(end.ip().octets()), end.port()));
+    let user = |from: &str, to: &str| {
+        sockets.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            // A closed socket is listed as root's.
+            [_, local, remote, ESTABLISHED, _, _, _, user, ..] if (local, remote) == (from, to) => {
+                Some(user)
+            }
+            _ => None,
+        })
+    };
+    user(&ours, &theirs).is_some_and(|own| user(&theirs, &ours) == Some(own))
 }
 
 /// Compares all bytes, so that the time taken reveals nothing of `token`.

@@ -21,7 +21,7 @@ mod browser;
 
 use std::cell::RefCell;
 use std::io::IsTerminal;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::sync::Arc;
 
 use coracle_cli_commands::admin;
@@ -112,12 +112,14 @@ impl Console {
                 .next("pass another --port")
         })?;
         let guard = Arc::new(Guard::new());
-        let (router, calls) = http::router(guard.clone());
+        let (router, calls) =
+            http::router(guard.clone(), SocketAddrV4::new(Ipv4Addr::LOCALHOST, port));
+        let service = router.into_make_service_with_connect_info::<SocketAddr>();
         let mut tasks = JoinSet::new();
         tasks.spawn_local(Api::new(pinned, global, remote).serve(calls));
         tasks.spawn(async move {
             // It never ends: axum repeats a failed accept.
-            let _ = axum::serve(listener, router).await;
+            let _ = axum::serve(listener, service).await;
         });
         Ok(Console { address: format!("http://127.0.0.1:{port}/"), guard, tasks })
     }
@@ -126,7 +128,8 @@ impl Console {
         format!("{}#{}", self.address, self.guard.secret())
     }
 
-    /// Other users can read a command line, so the browser gets a code that works once.
+    /// Other users can read a command line, so the browser gets a code that works once, and only for
+    /// this user.
     fn open_browser(&mut self) {
         if let Some(program) = browser::program() {
             let link = format!("{}#code={}", self.address, self.guard.new_code());

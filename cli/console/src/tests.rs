@@ -85,6 +85,26 @@ async fn an_unused_launch_code_expires() {
     assert!(!guard.redeem(&headers));
 }
 
+#[test]
+#[cfg(target_endian = "little")]
+fn only_the_own_user_may_redeem_the_launch_code() {
+    let ends = [7700, 40_000].map(|port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port));
+    let row = |ports: [&str; 2], state: &str, user: u32| {
+        let [from, to] = ports;
+        format!("  1: 0100007F:{from} 0100007F:{to} {state} 0:0 00:0 0 {user:5} 0 77 1\n")
+    };
+    for (own, theirs, expected) in [
+        (1000, row(["9C40", "1E14"], "01", 1000), true),
+        (1000, row(["9C40", "1E14"], "01", 1001), false),
+        (1000, row(["9C40", "0050"], "01", 1000), false),
+        (0, row(["9C40", "1E14"], "05", 0), false),
+    ] {
+        let sockets = row(["1E14", "9C40"], "01", own) + &theirs;
+        assert_eq!(guard::has_one_user(&sockets, ends), expected, "{sockets}");
+    }
+    assert!(!guard::has_one_user("", ends));
+}
+
 /// The fake, like version 0.1, has no diagnosis service.
 #[tokio::test]
 async fn routes_serve_the_documents_of_the_commands() {
