@@ -3,7 +3,7 @@
 use coracle_cli_commands::args::{Command, Global};
 use coracle_cli_commands::failure::Failure;
 use coracle_cli_commands::output::Output;
-use coracle_cli_commands::{admin, backup, data, doctor, feed, standby, top};
+use coracle_cli_commands::{access, admin, backup, data, doctor, feed, standby, top};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
@@ -56,6 +56,8 @@ pub(crate) const READS: &[Read] = &[
     direct("DeadLetterList", "subscription dead", &["name"]),
     direct("QueueList", "queue ls", &[]),
     direct("DeadTaskList", "queue dead", &["name"]),
+    direct("LimitList", "limit ls", &[]),
+    direct("Usage", "usage", &[]),
     direct("KeyspaceList", "keyspace ls", &[]),
     direct(
         "EntryList",
@@ -115,6 +117,8 @@ pub(crate) fn run<'a>(
         Command::Backup(args) => backup::run(args, global, output).boxed_local(),
         Command::Standby(args) => standby::run(args, global, output).boxed_local(),
         Command::Feed(args) => feed::run(args, global, output).boxed_local(),
+        Command::Limit(args) => access::limit::run(args, global, output).boxed_local(),
+        Command::Usage => access::usage::run(global, output).boxed_local(),
         Command::Scan(args) => data::scan(args, global, output).boxed_local(),
         Command::Get(args) => data::get(args, global, output).boxed_local(),
         _ => std::future::ready(Err(Failure::usage("the console runs no such command")))
