@@ -201,7 +201,12 @@ impl Dedup {
         now_ms.saturating_sub(oldest_ms) < AGE_MS_MAX + AGE_STEP_MS
             && self.results < self.bounds.results / 2
             && self.result_bytes < self.bounds.result_bytes / 2
-            && self.cache.is_complete_without(id.client, id.sequence)
+            && self.is_surely_new(id)
+    }
+
+    /// Returns whether the cache has all results of the client, and none for `id`.
+    pub(crate) fn is_surely_new(&self, id: &RequestId) -> bool {
+        self.cache.is_complete_without(id.client, id.sequence)
     }
 
     /// Classifies an id at `now_ms` and, if it is new, frees space for its result. Advances the

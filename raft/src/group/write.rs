@@ -62,6 +62,9 @@ impl Group {
     /// Returns the reply that a commit of `home` would get from its id's stored result. `None`
     /// proves nothing: only the commit's entry does.
     pub async fn stored_decision(&self, home: &Write, deadline: Instant) -> Option<Reply> {
+        if self.state.is_surely_new(&home.id) {
+            return None;
+        }
         self.stored_reply(home, Action::Commit { votes: Vec::new() }, deadline).await
     }
 

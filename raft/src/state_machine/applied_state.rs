@@ -26,7 +26,7 @@ use crate::apply::history::History;
 use crate::apply::{Applied, GroupState, Neighbour, Reply, SplitChild, apply, stored_reply};
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
-use crate::command::{self, AbsorbShard, Action, Entity, Write};
+use crate::command::{self, AbsorbShard, Action, Entity, RequestId, Write};
 use crate::entry::encode_stored_membership;
 use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 
@@ -180,6 +180,11 @@ impl AppliedState {
 
     pub(crate) fn settings_revision(&self, keyspace: u32) -> u64 {
         self.0.summary.read().history.revision(keyspace)
+    }
+
+    /// Returns true only if no result is stored under `id`. Never blocks.
+    pub(crate) fn is_surely_new(&self, id: &RequestId) -> bool {
+        self.0.current.try_read().is_some_and(|current| current.group.dedup.is_surely_new(id))
     }
 
     /// Returns the reply to the retry of an applied write. `None` leaves the write to apply, which
