@@ -404,15 +404,19 @@ impl Pager<'_> {
         version: u64,
         position: u64,
     ) -> Result<LoggedChange, ChangesError> {
-        let written = self.entry_at(&key, version)?.filter(|found| found.version == version);
+        let (reader, keyspace) = (&self.view.reader, self.query.keyspace);
+        let written = reader.get_version(keyspace, &key, version)?;
         if written.is_none() && !Mutant::TellsMissing.enabled() {
             // A deletion would have left a tombstone.
             let why = format!("the change log lists version {version}, which the store lacks");
             return Err(ChangesError::Storage(why));
         }
-        let entry = written.filter(|written| !written.tombstone);
-        let before = if self.query.with_before { self.entry_at(&key, version - 1)? } else { None };
-        let before = before.filter(|before| !before.is_absent_at(version));
+        let before = match self.query.with_before {
+            true => reader.get_at(keyspace, &key, version - 1)?,
+            false => None,
+        };
+        let entry = self.count(written).filter(|written| !written.tombstone);
+        let before = self.count(before).filter(|before| !before.is_absent_at(version));
         let mut change =
             LoggedChange { key, version, position, entry, before, before_left_out: false };
         if encoded_bytes(&change) > PAGE_BYTES_MAX
@@ -424,16 +428,15 @@ impl Pager<'_> {
         Ok(change)
     }
 
-    /// Returns a key's newest entry up to a version, with its value only if that is wanted.
-    fn entry_at(&mut self, key: &[u8], version: u64) -> Result<Option<Versioned>, ChangesError> {
-        let mut found = self.view.reader.get_at(self.query.keyspace, key, version)?;
+    /// Counts an entry as loaded, and returns it with its value only if that is wanted.
+    fn count(&mut self, mut found: Option<Versioned>) -> Option<Versioned> {
         if let Some(found) = &mut found {
             self.loaded_bytes += found.value.len();
             if self.query.keys_only {
                 found.value = Bytes::new();
             }
         }
-        Ok(found)
+        found
     }
 }
 

@@ -130,6 +130,18 @@ impl<'a> Reader<'a> {
         Ok(found)
     }
 
+    /// Returns exactly this version of a key, which may be a tombstone or expired. A seek consults
+    /// every memtable and file that has the key, whereas this stops at the first with the version.
+    pub fn get_version(
+        &self,
+        keyspace: u32,
+        user_key: &[u8],
+        version: u64,
+    ) -> Result<Option<Versioned>, Error> {
+        let physical = key::data(keyspace, user_key, version);
+        self.view.get(&physical)?.map(|stored| versioned(&physical, &stored)).transpose()
+    }
+
     /// Scans a range at `version_max`, in key order or in reverse. Skips keys that are deleted or
     /// expired at that version.
     pub fn scan(

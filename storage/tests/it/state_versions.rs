@@ -19,6 +19,8 @@ fn check_reader(
         for (keyspace, user_key) in model.0.keys() {
             let got = reader.get_at(*keyspace, user_key, version).expect("a read");
             assert_eq!(got, model.at(*keyspace, user_key, version), "{user_key:?} at {version}");
+            let exact = reader.get_version(*keyspace, user_key, version).expect("a read");
+            assert_eq!(exact, got.filter(|found| found.version == version), "{user_key:?}");
         }
         for keyspace in 0..3 {
             for reverse in [false, true] {
