@@ -13,8 +13,9 @@ use prost::Message;
 
 use super::feed::{ChangeFeed, FeedPlace, KeyspaceArc};
 
-/// Memory for the changes of one delta. Beyond: it ends earlier, though never within a version.
-pub(super) const BYTES_MAX: usize = 16 << 20;
+/// Memory for the changes of one delta: a round of 40,000 small puts per second. Beyond: it ends
+/// earlier, though never within a version.
+pub(super) const BYTES_MAX: usize = 32 << 20;
 /// Memory that a change takes besides its encoding.
 const CHANGE_BYTES: usize = 128;
 /// Pages of at most 1 MiB that are read at a time; further ones wait.
