@@ -27,7 +27,7 @@ const NAME: &str = "main";
 const DIRECTIONS: [&str; 2] = ["backup", "restore"];
 
 /// The figures of one data set.
-pub(super) struct RoundTrip {
+struct RoundTrip {
     data: DataSet,
     /// Size of the base in the bucket.
     stored_bytes: u64,
@@ -35,10 +35,14 @@ pub(super) struct RoundTrip {
     usages: [Usage; 2],
 }
 
-impl RoundTrip {
-    pub(super) fn restore_seconds(&self) -> f64 {
-        self.usages[1].seconds
-    }
+/// A base whose cluster is deleted.
+pub(super) struct Stored {
+    site: Site,
+    nodes: usize,
+    data: DataSet,
+    bucket: Bucket,
+    stored_bytes: u64,
+    backup: Usage,
 }
 
 /// Fails if the disk cannot hold the whole.
@@ -68,31 +72,49 @@ fn data_sets(opts: &BackupOptions) -> [DataSet; 2] {
 }
 
 /// Loads a cluster, backs it up, deletes it, and restores the base into a new one.
-pub(super) async fn round_trip(
+async fn round_trip(
     site: &Site,
     nodes: usize,
     data: DataSet,
     progress: &dyn Fn(&str),
 ) -> Result<RoundTrip, Failure> {
-    let bucket = Bucket::create(&site.dir)?;
-    let source = Harness::start(site, nodes, 0, &bucket, progress).await?;
-    data.load(&source.keyspace(), progress).await?;
-    source.settle().await;
-    progress("backing up");
-    let backup = source.back_up(NAME, &[]).await?;
-    let stored_bytes = source.newest_job().await?.stored_bytes;
-    progress(&format!("backed up in {backup}"));
-    source.wipe().await;
+    let stored = Stored::create(site, nodes, data, progress).await?;
+    let usages = [stored.backup, stored.restore(progress).await?];
+    Ok(RoundTrip { data, stored_bytes: stored.stored_bytes, usages })
+}
 
-    let target = Harness::start(site, nodes, 0, &bucket, progress).await?;
-    target.settle().await;
-    progress("restoring");
-    let url = bucket.folder(NAME).display().to_string();
-    let restore = target.run(&["restore", &url, "--all"]).await?;
-    progress(&format!("restored in {restore}"));
-    data.check(&target.keyspace(), progress).await?;
-    target.wipe().await;
-    Ok(RoundTrip { data, stored_bytes, usages: [backup, restore] })
+impl Stored {
+    /// Loads a cluster, backs it up, and deletes it.
+    pub(super) async fn create(
+        site: &Site,
+        nodes: usize,
+        data: DataSet,
+        progress: &dyn Fn(&str),
+    ) -> Result<Stored, Failure> {
+        let bucket = Bucket::create(&site.dir)?;
+        let source = Harness::start(site, nodes, 0, &bucket, progress).await?;
+        data.load(&source.keyspace(), progress).await?;
+        source.settle().await;
+        progress("backing up");
+        let backup = source.back_up(NAME, &[]).await?;
+        let stored_bytes = source.newest_job().await?.stored_bytes;
+        progress(&format!("backed up in {backup}"));
+        source.wipe().await;
+        Ok(Stored { site: site.clone(), nodes, data, bucket, stored_bytes, backup })
+    }
+
+    /// Restores the base into a new cluster, and checks the data.
+    pub(super) async fn restore(&self, progress: &dyn Fn(&str)) -> Result<Usage, Failure> {
+        let target = Harness::start(&self.site, self.nodes, 0, &self.bucket, progress).await?;
+        target.settle().await;
+        progress("restoring");
+        let url = self.bucket.folder(NAME).display().to_string();
+        let restore = target.run(&["restore", &url, "--all"]).await?;
+        progress(&format!("restored in {restore}"));
+        self.data.check(&target.keyspace(), progress).await?;
+        target.wipe().await;
+        Ok(restore)
+    }
 }
 
 /// Returns by how much the time, the servers' memory and the command's memory grew.

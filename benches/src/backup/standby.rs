@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 
 use super::data::DataSet;
-use super::growth::{self, FACTOR};
+use super::growth::{self, FACTOR, Stored};
 use super::harness::{Bucket, Site};
 use super::options::parse_size;
 use super::status::mib;
@@ -33,6 +33,9 @@ const OLD_RATIO_MAX: f64 = 1.1;
 
 /// The nodes' `backup.rate`, which is the default.
 const RATE: u64 = 64 << 20;
+
+/// The `backup.rate` of bases that are only made to be restored.
+const UNPACED_RATE: u64 = 1 << 30;
 
 /// Size of the restored values.
 const VALUE_BYTES: usize = 4_096;
@@ -59,7 +62,7 @@ pub struct StandbyOptions {
     /// Restore: the larger size, such as 20GiB [default: 2GiB, quick: 200MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     size: Option<u64>,
-    /// Restore: also compare with this older server binary
+    /// Restore: also compare a tenth of the size with this older server binary
     #[arg(long, value_name = "FILE")]
     old: Option<PathBuf>,
     #[command(flatten)]
@@ -94,20 +97,17 @@ pub async fn run(opts: StandbyOptions, progress: &dyn Fn(&str)) -> Result<(), Fa
         opts.data_sets()[1].check_disk(&site.dir, 1, "--size")?;
     }
     let mut ratios = Vec::new();
-    if runs(Part::Cost) {
-        ratios.extend(cost(&opts, &site, progress).await?);
+    for &part in Part::value_variants().iter().filter(|part| runs(**part)) {
+        let (title, found) = match part {
+            Part::Cost => {
+                ("Cost of a continuous backup", cost(&opts, &site, progress).await?.into())
+            }
+            Part::Follow => ("Speed of a standby", vec![follow(&opts, &site, progress).await?]),
+            Part::Restore => ("Time of a restore", restore(&opts, &site, progress).await?),
+        };
+        opts.run.publish(Section::Backups, title, &table(&found))?;
+        ratios.extend(found);
     }
-    if runs(Part::Follow) {
-        ratios.push(follow(&opts, &site, progress).await?);
-    }
-    if runs(Part::Restore) {
-        ratios.extend(restore(&opts, &site, progress).await?);
-    }
-    opts.run.publish(
-        Section::Backups,
-        "Continuous backup, standby and restore",
-        &table(&ratios),
-    )?;
     match ratios.iter().find(|ratio| !ratio.is_met()) {
         Some(missed) => Err(Failure::new(format!("the aim is missed for {}", missed.what))),
         None => Ok(()),
@@ -184,24 +184,33 @@ async fn follow(
     Ok(Ratio { what, measured, compared: peak.as_secs_f64(), max: 1.0 })
 }
 
-/// Restores both sizes into one node. The older program restores a base that it has made itself.
+/// Restores both sizes into one node. The older program restores the tenth, from a base that it has
+/// made itself. All bases come first, so that only the second half needs a quiet machine.
 async fn restore(
     opts: &StandbyOptions,
     site: &Site,
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Ratio>, Failure> {
-    let [tenth, whole] = opts.data_sets();
-    let compared = growth::round_trip(site, 1, tenth, progress).await?.restore_seconds();
-    let measured = growth::round_trip(site, 1, whole, progress).await?.restore_seconds();
-    let restoring = format!("seconds to restore {:.0} MiB", mib(whole.bytes()));
-    let what = format!("{restoring}, and a tenth of it");
-    let mut ratios = vec![Ratio { what, measured, compared, max: growth::RATIO_MAX }];
+    let ([tenth, whole], site) = (opts.data_sets(), Site { rate: UNPACED_RATE, ..site.clone() });
+    let mut old_base = None;
     if opts.old.is_some() {
         let old = Site { program: opts.old.clone(), ..site.clone() };
-        let compared = growth::round_trip(&old, 1, whole, progress).await?.restore_seconds();
-        let what = format!("{restoring}, and with the older program");
-        ratios.push(Ratio { what, measured, compared, max: OLD_RATIO_MAX });
+        old_base = Some(Stored::create(&old, 1, tenth, progress).await?);
     }
+    let small_base = Stored::create(&site, 1, tenth, progress).await?;
+    let large_base = Stored::create(&site, 1, whole, progress).await?;
+
+    progress("all bases are made: the measurement begins");
+    let restoring = |data: DataSet| format!("seconds to restore {:.0} MiB", mib(data.bytes()));
+    let (small, mut ratios) = (small_base.restore(progress).await?.seconds, Vec::new());
+    if let Some(base) = old_base {
+        let what = format!("{}, and with the older program", restoring(tenth));
+        let compared = base.restore(progress).await?.seconds;
+        ratios.push(Ratio { what, measured: small, compared, max: OLD_RATIO_MAX });
+    }
+    let what = format!("{}, and a tenth of it", restoring(whole));
+    let measured = large_base.restore(progress).await?.seconds;
+    ratios.push(Ratio { what, measured, compared: small, max: growth::RATIO_MAX });
     Ok(ratios)
 }
 
