@@ -16,6 +16,7 @@ const { beginSpan } = require("./tracing.js");
 /**
  * A call without an answer.
  * @typedef {object} Pending
+ * @property {number} id
  * @property {(answer: unknown) => void} resolve
  * @property {Handle} handle Keeps the client from being garbage collected.
  * @property {boolean} isWrite
@@ -26,6 +27,8 @@ const { beginSpan } = require("./tracing.js");
 const UNSENT_BYTES_MAX = 64 * 1024;
 /** Longest interval of a timer. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
+/** Latest calls that have a slot. A call that is still pending then moves to a map. */
+const SLOTS = 4096;
 const RESOLVED = Promise.resolve();
 
 /** The answer of a failed call. */
@@ -33,6 +36,39 @@ class Failed {
   /** @param {Failure} failure */
   constructor(failure) {
     this.failure = failure;
+  }
+}
+
+/**
+ * The pending calls by id. A map alone would be slow: V8 links each of its discarded tables to the
+ * next, so that every call and answer would survive until a full garbage collection.
+ */
+class PendingCalls {
+  /** @type {(Pending | undefined)[]} */
+  #slots = new Array(SLOTS).fill(undefined);
+  /** @type {Map<number, Pending>} */
+  #older = new Map();
+  size = 0;
+
+  /** @param {Pending} call */
+  add(call) {
+    const older = this.#slots[call.id % SLOTS];
+    if (older) this.#older.set(older.id, older);
+    this.#slots[call.id % SLOTS] = call;
+    this.size += 1;
+  }
+
+  /** @param {number} id */
+  get(id) {
+    const call = this.#slots[id % SLOTS];
+    return call?.id === id ? call : this.#older.get(id);
+  }
+
+  /** @param {Pending} call One that `get` has returned. */
+  remove(call) {
+    if (this.#slots[call.id % SLOTS] === call) this.#slots[call.id % SLOTS] = undefined;
+    else this.#older.delete(call.id);
+    this.size -= 1;
   }
 }
 
@@ -44,8 +80,7 @@ class Mailbox {
   /** The client of the calls in the writer. @type {Handle | null} */
   #unsentOf = null;
   #lastId = 0;
-  /** @type {Map<number, Pending>} */
-  #pending = new Map();
+  #pending = new PendingCalls();
   /** The pending calls that do not keep the process alive. @type {Set<number>} */
   #background = new Set();
   #releasesAtExit = false;
@@ -99,7 +134,7 @@ class Mailbox {
     this.#write(handle, id, fields);
     return new Promise((resolve) => {
       if (this.#pending.size === this.#background.size) this.#keepAlive.ref();
-      this.#pending.set(id, { resolve, handle, isWrite, signal });
+      this.#pending.add({ id, resolve, handle, isWrite, signal });
       if (signal) this.#watch(signal, id);
       if (this.#writer.length >= UNSENT_BYTES_MAX) this.#flush();
     });
@@ -113,7 +148,7 @@ class Mailbox {
    */
   sendInBackground(handle, fields) {
     const answer = this.send(handle, fields, false);
-    if (this.#pending.has(this.#lastId)) this.#background.add(this.#lastId);
+    if (this.#pending.get(this.#lastId)) this.#background.add(this.#lastId);
     if (this.#pending.size === this.#background.size) this.#keepAlive.unref();
     return answer;
   }
@@ -172,7 +207,7 @@ class Mailbox {
     const call = this.#pending.get(id);
     // An answer may arrive after its call was aborted.
     if (!call) return;
-    this.#pending.delete(id);
+    this.#pending.remove(call);
     this.#background.delete(id);
     if (this.#pending.size === this.#background.size) this.#keepAlive.unref();
     if (call.signal) this.#unwatch(call.signal, id);

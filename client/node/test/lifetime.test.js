@@ -71,6 +71,17 @@ test("calls beyond the limit are refused, and aborting one frees its place", asy
   await kv.close();
 });
 
+test("a call gets its own answer after thousands of later ones", async (t) => {
+  const { kv } = inMemory(t, { timeoutMs: 60_000 });
+  await kv.put("k", "v");
+  const held = await kv.lock("lock");
+  const waiting = kv.lock("lock");
+  const entries = await Promise.all(Array.from({ length: 5_000 }, () => kv.get("k")));
+  assert.ok(entries.every((entry) => entry.text === "v"));
+  await held.release();
+  await (await waiting).release();
+});
+
 test("pending calls keep a process alive, and then it exits by itself", async (t) => {
   const source = `${PRELUDE}
     cluster.delay(200);
