@@ -17,13 +17,8 @@ use crate::suite::CALLERS;
 use crate::tally::Tally;
 use crate::testbed::SHARDS;
 
-/// Accounts of the load without contention.
-const ACCOUNTS: usize = 100_000;
 /// Accounts of the contended loads.
 const FEW_ACCOUNTS: usize = 10;
-/// The transfers' accounts and callers: without contention, with it, and one caller alone.
-const LOADS: [(usize, usize); 3] =
-    [(ACCOUNTS, CALLERS), (FEW_ACCOUNTS, CALLERS), (FEW_ACCOUNTS, 1)];
 /// Accounts that one call opens; below the limits of a batch and of etcd's `Txn`.
 const OPENED_TOGETHER: usize = 100;
 /// Connections of the callers to either system.
@@ -37,6 +32,9 @@ pub struct TransactionsOptions {
     /// Measurement time per load
     #[arg(long, default_value_t = 10, value_name = "S")]
     pub seconds: u64,
+    /// Accounts of the load without contention; the aim is set for the default
+    #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u32).range(100..))]
+    pub accounts: u32,
     /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     pub dir: PathBuf,
@@ -50,7 +48,7 @@ pub struct TransactionsOptions {
 
 /// Measures both systems in turn, and prints the figures. Fails if an aim is missed.
 pub async fn run(opts: TransactionsOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let window = Duration::from_secs(opts.seconds);
+    let (window, accounts) = (Duration::from_secs(opts.seconds), opts.accounts as usize);
     let etcd = opts.etcd.clone().map_or_else(|| find("etcd"), Ok)?;
     let cluster = Cluster::start(&ClusterOptions {
         program: program(opts.program.clone())?,
@@ -63,13 +61,13 @@ pub async fn run(opts: TransactionsOptions, progress: &dyn Fn(&str)) -> Result<(
     .await?;
     let clients = connect(&cluster.addresses(), CONNECTIONS)?;
     progress("coracle: puts and batches");
-    let [put, batch] = latencies(&clients[0], window).await?;
+    let [put, batch] = latencies(&clients[0], accounts, window).await?;
     progress("coracle: transfers");
-    let ours = transfers(&clients, window).await?;
+    let ours = transfers(&clients, accounts, window).await?;
     cluster.stop().await;
     progress("etcd: transfers");
     let peer = Etcd::start_program(&etcd, &opts.dir).await?;
-    let theirs = etcd_bank::transfers(&peer, window).await?;
+    let theirs = etcd_bank::transfers(&peer, accounts, window).await?;
 
     let puts = batch.latencies[0].as_secs_f64() / put.latencies[0].as_secs_f64();
     let against_etcd = ours[0].per_second / theirs[0].per_second;
@@ -123,9 +121,13 @@ where
 }
 
 /// Measures one caller's puts of two keys in turn, and its batches of both.
-async fn latencies(client: &Client, window: Duration) -> Result<[Row; 2], Failure> {
+async fn latencies(
+    client: &Client,
+    accounts: usize,
+    window: Duration,
+) -> Result<[Row; 2], Failure> {
     let (mut keys, mut shards) = (Vec::new(), Vec::new());
-    for key in (0..ACCOUNTS).map(account) {
+    for key in (0..accounts).map(account) {
         let shard = client.put(key.clone(), "0").await.map_err(Failure::of("put"))?.served.shard;
         if !shards.contains(&shard) {
             shards.push(shard);
@@ -151,15 +153,24 @@ async fn latencies(client: &Client, window: Duration) -> Result<[Row; 2], Failur
     Ok([put, measure("batch over two shards, 1 caller".to_owned(), 1, window, batch).await?])
 }
 
-/// Opens the accounts, measures [`LOADS`], and checks that no money was made or lost.
-async fn transfers(clients: &[Client], window: Duration) -> Result<Vec<Row>, Failure> {
-    for first in (0..ACCOUNTS).step_by(OPENED_TOGETHER) {
+/// Returns the transfers' accounts and callers: without contention, with it, and one caller alone.
+fn loads(accounts: usize) -> [(usize, usize); 3] {
+    [(accounts, CALLERS), (FEW_ACCOUNTS, CALLERS), (FEW_ACCOUNTS, 1)]
+}
+
+/// Opens the accounts, measures [`loads`], and checks that no money was made or lost.
+async fn transfers(
+    clients: &[Client],
+    accounts: usize,
+    window: Duration,
+) -> Result<Vec<Row>, Failure> {
+    for first in (0..accounts).step_by(OPENED_TOGETHER) {
         let open = |number| clients[0].put(account(number), "0").into_future();
-        let opened = try_join_all((first..first + OPENED_TOGETHER).map(open)).await;
+        let opened = try_join_all((first..accounts.min(first + OPENED_TOGETHER)).map(open)).await;
         opened.map_err(Failure::of("open the accounts"))?;
     }
     let mut rows = Vec::new();
-    for (accounts, callers) in LOADS {
+    for (accounts, callers) in loads(accounts) {
         let clients = clients.to_vec();
         let call = move |caller: usize| transfer(clients[caller % clients.len()].clone(), accounts);
         rows.push(measure(load_name("coracle", accounts, callers), callers, window, call).await?);

@@ -4,8 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    ACCOUNTS, CONNECTIONS, LOADS, OPENED_TOGETHER, account, balance, draw_changes, load_name,
-    measure,
+    CONNECTIONS, OPENED_TOGETHER, account, balance, draw_changes, load_name, loads, measure,
 };
 use crate::failure::Failure;
 use crate::peer::etcd::Etcd;
@@ -15,16 +14,21 @@ use crate::report::Row;
 /// Time after which a transfer gives up; the default of Coracle's client.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Opens the accounts, and measures [`LOADS`].
-pub(super) async fn transfers(etcd: &Etcd, window: Duration) -> Result<Vec<Row>, Failure> {
+/// Opens the accounts, and measures [`loads`].
+pub(super) async fn transfers(
+    etcd: &Etcd,
+    accounts: usize,
+    window: Duration,
+) -> Result<Vec<Row>, Failure> {
     let mut clients = etcd.connect(CONNECTIONS)?;
-    for first in (0..ACCOUNTS).step_by(OPENED_TOGETHER) {
-        let success = (first..first + OPENED_TOGETHER).map(|number| put(number, 0)).collect();
+    for first in (0..accounts).step_by(OPENED_TOGETHER) {
+        let success =
+            (first..accounts.min(first + OPENED_TOGETHER)).map(|number| put(number, 0)).collect();
         let opened = clients[0].txn(TxnRequest { compare: Vec::new(), success }).await;
         opened.map_err(Failure::of("open etcd's accounts"))?;
     }
     let mut rows = Vec::new();
-    for (accounts, callers) in LOADS {
+    for (accounts, callers) in loads(accounts) {
         let clients = clients.clone();
         let call = move |caller: usize| transfer(clients[caller % clients.len()].clone(), accounts);
         rows.push(measure(load_name("etcd", accounts, callers), callers, window, call).await?);
