@@ -29,8 +29,8 @@ use super::memory::MemoryShares;
 /// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
 const BLOCKING_MAX: usize = 32;
 /// Minimum number of stores to budget file descriptors for, since shards are created, split and
-/// moved at run time.
-const STORES_MIN: u64 = 32;
+/// moved at run time. A new cluster has 17.
+const STORES_MIN: u64 = 24;
 /// RocksDB's minimum for open files.
 const STORE_FILES_MIN: u64 = 20;
 /// Time to report a fatal error before the process aborts, even if something hangs.
@@ -217,10 +217,10 @@ mod tests {
 
     #[test]
     fn stores_leave_half_of_the_handles_to_others() {
-        assert_eq!(files_per_store(1 << 20, 0), 128);
-        assert_eq!(files_per_store(u64::MAX, 4_096), 128);
-        assert_eq!(files_per_store(4_096, 8), 64);
+        assert_eq!(files_per_store(1 << 20, 0), 4_096);
+        assert_eq!(files_per_store(u64::MAX, 4_096), 4_096);
+        assert_eq!(files_per_store(4_096, 8), 85);
         assert_eq!(files_per_store(20_000, 160), 62);
-        assert_eq!(files_per_store(1_024, 8), 20);
+        assert_eq!(files_per_store(1_024, 32), 20);
     }
 }

@@ -33,7 +33,8 @@ pub struct StateOptions {
     /// Total write rate of flushes and compactions, which leaves disk time for log syncs; 0 means
     /// unlimited.
     pub write_bytes_per_second: u64,
-    /// Open file limit per database. Above it files are closed and reopened.
+    /// Open file limit per database. Above it files are closed and reopened, which costs several
+    /// times as much as a read. The default covers a shard of 64 GiB.
     pub open_files_max: u32,
     /// Per-node seed that jitters thresholds, so that replicas do not compact at the same time.
     pub seed: u64,
@@ -45,7 +46,7 @@ impl Default for StateOptions {
             memory_bytes: 512 * MIB,
             background_threads: 4,
             write_bytes_per_second: 256 * MIB,
-            open_files_max: 128,
+            open_files_max: 4_096,
             seed: 0,
         }
     }
@@ -137,6 +138,9 @@ const FLUSHED_AT_PERCENT: RangeInclusive<u64> = 70..=100;
 /// for disk space, a stall would last until space is freed, and would also block reads and closing.
 /// See [`WriteThrottle`].
 const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
+/// The open files of a database are divided among four locks. Each has a fixed share of the limit,
+/// so RocksDB's 64 would close files long before the limit is reached.
+const OPEN_FILES_SHARD_BITS: i32 = 2;
 /// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 2;
@@ -306,6 +310,7 @@ impl RocksResources {
         }
         options.set_max_background_jobs(settings.background_threads as i32);
         options.set_max_open_files(settings.open_files_max as i32);
+        options.set_table_cache_num_shard_bits(OPEN_FILES_SHARD_BITS);
         let memtable_bytes = memtable_bytes(bytes_max);
         // Memtable insert hints stay off: they have no measurable effect on the cost of a put.
         options.set_write_buffer_size(memtable_bytes as usize);
