@@ -266,7 +266,6 @@ async fn run_job(
         }
         Job::Gets(gets, requests, reservation, rights) => (gets, requests, reservation, rights),
     };
-    let mut slot = || slots.split(1).expect("one slot per operation");
     let began = Instant::now();
     // The request permit accounts for the bytes from here on.
     drop(reservation);
@@ -277,7 +276,8 @@ async fn run_job(
         true => serve_get_batch(pipeline, &rights, &gets, &requests, bytes, ctx).await,
         false => None,
     };
-    let Some(responses) = batch else {
+    let Some((responses, reserved)) = batch else {
+        let mut slot = || slots.split(1).expect("one slot per operation");
         let spent_ms = began.elapsed().as_millis() as u64;
         let singles = requests.into_iter().map(|request| {
             let timeout_ms = timeout_ms(&request).saturating_sub(spent_ms).max(1);
@@ -291,12 +291,13 @@ async fn run_job(
         return;
     };
     pipeline.router.trace_gets(&gets, &requests, began);
-    let ready =
-        requests.iter().zip(responses).map(|(request, (response, reserved))| ReadyResponse {
-            response: to_pipeline(request.id, Ok(Answer::Get(response))),
-            _slot: slot(),
-            _reservation: Some(reserved),
-        });
+    // The responses leave in order, so the last one holds the slots and bytes of all.
+    let (last, mut held) = (requests.len() - 1, Some((slots, reserved)));
+    let ready = requests.iter().zip(responses).enumerate().map(|(at, (request, response))| {
+        let (_slot, _reservation) = held.take_if(|_| at == last).unzip();
+        let response = to_pipeline(request.id, Ok(Answer::Get(response)));
+        ReadyResponse { response, _slot, _reservation }
+    });
     queue.lock().push(ready);
 }
 
@@ -353,7 +354,7 @@ fn put_response(((id, timer, slot), result): (PutTag, PutResult)) -> ReadyRespon
         reserved = Some(permit.end(payload_bytes(&response)));
         response
     });
-    ReadyResponse { response: to_pipeline(id, response), _slot: slot, _reservation: reserved }
+    ReadyResponse { response: to_pipeline(id, response), _slot: Some(slot), _reservation: reserved }
 }
 
 /// Returns an operation's timeout; 0 in the request selects the maximum.
@@ -362,8 +363,8 @@ fn timeout_ms(request: &v1::PipelineRequest) -> u64 {
     if request.timeout_ms == 0 { max } else { request.timeout_ms.min(max) }
 }
 
-/// Serves a batch of gets and returns each response with its reservation, or `None` if they must be
-/// served individually.
+/// Serves a batch of gets and returns the responses with their reservation, or `None` if they must
+/// be served individually.
 async fn serve_get_batch(
     pipeline: &Pipeline,
     rights: &Rights,
@@ -371,7 +372,7 @@ async fn serve_get_batch(
     requests: &[v1::PipelineRequest],
     bytes: u64,
     ctx: RequestContext,
-) -> Option<Vec<(v1::GetResponse, Reservation)>> {
+) -> Option<(Vec<v1::GetResponse>, Reservation)> {
     // One slow get must not use up the others' timeouts.
     let shortest_ms = requests.iter().map(timeout_ms).min().unwrap_or(0);
     let longest = pipeline.router.timing().stretch(Duration::from_millis(BATCH_TIMEOUT_MS), 2);
@@ -387,14 +388,8 @@ async fn serve_get_batch(
     };
     // Record the success; the returned value is not needed.
     let _ = timer.end(Ok(()));
-    let admission = pipeline.router.admission();
-    let reserve = |response: v1::GetResponse| {
-        let reserved = admission.force_reserve(value_bytes(&response.entry) as u64);
-        (response, reserved)
-    };
-    let responses = responses.into_iter().map(reserve).collect();
-    drop(permit);
-    Some(responses)
+    let response_bytes: usize = responses.iter().map(|it| value_bytes(&it.entry)).sum();
+    Some((responses, permit.end(response_bytes as u64)))
 }
 
 async fn serve_queued(
@@ -416,7 +411,7 @@ async fn serve_queued(
     };
     ReadyResponse {
         response: to_pipeline(queued.id, response),
-        _slot: slot,
+        _slot: Some(slot),
         _reservation: reserved,
     }
 }
@@ -451,13 +446,14 @@ async fn serve_one(
 /// A response that the caller has not read yet.
 struct ReadyResponse {
     response: v1::PipelineResponse,
-    _slot: OwnedSemaphorePermit,
+    /// `None` if a later response holds it.
+    _slot: Option<OwnedSemaphorePermit>,
     _reservation: Option<Reservation>,
 }
 
 /// Queue of a pipeline's unread responses.
 ///
-/// Invariant: `ready` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each holds a slot.
+/// Invariant: `ready` has at most [`PIPELINE_IN_FLIGHT_MAX`] responses; each takes up a slot.
 #[derive(Default)]
 struct ResponseQueue {
     ready: VecDeque<ReadyResponse>,
@@ -483,7 +479,7 @@ impl ResponseQueue {
 
     /// Dequeues responses until they reach [`PIPELINE_FRAME_BYTES`]; the last may exceed it.
     fn take(&mut self) -> Vec<v1::PipelineResponse> {
-        let (mut responses, mut bytes) = (Vec::new(), 0);
+        let (mut responses, mut bytes) = (Vec::with_capacity(self.ready.len()), 0);
         while bytes < PIPELINE_FRAME_BYTES {
             let Some(ReadyResponse { response, .. }) = self.ready.pop_front() else { break };
             bytes += response.encoded_len();
@@ -588,7 +584,7 @@ mod tests {
             let slot = slots.clone().try_acquire_owned().expect("room");
             ReadyResponse {
                 response: v1::PipelineResponse::default(),
-                _slot: slot,
+                _slot: Some(slot),
                 _reservation: None,
             }
         };

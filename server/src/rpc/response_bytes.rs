@@ -3,6 +3,9 @@
 //! What HTTP/2 has taken stays in memory until the client reads or disconnects, and an error would
 //! only queue behind it. So a connection gets small pieces, and the rest waits in the `backlog`,
 //! which can drop it. The reader then finds an error after the pieces that it already has.
+//!
+//! Each piece costs a copy and a write to the socket. So pipelines hand over whole chunks, as long as
+//! the backlog is nearly empty.
 
 mod backlog;
 
@@ -60,7 +63,9 @@ enum Call {
     Watch,
     /// Any other read of keys.
     Read,
-    /// A call that may have changed something.
+    /// A pipeline, whose operations may have changed something.
+    Pipeline,
+    /// Any other call that may have changed something.
     Other,
 }
 
@@ -69,6 +74,7 @@ impl Call {
         match path.strip_prefix("/coracle.v1.") {
             Some("FeedService/Watch") => Call::Watch,
             Some("KvService/Scan" | "KvService/Get" | "KvService/BatchGet") => Call::Read,
+            Some("KvService/Pipeline") => Call::Pipeline,
             _ => Call::Other,
         }
     }
@@ -82,7 +88,9 @@ impl Call {
         let (reason, remedy) = match self {
             Call::Watch => (Reason::Overloaded, "resume the watch from its last resolved version"),
             Call::Read => (Reason::Overloaded, "ask again, or resume a scan with its last token"),
-            Call::Other => (Reason::OutcomeUnknown, "retry with the same request ids"),
+            Call::Pipeline | Call::Other => {
+                (Reason::OutcomeUnknown, "retry with the same request ids")
+            }
         };
         let message = format!("the node dropped a response that was not read in time: {remedy}");
         let (status, mut trailers) = (Fault::new(reason, message).to_status(), HeaderMap::new());
@@ -149,6 +157,10 @@ impl Outflow {
                 Ok(data) if data.len() <= PIECE_BYTES && self.call != Call::Watch => {
                     return Poll::Ready(Some(Ok(self.hand(data))));
                 }
+                Ok(data) if self.call == Call::Pipeline && self.backlog.can_spare(data.len()) => {
+                    let _charge = self.backlog.charge(data.len());
+                    return Poll::Ready(Some(Ok(Bytes::from_owner(WholeChunk { data, _charge }))));
+                }
                 Ok(data) => {
                     let (body, patience) = (std::mem::take(body), self.call.patience());
                     self.state = State::Parked(self.backlog.park(data, body, patience));
@@ -194,6 +206,18 @@ impl Drop for Piece {
 }
 
 impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// A chunk that counts until the connection has written it. Nothing else can free it.
+struct WholeChunk {
+    data: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for WholeChunk {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }

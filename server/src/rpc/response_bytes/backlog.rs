@@ -92,6 +92,12 @@ impl Backlog {
         Charge { backlog: self.clone(), bytes, _reservation: self.admission.force_reserve(bytes) }
     }
 
+    /// Returns whether a connection may get `bytes` that no sweep can take back. Such bytes stay
+    /// within a quarter of the backlog, so that a sweep can still free half of it.
+    pub(super) fn can_spare(&self, bytes: usize) -> bool {
+        self.bytes.load(Ordering::Acquire) + bytes as u64 <= self.bytes_max / 4
+    }
+
     /// Keeps a chunk and the rest of its response, until the connection has taken the chunk.
     pub(super) fn park(self: &Arc<Self>, chunk: Bytes, body: Body, patience: Duration) -> Ticket {
         let (id, charge) = (self.last_id.fetch_add(1, Ordering::Relaxed), self.charge(chunk.len()));

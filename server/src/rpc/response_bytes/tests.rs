@@ -117,3 +117,17 @@ async fn stalled_watches_with_small_responses_make_room_too() {
     let healthy = response(&backlog, Call::Watch, 1, &Arc::default());
     assert_eq!(timeout(2 * SECOND, status(healthy)).await.unwrap().code(), tonic::Code::Ok);
 }
+
+#[tokio::test(start_paused = true)]
+async fn pipelines_get_whole_chunks_within_a_quarter_of_the_backlog() {
+    let (admission, backlog) = start();
+    let call = Call::of("/coracle.v1.KvService/Pipeline");
+    let mut body = response(&backlog, call, 9, &Arc::default());
+    let taken = stall(&mut body).await;
+    assert_eq!(taken.each_ref().map(Bytes::len), [CHUNK_BYTES, PIECE_BYTES]);
+    sleep(UNREAD_MAX + SECOND).await;
+    assert_eq!(admission.in_flight().1, CHUNK_BYTES as u64);
+    assert_eq!(Fault::from_status(&status(body).await).reason, Reason::OutcomeUnknown);
+    drop(taken);
+    assert_eq!(admission.in_flight(), (0, 0));
+}
