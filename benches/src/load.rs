@@ -351,15 +351,13 @@ impl LoadRun {
     }
 
     async fn closed_loop(&self, at: usize, mut operator: impl Operate) {
-        let end = self.end();
-        loop {
-            let began = Instant::now();
-            if began >= end {
-                return;
-            }
+        let (end, mut began) = (self.end(), Instant::now());
+        while began < end {
             let kind = operator.next_kind();
             let error = operator.operate(kind).await;
-            self.record(at, kind, began, Instant::now(), error);
+            let ended = Instant::now();
+            self.record(at, kind, began, ended, error);
+            began = ended;
         }
     }
 

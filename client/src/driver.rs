@@ -276,7 +276,7 @@ impl<'a> RetryLoop<'a> {
                 | Operation::Commit(_)
                 | Operation::DeleteRange(_)
         );
-        let timeout = call.timeout.unwrap_or(driver.operation_timeout());
+        let timeout = call.timeout.unwrap_or_else(|| driver.operation_timeout());
         let any_replica = call.any_replica || call.consistency != Consistency::Linearizable;
         let trace = driver.settings.trace.as_ref();
         RetryLoop {
@@ -386,7 +386,8 @@ impl<'a> RetryLoop<'a> {
             Err(failed) => Err(failed),
         };
         if is_get && result.is_ok() {
-            self.driver.selector.record(node, started.elapsed(), Instant::now());
+            let now = Instant::now();
+            self.driver.selector.record(node, now - started, now);
         }
         let era = pipeline.connection().era();
         match result {

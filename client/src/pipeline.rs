@@ -167,8 +167,7 @@ impl Pool {
 
     /// Returns whether the node at `address` is believed to be reachable.
     pub(crate) fn is_usable(&self, address: &str) -> bool {
-        let pipeline = self.by_address.lock().get(address).cloned();
-        pipeline.is_none_or(|pipeline| pipeline.connection().is_usable())
+        self.by_address.lock().get(address).is_none_or(|pipeline| pipeline.connection().is_usable())
     }
 
     /// Drops the pipelines whose address `keep` rejects. Calls in flight still finish.
@@ -274,6 +273,7 @@ impl Pipeline {
             answer,
             sent_at: Instant::now(),
             outcome: Some(SlotOutcome::NoResponse),
+            is_complete: false,
             slot,
         }
     }
@@ -293,6 +293,8 @@ pub(crate) struct InFlight {
     sent_at: Instant,
     /// `None` if the response says nothing about the node's load.
     outcome: Option<SlotOutcome>,
+    /// Whether the operation has completed, so that the stream has forgotten it.
+    is_complete: bool,
     slot: Slot,
 }
 
@@ -300,6 +302,7 @@ impl InFlight {
     /// Waits for the operation to complete.
     pub(crate) async fn answer(&mut self) -> Completion {
         let reply = (&mut self.answer).await;
+        self.is_complete = true;
         self.outcome = match &reply {
             Ok(Completion::Answer(pipeline_response::Result::Error(error))) => {
                 // These refusals come late on purpose, and say nothing about the node's load.
@@ -328,6 +331,9 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         if let Some(outcome) = self.outcome {
             self.pipeline.limiter.record(&self.slot, self.sent_at, Instant::now(), outcome);
+        }
+        if self.is_complete {
+            return;
         }
         let mut state = self.pipeline.inner.state.lock();
         state.waiting.remove(&self.id);
@@ -362,6 +368,7 @@ async fn run_stream(inner: &Arc<PipelineInner>, stream: u64) -> Result<(), Statu
         }
     };
     while let Some(batch) = responses.message().await? {
+        inner.connection.record_response();
         batch.responses.into_iter().for_each(|answer| inner.deliver(answer));
     }
     Ok(())
@@ -369,7 +376,6 @@ async fn run_stream(inner: &Arc<PipelineInner>, stream: u64) -> Result<(), Statu
 
 impl PipelineInner {
     fn deliver(&self, response: PipelineResponse) {
-        self.connection.record_response();
         let waiting = self.state.lock().waiting.remove(&response.id);
         match (waiting, response.result) {
             // The caller may have timed out.
@@ -464,7 +470,8 @@ impl Stream for Outgoing {
         if state.stream != Some(self.stream) {
             return Poll::Ready(None);
         }
-        let (mut requests, mut bytes) = (Vec::new(), 0);
+        let count = state.queued.len().min(PIPELINE_IN_FLIGHT_MAX);
+        let (mut requests, mut bytes) = (Vec::with_capacity(count), 0);
         let (now, mut queue_time) = (Instant::now(), Duration::ZERO);
         while bytes < PIPELINE_FRAME_BYTES && requests.len() < PIPELINE_IN_FLIGHT_MAX {
             let Some((_, Queued { queued_at, request })) = state.queued.pop_first() else { break };
