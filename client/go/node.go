@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	v1 "coracle/v1"
@@ -91,13 +92,23 @@ func (n *node) isUsable() bool {
 	return (until == nil || time.Now().After(*until)) && n.GetState() != connectivity.TransientFailure
 }
 
+// encodeRequest returns a PipelineRequests with one request, without allocating that message.
+func encodeRequest(request *v1.PipelineRequest) ([]byte, error) {
+	const requestsField = 1
+	size := proto.Size(request)
+	message := make([]byte, 0, protowire.SizeTag(requestsField)+protowire.SizeBytes(size))
+	message = protowire.AppendTag(message, requestsField, protowire.BytesType)
+	message = protowire.AppendVarint(message, uint64(size))
+	return proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(message, request)
+}
+
 // exchange sends one operation and waits for its response. An error has the outcome NotApplied only
 // if the node says so, or the operation was never sent.
 func (n *node) exchange(ctx context.Context, request *v1.PipelineRequest) (*v1.PipelineResponse, error) {
 	deadline, _ := ctx.Deadline()
 	limit, heard := time.Until(deadline), n.heard.Load()
 	request.Id, request.TimeoutMs = n.lastID.Add(1), max(millis(limit), 1)
-	message, err := proto.Marshal(&v1.PipelineRequests{Requests: []*v1.PipelineRequest{request}})
+	message, err := encodeRequest(request)
 	if err != nil {
 		return nil, refusal(InvalidArgument, "%v", err)
 	}
@@ -108,8 +119,14 @@ func (n *node) exchange(ctx context.Context, request *v1.PipelineRequest) (*v1.P
 	n.mu.Lock()
 	n.pending[x.id] = x
 	n.mu.Unlock()
+	queue := n.queue
+	select {
+	case queue <- x: // The usual case, which is much cheaper than a round of the select below.
+		queue = nil
+	default:
+	}
 	var e *Error
-	for queue := n.queue; e == nil; {
+	for e == nil {
 		select {
 		case queue <- x:
 			queue = nil
@@ -176,11 +193,12 @@ func (n *node) stream(next *exchange) error {
 	}
 	broken := make(chan error, 1)
 	go func() { broken <- n.receive(stream) }()
+	var frame []byte // Send copies it.
 	for {
 		if len(n.queue) == 0 {
 			runtime.Gosched() // Callers that are about to send join this message.
 		}
-		if frame := n.frame(next); len(frame) > 0 {
+		if frame = n.frame(frame, next); len(frame) > 0 {
 			// Encoded messages merge by concatenation, and unknown fields are sent as they are.
 			requests := &v1.PipelineRequests{}
 			requests.ProtoReflect().SetUnknown(frame)
@@ -196,8 +214,12 @@ func (n *node) stream(next *exchange) error {
 	}
 }
 
-// frame joins x and the operations queued behind it, except those whose callers have gone.
-func (n *node) frame(x *exchange) (frame []byte) {
+// frame joins x and the operations queued behind it, except those whose callers have gone. It
+// reuses the previous frame, unless that was large.
+func (n *node) frame(previous []byte, x *exchange) (frame []byte) {
+	if cap(previous) <= frameBytes {
+		frame = previous[:0]
+	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for count := 1; ; count++ {

@@ -112,7 +112,10 @@ func tokenOf(mark string, shard *v1.Shard) []byte {
 
 // Get returns a key's entry, or nil if the key is absent.
 func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (*Entry, error) {
-	r := readingOf(options)
+	r := &reading{} // Most gets have no options, and need not send any.
+	if len(options) > 0 {
+		r = readingOf(options)
+	}
 	if r.err != nil {
 		return nil, r.err
 	}
