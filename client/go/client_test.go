@@ -6,9 +6,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"iter"
+	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strconv"
 	"strings"
 	"sync"
@@ -309,6 +313,48 @@ func testRanges(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 		return err
 	}))
 	equal(t, seen, "[[a/3 a/4] [a/2 a/3]]")
+}
+
+func TestAnUnreadWatchHoldsLittleMemoryAndLeavesNoStream(t *testing.T) {
+	node := coracletest.StartNode(t)
+	node.Run("init", "--nodes", "1", "--shards", "2")
+	awaitWatches := func(count int) {
+		for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(20 * time.Millisecond) {
+			response := must(http.Get("http://" + node.HTTPAddress + "/metrics"))
+			metrics := string(must(io.ReadAll(response.Body)))
+			if response.Body.Close(); strings.Contains(metrics, fmt.Sprintf("\ncoracle_watches %d\n", count)) {
+				return
+			}
+		}
+		t.Fatalf("the node never had %d watches", count)
+	}
+	heap := func() int {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&stats)
+		return int(stats.HeapAlloc)
+	}
+	const count, size = 640, 100_000
+	kv, keys := node.Connect(patient), map[string]bool{}
+	next, stop := iter.Pull2(kv.Watch(ctx, coracle.All(), coracle.WatchOptions{}))
+	defer stop()
+	next()
+	awaitWatches(1)
+	before := heap()
+	for number := range count {
+		must(kv.Put(ctx, fmt.Sprint(number), make([]byte, size)))
+	}
+	if added := heap() - before; added > count*size/2 {
+		t.Errorf("%d bytes were added", added)
+	}
+	for len(keys) < count {
+		event, err, _ := next()
+		if check(err); event.Resolved == 0 {
+			keys[event.Key] = true
+		}
+	}
+	stop()
+	awaitWatches(0)
 }
 
 func BenchmarkGet(b *testing.B) {

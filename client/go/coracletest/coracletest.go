@@ -28,6 +28,7 @@ var attributes *syscall.SysProcAttr
 type Node struct {
 	Address     string // For clients.
 	PeerAddress string // For --join.
+	HTTPAddress string // For /metrics.
 	Dir         string // Holds the data, and the log node.log.
 
 	t       testing.TB
@@ -47,12 +48,12 @@ func Start(t testing.TB) *coracle.Client {
 func StartNode(t testing.TB, flags ...string) *Node {
 	t.Helper()
 	addresses := freeAddresses(t)
-	n := &Node{Address: addresses[0], PeerAddress: addresses[1], Dir: t.TempDir(), t: t}
+	n := &Node{Address: addresses[0], PeerAddress: addresses[1], HTTPAddress: addresses[2], Dir: t.TempDir(), t: t}
 	if !slices.Contains(flags, "--join") {
 		flags = append([]string{"--join", n.PeerAddress}, flags...)
 	}
 	n.process = n.command(append([]string{"server", "--data-dir", "data", "--listen", n.Address,
-		"--peer-listen", n.PeerAddress, "--http-listen", addresses[2]}, flags...))
+		"--peer-listen", n.PeerAddress, "--http-listen", n.HTTPAddress}, flags...))
 	log, err := os.Create(filepath.Join(n.Dir, "node.log"))
 	if err == nil {
 		defer log.Close()

@@ -5,7 +5,7 @@ const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const { setTimeout: pause } = require("node:timers/promises");
 const { Client, Put, Touch } = require("coracle-kv");
-const { inMemory, realNode, until } = require("./support.js");
+const { inMemory, realNode, runModule, until } = require("./support.js");
 
 const failing = () => assert.fail("on purpose");
 
@@ -92,4 +92,41 @@ test("in memory", (t) => runCases(t, inMemory(t).kv));
 test("on a real node", async (t) => {
   const { seeds } = await realNode(t, { secured: false });
   await runCases(t, new Client(seeds, { timeoutMs: 30_000 }));
+});
+
+test("an unread watch holds little memory, and leaves no stream", async (t) => {
+  const { seeds, http } = await realNode(t, { secured: false });
+  const hasWatches = (count) => async () =>
+    (await (await fetch(`http://${http}/metrics`)).text()).includes(`\ncoracle_watches ${count}\n`);
+  const kv = new Client(seeds, { timeoutMs: 30_000 });
+  const [events, value, count] = [kv.watch(), Buffer.alloc(100_000), 640];
+  await events.next();
+  await until("the node counts the watch", hasWatches(1));
+  const before = process.memoryUsage.rss();
+  for (let number = 0; number < count; number++) await kv.put(String(number), value);
+  const added = process.memoryUsage.rss() - before;
+  assert.ok(added < (count * value.length) / 2, `${added} bytes were added`);
+  const keys = new Set();
+  for await (const event of events) {
+    if (event.type === "change" && keys.add(event.key).size === count) break;
+  }
+  await until("the watch has ended", hasWatches(0));
+  await kv.close();
+});
+
+test("a program ends with its streams open, and hands its task back", async (t) => {
+  const { seeds, directory } = await realNode(t, { secured: false });
+  const kv = new Client(seeds, { timeoutMs: 30_000 });
+  const queue = kv.queue("at-exit");
+  await queue.create();
+  await queue.push("job");
+  const source = `
+    import { Client } from "coracle-kv";
+    const kv = new Client("${seeds}", { timeoutMs: 30_000 });
+    const streams = [kv.watch(), kv.queue("at-exit").consume({ leaseMs: 3_600_000 })];
+    for (const stream of streams) await stream.next();
+  `;
+  await runModule(directory, source);
+  await until("the task is due again", async () => (await queue.info()).due === 1);
+  await kv.close();
 });

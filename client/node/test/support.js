@@ -86,7 +86,8 @@ async function realNode(t, { secured }) {
   await until("the node listens", () => (assert.equal(server.exitCode, null, log), address()));
   options.env.CORACLE_ENDPOINTS = address();
   await coracle("init --nodes 1 --shards 2");
-  return { directory, seeds: address(), coracle };
+  const [, http] = /"http":"(.*?)"/.exec(log);
+  return { directory, seeds: address(), http, coracle };
 }
 
 module.exports = { PACKAGE, inMemory, project, realNode, runModule, until };

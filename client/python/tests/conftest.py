@@ -23,6 +23,7 @@ class Server:
     """A node on loopback. `folder` holds its data, log and certificates."""
 
     seeds: str
+    http: str
     folder: Path
     credentials: Path | None = None
 
@@ -64,7 +65,7 @@ def free_addresses(count: int) -> list[str]:
 @contextlib.contextmanager
 def start_server(folder: Path, *, secured: bool) -> Iterator[Server]:
     listen, peer, http = free_addresses(3)
-    node = Server(listen, folder)
+    node = Server(listen, http, folder)
     arguments = ["server", "--data-dir", folder / "data", "--listen", listen]
     arguments += ["--peer-listen", peer, "--http-listen", http, "--join", peer]
     if secured:

@@ -6,6 +6,7 @@ import itertools
 import time
 
 import pytest
+from conftest import start_server
 from coracle_kv import (
     AsyncClient,
     Change,
@@ -164,6 +165,40 @@ def test_ctrl_c_ends_a_stream_and_the_client_goes_on():
         task = next(queue.consume())
         assert (task.body, task.attempt, task.done()) == (b"job", 1, True)
     """)
+
+
+def test_an_unread_watch_holds_little_memory_and_leaves_no_stream(tmp_path):
+    source = """
+        import os, sys
+        from http.client import HTTPConnection
+        from pathlib import Path
+        from coracle_kv import Change, Client
+        from programs import until
+        def resident():
+            return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
+        def has_watches(count):
+            node = HTTPConnection(sys.argv[2])
+            node.request("GET", "/metrics")
+            lines = node.getresponse().read().decode().splitlines()
+            node.close()
+            return f"coracle_watches {count}" in lines
+        kv, value, count = Client(sys.argv[1], timeout=30), bytes(100_000), 640
+        events = kv.watch()
+        next(events)
+        until(lambda: has_watches(1))
+        before = resident()
+        for number in range(count):
+            kv.put(str(number), value)
+        assert resident() - before < count * len(value) / 2, resident() - before
+        keys = set()
+        while len(keys) < count:
+            if isinstance(event := next(events), Change):
+                keys.add(event.key)
+        del events
+        until(lambda: has_watches(0))
+    """
+    with start_server(tmp_path, secured=False) as node:
+        run(source, node.seeds, node.http)
 
 
 def test_a_child_has_no_streams_and_the_programs_end_hands_a_task_back(server):

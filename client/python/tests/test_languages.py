@@ -22,6 +22,7 @@ ROWS = {
     "Queues": "queue push done",
     "Subscriptions": "subscribe ack",
     "Cached": "cached|cachedms",
+    "Session": "sessionmark takein",
     "Creating": "createkeyspace create",
 }
 
