@@ -1,22 +1,24 @@
 //! Times the work that the controller of a large cluster repeats every second at rest: it decodes
-//! and applies all reports, and runs the balancer. The network and the diagnosis are not included.
+//! and applies all reports, runs the balancer, and looks for splits and merges. Every shard has
+//! load, which keeps changing. The network, the audits and the status queries of the diagnosis are
+//! not included.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_proto::{peer, v1};
+use coracle_server_planner::decide::auto_merge::AutoMerge;
+use coracle_server_planner::decide::auto_split::AutoSplit;
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::RecordSet;
 use prost::Message;
 
 /// Virtual seconds that are timed.
-const SECONDS: u32 = 30;
+const SECONDS: u32 = 60;
 /// Virtual seconds before them, after which the cluster counts as stable.
 const SETTLING_SECONDS: u32 = 10;
-/// Copies of the observed state that the control loops make in a second.
-const OBSERVED_COPIES: usize = 7;
 
 /// The cost of a cluster at rest.
 pub(super) struct Cost {
@@ -30,10 +32,12 @@ pub(super) struct Cost {
 
 /// Measures on this thread, so a busy machine raises the figures.
 pub(super) fn measure(records: &RecordSet) -> Result<Cost, String> {
-    let (reports, start) = (reports(&records.map), tokio::time::Instant::now());
-    let nodes = Some((reports.keys().copied().collect(), start));
+    let start = tokio::time::Instant::now();
+    let nodes = Some((records.map.nodes.iter().map(|node| node.id).collect(), start));
+    let (mut splits, mut merges) = (AutoSplit::default(), AutoMerge::default());
     let mut observed = ObservedState { nodes, ..ObservedState::default() };
     let mut second = |number: u32| -> Result<Duration, String> {
+        let reports = reports(&records.map, number.into());
         let (began, now) = (Instant::now(), start + Duration::from_secs(number.into()));
         for (node, report) in &reports {
             let report = peer::NodeReport::decode(report.clone()).map_err(|why| why.to_string())?;
@@ -41,12 +45,14 @@ pub(super) fn measure(records: &RecordSet) -> Result<Cost, String> {
             observed.leaders.extend(led.into_keys().map(|shard| (shard, *node)));
         }
         observed.prune(&records.map);
-        for _ in 0..OBSERVED_COPIES {
-            std::hint::black_box(observed.clone());
+        // The balancer works on copies.
+        schedule(&mut records.clone(), &observed.clone(), now, 0);
+        if number.is_multiple_of(2) {
+            std::hint::black_box(splits.next(records, &observed, now));
+            std::hint::black_box(merges.next(records, &observed, (now, 0)));
         }
-        schedule(&mut records.clone(), &observed, now, 0);
         if number.is_multiple_of(15) {
-            balancer_status(records, &observed, now);
+            balancer_status(records, &observed.clone(), now);
         }
         Ok(began.elapsed())
     };
@@ -54,11 +60,12 @@ pub(super) fn measure(records: &RecordSet) -> Result<Cost, String> {
     let timed = (1..=SECONDS).map(|number| second(SETTLING_SECONDS + number));
     let spent: Duration = timed.sum::<Result<_, String>>()?;
     let percent = 100.0 * spent.as_secs_f64() / f64::from(SECONDS);
-    Ok(Cost { report_bytes: reports.values().map(Bytes::len).sum(), percent, plan })
+    let report_bytes = reports(&records.map, 0).values().map(Bytes::len).sum();
+    Ok(Cost { report_bytes, percent, plan })
 }
 
-/// Returns each node's encoded report.
-fn reports(map: &v1::ShardMap) -> BTreeMap<u64, Bytes> {
+/// Returns each node's encoded report for a second.
+fn reports(map: &v1::ShardMap, second: u64) -> BTreeMap<u64, Bytes> {
     let heard = map.nodes.iter().map(|node| peer::NodeHeard { node: node.id, silent_ms: 50 });
     let empty = peer::NodeReport { heard: heard.collect(), ..Default::default() };
     let mut reports: BTreeMap<u64, peer::NodeReport> =
@@ -77,6 +84,7 @@ fn reports(map: &v1::ShardMap) -> BTreeMap<u64, Bytes> {
                 first_index: 1 << 23,
                 epoch: shard.epoch,
                 state_bytes: 1 << 30,
+                reads_per_second: if replica.node == leader_node { 100 + second } else { 0 },
                 start: shard.start,
                 end: shard.end,
                 ..Default::default()

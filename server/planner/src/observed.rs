@@ -73,7 +73,7 @@ pub struct ObservedState {
     pub bytes: BTreeMap<u64, u64>,
     /// Shards whose leaders report no out-of-range keys.
     pub cleaned: BTreeSet<u64>,
-    /// Keys read and written per second, by shard and node.
+    /// Keys read and written per second, by shard and node. Idle replicas are absent.
     pub loads: BTreeMap<(u64, u64), u64>,
     /// Leader node of each shard.
     pub leaders: BTreeMap<u64, u64>,
@@ -142,8 +142,11 @@ impl ObservedState {
         }
         let (mut led_terms, mut lost) = (BTreeMap::new(), BTreeSet::new());
         let mut shards = Vec::with_capacity(report.replicas.len());
-        for replica in &report.replicas {
-            let Ok(replica) = v1::GroupStatus::decode(replica.clone()) else { continue };
+        // Reused, so that thousands of statuses a second allocate nothing.
+        let mut replica = v1::GroupStatus::default();
+        for encoded in &report.replicas {
+            replica.clear();
+            let Ok(()) = replica.merge(&encoded[..]) else { continue };
             match is_damaged_voter(&replica) {
                 true => self.damaged_voting.insert(replica.replica),
                 false => self.damaged_voting.remove(&replica.replica),
@@ -154,8 +157,10 @@ impl ObservedState {
                 continue;
             }
             self.damaged.remove(&replica.replica);
-            let load = replica.reads_per_second.saturating_add(replica.writes_per_second);
-            self.loads.insert((replica.shard, node), load);
+            match replica.reads_per_second.saturating_add(replica.writes_per_second) {
+                0 => self.loads.remove(&(replica.shard, node)),
+                load => self.loads.insert((replica.shard, node), load),
+            };
             shards.push(reported_shards::entry(&replica));
             if replica.role == "leader" {
                 led_terms.insert(replica.shard, replica.term);
@@ -193,10 +198,6 @@ impl ObservedState {
         let shards: BTreeSet<u64> = map.shards.iter().map(|shard| shard.id).collect();
         let is_node = |id: &u64| nodes.contains(id);
         let is_shard = |id: &u64| shards.contains(id);
-        // An unreachable node's last report either reflected its shutdown or will be repeated.
-        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-        let replicas = replicas.filter(|replica| !self.unreachable.contains_key(&replica.node));
-        let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
         self.disks.retain(|node, _| is_node(node));
         self.scale.slots.retain(|node, _| is_node(node));
         self.scale.cpu.retain(|node, _| is_node(node));
@@ -211,6 +212,13 @@ impl ObservedState {
         self.bytes.retain(|shard, _| is_shard(shard));
         self.cleaned.retain(is_shard);
         self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
+        if self.damaged.is_empty() && self.damaged_voting.is_empty() {
+            return;
+        }
+        // An unreachable node's last report either reflected its shutdown or will be repeated.
+        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let replicas = replicas.filter(|replica| !self.unreachable.contains_key(&replica.node));
+        let replicas: BTreeSet<u64> = replicas.map(|replica| replica.id).collect();
         self.damaged.retain(|replica, _| replicas.contains(replica));
         self.damaged_voting.retain(|replica| replicas.contains(replica));
     }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle_proto::shard_map::Epoch;
 use tokio::time::Instant;
 
 use crate::placement::model::{ClusterView, Goal, NodeView, PlacementPlan, PlanSettings};
@@ -34,6 +35,18 @@ struct Planned {
 pub struct PlanCache(Arc<Mutex<VecDeque<Planned>>>);
 
 impl PlanCache {
+    /// Returns the kept plan for balance, if it is recent and has no moves. This needs no view of
+    /// the shards, which takes milliseconds to build.
+    pub(crate) fn still_balanced(
+        &self,
+        epoch: Epoch,
+        nodes: &[NodeView],
+        now: Instant,
+    ) -> Option<PlacementPlan> {
+        let plans = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        plans.iter().find(|it| it.is_still_balanced(epoch, nodes, now)).map(|it| it.plan.clone())
+    }
+
     /// Returns a kept plan that fits `inputs`, or else the result of `plan`.
     pub(crate) fn get_or_plan(
         &self,
@@ -55,16 +68,19 @@ impl PlanCache {
 
 impl Planned {
     fn fits(&self, inputs: &PlanInputs, now: Instant) -> bool {
-        let (old, new) = (&self.inputs, inputs);
-        let role = |node: &NodeView| (node.id, node.role);
+        let ClusterView { epoch, nodes, .. } = &inputs.view;
+        (inputs.settings.goal == Goal::Balance && self.is_still_balanced(*epoch, nodes, now))
+            || self.inputs == *inputs
+    }
+
+    fn is_still_balanced(&self, epoch: Epoch, nodes: &[NodeView], now: Instant) -> bool {
+        let (old, role) = (&self.inputs, |node: &NodeView| (node.id, node.role));
         // Shards, replicas and the operator's settings change only with the epoch.
-        let is_still_balanced = (old.settings.goal, new.settings.goal)
-            == (Goal::Balance, Goal::Balance)
+        old.settings.goal == Goal::Balance
             && now.duration_since(self.at) < BALANCED_FOR
-            && old.view.epoch == new.view.epoch
-            && old.view.nodes.iter().map(role).eq(new.view.nodes.iter().map(role))
-            && self.plan.moves().next().is_none();
-        is_still_balanced || old == new
+            && old.view.epoch == epoch
+            && old.view.nodes.iter().map(role).eq(nodes.iter().map(role))
+            && self.plan.moves().next().is_none()
     }
 }
 

@@ -28,8 +28,9 @@ impl Controller {
 
     /// Starts a split of a large or hot shard, or one for new nodes, if one is due.
     async fn auto_split(&self, records: &RecordSet, splits: &mut AutoSplit) {
-        let (observed, now) = (self.observed.lock().clone(), Instant::now());
-        let Some((shard, by)) = splits.next(records, &observed, now) else { return };
+        let now = Instant::now();
+        let due = splits.next(records, &self.observed.lock(), now);
+        let Some((shard, by)) = due else { return };
         let at = if by == SplitBy::Unspecified {
             Ok(shard_count::middle(&shard))
         } else {
@@ -62,9 +63,9 @@ impl Controller {
 
     /// Starts a merge of small, idle shards in excess of the requested count, if one is due.
     async fn auto_merge(&self, records: &RecordSet, merges: &mut AutoMerge) {
-        let (observed, now) = (self.observed.lock().clone(), Instant::now());
-        let now_ms = self.records.now_ms();
-        let Some(pair) = merges.next(records, &observed, (now, now_ms)) else { return };
+        let (now, now_ms) = (Instant::now(), self.records.now_ms());
+        let due = merges.next(records, &self.observed.lock(), (now, now_ms));
+        let Some(pair) = due else { return };
         let started = self
             .records
             .change_all(|records| auto_merge::begin(records, pair, now_ms).map(|_| true));

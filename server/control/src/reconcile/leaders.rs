@@ -90,21 +90,24 @@ impl Controller {
 
     /// Requests one round of transfers: off unfit nodes, and those of operations.
     async fn transfer_round(&self, records: &RecordSet, attempts: &mut TransferAttempts) {
-        let observed = self.observed.lock().clone();
-        let mut wanted = evictions(records, &observed, &attempts.failures);
-        attempts.has_layout = !layout::of(&records.map).is_empty();
-        if wanted.is_empty() {
-            attempts.failures.clear();
-        }
-        let transfers = operations::due_transfers(records);
-        let leader = |due: &v1::PlannedTransfer| observed.leaders.get(&due.shard).copied();
-        let (done, open): (Vec<_>, Vec<_>) =
-            transfers.into_iter().partition(|due| leader(due) == Some(due.to_node));
-        // The leader may have changed since the plan.
-        let from = |due: &v1::PlannedTransfer| leader(due).unwrap_or(due.from_node);
-        wanted.extend(open.iter().map(|due| (due.shard, from(due), due.to_node)));
         let now = Instant::now();
-        attempts.select_batch(&mut wanted, &observed, now);
+        let (wanted, done, open) = {
+            let observed = self.observed.lock();
+            let mut wanted = evictions(records, &observed, &attempts.failures);
+            attempts.has_layout = !layout::of(&records.map).is_empty();
+            if wanted.is_empty() {
+                attempts.failures.clear();
+            }
+            let transfers = operations::due_transfers(records);
+            let leader = |due: &v1::PlannedTransfer| observed.leaders.get(&due.shard).copied();
+            let (done, open): (Vec<_>, Vec<_>) =
+                transfers.into_iter().partition(|due| leader(due) == Some(due.to_node));
+            // The leader may have changed since the plan.
+            let from = |due: &v1::PlannedTransfer| leader(due).unwrap_or(due.from_node);
+            wanted.extend(open.iter().map(|due| (due.shard, from(due), due.to_node)));
+            attempts.select_batch(&mut wanted, &observed, now);
+            (wanted, done, open)
+        };
         let requests = wanted.iter().map(|(shard, from, to_node)| {
             let transfer = peer::HandOver { shard: *shard, to_node: *to_node };
             let sent = self.send_transfer(NodeId(*from), transfer);
@@ -179,6 +182,10 @@ fn evictions(
         true => (unfitness_of(node), distance(node)),
         false => (unfitness_of(node), regions.len()),
     };
+    // The usual case, which must not visit every shard five times a second.
+    if records.map.nodes.iter().all(|node| unfitness_of(node.id) == 0 && distance(node.id) == 0) {
+        return Vec::new();
+    }
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
     observed.leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
     let merges = records.operations.active().filter_map(|operation| operation.merge.as_ref());

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::observed::BalancerSettings;
 use peer::cluster_command::Kind;
@@ -89,9 +88,10 @@ impl Controller {
             }
         }
         drop(observed);
-        for (shard, (term, node)) in leaders {
-            self.map.observe_leader(coracle_proto::shard_map::ShardId(shard), term, NodeId(node));
-        }
+        // All at once, because each update copies the map.
+        let hints =
+            leaders.into_iter().map(|(shard, (term, node))| peer::Elected { shard, term, node });
+        self.map.observe_leaders(&hints.collect::<Vec<_>>());
     }
 
     /// Returns the statuses of running replicas and of those that should run here but do not. With

@@ -30,19 +30,7 @@ pub fn view(
     now: Instant,
     promote: bool,
 ) -> ClusterView {
-    let abroad = layout::nodes_abroad(&records.map);
-    let nodes = records.map.nodes.iter().map(|node| NodeView {
-        id: NodeId(node.id),
-        zone: node.zone.clone(),
-        region: node.region.clone(),
-        weight: weight(node.weight),
-        role: match observed.role(node, &records.operations, now) {
-            NodeRole::Serving if abroad.contains(&node.id) => NodeRole::Cordoned,
-            role => role,
-        },
-        disk: observed.disks.get(&node.id).copied(),
-    });
-    let nodes: Vec<NodeView> = nodes.collect();
+    let nodes = node_views(records, observed, now);
     let lost_nodes: BTreeSet<u64> =
         nodes.iter().filter(|node| node.role == NodeRole::Lost).map(|node| node.id.0).collect();
     let shards = records.map.shards.iter().filter(|shard| !shard.forming).map(|shard| {
@@ -67,6 +55,22 @@ pub fn view(
         }
     });
     ClusterView { epoch: Epoch(records.map.epoch), nodes, shards: shards.collect() }
+}
+
+fn node_views(records: &RecordSet, observed: &ObservedState, now: Instant) -> Vec<NodeView> {
+    let abroad = layout::nodes_abroad(&records.map);
+    let nodes = records.map.nodes.iter().map(|node| NodeView {
+        id: NodeId(node.id),
+        zone: node.zone.clone(),
+        region: node.region.clone(),
+        weight: weight(node.weight),
+        role: match observed.role(node, &records.operations, now) {
+            NodeRole::Serving if abroad.contains(&node.id) => NodeRole::Cordoned,
+            role => role,
+        },
+        disk: observed.disks.get(&node.id).copied(),
+    });
+    nodes.collect()
 }
 
 /// Returns the voters that are neither being removed nor lost. A damaged one that still votes stays
@@ -128,6 +132,12 @@ pub fn make_plan(
 ) -> PlacementPlan {
     if !size::is_large(&records.map) {
         return plan_anew(records, observed, goal, now);
+    }
+    let (epoch, nodes) = (Epoch(records.map.epoch), node_views(records, observed, now));
+    if goal == Goal::Balance
+        && let Some(plan) = observed.plans.still_balanced(epoch, &nodes, now)
+    {
+        return plan;
     }
     let inputs = PlanInputs {
         view: view(records, observed, now, false),

@@ -21,6 +21,13 @@ pub(super) fn entry(replica: &v1::GroupStatus) -> (u64, Option<u64>) {
 impl ObservedState {
     /// Replaces a node's shards, and forgets the loads of those that it no longer runs.
     pub(super) fn note_shards(&mut self, node: u64, shards: Vec<(u64, Option<u64>)>) {
+        let is_same = |before: &ReportedShards| {
+            before.len() == shards.len()
+                && before.iter().zip(&shards).all(|((shard, epoch), new)| (*shard, *epoch) == *new)
+        };
+        if self.reported_shards.get(&node).is_some_and(is_same) {
+            return;
+        }
         let shards: ReportedShards = Arc::new(shards.into_iter().collect());
         let before = self.reported_shards.insert(node, shards.clone()).unwrap_or_default();
         for shard in before.keys().filter(|shard| !shards.contains_key(*shard)) {
@@ -54,6 +61,7 @@ mod tests {
         let mut agrees = |(shard, role, epoch, joint): (u64, &str, u64, bool), at| {
             let role = role.to_owned();
             let status = v1::GroupStatus { shard, role, epoch, joint, ..Default::default() };
+            let status = v1::GroupStatus { reads_per_second: 1, ..status };
             let replicas = vec![status.encode_to_vec().into()];
             observed.apply_report(1, &peer::NodeReport { replicas, ..Default::default() }, now);
             observed.leads_as_recorded(1, &testing::shard(5), at)
