@@ -307,7 +307,10 @@ impl Controller {
                 let body = adopt.encode_to_vec().into();
                 peer::CommandDone { body, ..Default::default() }
             }
-            Err(RecordsError::Refused(why)) => refused_for(Reason::Conflict, &why),
+            // The map is invalid if it has too many nodes.
+            Err(RecordsError::Refused(why) | RecordsError::Invalid(why)) => {
+                refused_for(Reason::Conflict, &why)
+            }
             Err(error) => self.reply(Err(error)),
         }
     }

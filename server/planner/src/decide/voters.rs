@@ -47,6 +47,14 @@ pub fn set_voters(
     if voters == 1 {
         warnings.push("with one voter, the loss of any node's disk loses data".to_owned());
     }
+    // A group changes one voter at a time, and no order fits four voters into three zones.
+    if voters != before && voters.max(before) == 5 && voters.min(before) >= 3 {
+        warnings.push(
+            "each shard briefly has four voters, and does not survive the loss of a zone or region \
+             that holds two of them meanwhile"
+                .to_owned(),
+        );
+    }
     // Their remaining moves lead to the earlier number.
     for it in records.operations.list.iter_mut().filter(|it| voters != before && is_active(it)) {
         if matches!(it.kind(), v1::OperationKind::Balance | v1::OperationKind::Rebalance) {
@@ -111,6 +119,8 @@ mod tests {
             let (mut records, observed, now) = world(5);
             let plan = set_voters(&mut records, &observed, voters, now).unwrap();
             assert_eq!((plan.voters_before, plan.copies, plan.removals), (3, copies, removals));
+            let warns = plan.warnings.iter().any(|it| it.contains("briefly has four voters"));
+            assert_eq!(warns, voters == 5, "{:?}", plan.warnings);
             schedule(&mut records, &observed, now, 1_000);
             let moves = records.operations.active().flat_map(|it| &it.moves).count();
             assert_eq!(moves as u32, copies + removals, "{voters} voters");

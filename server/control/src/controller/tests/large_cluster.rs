@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_proto::limits::NODES_MAX;
 use coracle_proto::peer::cluster_command::Kind;
+use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::{size, testing};
@@ -129,6 +131,21 @@ async fn records_replace_another_cached_map_of_their_epoch() {
         controller.cache_recorded_map(&records, &mut merged).expect("a valid map");
         assert_eq!(controller.map.current().expect("a map").to_proto().nodes, records.map.nodes);
     }
+}
+
+#[tokio::test]
+async fn node_beyond_the_limit_is_told_why_it_is_refused() {
+    let (controller, _) = start_large().await;
+    let filled = controller.records.change(|map, ids| {
+        map.nodes = testing::records(std::iter::empty(), NODES_MAX as u64).map.nodes;
+        ids.next_node = NODES_MAX as u64 + 1;
+        Ok(true)
+    });
+    filled.await.expect("within the limit");
+    let from = peer::KnownNode { peer_address: "new:7500".to_owned(), ..known_node(0) };
+    let done = controller.handle_join(peer::Join { from: Some(from), slot: None }).await;
+    assert!(done.error.contains("1001 nodes, at most 1000"), "{done:?}");
+    assert_eq!(done.reason, Reason::Conflict.as_str(), "or the node would not log it");
 }
 
 #[tokio::test]

@@ -103,6 +103,33 @@ fn no_merge_if_large_busy_requested_or_disabled() {
 }
 
 #[test]
+fn shards_that_were_split_for_nodes_merge_when_these_have_left() {
+    let (mut records, mut observed, now) = world();
+    let end = |id: u64| if id == 24 { 0 } else { id << 59 };
+    let shard = |id: u64| v1::Shard {
+        id,
+        start: end(id.saturating_sub(1)),
+        end: end(id),
+        ..Default::default()
+    };
+    let node = |id| v1::Node { id, state: v1::NodeState::Active.into(), ..Default::default() };
+    records.map.shards = (0..=24).map(shard).collect();
+    records.map.nodes = (1..=6).map(node).collect();
+    records.map.active_version = coracle_proto::formats::FULLER_RECORDS;
+    records.operations.shards_requested = 16;
+    observed.bytes = (0..=24).map(|shard| (shard, shard << 10)).collect();
+    observed.reported_at = (1..=6).map(|node| (node, now)).collect();
+    let choice = |records: &RecordSet| {
+        first_choice(&mut AutoMerge::default(), (records, &observed), now, 600)
+    };
+    assert_eq!(choice(&records), None, "six nodes need them all");
+    for node in &mut records.map.nodes[3..] {
+        node.set_state(v1::NodeState::Decommissioned);
+    }
+    assert_eq!(choice(&records), Some((60, (1, 2))));
+}
+
+#[test]
 fn refused_merge_backs_off() {
     let (records, observed, now) = world();
     let mut merges = AutoMerge::default();
