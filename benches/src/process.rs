@@ -1,4 +1,4 @@
-//! Manages a benchmark's child processes: lifetime, logs, free ports and CPU quota.
+//! Manages a benchmark's child processes: lifetime, logs, free ports and quotas.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -137,43 +137,66 @@ pub fn free_ports(ip: IpAddr, count: usize) -> Result<Vec<SocketAddr>, Failure> 
 }
 
 const ROOT_V1: &str = "/sys/fs/cgroup/cpu";
+const MEMORY_V1: &str = "/sys/fs/cgroup/memory";
 const ROOT_V2: &str = "/sys/fs/cgroup";
 
 /// Quota period. Short, so that a throttled process waits for milliseconds, well below the
 /// heartbeat timeout.
 const PERIOD_US: u64 = 10_000;
+/// The shortest quota that the kernel accepts. A smaller share gets a longer period.
+const QUOTA_US_MIN: u64 = 1_000;
 
-/// A CPU quota shared by several processes, using cgroups v1 or v2. Requires root. Dropping it
+/// A quota shared by several processes, using cgroups v1 or v2. Requires root. Dropping it
 /// lifts the limit.
 pub struct Quota {
     group: PathBuf,
-    root: &'static Path,
+    root: PathBuf,
 }
 
 impl Quota {
     /// Limits the processes to `cores` cores in total.
     pub fn limit(pids: &[u32], cores: f64) -> Result<Quota, Failure> {
-        let is_v2 = Path::new(ROOT_V2).join("cgroup.controllers").exists();
-        let root = Path::new(if is_v2 { ROOT_V2 } else { ROOT_V1 });
-        if is_v2 {
-            write(&root.join("cgroup.subtree_control"), "+cpu")?;
+        let period_us = PERIOD_US.max((QUOTA_US_MIN as f64 / cores).ceil() as u64);
+        let quota_us = QUOTA_US_MIN.max((period_us as f64 * cores) as u64);
+        if is_v2() {
+            write(&Path::new(ROOT_V2).join("cgroup.subtree_control"), "+cpu")?;
+            return Quota::make(ROOT_V2, pids, &[("cpu.max", format!("{quota_us} {period_us}"))]);
         }
+        let limits = [("cpu.cfs_period_us", period_us), ("cpu.cfs_quota_us", quota_us)];
+        Quota::make(ROOT_V1, pids, &limits.map(|(file, us)| (file, us.to_string())))
+    }
+
+    /// Limits the memory and the page cache that the processes touch from now on, in total.
+    pub fn memory(pids: &[u32], bytes: u64) -> Result<Quota, Failure> {
+        if is_v2() {
+            write(&Path::new(ROOT_V2).join("cgroup.subtree_control"), "+memory")?;
+            return Quota::make(ROOT_V2, pids, &[("memory.max", bytes.to_string())]);
+        }
+        // Below this process's own group, so that its limit still holds.
+        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let own = groups.lines().find_map(|line| line.split_once(":memory:"));
+        let root = format!("{MEMORY_V1}{}", own.map_or("", |(_, path)| path));
+        Quota::make(&root, pids, &[("memory.limit_in_bytes", bytes.to_string())])
+    }
+
+    fn make(root: &str, pids: &[u32], limits: &[(&str, String)]) -> Result<Quota, Failure> {
         let name = pids.first().copied().unwrap_or_else(std::process::id);
-        let group = root.join(format!("coracle-bench-{name}"));
-        fs::create_dir(&group).map_err(Failure::of(format!("make {}", group.display())))?;
-        let quota = Quota { group: group.clone(), root };
-        let quota_us = (PERIOD_US as f64 * cores) as u64;
-        if is_v2 {
-            write(&group.join("cpu.max"), &format!("{quota_us} {PERIOD_US}"))?;
-        } else {
-            write(&group.join("cpu.cfs_period_us"), &PERIOD_US.to_string())?;
-            write(&group.join("cpu.cfs_quota_us"), &quota_us.to_string())?;
+        let group = Path::new(root).join(format!("coracle-bench-{name}"));
+        let what = format!("make {} (requires root)", group.display());
+        fs::create_dir(&group).map_err(Failure::of(what))?;
+        let quota = Quota { group, root: root.into() };
+        for (file, limit) in limits {
+            write(&quota.group.join(file), limit)?;
         }
         for pid in pids {
-            write(&group.join("cgroup.procs"), &pid.to_string())?;
+            write(&quota.group.join("cgroup.procs"), &pid.to_string())?;
         }
         Ok(quota)
     }
+}
+
+fn is_v2() -> bool {
+    Path::new(ROOT_V2).join("cgroup.controllers").exists()
 }
 
 fn write(file: &Path, text: &str) -> Result<(), Failure> {

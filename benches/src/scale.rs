@@ -5,9 +5,12 @@
 
 mod idle_clients;
 
+use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+pub use idle_clients::IdleOptions;
 
 use crate::answer_check::AnswerChecker;
 use crate::binding::System;
@@ -15,8 +18,10 @@ use crate::chart::BarChart;
 use crate::cluster::{Cluster, ClusterOptions, connect, program};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions};
+use crate::metrics::cpu_time;
 use crate::process::Quota;
 use crate::report::{self, Row};
+use crate::section::Section;
 use crate::testbed::preload;
 use crate::workload::{Distribution, Mix, Workload};
 
@@ -28,8 +33,9 @@ const SHARDS_PER_NODE: u32 = 2;
 const CALLERS_PER_NODE: usize = 128;
 /// Keys of the load.
 const KEYS: u64 = 20_000;
-/// Part of the machine that the largest cluster gets. The load needs the rest.
-const MACHINE_SHARE: f64 = 0.6;
+/// Part of the machine that the largest cluster gets. Gets cost the load more than the nodes, and
+/// a machine without spare time would set the rate.
+const MACHINE_SHARE: f64 = 0.3;
 /// Least rise of a rate, as a fraction of the rise of the nodes.
 const GAIN_MIN: f64 = 0.8;
 /// The loads, each with its percentage of reads.
@@ -38,18 +44,18 @@ const LOADS: [(&str, u32); 2] = [("puts", 0), ("gets", 100)];
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ScaleOptions {
-    /// Measure briefly and with 1,000 clients, and draw no chart
+    /// Measure briefly and with 1,000 clients
     #[arg(long)]
     pub quick: bool,
     /// Measure only this part
     #[arg(long, value_enum, value_name = "PART")]
     pub only: Option<Part>,
-    /// Cores per node [default: a fifteenth of the machine's]
+    /// Cores per node [default: a thirtieth of the machine's]
     #[arg(long, value_name = "CORES")]
     pub share: Option<f64>,
-    /// File for the chart
-    #[arg(long, default_value = "docs/performance/nodes.svg", value_name = "FILE")]
-    pub chart: PathBuf,
+    /// Also write the results and a chart into the performance pages in this directory
+    #[arg(long, value_name = "D")]
+    pub docs: Option<PathBuf>,
     /// Directory on the disk under test
     #[arg(long, default_value = ".", value_name = "D")]
     pub dir: PathBuf,
@@ -78,72 +84,117 @@ pub async fn run(opts: ScaleOptions, progress: &dyn Fn(&str)) -> Result<(), Fail
         credentials: None,
     };
     let mut is_met = true;
-    if opts.only != Some(Part::Nodes) {
-        is_met &= idle_clients::run(&cluster, opts.quick, progress).await?;
-    }
     if opts.only != Some(Part::Clients) {
-        is_met &= compare_sizes(&opts, &cluster, progress).await?;
+        is_met &= compare_sizes(&opts, &cluster, progress).await?.publish(&opts, "Nodes")?;
+    }
+    if opts.only != Some(Part::Nodes) {
+        let findings = idle_clients::run(&cluster, opts.quick, progress).await?;
+        is_met &= findings.publish(&opts, "Idle clients")?;
     }
     if is_met { Ok(()) } else { Err(Failure::new("an aim is missed")) }
 }
 
-/// Prints a figure with its aim, and returns `is_met`.
-fn verdict(figure: &str, aim: &str, is_met: bool) -> bool {
-    println!("{figure} (aim: {aim}): {}", if is_met { "met" } else { "MISSED" });
-    is_met
+/// The results of one part.
+struct Findings {
+    /// The method and the figures that have no aim, as Markdown.
+    text: String,
+    /// The figures that have one: each with its aim, and whether that is met.
+    aims: Vec<(String, String, bool)>,
+}
+
+impl Findings {
+    /// Prints the results, and saves them under `title` if `--docs` is given. Returns whether all
+    /// aims are met.
+    fn publish(self, opts: &ScaleOptions, title: &str) -> Result<bool, Failure> {
+        let mut text = format!("{}\n| measured | aim | |\n|---|---|---|\n", self.text);
+        for (figure, aim, is_met) in &self.aims {
+            let verdict = if *is_met { "met" } else { "missed" };
+            let _ = writeln!(text, "| {figure} | {aim} | {verdict} |");
+        }
+        println!("{text}");
+        if let Some(docs) = &opts.docs {
+            Section::Scale.save(docs, title, &text)?;
+        }
+        Ok(self.aims.iter().all(|(_, _, is_met)| *is_met))
+    }
+}
+
+/// The result of one load on one cluster.
+struct Measured {
+    row: Row,
+    /// Part of their shares that the nodes used. Far less than all means that the disk or the load
+    /// set the rate.
+    used: f64,
+    /// Cores that the load used.
+    load_cores: f64,
 }
 
 async fn compare_sizes(
     opts: &ScaleOptions,
     base: &ClusterOptions,
     progress: &dyn Fn(&str),
-) -> Result<bool, Failure> {
+) -> Result<Findings, Failure> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-    // The kernel's shortest quota is a tenth of the period.
-    let share = opts.share.unwrap_or(cores * MACHINE_SHARE / NODES[2] as f64).max(0.1);
+    let share = opts.share.unwrap_or(cores * MACHINE_SHARE / NODES[2] as f64);
     let window = Duration::from_secs(if opts.quick { 4 } else { 15 });
     let mut sizes = Vec::new();
     for nodes in NODES {
-        progress(&format!("{nodes} nodes with {share:.2} cores each"));
+        progress(&format!("{nodes} nodes with {share:.3} cores each"));
         let shards = SHARDS_PER_NODE * nodes as u32;
         let cluster = ClusterOptions { nodes, shards, ..base.clone() };
         sizes.push((nodes, rates(&cluster, share, window, progress).await?));
     }
-    let rows: Vec<Row> = sizes.iter().flat_map(|(_, rows)| rows.clone()).collect();
-    let title = format!("Nodes with {share:.2} cores each");
-    println!("{}", report::text(&title, &rows));
-    let mut is_met = true;
-    for (nodes, rows) in &sizes[1..] {
-        for (row, first) in rows.iter().zip(&sizes[0].1) {
-            let rise = row.per_second / first.per_second;
+    let mut aims = Vec::new();
+    for (nodes, loads) in &sizes[1..] {
+        for (Measured { row, .. }, first) in loads.iter().zip(&sizes[0].1) {
+            let rise = row.per_second / first.row.per_second;
             let least = GAIN_MIN * *nodes as f64 / NODES[0] as f64;
-            let figure = format!("{}: {rise:.2} times the {}", row.name, first.name);
-            is_met &= verdict(&figure, &format!("at least {least:.1}"), rise >= least);
+            let figure = format!("{}: {rise:.2} times the {}", row.name, first.row.name);
+            aims.push((figure, format!("at least {least:.1}"), rise.is_finite() && rise >= least));
         }
     }
-    if !opts.quick {
-        let group = |(nodes, rows): &(usize, Vec<Row>)| {
-            (format!("{nodes} nodes"), rows.iter().map(|row| Some(row.per_second)).collect())
+    if let Some(docs) = &opts.docs {
+        let group = |(nodes, loads): &(usize, Vec<Measured>)| {
+            (format!("{nodes} nodes"), loads.iter().map(|it| Some(it.row.per_second)).collect())
         };
         let chart = BarChart {
-            title,
-            y_label: "operations per second".to_owned(),
+            title: format!("Nodes with {share:.3} cores each (logarithmic)"),
+            y_label: "operations a second".to_owned(),
             names: LOADS.iter().map(|(name, _)| (*name).to_owned()).collect(),
             groups: sizes.iter().map(group).collect(),
         };
-        let written = std::fs::write(&opts.chart, chart.svg());
-        written.map_err(Failure::of(format!("write {}", opts.chart.display())))?;
+        let dir = docs.join("performance");
+        let written = std::fs::create_dir_all(&dir)
+            .and_then(|()| std::fs::write(dir.join("nodes.svg"), chart.svg()));
+        written.map_err(Failure::of(format!("write nodes.svg in {}", dir.display())))?;
     }
-    Ok(is_met)
+    Ok(Findings { text: describe(&sizes, share, window), aims })
 }
 
-/// Returns a row for each of [`LOADS`] on a new cluster.
+/// Renders the method and the rates as Markdown.
+fn describe(sizes: &[(usize, Vec<Measured>)], share: f64, window: Duration) -> String {
+    let mut text = format!(
+        "All nodes share one machine and its disk, so each is held to {share:.3} cores. Only the \
+         ratios carry over to real machines. There are {SHARDS_PER_NODE} shards and \
+         {CALLERS_PER_NODE} callers for each node, and each load runs once for {window:?}.\n\n\
+         ![puts and gets, by nodes](nodes.svg)\n\n\
+         | load | per s | failed | shares used | load's cores |\n|---|---|---|---|---|\n"
+    );
+    for Measured { row, used, load_cores } in sizes.iter().flat_map(|(_, loads)| loads) {
+        let (name, rate) = (&row.name, report::rate(row.per_second));
+        let (failed, percent) = (row.errors.values().sum::<u64>(), 100.0 * used);
+        let _ = writeln!(text, "| {name} | {rate} | {failed} | {percent:.0} % | {load_cores:.2} |");
+    }
+    text
+}
+
+/// Measures each of [`LOADS`] on a new cluster.
 async fn rates(
     opts: &ClusterOptions,
     share: f64,
     window: Duration,
     progress: &dyn Fn(&str),
-) -> Result<Vec<Row>, Failure> {
+) -> Result<Vec<Measured>, Failure> {
     let cluster = Cluster::start(opts).await?;
     let clients = connect(&cluster.addresses(), 1)?;
     let system = System::from_clients(&clients, "default", Arc::new(AnswerChecker::new(KEYS)));
@@ -155,13 +206,16 @@ async fn rates(
     for (name, reads) in LOADS {
         let workload = workload.with_mix(Mix::reads(reads), Distribution::Uniform);
         let load = LoadOptions { callers, rate: 0, warmup: window / 3, window, batch: 1 };
-        let (before, began) = (cluster.cpu_time(), std::time::Instant::now());
+        let (nodes_before, load_before) = (cluster.cpu_time(), cpu_time(None));
+        let began = std::time::Instant::now();
         let tallies = load::run(&system, &workload, load).await?;
-        let used = cluster.cpu_time().saturating_sub(before).div_duration_f64(began.elapsed());
-        // Far less than all of it means that the disk or the load set the rate.
-        let percent = 100.0 * used / (share * opts.nodes as f64);
-        progress(&format!("{name}: the nodes used {percent:.0} % of their shares"));
-        rows.push(Row::new(format!("{name} of {} nodes", opts.nodes), &tallies.all(), window));
+        let cores =
+            |now: Duration, before| now.saturating_sub(before).div_duration_f64(began.elapsed());
+        rows.push(Measured {
+            row: Row::new(format!("{name} of {} nodes", opts.nodes), &tallies.all(), window),
+            used: cores(cluster.cpu_time(), nodes_before) / (share * opts.nodes as f64),
+            load_cores: cores(cpu_time(None), load_before),
+        });
     }
     drop(quotas);
     cluster.stop().await;

@@ -15,6 +15,10 @@ pub enum Section {
     Security,
     /// The results of `backup`.
     Backups,
+    /// The results of `large`.
+    Large,
+    /// The results of `scale`.
+    Scale,
 }
 
 impl Section {
@@ -22,7 +26,9 @@ impl Section {
     fn page(self) -> (&'static str, &'static str) {
         match self {
             Section::Security => ("security.md", "# Performance of access control and TLS\n"),
+            Section::Large => ("large.md", "# Performance with large data\n"),
             Section::Backups => ("backups.md", "# Performance of backups and restores\n"),
+            Section::Scale => ("scale.md", "# Performance with more nodes and clients\n"),
         }
     }
 
@@ -60,7 +66,7 @@ pub fn links(docs: &Path) -> io::Result<String> {
 }
 
 /// Replaces a part of a page, or appends it if it is missing.
-fn with_part(page: &str, title: &str, text: &str) -> String {
+pub fn with_part(page: &str, title: &str, text: &str) -> String {
     let heading = format!("\n## {title}\n");
     let (before, after) = match page.split_once(&heading) {
         Some((before, rest)) => (before, rest.find("\n## ").map_or("", |next| &rest[next..])),

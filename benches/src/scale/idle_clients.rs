@@ -1,15 +1,21 @@
 //! Measures the memory that idle clients take on three nodes, and a failover with and without them.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use coracle_client::Client;
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::verdict;
+use super::Findings;
 use crate::cluster::{Cluster, ClusterOptions, connect_as};
 use crate::failure::Failure;
+use crate::process::{Process, START_DEADLINE};
 
+/// Clients in one process, so that their connections fit a usual limit on file handles.
+const PER_PROCESS: usize = 2_500;
+/// What such a process prints once its clients are connected.
+const CONNECTED: &str = "connected";
 /// Clients that connect at a time; below the listeners' backlog.
 const CONNECTING_MAX: usize = 100;
 /// Keys that the probe writes: enough to reach every shard.
@@ -21,33 +27,72 @@ const KIB_MAX: f64 = 100.0;
 /// Difference between failovers that chance explains: the range of the election timeout.
 const FAILOVER_SLACK: Duration = Duration::from_millis(250);
 
+/// Options of a process that holds idle clients.
+#[derive(Clone, Debug, clap::Args)]
+pub struct IdleOptions {
+    /// Number of clients
+    count: usize,
+    /// Client addresses of the nodes
+    seeds: Vec<String>,
+}
+
+impl IdleOptions {
+    /// Connects the clients, and keeps them until the process is killed.
+    pub async fn run(self) -> Result<(), Failure> {
+        let limit = getrlimit(Resource::Nofile);
+        let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+        raised.map_err(Failure::of("raise the limit on file handles"))?;
+        let mut idle = Vec::new();
+        while idle.len() < self.count {
+            let batch = (idle.len()..self.count).take(CONNECTING_MAX);
+            idle.extend(try_join_all(batch.map(|at| idle_client(&self.seeds, at))).await?);
+        }
+        println!("{CONNECTED}");
+        std::future::pending().await
+    }
+}
+
 /// The figures of one cluster.
 struct Measured {
+    connections: usize,
     kib_per_connection: f64,
+    /// Cores that a node uses on average.
+    cores: f64,
     failover: Duration,
 }
 
-/// Measures and prints the figures. Returns whether the aims are met.
+/// Measures clusters with and without idle clients in turn.
 pub(super) async fn run(
     opts: &ClusterOptions,
     is_quick: bool,
     progress: &dyn Fn(&str),
-) -> Result<bool, Failure> {
+) -> Result<Findings, Failure> {
     let (clients, rounds) = if is_quick { (1_000, 1) } else { (10_000, 3) };
-    let limit = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    raised.map_err(Failure::of("raise the limit on file handles"))?;
     let (mut without, mut with) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
-        without.push(measure(opts, 0, progress).await?.failover);
+        without.push(measure(opts, 0, progress).await?);
         with.push(measure(opts, clients, progress).await?);
     }
-    let kib = with.iter().map(|it| it.kib_per_connection).fold(0.0, f64::max);
-    let (without, with) = (median(without), median(with.iter().map(|it| it.failover).collect()));
-    let memory = format!("{clients} idle clients: {kib:.0} KiB each on a node");
-    let failover = format!("failover: {with:.0?} with them, {without:.0?} without");
-    Ok(verdict(&memory, &format!("at most {KIB_MAX}"), kib <= KIB_MAX)
-        & verdict(&failover, "as without", with <= without + FAILOVER_SLACK))
+    let most = |all: &[Measured], of: fn(&Measured) -> f64| all.iter().map(of).fold(0.0, f64::max);
+    let text = format!(
+        "Each client makes one call and then only watches the shard map. The {clients} clients \
+         hold {} connections to three nodes. A node uses {:.0} % of a core to answer their pings, \
+         and {:.0} % without them. A failover lasts from the kill of a node until every shard has \
+         taken a write. The times are medians of {rounds}; the other figures are the highest.\n",
+        most(&with, |it| it.connections as f64),
+        100.0 * most(&with, |it| it.cores),
+        100.0 * most(&without, |it| it.cores),
+    );
+    let kib = most(&with, |it| it.kib_per_connection);
+    let [without, with] =
+        [without, with].map(|all| median(all.iter().map(|it| it.failover).collect()));
+    let memory = format!("memory of a node for a connected client: {kib:.0} KiB");
+    let failover = format!("failover: {with:.0?} with the clients, {without:.0?} without");
+    let aims = vec![
+        (memory, format!("at most {KIB_MAX} KiB"), kib <= KIB_MAX),
+        (failover, format!("at most {FAILOVER_SLACK:?} longer"), with <= without + FAILOVER_SLACK),
+    ];
+    Ok(Findings { text, aims })
 }
 
 fn median(mut times: Vec<Duration>) -> Duration {
@@ -67,12 +112,15 @@ async fn measure(
     write_everywhere(&probe).await?;
     tokio::time::sleep(SETTLE).await;
     let before = (cluster.memory_bytes(), open_files(&cluster));
+    let logs = tempfile::tempdir().map_err(Failure::of("create a directory for logs"))?;
     let mut idle = Vec::new();
-    while idle.len() < count {
-        let batch = (idle.len()..count).take(CONNECTING_MAX).map(|at| idle_client(&seeds, at));
-        idle.extend(try_join_all(batch).await?);
+    for first in (0..count).step_by(PER_PROCESS) {
+        let log = logs.path().join(format!("{first}.log"));
+        idle.push(start_idle(&seeds, PER_PROCESS.min(count - first), &log).await?);
     }
+    let cpu_before = cluster.cpu_time();
     tokio::time::sleep(SETTLE).await;
+    let cores = cluster.cpu_time().saturating_sub(cpu_before).div_duration_f64(SETTLE);
     // A client has at most one connection to a node, but need not have one to each.
     let connections = open_files(&cluster).saturating_sub(before.1).max(1);
     let kib = cluster.memory_bytes().saturating_sub(before.0) as f64 / 1024.0;
@@ -81,9 +129,26 @@ async fn measure(
     write_everywhere(&probe).await?;
     let failover = began.elapsed();
     progress(&format!("{count} clients, {connections} connections: failover in {failover:.0?}"));
-    drop(idle);
+    for process in &mut idle {
+        process.stop().await;
+    }
     cluster.stop().await;
-    Ok(Measured { kib_per_connection: kib / connections as f64, failover })
+    let (kib_per_connection, cores) = (kib / connections as f64, cores / opts.nodes as f64);
+    Ok(Measured { connections, kib_per_connection, cores, failover })
+}
+
+/// Starts a process with `count` idle clients, and waits until they are connected. In this
+/// process, they would delay the probe.
+async fn start_idle(seeds: &[String], count: usize, log: &Path) -> Result<Process, Failure> {
+    let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
+    let args = [&["idle".to_owned(), count.to_string()], seeds].concat();
+    let mut process = Process::start(&this, &args, log.to_owned())?;
+    let is_connected = || {
+        let text = std::fs::read_to_string(log).unwrap_or_default();
+        std::future::ready(text.lines().any(|line| line == CONNECTED))
+    };
+    process.wait_for(Instant::now() + START_DEADLINE, is_connected).await?;
+    Ok(process)
 }
 
 /// Returns a client that has made one call, and from then on only watches the shard map.
