@@ -369,7 +369,6 @@ impl<'a> RetryLoop<'a> {
             });
         };
         self.attempts = self.attempts.saturating_add(1);
-        let is_get = matches!(self.call.operation, Operation::Get(_));
         let started = Instant::now();
         let leader_route = (route.leader.node == Some(node)).then_some(route);
         let shard = self.quorum_shard(route.shard);
@@ -385,7 +384,7 @@ impl<'a> RetryLoop<'a> {
             }
             Err(failed) => Err(failed),
         };
-        if is_get && result.is_ok() {
+        if matches!(self.call.operation, Operation::Get(_)) && result.is_ok() {
             let now = Instant::now();
             self.driver.selector.record(node, now - started, now);
         }
