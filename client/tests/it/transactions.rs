@@ -120,6 +120,18 @@ async fn a_scan_of_several_entities_fails_at_once_even_if_the_error_is_ignored()
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_increment_is_refused_and_nothing_is_written() {
+    let (_fake, shop) = setup().await;
+    let ended = shop.transact(|tx| async move {
+        tx.put("7/a", "x")?;
+        tx.apply(Operation::increment("7/count", 1))
+    });
+    let error = ended.await.unwrap_err();
+    assert!(error.to_string().contains("use get and put"), "{error}");
+    assert_eq!(shop.get("7/a").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn endless_conflicts_name_the_key() {
     let (_fake, shop) = setup().await;
     let (shop, runs) = (&shop, &Cell::new(0));

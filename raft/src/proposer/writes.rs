@@ -179,3 +179,18 @@ pub(super) fn entry_command(requests: Vec<Write>, actions: Vec<(usize, Action)>)
     }
     (Command::Steps(steps), above)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_entry_with_a_step_has_the_format_of_steps() {
+        let id = RequestId { client: 1, sequence: 1, created_ms: 1, lowest_unanswered: 1 };
+        let write = Write { id, keyspace: 1, position: 5, epoch: 0, operations: Vec::new() };
+        let writes = vec![write; 2];
+        assert_eq!(entry_command(writes.clone(), Vec::new()), (Command::Writes(writes.clone()), 0));
+        let mixed = entry_command(writes, vec![(1, Action::Inquire { deadline: 9 })]);
+        assert!(matches!(mixed, (Command::Steps(steps), 9) if steps[0].action == Action::Write));
+    }
+}

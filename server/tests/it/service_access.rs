@@ -159,6 +159,50 @@ async fn revocation_reaches_the_first_page_of_an_open_scan() {
     setup.nodes.stop().await;
 }
 
+fn count_in_both_keyspaces(key: &str) -> v1::CommitRequest {
+    let item = |keyspace: &str| {
+        let kind = Some(v1::operation::Kind::Increment(v1::IncrementOperation { by: 1 }));
+        let count = v1::Operation { key: key.to_owned().into(), condition: None, kind };
+        let kind = Some(v1::commit_item::Kind::Operation(count));
+        v1::CommitItem { keyspace: keyspace.to_owned(), kind }
+    };
+    v1::CommitRequest { items: vec![item("default"), item("rows")], ..Default::default() }
+}
+
+#[tokio::test]
+async fn a_commit_is_audited_in_each_of_its_keyspaces() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let rule = v1::AuditRule { writes: true, ..Default::default() };
+    setup.change(|policy| policy.audit_rules.push(rule));
+    setup.kv.commit(setup.request(count_in_both_keyspaces(&key))).await.unwrap();
+    let lines = setup.audit_lines().await;
+    assert_eq!(lines.len(), 2, "the steps are not audited: {lines:?}");
+    for (line, keyspace) in lines.iter().zip(["default", "rows"]) {
+        let parts = [&format!(r#""coracle.keyspace":"{keyspace}""#), &key, "success"];
+        assert!(parts.iter().all(|part| line.contains(part)), "{line}");
+    }
+    setup.nodes.stop().await;
+}
+
+#[tokio::test]
+async fn a_commit_beyond_the_limit_of_any_keyspace_changes_nothing() {
+    let (setup, key) = (Setup::start().await, key_on(1));
+    let keyspace = Some(v1::KeyspaceRef { id: 2, name: "rows".to_owned() });
+    let limit = v1::Limit { keyspace, operations_per_second: 2, ..Default::default() };
+    setup.change(|policy| policy.limits.push(limit));
+    let mut applied = 0;
+    let refused = loop {
+        match setup.kv.commit(setup.request(count_in_both_keyspaces(&key))).await {
+            Ok(_) => applied += 1,
+            Err(status) => break Fault::from_status(&status),
+        }
+        assert!(applied < 100, "the limit is not enforced");
+    };
+    assert_eq!(refused.reason, Reason::RateLimited, "{refused}");
+    assert_eq!(setup.nodes.one.value(&key).await, Some(applied.to_string()));
+    setup.nodes.stop().await;
+}
+
 #[tokio::test]
 async fn a_commit_needs_a_grant_in_each_of_its_keyspaces() {
     let (setup, key) = (Setup::start().await, key_on(1));
@@ -166,13 +210,7 @@ async fn a_commit_needs_a_grant_in_each_of_its_keyspaces() {
         keyspace: Some(v1::KeyspaceRef { id, name: name.to_owned() }),
         ..grant(role)
     };
-    let item = |keyspace: &str| {
-        let kind = Some(v1::operation::Kind::Put(Default::default()));
-        let put = v1::Operation { key: key.clone().into(), condition: None, kind };
-        let kind = Some(v1::commit_item::Kind::Operation(put));
-        v1::CommitItem { keyspace: keyspace.to_owned(), kind }
-    };
-    let batch = v1::CommitRequest { items: vec![item(""), item("rows")], ..Default::default() };
+    let batch = count_in_both_keyspaces(&key);
     let (at_home, reader) = (grant_on(Role::Write, 1, "default"), grant_on(Role::Read, 2, "rows"));
     setup.change(|policy| policy.grants = vec![at_home, reader]);
     let refused = setup.kv.commit(setup.request(batch.clone())).await.unwrap_err();

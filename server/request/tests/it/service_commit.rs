@@ -94,6 +94,7 @@ async fn a_transfer_is_applied_once_although_a_response_is_lost() {
     let again = commit(&nodes.one, request).await.unwrap();
     assert_eq!((again.version, &again.results), (first.version, &first.results));
     assert!(again.served[0].decided_before);
+    assert_eq!(nodes.one.metrics.transactions.with(["committed"]).get(), 1);
     assert_eq!(balances(&nodes).await, [Some(-5), Some(5)]);
     unlocked(&nodes).await;
     until(|| nodes.one.host.groups().iter().all(|it| it.locks().records().next().is_none())).await;

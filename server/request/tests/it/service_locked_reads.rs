@@ -1,4 +1,5 @@
-//! Tests gets, scans, snapshots and polls that meet a lock, and the option `unchanged_since`.
+//! Tests gets, scans, snapshots, polls and delete-ranges that meet a lock, and the option
+//! `unchanged_since`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,6 +14,8 @@ use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::command::{self, Action, Change, Entity, RequestId, Step};
 use coracle_raft::group::Group;
 use coracle_raft::locks::Lock;
+use coracle_server_request::context::RequestContext;
+use coracle_server_request::delete_range::DeleteRange;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
@@ -113,6 +116,25 @@ async fn scans_and_snapshots_include_a_batch_from_a_faster_clock() {
         assert_eq!(keys(&scanned.unwrap()), [key_on(3)]);
         assert!(version.unwrap() >= committed);
     }
+    nodes.stop().await;
+}
+
+/// Erasures and the cleanup of deleted keyspaces are such delete-ranges.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_range_waits_for_a_batch_and_deletes_its_key() {
+    let nodes = Nodes::start().await;
+    let pending = Pending::prepare(&nodes).await;
+    {
+        let mut deleting = pin!(async {
+            let (router, ctx) = (nodes.one.router.clone(), RequestContext::client(None));
+            let mut delete = DeleteRange::begin(router, Default::default(), ctx).await.unwrap();
+            while delete.next_round().await.unwrap().is_some() {}
+        });
+        timeout(PAUSE, &mut deleting).await.expect_err("it waits");
+        pending.resolve(pending.lock.version + 1).await;
+        deleting.await;
+    }
+    assert_eq!(nodes.two.value(&key_on(3)).await, None);
     nodes.stop().await;
 }
 
