@@ -337,6 +337,10 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     };
     output.item("ClusterStatus", &view, || status_text(&view))?;
     match view.health.verdict() {
+        _ if view.role == Some(role::RETIRED) => {
+            Err(Failure::new(Exit::Unhealthy, "this cluster has retired, and serves no clients")
+                .next("coracle standby status names its successor"))
+        }
         None if !returned.is_empty() => {
             let what = "all keys are available, but a node marked as gone is running";
             Err(Failure::new(Exit::Unhealthy, what)

@@ -11,6 +11,9 @@ use crate::backup::source;
 use crate::failure::Failure;
 use crate::output::Output;
 
+/// The name of a role in which a cluster is of no use to clients.
+pub(super) const RETIRED: &str = "retired";
+
 /// Returns the id and the hash seed of the cluster that wrote the newest base at `url`.
 pub(super) async fn read_primary(
     url: String,
@@ -40,6 +43,6 @@ pub(super) async fn other_role(client: &Client) -> Option<&'static str> {
     match tokio::time::timeout(STATUS_TIMEOUT, client.admin().role()).await.ok()?.ok()? {
         ClusterRole::Primary => None,
         ClusterRole::Standby => Some("standby"),
-        ClusterRole::Retired => Some("retired"),
+        ClusterRole::Retired => Some(RETIRED),
     }
 }

@@ -1,6 +1,9 @@
 //! Finds out what following or a promotion would import and lose, and formats that.
 
+use std::time::Duration;
+
 use coracle_backup::delta::{DeltaName, State};
+use coracle_client::Client;
 use coracle_proto::v1;
 use serde::Serialize;
 
@@ -10,6 +13,9 @@ use crate::quote::printable;
 use super::decide::{self, Position, STOPPED, time_of};
 use super::follower::Origin;
 use super::stop::{Stop, fetch};
+
+/// Time to list the primary's subscriptions. One that has retired already never answers.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a command will do. Versions are strings, as in the status.
 #[derive(Debug, Serialize)]
@@ -32,6 +38,11 @@ pub(super) struct Plan {
     pub(super) obstacle: Option<String>,
     /// The keyspaces whose keys a promotion loses.
     pub(super) without: Vec<String>,
+    /// The version of the last base that the standby will have imported.
+    #[serde(skip)]
+    last_base: u64,
+    /// The subscriptions whose cursors are before that base; `None` if they are unknown.
+    subscriptions_with_gap: Option<Vec<String>>,
 }
 
 impl Plan {
@@ -96,7 +107,18 @@ impl Plan {
             reaches_at: time_of(chain.end),
             obstacle,
             without,
+            last_base: base.map_or(position.base, |it| it.version),
+            subscriptions_with_gap: None,
         })
+    }
+
+    /// Finds the subscriptions that would get a gap, because a base holds no changes.
+    pub(super) async fn check_subscriptions(&mut self, primary: &Client) {
+        let listed = tokio::time::timeout(LIST_TIMEOUT, primary.subscriptions()).await;
+        self.subscriptions_with_gap = listed.ok().and_then(Result::ok).map(|all| {
+            let behind = all.into_iter().filter(|it| it.acknowledged.0 < self.last_base);
+            behind.map(|it| it.name).collect()
+        });
     }
 
     pub(super) fn text(&self) -> String {
@@ -111,6 +133,18 @@ impl Plan {
         lines.extend(self.obstacle.as_ref().map(|it| format!("stops early {it}")));
         if !self.without.is_empty() {
             lines.push(format!("lacks       all keys of {}", self.without.join(", ")));
+        }
+        let base_at = time_of(self.last_base);
+        match &self.subscriptions_with_gap {
+            Some(names) if !names.is_empty() => lines.push(format!(
+                "gap         for the subscriptions {}, unless they first pass {base_at}: see \
+                 coracle subscription ls",
+                names.join(", ")
+            )),
+            None if *action != "follow" => {
+                lines.push(format!("gap         for any subscription that is before {base_at}"));
+            }
+            _ => {}
         }
         match *action {
             "switchover" => lines.push("pause       the primary stops serving for good".to_owned()),

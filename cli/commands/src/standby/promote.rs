@@ -85,7 +85,10 @@ pub(super) async fn run(
     }
     let is_failover = if is_decided { record.lost } else { args.lost };
     let action = if is_failover { "failover" } else { "switchover" };
-    let plan = Plan::read(action, &origin, &standby).await?;
+    let mut plan = Plan::read(action, &origin, &standby).await?;
+    if let Some(primary) = &primary {
+        plan.check_subscriptions(primary).await;
+    }
     decide::check_without(&plan.without, &args.without)?;
     if args.dry_run {
         return output.item("StandbyPlan", &plan, || plan.text());
