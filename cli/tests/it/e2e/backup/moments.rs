@@ -1,11 +1,55 @@
 //! Undoes a mistaken delete from a continuous backup, and restores its newest moment into a new
-//! cluster.
+//! cluster. Also hides a gap in an outage of the bucket.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::site::{Encryption, Site, TIMEOUT};
+
+/// Time in which the shards adopt a keyspace's settings, which no command shows.
+const ADOPTION: Duration = Duration::from_secs(5);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gap_that_begins_and_ends_while_the_deltas_are_stalled_is_named() {
+    let site = Site::start(1, Encryption::Off, &[]).await;
+    site.back_up(" --continuous").await;
+    site.expect("put order/17 paid -k users", 0).await;
+    changes(&site, "--key order/17", 1).await;
+    let aside = site.dir.path().join("aside");
+    // A file takes the folder's place, because a node would create a missing one.
+    fs::rename(&site.url, &aside).and_then(|()| fs::write(&site.url, "")).unwrap();
+    site.expect("put order/18 open -k users", 0).await;
+    until(&site, "backup status", "cannot write deltas").await;
+
+    site.expect("keyspace set users --change-log off", 0).await;
+    tokio::time::sleep(ADOPTION).await;
+    site.expect("put order/19 unlogged -k users", 0).await;
+    site.expect("keyspace set users --change-log on", 0).await;
+    tokio::time::sleep(ADOPTION).await;
+    fs::remove_file(&site.url).and_then(|()| fs::rename(&aside, &site.url)).unwrap();
+
+    until(&site, &format!("backup ls {}", site.url), "in keyspace users").await;
+    until(&site, &format!("backup export {} -k users", site.url), "order/19").await;
+    site.backed_up("-k users").await.assert_equals(&site.live("users").await);
+    site.bench.stop().await;
+}
+
+/// Repeats a command until it prints `text`, whatever its exit code.
+async fn until(site: &Site, command: &str, text: &str) {
+    let (args, deadline) = (command.split(' ').collect::<Vec<_>>(), Instant::now() + TIMEOUT);
+    loop {
+        let output = site.bench.run_with(&args, b"").await;
+        let printed =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if printed.contains(text) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{command} does not print {text:?}: {printed}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_continuous_backup_undoes_a_delete_and_fills_a_new_cluster() {

@@ -1,5 +1,5 @@
 //! Fills a standby from a folder, and switches over to it while a client stays connected. On the
-//! way, a switchover is aborted and a delta is damaged.
+//! way, a switchover is aborted and a delta is damaged. Also fails over after a missing delta.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,26 +23,20 @@ const HOUR: Duration = Duration::from_secs(3_600);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     let site = Site::start(1, Encryption::Off, &[]).await;
-    // A second testbed would wait for the lock that the first one holds.
-    let allow = format!("backup.allow={}", site.bucket);
-    let mut standby = LocalCluster::prepare(&plan(1, None, &[&allow])).unwrap();
-    standby.process(0).start().unwrap();
+    let standby = empty_node(&site);
     let (east, west) = (site.bench.endpoints(), standby.nodes()[0].address());
     let (url, both) = (&site.url, format!("{west},{east}"));
     let on = async |endpoints: &str, command: &str| run_on(&site, endpoints, command).await;
 
     let builder = Client::builder().seeds([west.clone(), east.clone()]);
     let client = builder.operation_timeout(TIMEOUT).connect().await.unwrap();
+    site.expect("subscription create idle -k default", 0).await;
     client.put("in the base", "1").ttl(HOUR).await.unwrap();
     client.put("deleted", "1").await.unwrap();
     site.back_up(" --continuous").await;
-    let init = format!("init --nodes 1 --replicas 1 --shards 2 --standby-of {url}");
-    let made = succeeded("init", on(&west, &format!("{init} --timeout 50s -o json")).await);
-    let made: Value = serde_json::from_str(&made).unwrap();
-    succeeded("follow", on(&west, &format!("standby follow {url} --once")).await);
+    let id = &make_standby(&site, &west).await;
     assert!(!on(&west, "put early 1 --timeout 1s").await.status.success());
 
-    let id = made["clusterId"].as_str().unwrap();
     abort_a_switchover(&site, &west, id).await;
     stop_at_a_damaged_delta(&site, &west, client.put("damaged", "1").await.unwrap().version.0)
         .await;
@@ -57,9 +51,14 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
 
     let to = format!("{}/west", site.bucket);
     let promote = format!("standby promote {url} --from {east} --to {to} --yes-i-mean {id}");
+    let planned = succeeded("plan", on(&west, &format!("{promote} --dry-run")).await);
+    assert!(planned.contains("for the subscriptions idle, unless"), "{planned}");
+    succeeded("status of a standby", on(&west, "status").await);
     succeeded("promote", on(&west, &promote).await);
+    let (_, said) = site.expect("status", 4).await;
+    assert!(said.contains("has retired"), "{said}");
     assert_eq!(entries(&client).await, before);
-    assert_eq!(client.known_cluster().unwrap().id(), id);
+    assert_eq!(client.known_cluster().unwrap().id(), id.as_str());
     let exported = succeeded("export", on(&both, "export -k users").await);
     Records::parse(&exported).assert_equals(&users);
     assert!(!on(&east, "put late 1 --timeout 1s").await.status.success());
@@ -80,6 +79,52 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     client.close().await;
     standby.stop().await;
     site.bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_running_primary() {
+    let site = Site::start(1, Encryption::Off, &[]).await;
+    let standby = empty_node(&site);
+    let (west, url) = (standby.nodes()[0].address(), &site.url);
+    site.back_up(" --continuous").await;
+    let id = make_standby(&site, &west).await;
+
+    let deleted = site.json("del 1/name -k users").await;
+    let version = deleted["version"].as_str().unwrap().parse().unwrap();
+    fs::remove_file(delta_reaching(&site, version).await.1).unwrap();
+    // Only a later delta shows that one is missing.
+    let put = site.json("put 2/name changed -k users").await;
+    delta_reaching(&site, put["version"].as_str().unwrap().parse().unwrap()).await;
+    site.expect("backup now main", 0).await;
+    succeeded("follow", run_on(&site, &west, &format!("standby follow {url} --once")).await);
+    site.expect("put 3/name last -k users", 0).await;
+    let users = site.live("users").await;
+
+    let to = format!("{}/west", site.bucket);
+    let promote = format!("standby promote {url} --lost --to {to} --yes-i-mean {id}");
+    succeeded("promote", run_on(&site, &west, &promote).await);
+    let exported = succeeded("export", run_on(&site, &west, "export -k users").await);
+    Records::parse(&exported).assert_equals(&users);
+    assert_eq!(site.json("standby status").await["state"], "superseded");
+    standby.stop().await;
+    site.bench.stop().await;
+}
+
+/// Starts the standby's node. A second testbed would wait for the lock that the first one holds.
+fn empty_node(site: &Site) -> LocalCluster {
+    let allow = format!("backup.allow={}", site.bucket);
+    let mut standby = LocalCluster::prepare(&plan(1, None, &[&allow])).unwrap();
+    standby.process(0).start().unwrap();
+    standby
+}
+
+/// Makes a standby of the node at `west`, lets it catch up, and returns its id.
+async fn make_standby(site: &Site, west: &str) -> String {
+    let url = &site.url;
+    let init = format!("init --nodes 1 --replicas 1 --shards 2 --standby-of {url} --timeout 50s");
+    let made = succeeded("init", run_on(site, west, &format!("{init} -o json")).await);
+    succeeded("follow", run_on(site, west, &format!("standby follow {url} --once")).await);
+    serde_json::from_str::<Value>(&made).unwrap()["clusterId"].as_str().unwrap().to_owned()
 }
 
 async fn run_on(site: &Site, endpoints: &str, command: &str) -> Output {
@@ -109,8 +154,8 @@ async fn abort_a_switchover(site: &Site, west: &str, successor: &str) {
     client.close().await;
 }
 
-/// Damages the delta that reaches `version`, and repairs it once the follower has stopped there.
-async fn stop_at_a_damaged_delta(site: &Site, west: &str, version: u64) {
+/// Waits for the first delta that reaches `version`, and returns its last version and its file.
+async fn delta_reaching(site: &Site, version: u64) -> (u64, PathBuf) {
     let appearing = async {
         loop {
             let found = deltas(Path::new(&site.url)).into_iter().filter(|it| it.0 >= version).min();
@@ -120,7 +165,12 @@ async fn stop_at_a_damaged_delta(site: &Site, west: &str, version: u64) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let (end, path) = tokio::time::timeout(TIMEOUT, appearing).await.expect("a delta");
+    tokio::time::timeout(TIMEOUT, appearing).await.expect("a delta")
+}
+
+/// Damages the delta that reaches `version`, and repairs it once the follower has stopped there.
+async fn stop_at_a_damaged_delta(site: &Site, west: &str, version: u64) {
+    let (end, path) = delta_reaching(site, version).await;
     let intact = fs::read(&path).unwrap();
     fs::write(&path, &intact[..intact.len() - 1]).unwrap();
     let followed = run_on(site, west, &format!("standby follow {} --once", site.url)).await;
