@@ -2,9 +2,10 @@
 //! Node.js write throughout, without a restart. Each `promote` is killed half way, and run again.
 
 mod counters;
+mod old_client;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_client::testing::conformance::Handle;
@@ -16,10 +17,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::driver::{Driver, Mode};
-use super::testbed::{Testbed, in_directory, until};
+use super::testbed::{Testbed, binary, in_directory, until};
 use crate::cluster::operator::{Operator, Running};
 use crate::cluster::process::{Cluster, Setup};
 use counters::{Counters, Outcomes};
+use old_client::OldClient;
 
 /// Nodes of each cluster.
 const NODES: usize = 3;
@@ -45,6 +47,9 @@ pub struct Options {
     /// Binary of the servers and the commands (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
+    /// Binary of the previous release, whose client must follow both promotions too
+    #[arg(long, value_name = "FILE")]
+    pub old: Option<PathBuf>,
 }
 
 /// The second cluster, which is the first one's standby and then its primary.
@@ -68,6 +73,7 @@ struct Application {
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
+    let old = opts.old.clone().map(|old| binary(Some(old))).transpose()?;
     in_directory("standby", opts.program.clone(), None, async |mut operator: Operator| {
         operator.timeout = Some(TIMEOUT);
         let buckets = operator.file("buckets").display().to_string();
@@ -88,7 +94,7 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         operator.credentials = Some(node_pem);
         let west = West::start(operator.clone(), setup.clone(), buckets).await?;
         let mut testbed = Testbed::start(operator, setup, west).await?;
-        let mut steps = testbed.all_steps().await;
+        let mut steps = testbed.all_steps(old.as_deref()).await;
         if let Some(exit) = testbed.extras.cluster.unexpected_exit() {
             steps = Err(format!("west: {exit}\n{}", steps.err().unwrap_or_default()));
         }
@@ -155,17 +161,35 @@ impl Application {
 }
 
 impl Testbed<West> {
-    async fn all_steps(&mut self) -> Result<(), String> {
+    async fn all_steps(&mut self, old: Option<&Path>) -> Result<(), String> {
         let mut both = self.operator.clone();
         both.endpoints = [self.extras.cluster.addresses(), self.cluster.addresses()].concat();
         let started = Application::start(builder(&both)).await;
         let mut application = started.map_err(|error| format!("start the load: {error}"))?;
         application.start_drivers(&both).await?;
+        let mut old = old.map(|program| OldClient::start(program, &both)).transpose()?;
+        self.check_old(old.as_mut(), &application.client, false).await?;
         let buckets = self.extras.buckets.clone();
         self.operator.run(&format!("backup create main --to {buckets}/1 --continuous")).await?;
         self.switch_over(&mut application, &buckets).await?;
+        self.check_old(old.as_mut(), &application.client, false).await?;
         self.fail_over(&mut application, &buckets).await?;
+        self.check_old(old.as_mut(), &application.client, true).await?;
         application.client.close().await;
+        Ok(())
+    }
+
+    /// Waits until the previous release's client, if there is one, writes to the primary.
+    async fn check_old(
+        &mut self,
+        old: Option<&mut OldClient>,
+        client: &Client,
+        may_lose: bool,
+    ) -> Result<(), String> {
+        let Some(old) = old else { return Ok(()) };
+        let missing = old.missing_writes(client, TIMEOUT).await?;
+        let claim = format!("the old client writes on, and {missing} of its writes are lost");
+        self.require(&claim, may_lose || missing == 0);
         Ok(())
     }
 
