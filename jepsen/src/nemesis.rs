@@ -247,6 +247,7 @@ impl<'a> Nemesis<'a> {
     pub async fn heal_all(&'a self) {
         self.trace.event(format_args!("all faults end"));
         self.cluster.failpoints.disarm();
+        self.cluster.failpoints.hold(None);
         self.cluster.net.heal();
         self.cluster.restore_speed();
         for at in 0..self.cluster.len() {

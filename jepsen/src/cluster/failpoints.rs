@@ -41,6 +41,8 @@ struct FailpointState {
     trigger: Option<Trigger>,
     /// A delay for the next node that reaches one of these failpoints.
     delay: Option<(Vec<Failpoint>, Duration)>,
+    /// A failpoint at which all nodes wait until this time.
+    hold: Option<(Failpoint, Instant)>,
     fired: Option<(usize, Failpoint)>,
     /// Machines that got an injected error since their last boot.
     injected_errors: BTreeSet<usize>,
@@ -61,6 +63,11 @@ impl Failpoints {
             state.delay.take_if(|(failpoints, _)| failpoints.contains(&failpoint))
         {
             return FailAction::Wait(duration);
+        }
+        if let Some((_, until)) = state.hold.filter(|(held, _)| *held == failpoint)
+            && until > Instant::now()
+        {
+            return FailAction::Wait(until - Instant::now());
         }
         let applies = |trigger: &&mut Trigger| {
             trigger.failpoints.contains(&failpoint) && trigger.node.is_none_or(|only| only == node)
@@ -91,6 +98,11 @@ impl Failpoints {
     /// empty list cancels the delay.
     pub fn delay(&self, failpoints: &[Failpoint], duration: Duration) {
         self.state.lock().delay = Some((failpoints.to_vec(), duration));
+    }
+
+    /// Makes all nodes that reach a failpoint wait until the given time. `None` lets later ones pass.
+    pub fn hold(&self, hold: Option<(Failpoint, Instant)>) {
+        self.state.lock().hold = hold;
     }
 
     /// Arms a trigger, replacing the previous one.

@@ -8,7 +8,7 @@ use coracle_raft::types::NodeId;
 use coracle_storage_env::Failpoint;
 use coracle_storage_env::failpoint::FailAction;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Injector;
 use crate::cluster::failpoints::Trigger;
@@ -32,8 +32,42 @@ const DELAY_MS_MAX: u64 = 7_500;
 const OVERTAKE: Duration = Duration::from_millis(1_400);
 /// Timeout of each of the two rounds of transfers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which a deposed coordinator sleeps: beyond the client's retry, and before the deadline.
+const DEPOSED: Duration = Duration::from_millis(1_800);
 
 impl Injector<'_> {
+    /// Sets up one of three races that single triggers rarely reach.
+    pub(super) async fn run_commit_scene(&self, end: Instant) {
+        let lasts = Duration::from_millis(DELAY_MS_MAX / 4 + self.below(DELAY_MS_MAX / 2));
+        match self.below(3) {
+            // Coordinators give up on participants that have prepared.
+            0 => self.hold(Failpoint::PrepareApplied, lasts),
+            // Participants of committed batches pass their deadlines.
+            1 => self.hold(Failpoint::ResolveBegun, lasts),
+            _ => self.depose_coordinator(end).await,
+        }
+    }
+
+    fn hold(&self, failpoint: Failpoint, lasts: Duration) {
+        self.trace.event(format_args!("all nodes wait at {} for {lasts:?}", failpoint.name()));
+        self.cluster.failpoints.hold(Some((failpoint, Instant::now() + lasts)));
+        self.count("step of all batches held");
+    }
+
+    /// Lets a coordinator wake without its leadership, when its successor has committed the batch
+    /// and not yet resolved it.
+    async fn depose_coordinator(&self, end: Instant) {
+        let (failpoints, action) = ([Failpoint::BatchPrepared].into(), FailAction::Wait(DEPOSED));
+        let trigger = Trigger { failpoints, node: None, skips: 0, action };
+        let Some((at, _)) = self.fire(trigger, end.min(Instant::now() + DEPOSED)).await else {
+            return;
+        };
+        self.hold(Failpoint::ResolveBegun, DEPOSED + TRANSFER_TIMEOUT);
+        self.transfer_all(&[at], None, None).await;
+        self.count("coordinator deposed");
+        sleep_until(end.min(Instant::now() + DEPOSED)).await;
+    }
+
     /// Returns whether any node has coordinated a batch.
     pub(super) fn has_commits(&self) -> bool {
         self.cluster.failpoints.last_hit(Failpoint::BatchBegun).is_some()

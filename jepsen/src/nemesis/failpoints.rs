@@ -49,6 +49,10 @@ impl Injector<'_> {
             return;
         }
         while self.pause(100, 1_500, end).await {
+            if self.has_commits() && self.one_in(4) {
+                self.run_commit_scene(end).await;
+                continue;
+            }
             let (trigger, timeout) = match self.one_in(6) {
                 _ if self.has_commits() && !self.one_in(3) => {
                     (self.draw_commit_trigger(), TRIGGER_TIMEOUT)
@@ -57,16 +61,9 @@ impl Injector<'_> {
                 false => (self.draw_trigger(), TRIGGER_TIMEOUT),
             };
             let action = trigger.action;
-            self.cluster.failpoints.arm(trigger);
-            let deadline = end.min(Instant::now() + timeout);
-            while self.cluster.failpoints.fired().is_none() && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            self.cluster.failpoints.disarm();
-            if let Some((at, failpoint)) = self.cluster.failpoints.fired() {
-                let name = failpoint.name();
-                self.trace.event(format_args!("n{} hits failpoint {name}: {action:?}", at + 1));
-                self.count("failpoint triggered");
+            if let Some((at, failpoint)) =
+                self.fire(trigger, end.min(Instant::now() + timeout)).await
+            {
                 let is_undecided =
                     matches!(failpoint, Failpoint::BatchBegun | Failpoint::BatchPrepared);
                 if is_undecided && action != FailAction::End && self.mix.has(Fault::Handovers) {
@@ -74,6 +71,25 @@ impl Injector<'_> {
                 }
             }
         }
+    }
+
+    /// Arms a trigger until `deadline`. Returns the machine and failpoint at which it has fired.
+    pub(super) async fn fire(
+        &self,
+        trigger: Trigger,
+        deadline: Instant,
+    ) -> Option<(usize, Failpoint)> {
+        let (failpoints, action) = (&self.cluster.failpoints, trigger.action);
+        failpoints.arm(trigger);
+        while failpoints.fired().is_none() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        failpoints.disarm();
+        let (at, failpoint) = failpoints.fired()?;
+        let name = failpoint.name();
+        self.trace.event(format_args!("n{} hits failpoint {name}: {action:?}", at + 1));
+        self.count("failpoint triggered");
+        Some((at, failpoint))
     }
 
     fn draw_rare_trigger(&self) -> Trigger {

@@ -22,6 +22,8 @@ const ENTITY_KEYS: u64 = 2;
 const KEYS: u64 = 12;
 /// Time after which other lists are used, which bounds their length and moves them to other shards.
 const KEYS_US: u64 = 4_000_000;
+/// Pause before an append is read back. Calls within one instant have no order.
+const READ_BACK_PAUSE: Duration = Duration::from_millis(1);
 
 /// The append workload.
 pub struct Append;
@@ -114,8 +116,20 @@ impl Workload for Append {
                 4 => write_if_unchanged(client, &plan).await,
                 _ => Ok(transact(client, &plan, kind == 5, kind == 6).await),
             };
-            if let Ok((end, steps)) = ended {
-                calls.push(actor.number, began, end, steps);
+            let Ok((end, steps)) = ended else { continue };
+            let appended = steps.iter().rev().find_map(|step| match step {
+                Step::Append { key, .. } => Some(*key),
+                Step::Read { .. } => None,
+            });
+            calls.push(actor.number, began, end, steps);
+            // A batch is acknowledged before its participants have written it. After the usual
+            // pause they have.
+            if let Some(key) = appended.filter(|_| end == CallEnd::Ok && actor.rng.one_in(2)) {
+                tokio::time::sleep(READ_BACK_PAUSE).await;
+                let began = calls.now_us();
+                if let Ok(steps) = get(&actor.client, key).await {
+                    calls.push(actor.number, began, CallEnd::Ok, steps);
+                }
             }
         }
     }

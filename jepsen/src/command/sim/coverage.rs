@@ -62,7 +62,8 @@ impl Required {
             all.events = vec!["controller crash", "node crash"];
             all.events.extend((is_large && kind == Scaling::Nodes).then_some("volume deleted"));
         } else if is_large && params.transactions.is_some() {
-            all.events = vec!["coordinator overtaken"];
+            all.events =
+                vec!["coordinator overtaken", "coordinator deposed", "step of all batches held"];
             (all.situations, all.triggered) = (OF_TRANSACTIONS.into(), COMMIT_FAILPOINTS.into());
         } else if is_large {
             let others = Failpoint::ALL.iter().filter(|it| !COMMIT_FAILPOINTS.contains(it));
