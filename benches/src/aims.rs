@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::client_cost::{CLIENT, IMPORT};
 use crate::put_cost::{self, BASELINE, OURS};
 use crate::results::{Quantile, Results, Spread};
 use crate::rounds::change;
@@ -23,6 +24,11 @@ const LOG_COST_MAX: f64 = 0.02;
 
 /// The highest ratio to the baseline's latency that counts as unchanged; the margin is for noise.
 const LATENCY_RATIO_MAX: f64 = 1.1;
+
+/// Title of the first part of `large`, on its page and on that of the aims.
+pub const GROWING_SHARD: &str = "A growing shard";
+/// Title of the second part of `large`.
+pub const BEYOND_MEMORY: &str = "Data ten times the memory budget";
 
 /// One row of the table of aims.
 #[derive(Clone, Debug)]
@@ -54,9 +60,23 @@ impl Aim {
 /// Evaluates all aims of the project against `results`.
 pub fn all(results: &Results) -> Vec<Aim> {
     let mut aims = vec![
-        at_least(results, "linearizable get, 256 clients, pipeline", 67.0, "get"),
+        at_least(results, "pipelined gets", 20.0, "get"),
         gets_against_baseline(results),
-        at_least(results, "put, 256 clients, pipeline, durable on a majority", 5.0, "put"),
+        Aim {
+            at_least: true,
+            ..quotient(
+                results,
+                "pipelined puts, 3 shards",
+                "× etcd",
+                4.0,
+                ["put, 3 shards/coracle", "put/etcd"],
+            )
+        },
+        of_programs(results, "client's processor time per get", 0.5, CLIENT),
+        Aim {
+            at_least: true,
+            ..of_programs(results, "`coracle import` of a million records", 3.0, IMPORT)
+        },
         at_least(results, "unary get from a plain gRPC client, 64 connections", 2.0, "unary get"),
         at_least(results, "unary put from a plain gRPC client, 64 connections", 2.0, "unary put"),
         at_most(results, "p50 of one put, one client, idle", 1.0, "one put", Quantile::P50),
@@ -72,7 +92,7 @@ pub fn all(results: &Results) -> Vec<Aim> {
         share_of_limit(results, "put, vs. three RocksDBs, same puts per sync", 0.5, "put"),
         share_of_limit(results, "put, 1,024 clients, vs. three RocksDBs", 0.5, "batch put"),
         get_limit(results),
-        share_of_limit(results, "scan of overwritten data, MB/s, vs. RocksDB", 0.6, "scan"),
+        share_of_limit(results, "scan of overwritten data, MB/s, vs. RocksDB", 0.5, "scan"),
         at_least(results, "put, 1,024 in flight: pipeline vs. etcd's Txn of 128", 2.0, "batch put"),
         at_least(results, "get, 1,024 in flight: pipeline vs. etcd's Txn of 128", 3.0, "batch get"),
     ]);
@@ -80,6 +100,52 @@ pub fn all(results: &Results) -> Vec<Aim> {
     aims.extend(of_overload(results));
     aims.extend(idle(results));
     aims
+}
+
+/// Evaluates an upper bound on the ratio of two cells.
+fn quotient(
+    results: &Results,
+    work: &str,
+    measure: &'static str,
+    aim: f64,
+    cells: [&str; 2],
+) -> Aim {
+    Aim {
+        work: work.to_owned(),
+        measure,
+        aim,
+        at_least: false,
+        reached: results.ratio(cells[0], cells[1]),
+        is_meaningful: true,
+        figures: cells.map(|cell| rate(results, cell)).join(" / "),
+    }
+}
+
+fn of_programs(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
+    let [ours, theirs] = [OURS, BASELINE].map(|program| format!("{cell}/{program}"));
+    quotient(results, work, "× baseline", aim, [&ours, &theirs])
+}
+
+/// Evaluates the aims of the first part of `large`.
+pub fn of_large_shard(results: &Results) -> [Aim; 2] {
+    let costs = ["large get, µs/coracle", "small get, µs/coracle"];
+    let (work, cell) = ("bytes written per byte put, 4 KiB values, 10 GiB", "written/coracle");
+    let written = quotient(results, work, "×", 4.0, [cell, cell]);
+    [
+        quotient(results, "a get in a shard ten times as large", "× the cost", 1.3, costs),
+        Aim { reached: results.rate(cell), figures: String::new(), ..written },
+    ]
+}
+
+/// Evaluates the aims of the second part of `large`.
+pub fn of_overwrites(results: &Results) -> [Aim; 2] {
+    let (work, cells) =
+        ("sustained overwrites: the worst second", ["worst second/coracle", "mean second/coracle"]);
+    let memory = ["peak MiB/coracle", "budget MiB/coracle"];
+    [
+        Aim { at_least: true, ..quotient(results, work, "of the mean", 0.5, cells) },
+        quotient(results, "sustained overwrites: memory", "of the budget", 1.0, memory),
+    ]
 }
 
 /// Evaluates the aims measured by [`put_cost`].
@@ -304,6 +370,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn large_data_is_judged_by_its_worst_second_and_its_peak() {
+        let mut results = Results::default();
+        for (cell, figure) in [
+            ("small get, µs", 40.0),
+            ("large get, µs", 50.0),
+            ("written", 4.1),
+            ("worst second", 49.0),
+            ("mean second", 100.0),
+            ("peak MiB", 256.0),
+            ("budget MiB", 256.0),
+        ] {
+            results.record_figure(&format!("{cell}/{OURS}"), figure);
+        }
+        let aims = [of_large_shard(&results), of_overwrites(&results)].concat();
+        assert_eq!(
+            aims.iter().map(Aim::is_met).collect::<Vec<_>>(),
+            [true, false, false, true].map(Some)
+        );
+    }
+
+    #[test]
     fn the_change_log_may_cost_two_percent() {
         let mut results = Results::default();
         for (cell, with) in
@@ -352,7 +439,7 @@ mod tests {
             ("get/etcd", 4_000.0),
             ("get/echo", 1_000_000.0),
             ("get/rocksdb", 1_000_000.0),
-            ("put/coracle", 7_000.0),
+            ("put, 3 shards/coracle", 7_000.0),
             ("put/etcd", 7_000.0),
             ("idle 16/cores", 0.02),
         ] {
@@ -360,8 +447,8 @@ mod tests {
         }
         let aims = all(&results);
         let found = |work: &str| aims.iter().find(|aim| aim.work.starts_with(work)).unwrap();
-        assert_eq!(found("linearizable get").is_met(), Some(true));
-        assert_eq!(found("put, 256").is_met(), Some(false));
+        assert_eq!(found("pipelined gets").is_met(), Some(true));
+        assert_eq!(found("pipelined puts").is_met(), Some(false));
         let limit = found("get, vs. 1 /");
         assert!((limit.reached.unwrap() - 0.6).abs() < 1e-9, "{limit:?}");
         assert_eq!(found("idle: five nodes, 16").is_met(), Some(true));

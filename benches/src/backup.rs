@@ -13,6 +13,7 @@ pub mod standby;
 use crate::failure::Failure;
 pub use options::BackupOptions;
 use options::Part;
+pub(crate) use options::parse_size;
 
 /// Runs the benchmark. Fails if an aim is missed, or a response or a restored record is wrong.
 pub async fn run(opts: BackupOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {

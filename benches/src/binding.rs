@@ -154,9 +154,8 @@ impl Binding {
                 let found = keyspace.multi_get(keys).await.map_err(error_kind)?;
                 Ok(found.into_iter().map(|found| found.map(|entry| entry.value)).collect())
             }
-            Binding::Unary(_) | Binding::Redis(_) => {
-                Err("batch reads are not supported".to_owned())
-            }
+            Binding::Redis(binding) => binding.get_many(keys).await,
+            Binding::Unary(_) => Err("batch reads are not supported".to_owned()),
         }
     }
 

@@ -16,6 +16,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Unit of CPU time in `/proc`, independent of the architecture and the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// Places of the user and system ticks in `/proc/PID/stat`, counted after the process name.
+const OWN_TICKS: usize = 11;
+const CHILDREN_TICKS: usize = 13;
+
 /// Scraped values, keyed by series: `name{label="value"}`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scrape(BTreeMap<String, f64>);
@@ -69,7 +73,13 @@ impl Scrape {
 pub fn cpu_time(process: Option<u32>) -> Duration {
     let pid = process.map_or("self".to_owned(), |id| id.to_string());
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    Duration::from_secs_f64(ticks(&stat) / TICKS_PER_SECOND)
+    Duration::from_secs_f64(ticks(&stat, OWN_TICKS) / TICKS_PER_SECOND)
+}
+
+/// Returns the CPU time of the child processes that have ended and were waited for.
+pub fn children_cpu_time() -> Duration {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    Duration::from_secs_f64(ticks(&stat, CHILDREN_TICKS) / TICKS_PER_SECOND)
 }
 
 /// The CPU time of each thread of some processes. It counts nanoseconds, where [`cpu_time`] counts
@@ -107,9 +117,9 @@ impl ThreadTimes {
 }
 
 /// Sums user and system ticks. The process name before them may contain spaces and parentheses.
-fn ticks(stat: &str) -> f64 {
+fn ticks(stat: &str, first: usize) -> f64 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    let fields = after_name.split_whitespace().skip(11).take(2);
+    let fields = after_name.split_whitespace().skip(first).take(2);
     fields.filter_map(|field| field.parse::<f64>().ok()).sum()
 }
 
@@ -148,8 +158,9 @@ mod tests {
     #[test]
     fn cpu_time_is_parsed_after_any_process_name() {
         let stat = "7 (a ) b (c) S 1 2 3 4 5 6 7 8 9 10 250 50 1 1";
-        assert_eq!(ticks(stat), 300.0);
-        assert_eq!(ticks(""), 0.0);
+        assert_eq!(ticks(stat, OWN_TICKS), 300.0);
+        assert_eq!(ticks(stat, CHILDREN_TICKS), 2.0);
+        assert_eq!(ticks("", OWN_TICKS), 0.0);
         let before = cpu_time(None);
         let mut number = 1_u64;
         while cpu_time(None) == before {

@@ -1,8 +1,8 @@
-//! Locates the systems that Coracle is compared with. They run as Debian ships them, on the same
-//! machine and under the same load.
+//! Locates the systems that Coracle is compared with. They run as `deploy/tool` provides them,
+//! on the same machine and under the same load.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::failure::Failure;
 
@@ -10,15 +10,19 @@ pub mod etcd;
 pub mod etcd_api;
 pub mod redis;
 
-/// Debian's directories for server binaries, searched after `PATH`.
-const BIN_DIRS: [&str; 4] = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin"];
+/// The script that downloads the peers.
+const TOOL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/tool");
 
-/// Finds the binary of a peer system.
+/// Returns the binary of a peer system. The first call on a machine downloads it.
 pub fn find(program: &str) -> Result<PathBuf, Failure> {
-    let path = std::env::var("PATH").unwrap_or_default();
-    let places = path.split(':').chain(BIN_DIRS).map(Path::new);
-    let found = places.map(|place| place.join(program)).find(|file| file.is_file());
-    found.ok_or_else(|| Failure::new(format!("{program} not found: run ./x bench setup")))
+    // `./x` starts this program at the root of its checkout.
+    let tool = if Path::new("deploy/tool").is_file() { "deploy/tool" } else { TOOL };
+    let reply = Command::new(tool).arg(program).stderr(Stdio::inherit()).output();
+    let reply = reply.map_err(Failure::of(format!("run {tool}")))?;
+    match reply.status.success() {
+        true => Ok(String::from_utf8_lossy(&reply.stdout).trim().into()),
+        false => Err(Failure::new(format!("{program} is missing: run deploy/tool {program}"))),
+    }
 }
 
 /// Returns the first line of a program's `--version` output.

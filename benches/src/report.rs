@@ -139,7 +139,7 @@ fn without_paths(mut args: impl Iterator<Item = String>) -> String {
     let mut words = vec!["./x bench".to_owned()];
     while let Some(arg) = args.next() {
         let option = arg.split('=').next().unwrap_or_default();
-        let is_program = matches!(option, "--baseline" | "--program");
+        let is_program = matches!(option, "--baseline" | "--baseline-bench" | "--program");
         if !is_program && !matches!(option, "--dir" | "--docs" | "--rows") {
             words.push(arg);
             continue;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use clap::Args;
 
 use crate::aims;
+use crate::client_cost;
 use crate::cluster::program;
 use crate::failure::Failure;
 use crate::grow::{self, Axis};
@@ -28,10 +29,16 @@ pub struct ReportOptions {
     /// Longer measurements, and growth up to 10 million keys; takes about 50 minutes
     #[arg(long, conflicts_with = "quick")]
     long: bool,
-    /// Also compare puts and gets with this earlier `coracle` binary
+    /// Two short rounds without overload, idle clusters and scaling runs; takes about 7 minutes
+    #[arg(long, conflicts_with_all = ["quick", "long"])]
+    short: bool,
+    /// Also compare the client's CPU time with that of this earlier `coracle-bench` binary
+    #[arg(long, value_name = "FILE")]
+    baseline_bench: Option<PathBuf>,
+    /// Also compare puts, gets and an import with this earlier `coracle` binary
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
-    /// Keys to preload [default: 1,000,000, quick: 100,000]
+    /// Keys to preload [default: 1,000,000, short: 300,000, quick: 100,000]
     #[arg(long, value_name = "K")]
     keys: Option<u64>,
     /// Directory on the disk under test
@@ -64,16 +71,17 @@ struct ReportRun<'a> {
 
 /// Runs the report. Fails, after writing the page, if a part failed or a response was wrong.
 pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Failure> {
-    let timing = match (args.quick, args.long) {
-        (true, _) => Timing::QUICK,
-        (_, true) => Timing::LONG,
-        _ => Timing::FULL,
+    let (timing, keys) = match (args.quick, args.short, args.long) {
+        (true, ..) => (Timing::QUICK, 100_000),
+        (_, true, _) => (Timing::SHORT, 300_000),
+        (.., true) => (Timing::LONG, 1_000_000),
+        _ => (Timing::FULL, 1_000_000),
     };
-    if let Some(path) = &args.baseline {
+    for path in args.baseline.iter().chain(&args.baseline_bench) {
         // Reject a mistyped path before the page is replaced.
         Program::new(BASELINE, path)?;
     }
-    let keys = args.keys.unwrap_or(if args.quick { 100_000 } else { 1_000_000 });
+    let keys = args.keys.unwrap_or(keys);
     let workload = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
     let opts = TestbedOptions { program: program(args.program)?, dir: args.dir, workload };
     let mut run = ReportRun {
@@ -87,10 +95,10 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
     };
     let is_whole = args.only_growth.is_empty();
     if is_whole {
-        run.measure_aims(args.baseline.as_deref()).await;
+        run.measure_aims(args.baseline.as_deref(), args.baseline_bench.as_deref()).await;
     }
     for axis in Axis::ALL {
-        if args.only_growth.contains(&axis) || (is_whole && !args.quick) {
+        if args.only_growth.contains(&axis) || (is_whole && !args.quick && !args.short) {
             let outcome = grow::run(axis, &opts, timing, &mut run.results, progress).await;
             run.finish(&format!("growth by {}", axis.name()), outcome);
         }
@@ -104,13 +112,22 @@ pub async fn run(args: ReportOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
 }
 
 impl ReportRun<'_> {
-    async fn measure_aims(&mut self, baseline: Option<&Path>) {
+    async fn measure_aims(&mut self, baseline: Option<&Path>, baseline_bench: Option<&Path>) {
         let (opts, timing, progress) = (self.opts, self.timing, self.progress);
+        // First, while no other child process can end and add its time.
+        let outcome = client_cost::gets(opts, baseline_bench, &mut self.results, progress).await;
+        self.finish("the client's CPU time", outcome);
         let outcome = put_cost::run(opts, baseline, timing, &mut self.results, progress).await;
         self.finish("CPU time", outcome);
         match Testbed::start(opts, progress).await {
             Ok(testbed) => self.measure_testbed(&testbed).await,
             Err(failure) => self.finish("preload", Err(failure)),
+        }
+        let outcome =
+            client_cost::imports(opts, baseline, timing, &mut self.results, progress).await;
+        self.finish("import", outcome);
+        if timing.idle.is_zero() {
+            return;
         }
         let outcome = suite::idle(opts, timing.idle, &mut self.results, progress).await;
         self.finish("idle clusters", outcome);
@@ -120,6 +137,9 @@ impl ReportRun<'_> {
         let (timing, progress) = (self.timing, self.progress);
         let outcome = Suite { testbed, timing, results: &mut self.results, progress }.run().await;
         self.finish("comparisons", outcome);
+        if timing.overload.is_zero() {
+            return;
+        }
         let overload = Overload { rounds: timing.rounds, window: timing.overload };
         let outcome = overload.run_on(testbed, &mut self.results, progress).await;
         self.finish("overload", outcome);

@@ -24,8 +24,8 @@ pub const CALLERS: usize = 256;
 const CALLERS_WIDE: usize = 1_024;
 const BATCH: usize = 128;
 
-/// Callers of YCSB E. etcd serves about six of its scans per second, so the scans of more callers
-/// would outlast the measurement.
+/// Callers of YCSB E. etcd's scans are slow, so those of more callers could
+/// outlast the measurement.
 pub const CALLERS_SCANNING: usize = 8;
 
 /// Duration and repetition of the measurements.
@@ -39,18 +39,35 @@ pub struct Timing {
     pub window: Duration,
     /// Warm-up time per cell.
     pub warmup: Duration,
-    /// Duration of the overload.
+    /// Duration of the overload; zero omits it.
     pub overload: Duration,
-    /// Measurement time for an idle cluster.
+    /// Measurement time for an idle cluster; zero omits it.
     pub idle: Duration,
     /// Most keys on the axis of keys. Ten million take five minutes to preload.
     pub growth_keys_max: u64,
+    /// Records of the import.
+    pub import_records: u64,
 }
 
 impl Timing {
     /// The timing of `report --quick` and `compare`.
-    pub const QUICK: Timing =
-        Timing { rounds: 1, cost_rounds: 1, window: Duration::from_secs(3), ..Timing::FULL };
+    pub const QUICK: Timing = Timing {
+        rounds: 1,
+        cost_rounds: 1,
+        window: Duration::from_secs(3),
+        import_records: 100_000,
+        ..Timing::FULL
+    };
+    /// The timing of `report --short`.
+    pub const SHORT: Timing = Timing {
+        rounds: 2,
+        cost_rounds: 1,
+        window: Duration::from_millis(1_500),
+        warmup: Duration::from_millis(400),
+        overload: Duration::ZERO,
+        idle: Duration::ZERO,
+        ..Timing::FULL
+    };
     /// The default timing.
     pub const FULL: Timing = Timing {
         rounds: 3,
@@ -60,6 +77,7 @@ impl Timing {
         overload: Duration::from_secs(12),
         idle: Duration::from_secs(8),
         growth_keys_max: 1_000_000,
+        import_records: 1_000_000,
     };
     /// The timing of `report --long`.
     pub const LONG: Timing = Timing {
@@ -70,6 +88,7 @@ impl Timing {
         overload: Duration::from_secs(30),
         idle: Duration::from_secs(30),
         growth_keys_max: 10_000_000,
+        import_records: 1_000_000,
     };
 }
 
@@ -89,7 +108,7 @@ impl Suite<'_> {
     /// Runs all rounds.
     pub async fn run(&mut self) -> Result<(), Failure> {
         let idle = self.testbed.idle_cores(self.timing.warmup * 3).await;
-        for (name, cores) in ["coracle", "etcd", "redis"].iter().zip(idle) {
+        for (name, cores) in ["coracle", "etcd", "valkey"].iter().zip(idle) {
             self.results.record_figure(&format!("idle neighbour/{name}"), cores);
         }
         // Before any write, so that both stores hold the testbed's data in every round.
@@ -116,7 +135,11 @@ impl Suite<'_> {
         self.one_caller("one get", 100).await?;
         for (name, reads) in [("get", 100), ("put", 0)] {
             let workload = testbed.workload.with_mix(Mix::reads(reads), Distribution::Uniform);
-            self.cell(&format!("{name}/redis"), &testbed.redis_callers, &workload, opts).await?;
+            let batches = LoadOptions { batch: BATCH, ..self.opts(CALLERS_WIDE / BATCH) };
+            for (load, opts) in [("batch", batches), ("unary", opts), ("one", self.opts(1))] {
+                let cell = format!("{load} {name}/valkey");
+                self.cell(&cell, &testbed.redis_callers, &workload, opts).await?;
+            }
             self.cell(&format!("unary {name}/echo"), &testbed.echo_callers, &workload, opts)
                 .await?;
         }
@@ -221,6 +244,7 @@ impl Suite<'_> {
         let workload = testbed.workload.with_mix(Mix::reads(0), Distribution::Uniform);
         let opts = self.opts(CALLERS);
         self.cell("put/etcd", &testbed.etcd_callers, &workload, opts).await?;
+        self.cell("put, 3 shards/coracle", &testbed.few_shards, &workload, opts).await?;
         let seen = self.cell_with_stats("put/coracle", &testbed.coracle, &workload, opts).await?;
         self.three_replicas("put", &seen, &workload)
     }

@@ -1,4 +1,4 @@
-//! Sets up all systems of a report on this machine, with the same keys: Coracle, etcd, Redis, an
+//! Sets up all systems of a report on this machine, with the same keys: Coracle, etcd, Valkey, an
 //! echo server and plain RocksDB.
 //!
 //! All systems stay up and are measured in short turns, so that background noise affects them
@@ -29,8 +29,8 @@ pub const CONNECTIONS: usize = 64;
 /// Number of smart clients. All callers share one pipeline per node.
 const CLIENTS: usize = 1;
 
-/// Shards of the compared cluster: one per node. Each shard costs CPU (see the shards axis), which
-/// is scarce on two cores; etcd has a single Raft group.
+/// Shards of a small cluster: one per node. Each shard costs CPU (see the shards axis), which is
+/// scarce on two cores.
 pub const SHARDS: u32 = 3;
 
 /// Options of a testbed.
@@ -47,19 +47,21 @@ pub struct TestbedOptions {
 /// All systems, preloaded and warm. In Coracle and plain RocksDB, every key has been overwritten
 /// once. Dropping it stops the systems and removes their data.
 pub struct Testbed {
-    /// Three Coracle nodes.
+    /// Three Coracle nodes with the default number of shards.
     pub cluster: Cluster,
     /// Coracle through the smart client.
     pub coracle: System,
     /// Coracle through plain unary calls.
     pub unary: System,
+    /// Another three Coracle nodes, with [`SHARDS`] shards, through the smart client.
+    pub few_shards: System,
     /// Three etcd nodes.
     pub etcd: Etcd,
     /// Bindings to etcd.
     pub etcd_callers: System,
-    /// One Redis node.
+    /// One Valkey node.
     pub redis: Redis,
-    /// Bindings to Redis.
+    /// Bindings to Valkey.
     pub redis_callers: System,
     /// Address of the echo server.
     pub echo: SocketAddr,
@@ -72,6 +74,7 @@ pub struct Testbed {
     clients: Vec<Client>,
     dir: PathBuf,
     _echo: Process,
+    _few_shards: Cluster,
 }
 
 impl Testbed {
@@ -80,7 +83,7 @@ impl Testbed {
         let (dir, workload) = (&opts.dir, &opts.workload);
         let keys = workload.keys;
         progress("starting three nodes");
-        let cluster = Cluster::start(&cluster_options(opts, 3, SHARDS)).await?;
+        let cluster = Cluster::start(&cluster_options(opts, 3, 0)).await?;
         let checker = Arc::new(AnswerChecker::new(keys));
         let clients = connect(&cluster.addresses(), CLIENTS)?;
         let coracle = System::from_clients(&clients, "default", checker.clone());
@@ -93,6 +96,13 @@ impl Testbed {
         progress("loading RocksDB alone");
         let plain = PlainRocksDb::load(dir, workload)?;
 
+        progress(&format!("starting three nodes with {SHARDS} shards"));
+        let _few_shards = Cluster::start(&cluster_options(opts, 3, SHARDS)).await?;
+        let few_clients = connect(&_few_shards.addresses(), CLIENTS)?;
+        let checker = Arc::new(AnswerChecker::new(keys));
+        let few_shards = System::from_clients(&few_clients, "default", checker);
+        preload(&few_shards, workload, progress).await?;
+
         progress("starting three etcd nodes");
         let etcd = Etcd::start(dir).await?;
         let bindings = etcd.connect(CONNECTIONS)?.into_iter().map(Binding::Etcd).collect();
@@ -100,10 +110,10 @@ impl Testbed {
         let etcd_callers = System::new("etcd", bindings, checker);
         preload(&etcd_callers, workload, progress).await?;
 
-        progress("starting Redis");
+        progress("starting Valkey");
         let redis = Redis::start(dir).await?;
         let bindings = vec![Binding::Redis(redis.connection())];
-        let redis_callers = System::new("Redis", bindings, Arc::new(AnswerChecker::new(keys)));
+        let redis_callers = System::new("Valkey", bindings, Arc::new(AnswerChecker::new(keys)));
         preload(&redis_callers, workload, progress).await?;
 
         let (_echo, echo) = start_echo(dir).await?;
@@ -119,6 +129,7 @@ impl Testbed {
             cluster,
             coracle,
             unary,
+            few_shards,
             etcd,
             etcd_callers,
             redis,
@@ -130,6 +141,7 @@ impl Testbed {
             clients,
             dir: dir.clone(),
             _echo,
+            _few_shards,
         })
     }
 
@@ -143,7 +155,7 @@ impl Testbed {
         &self.clients
     }
 
-    /// Measures the idle CPU use of Coracle, etcd and Redis, in cores.
+    /// Measures the idle CPU use of Coracle, etcd and Valkey, in cores.
     pub async fn idle_cores(&self, window: Duration) -> [f64; 3] {
         let used = || {
             let (cluster, etcd, redis) = (&self.cluster, &self.etcd, &self.redis);

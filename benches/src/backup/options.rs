@@ -61,7 +61,7 @@ pub(super) enum Part {
     Growth,
 }
 
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let in_unit = |(unit, bytes): (&str, u64)| {
         text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes)
     };

@@ -33,7 +33,7 @@ impl Etcd {
         Etcd::start_program(&find("etcd")?, dir).await
     }
 
-    /// Starts a cluster of this binary instead of the installed one.
+    /// Starts a cluster of this binary instead of that of `deploy/tool`.
     pub async fn start_program(program: &Path, dir: &Path) -> Result<Etcd, Failure> {
         let dir = tempfile::Builder::new().prefix("coracle-bench-etcd-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
@@ -76,7 +76,7 @@ impl Etcd {
         Ok(Etcd { nodes, addresses, _dir: dir })
     }
 
-    /// Returns the installed version.
+    /// Returns the version.
     pub fn version() -> String {
         find("etcd").map_or("none".to_owned(), |program| version(&program))
     }

@@ -1,5 +1,5 @@
-//! Runs a single Redis server that syncs every write, and implements the commands that the load
-//! needs. It is the reference for one node without replication.
+//! Runs a single Valkey server that syncs every write, and implements the Redis commands that the
+//! load needs. It is the reference for one node without replication.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::process::{Process, START_DEADLINE, free_ports};
 /// Longest value accepted in a reply; a larger length means that framing was lost.
 const BULK_BYTES_MAX: usize = 64 << 20;
 
-/// A running Redis server. Dropping it kills the server and removes its data.
+/// A running Valkey server. Dropping it kills the server and removes its data.
 pub struct Redis {
     process: Process,
     address: SocketAddr,
@@ -27,7 +27,7 @@ pub struct Redis {
 impl Redis {
     /// Starts a server and waits until it answers.
     pub async fn start(dir: &Path) -> Result<Redis, Failure> {
-        let program = find("redis-server")?;
+        let program = find("valkey-server")?;
         let dir = tempfile::Builder::new().prefix("coracle-bench-redis-").tempdir_in(dir);
         let dir = dir.map_err(Failure::of("make a directory"))?;
         let address = free_ports(Ipv4Addr::LOCALHOST.into(), 1)?[0];
@@ -47,9 +47,9 @@ impl Redis {
         Ok(Redis { process, address, _dir: dir })
     }
 
-    /// Returns the installed version.
+    /// Returns the version.
     pub fn version() -> String {
-        find("redis-server").map_or("none".to_owned(), |program| version(&program))
+        find("valkey-server").map_or("none".to_owned(), |program| version(&program))
     }
 
     /// Returns the server's address.
@@ -89,7 +89,15 @@ impl Connection {
     pub async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, String> {
         match self.call(&[Bytes::from_static(b"GET"), key]).await? {
             Reply::Bulk(value) => Ok(value),
-            Reply::Line(line) => Err(line),
+            other => Err(format!("{other:?}")),
+        }
+    }
+
+    /// Sends `MGET`.
+    pub async fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>, String> {
+        match self.call(&[vec![Bytes::from_static(b"MGET")], keys].concat()).await? {
+            Reply::Array(values) => Ok(values),
+            other => Err(format!("{other:?}")),
         }
     }
 
@@ -123,28 +131,51 @@ impl Connection {
         };
         stream.write_all(&encode(command)).await?;
         stream.flush().await?;
-        let mut line = String::new();
-        stream.read_line(&mut line).await?;
-        let line = line.trim_end();
-        let Some(length) = line.strip_prefix('$') else {
-            return Ok(Reply::Line(line.to_owned()));
-        };
-        if length == "-1" {
-            return Ok(Reply::Bulk(None));
+        let line = read_line(stream).await?;
+        if let Some(Ok(count)) = line.strip_prefix('*').map(str::parse::<usize>) {
+            let mut values = Vec::new();
+            for _ in 0..count {
+                let line = read_line(stream).await?;
+                values.push(read_bulk(stream, &line).await?);
+            }
+            return Ok(Reply::Array(values));
         }
-        let length = length.parse().ok().filter(|length| *length <= BULK_BYTES_MAX);
-        let length = length.ok_or_else(|| std::io::Error::other("invalid bulk length"))?;
-        let mut value = vec![0; length + 2];
-        stream.read_exact(&mut value).await?;
-        value.truncate(length);
-        Ok(Reply::Bulk(Some(value.into())))
+        match line.starts_with('$') {
+            true => Ok(Reply::Bulk(read_bulk(stream, &line).await?)),
+            false => Ok(Reply::Line(line)),
+        }
     }
+}
+
+async fn read_line(stream: &mut BufStream<TcpStream>) -> std::io::Result<String> {
+    let mut line = String::new();
+    stream.read_line(&mut line).await?;
+    line.truncate(line.trim_end().len());
+    Ok(line)
+}
+
+/// Reads the value whose length `line` has announced.
+async fn read_bulk(
+    stream: &mut BufStream<TcpStream>,
+    line: &str,
+) -> std::io::Result<Option<Bytes>> {
+    if line == "$-1" {
+        return Ok(None);
+    }
+    let length = line.strip_prefix('$').and_then(|length| length.parse::<usize>().ok());
+    let length = length.filter(|length| *length <= BULK_BYTES_MAX);
+    let length = length.ok_or_else(|| std::io::Error::other("invalid bulk length"))?;
+    let mut value = vec![0; length + 2];
+    stream.read_exact(&mut value).await?;
+    value.truncate(length);
+    Ok(Some(value.into()))
 }
 
 #[derive(Debug)]
 enum Reply {
     Line(String),
     Bulk(Option<Bytes>),
+    Array(Vec<Option<Bytes>>),
 }
 
 fn encode(command: &[Bytes]) -> Vec<u8> {
@@ -170,12 +201,15 @@ mod tests {
         let mut port = Connection::new(listener.local_addr().unwrap());
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            for answer in ["$3\r\na\r\n\r\n", "$-1\r\n", "+OK\r\n", "-ERR no\r\n"] {
+            let array = "*2\r\n$-1\r\n$1\r\nb\r\n";
+            for answer in [array, "$3\r\na\r\n\r\n", "$-1\r\n", "+OK\r\n", "-ERR no\r\n"] {
                 let mut asked = [0; 256];
                 assert!(stream.read(&mut asked).await.unwrap() > 0);
                 stream.write_all(answer.as_bytes()).await.unwrap();
             }
         });
+        let found = port.get_many(vec!["j".into(), "k".into()]).await;
+        assert_eq!(found, Ok(vec![None, Some("b".into())]));
         assert_eq!(port.get("k".into()).await, Ok(Some("a\r\n".into())));
         assert_eq!(port.get("k".into()).await, Ok(None));
         assert_eq!(port.put(vec![("k".into(), "v".into())]).await, Ok(()));

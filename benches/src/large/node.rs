@@ -1,0 +1,184 @@
+//! Loads, reads and overwrites the data of one node, and checks every response.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_client::Client;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use super::{RECORD_BYTES, VALUE_BYTES};
+use crate::answer_check::{self, AnswerChecker};
+use crate::binding::Binding;
+use crate::cluster::{Cluster, ClusterOptions, connect_as};
+use crate::failure::Failure;
+use crate::load::put_with_retry;
+use crate::report::Row;
+use crate::suite::CALLERS;
+use crate::tally::Tally;
+use crate::testbed::scan;
+use crate::workload::{Distribution, Generator, Mix, Workload, key};
+
+/// Callers of the gets.
+pub(super) const READERS: usize = 64;
+
+/// Seconds between two lines of progress.
+const PROGRESS_SECONDS: usize = 10;
+
+/// The node has no compactions left once it writes fewer bytes than this in that time.
+const IDLE_BYTES_MAX: u64 = 8 << 20;
+const IDLE_TIME: Duration = Duration::from_secs(2);
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(1_800);
+
+/// A cluster of one node, with a client.
+pub(super) struct Node<'a> {
+    pub(super) cluster: Cluster,
+    client: Client,
+    keys: u64,
+    progress: &'a dyn Fn(&str),
+}
+
+/// One whole second of writing.
+pub(super) struct Second {
+    pub(super) puts: u64,
+    pub(super) memory_bytes: u64,
+}
+
+impl<'a> Node<'a> {
+    pub(super) async fn start(
+        opts: &ClusterOptions,
+        progress: &'a dyn Fn(&str),
+    ) -> Result<Node<'a>, Failure> {
+        let cluster = Cluster::start(opts).await?;
+        let client = connect_as(&cluster.addresses(), None)?;
+        Ok(Node { cluster, client, keys: 0, progress })
+    }
+
+    fn generator(&self, seed: u64) -> Result<Generator, Failure> {
+        let mix = Mix::reads(0);
+        Ok(Workload::new(mix, Distribution::Uniform, self.keys, VALUE_BYTES, seed)?.generator(0))
+    }
+
+    fn binding(&self) -> Binding {
+        Binding::Coracle(self.client.keyspace("default"))
+    }
+
+    /// Adds keys until there are `keys`, and waits for the compactions that this causes.
+    pub(super) async fn grow_to(&mut self, keys: u64) -> Result<(), Failure> {
+        (self.progress)(&format!("loading up to {} MiB", (keys * RECORD_BYTES) >> 20));
+        let first = std::mem::replace(&mut self.keys, keys);
+        self.write(first..keys, usize::MAX).await?;
+        (self.progress)("waiting for compactions");
+        let began = Instant::now();
+        while began.elapsed() < IDLE_WAIT_MAX {
+            let before = self.cluster.written_bytes();
+            tokio::time::sleep(IDLE_TIME).await;
+            if self.cluster.written_bytes().saturating_sub(before) < IDLE_BYTES_MAX {
+                return Ok(());
+            }
+        }
+        Err(Failure::new(format!("the node still compacts after {IDLE_WAIT_MAX:?}")))
+    }
+
+    /// Overwrites random keys as fast as the node allows.
+    pub(super) async fn overwrite(&self, seconds: u64) -> Result<Vec<Second>, Failure> {
+        (self.progress)(&format!("overwriting for {seconds} s"));
+        let mut choices = self.generator(2)?;
+        self.write(std::iter::repeat_with(|| choices.number()), seconds as usize).await
+    }
+
+    /// Writes keys until they or the seconds run out.
+    async fn write(
+        &self,
+        numbers: impl Iterator<Item = u64>,
+        seconds_max: usize,
+    ) -> Result<Vec<Second>, Failure> {
+        let (mut values, puts) = (self.generator(1)?, Cell::new(0_u64));
+        let writes = numbers.map(|number| {
+            let entry = (key(number), values.value(&answer_check::loaded(number)));
+            let (mut binding, puts) = (self.binding(), &puts);
+            async move {
+                let done = put_with_retry(&mut binding, vec![entry]).await;
+                done.map(|()| puts.set(puts.get() + 1))
+            }
+        });
+        let writes = stream::iter(writes).buffer_unordered(CALLERS).try_collect::<()>();
+        let mut seconds = Vec::new();
+        let sampling = async {
+            let (began, mut total) = (tokio::time::Instant::now(), 0);
+            while seconds.len() < seconds_max {
+                let at = seconds.len() + 1;
+                tokio::time::sleep_until(began + Duration::from_secs(at as u64)).await;
+                let (puts, memory_bytes) = (puts.take(), self.cluster.memory_bytes());
+                seconds.push(Second { puts, memory_bytes });
+                total += puts;
+                if at % PROGRESS_SECONDS == 0 {
+                    let (put, memory) = ((total * RECORD_BYTES) >> 20, memory_bytes >> 20);
+                    (self.progress)(&format!(
+                        "{at} s: {put} MiB put, now {puts}/s, memory {memory} MiB"
+                    ));
+                }
+            }
+        };
+        tokio::select! {
+            written = writes => written.map_err(Failure::of("write the keys"))?,
+            () = sampling => {}
+        }
+        Ok(seconds)
+    }
+
+    /// Reads random keys after a warm-up. Also returns the server's microseconds per get.
+    pub(super) async fn gets(&self, window: Duration, absent: bool) -> Result<(Row, f64), Failure> {
+        let mut choices = self.generator(3)?;
+        self.read(&mut choices, window / 2, absent).await?;
+        let (began, before) = (Instant::now(), self.cluster.cpu_time());
+        let tally = self.read(&mut choices, window, absent).await?;
+        let used = self.cluster.cpu_time().saturating_sub(before);
+        Ok((Row::new("get", &tally, began.elapsed()), used.as_secs_f64() * 1e6 / tally.ok as f64))
+    }
+
+    async fn read(
+        &self,
+        choices: &mut Generator,
+        window: Duration,
+        absent: bool,
+    ) -> Result<Tally, Failure> {
+        let (end, checker) = (Instant::now() + window, &AnswerChecker::new(self.keys));
+        let numbers = std::iter::from_fn(|| (Instant::now() < end).then(|| choices.number()));
+        let read = |number: u64| async move {
+            // An absent key sorts between two present ones.
+            let suffix: &[u8] = if absent { b"-" } else { b"" };
+            let (key, began) = (Bytes::from([&key(number)[..], suffix].concat()), Instant::now());
+            let error = match self.binding().get(key).await {
+                Ok(found) if absent => found.map(|_| "wrong: an unwritten key".to_owned()),
+                Ok(found) => checker.check(number, 0, found.as_deref()).err().map(str::to_owned),
+                Err(error) => Some(error),
+            };
+            (began.elapsed(), error)
+        };
+        let mut reads = stream::iter(numbers.map(read)).buffer_unordered(READERS);
+        let mut tally = Tally::default();
+        while let Some((latency, error)) = reads.next().await {
+            tally.record(latency, error);
+        }
+        match tally.ok {
+            0 => Err(Failure::new(format!("no get succeeded: {:?}", tally.errors))),
+            _ => Ok(tally),
+        }
+    }
+
+    /// Scans all keys once, and returns the bytes per second.
+    pub(super) async fn scan(&self) -> Result<f64, Failure> {
+        let began = Instant::now();
+        let (keys, bytes) = scan(&self.client).await?;
+        match keys == self.keys {
+            true => Ok(bytes as f64 / began.elapsed().as_secs_f64()),
+            false => Err(Failure::new(format!("a scan found {keys} of {} keys", self.keys))),
+        }
+    }
+
+    pub(super) async fn stop(self) {
+        self.client.close().await;
+        self.cluster.stop().await;
+    }
+}
