@@ -36,9 +36,6 @@ node_tools=(nodejs npm)
 # Needed only by the console's tests and pictures.
 browser_tools=(chromium fonts-inter pngquant)
 
-# Needed only by `./x bench`: the systems to compare with, and valgrind to count instructions.
-peers=(etcd-server redis-server valgrind)
-
 # Tells whether a system without apt has what a Debian package provides.
 is_provided() {
   case "$1" in
@@ -49,7 +46,6 @@ is_provided() {
     g++) command -v "${CXX:-g++}" >/dev/null ;;
     python3-venv) python3 -c 'import ensurepip, venv' 2>/dev/null ;;
     nodejs) command -v node >/dev/null ;;
-    etcd-server) command -v etcd >/dev/null ;;
     # These have no program to look for.
     ca-certificates | debian-archive-keyring | fonts-*) ;;
     *) command -v "$1" >/dev/null ;;
@@ -362,10 +358,10 @@ case "$command" in
   bench)
     setup
     case "${1:-}" in
-      # These are Debian's stock packages. The benchmark starts them only while it measures.
-      setup | report | compare | watch | transactions | observe) install_packages "${peers[@]}" ;;
+      # The benchmark gets etcd and Valkey from deploy/tool. valgrind counts instructions.
+      setup | report | compare | watch | transactions | observe) install_packages "${test_tools[@]}" valgrind ;;
       clients)
-        install_packages redis-server
+        install_packages "${test_tools[@]}"
         build_release --lib
         develop "$CARGO_TARGET_DIR/release"
         client/go/check driver
@@ -394,7 +390,8 @@ case "$command" in
 ./x jepsen    run the fault harness
 ./x soak [PART…]   run a quick form of every test of the fault harness, as root
 ./x bench     run the load generator
-./x bench report [--quick]   compare with etcd, Redis and RocksDB; write the performance pages
+./x bench report [--quick]   compare with etcd, Valkey and RocksDB; write the performance pages
+./x bench large   measure a large shard, and data ten times the memory budget, as root
 HELP
     [[ $command == help || $command == --help || $command == -h ]] || exit 2
     ;;
