@@ -138,8 +138,10 @@ impl RunKind {
 }
 
 fn selected(cmd: &Mutants) -> Vec<Mutant> {
-    // These need sequences that the raft crate's model reaches far sooner.
-    let all = Mutant::ALL.iter().copied().filter(|mutant| !Mutant::OF_STEPS.contains(mutant));
+    // These need sequences that the tests of `raft` and `server/request` reach far sooner.
+    let is_scripted =
+        |it: &Mutant| Mutant::OF_STEPS.contains(it) || *it == Mutant::ReportsUnstoredAbort;
+    let all = Mutant::ALL.iter().copied().filter(|mutant| !is_scripted(mutant));
     if cmd.quick {
         let days = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 86_400;
         return all.skip(days as usize % 7).step_by(7).collect();

@@ -98,7 +98,8 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim-voters", "sim --scaling voters --seeds 8"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
     simulated("sim-majority-faults", "sim --disaster majority-in-faults --seconds 1 --seeds 8"),
-    simulated("sim-regions", "sim --regions --seeds 16"),
+    simulated("sim-regions", "sim --regions --seeds 8"),
+    simulated("sim-far-commits", "sim --regions --transactions --seeds 8 --from 9"),
     control(simulated(
         "sim-own-lease",
         "sim --regions --mixed-timeouts --mutant trusts-own-lease --seeds 3",

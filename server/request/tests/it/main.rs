@@ -6,6 +6,7 @@
 mod feed_changes;
 mod feed_retention;
 mod feed_watch;
+mod mutants;
 mod service_closed;
 mod service_commit;
 mod service_counters;

@@ -37,6 +37,7 @@ use coracle_server_request::router::{ForwardError, Forwarder, Router, RouterPart
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage_env::Mutant;
 use coracle_storage_env::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
 use coracle_storage_env::failpoint::{FailAction, Failpoint};
 use coracle_storage_env::fs::{Fs, RealFs};
@@ -45,6 +46,9 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+/// The environment variable that names a mutant for the whole process.
+pub(crate) const MUTANT: &str = "CORACLE_MODEL_MUTANT";
 
 pub(crate) const SEED: u64 = 7;
 
@@ -356,6 +360,9 @@ impl Nodes {
 
     /// Starts both nodes at an active version.
     pub(crate) async fn start_at(active_version: u32) -> Nodes {
+        if let Ok(name) = std::env::var(MUTANT) {
+            Mutant::from_name(&name).expect("a known mutant").enable();
+        }
         let dir = tempfile::tempdir().expect("a scratch directory");
         let (net, clock) = (Arc::new(TestNet::default()), Arc::new(TestClock::default()));
         let one = start(1, active_version, dir.path(), &net, &clock).await;
