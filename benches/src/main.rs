@@ -22,6 +22,7 @@ use coracle_benches::binding::System;
 use coracle_benches::clients;
 use coracle_benches::cluster::{ClusterOptions, connect, program};
 use coracle_benches::failure::Failure;
+use coracle_benches::large::{self, LargeOptions};
 use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
 use coracle_benches::micro::{self, MicroResult};
@@ -33,7 +34,7 @@ use coracle_benches::report::{self, Row};
 use coracle_benches::report_run::{self, ReportOptions};
 use coracle_benches::results::Results;
 use coracle_benches::rounds::RoundsOptions;
-use coracle_benches::scale::{self, ScaleOptions};
+use coracle_benches::scale::{self, IdleOptions, ScaleOptions};
 use coracle_benches::security::{self, SecurityOptions};
 use coracle_benches::stages;
 use coracle_benches::suite::{Suite, Timing};
@@ -87,8 +88,10 @@ enum Command {
     Limit(Limit),
     /// Starts local clusters and shows the CPU time of puts, and their latency by stage
     Stages(StagesArgs),
-    /// Compares with etcd, Redis, RocksDB and a gRPC echo, and writes docs/performance.md
+    /// Compares with etcd, Valkey, RocksDB and a gRPC echo, and writes docs/performance.md
     Report(ReportOptions),
+    /// Measures a large shard, and data ten times the memory budget; fails if an aim is missed
+    Large(LargeOptions),
     /// Compares server programs in turn: rate, CPU time and latency of puts or gets
     Versus(VersusOptions),
     /// Starts a local cluster, offers three times its peak load, and shows the goodput
@@ -109,6 +112,9 @@ enum Command {
     Transactions(TransactionsOptions),
     /// Measures 10,000 idle clients, and the rates of 3, 6 and 9 nodes; requires root
     Scale(ScaleOptions),
+    /// Holds idle clients for `scale`
+    #[command(hide = true)]
+    Idle(IdleOptions),
     /// Runs the greedy principal's load for `tenants`
     #[command(hide = true)]
     Greedy(GreedyOptions),
@@ -120,7 +126,7 @@ enum Command {
         #[arg(long, default_value = ".", value_name = "D")]
         dir: PathBuf,
     },
-    /// Prints the installed versions of etcd and Redis
+    /// Prints the versions of etcd and Valkey, which the first call downloads
     Peers,
     /// Runs one microbenchmark for instruction counting and prints the number of operations
     #[command(hide = true)]
@@ -326,6 +332,7 @@ fn main() -> ExitCode {
         Command::Limit(limit) => measure_limit(limit),
         Command::Stages(opts) => runtime.block_on(run_stages(opts)),
         Command::Report(opts) => runtime.block_on(report_run::run(opts, &progress)),
+        Command::Large(opts) => runtime.block_on(large::run(opts, &progress)),
         Command::Versus(opts) => runtime.block_on(versus::run(opts, &progress)),
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),
         Command::Security(opts) => runtime.block_on(security::run(opts, &progress)),
@@ -336,6 +343,7 @@ fn main() -> ExitCode {
         Command::Watch(opts) => runtime.block_on(watch::run(opts, &progress)),
         Command::Transactions(opts) => runtime.block_on(transactions::run(opts, &progress)),
         Command::Scale(opts) => runtime.block_on(scale::run(opts, &progress)),
+        Command::Idle(opts) => runtime.block_on(opts.run()),
         Command::Greedy(opts) => runtime.block_on(opts.run()),
         Command::Compare(opts) => runtime.block_on(run_compare(opts)),
         Command::Micro { dir } => runtime.block_on(run_micro(&dir)).map(|_| ()),
@@ -344,7 +352,7 @@ fn main() -> ExitCode {
             done.map(|done| println!("{done}"))
         }
         Command::Peers => {
-            println!("etcd:  {}\nRedis: {}", Etcd::version(), Redis::version());
+            println!("etcd:   {}\nValkey: {}", Etcd::version(), Redis::version());
             Ok(())
         }
         Command::Echo { address } => runtime.block_on(echo::serve(address)),
