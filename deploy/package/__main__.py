@@ -6,17 +6,21 @@ parts, which always run in this order (default: build pack check):
   check    install, run, upgrade and remove each package on test machines; needs root,
            except for the chart, the wheel and the npm package
   source   check `cargo install --git`, and the client as a git dependency
+  scaling  check only the chart's autoscaling, with 3, 6, 3 and 6 pods under load; with
+           --program it builds nothing
 """
 
 import argparse
 import os
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 
 import build
 import check
 import check_clients
+import check_scaling
 import check_source
 import modules
 import pack
@@ -24,7 +28,7 @@ import release
 import target
 from host import CHECKOUT, MACHINE, Failure, expect, install, say
 
-PARTS = ("build", "pack", "check", "source")
+PARTS = ("build", "pack", "check", "source", "scaling")
 
 
 def _path(text: str) -> Path:
@@ -133,6 +137,12 @@ def _run(options: argparse.Namespace) -> None:
     if "source" in options.parts:
         checks["source: cargo install --git"] = check_source.program
         checks["source: the client as a git dependency"] = check_source.client
+    if "scaling" in options.parts:
+        program = options.program or build.PROGRAM
+        expect(program.is_file(), f"{program} is missing: pass --program, or add the part `build`")
+        chart = CHECKOUT / "deploy/chart"
+        checks["scaling: autoscaler and guard"] = partial(check_scaling.guard, chart)
+        checks["scaling: 3, 6, 3 and 6 pods"] = partial(check_scaling.under_load, chart, program)
     if checks:
         check.run_all(checks)
 

@@ -1,12 +1,6 @@
-"""Scales the chart's pods with the real API server, StatefulSet controller and HPA controller.
-
-`python3 deploy/package/check_scaling.py [PROGRAM]` runs these checks alone, on the checkout's
-chart and without root. Without a program it checks only the guard, for which no pod runs.
-"""
+"""Scales the chart's pods with the real API server, StatefulSet controller and HPA controller."""
 
 import json
-import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -20,7 +14,7 @@ import api_server
 import autoscaler
 import load
 from api_server import TIMEOUT, ApiServer
-from host import CHECKOUT, Failure, expect, install, retry, run, say, scratch_directory
+from host import Failure, expect, install, retry, run, say, scratch_directory
 from loopback_pods import LoopbackPods
 
 VALUES = ("insecure=true", "autoscaling.enabled=true", "stopDelaySeconds=1")
@@ -31,6 +25,8 @@ SMALL = (
     "config.storage.log_segment_bytes=4MiB",
 )
 SIZES = (6, 3, 6)
+# Shards that the cluster makes for each node, once the default of 16 is too few.
+SHARDS_PER_NODE = 4
 
 # Limits one change of size, with all its moves.
 STEP_SECONDS = 600
@@ -100,6 +96,8 @@ def _scale(api: ApiServer, pods: LoopbackPods) -> None:
             expect(not early, f"the pods {early} were removed before their nodes were empty")
             say(f"  {size} pods hold the replicas after {time.monotonic() - began:.0f} s")
         _expect_guarded(api)
+        retry(partial(_expect_capacity, pods), STEP_SECONDS)
+        say(f"  the shards are split, and all pods lead, after {time.monotonic() - began:.0f} s")
     expect(len(api.get("pvc")["items"]) == max(SIZES), "a volume was deleted")
 
 
@@ -125,6 +123,16 @@ def _expect_size(pods: LoopbackPods, size: int, early: list[int]) -> None:
     time.sleep(1)
     state = f"the pods {set(pods.ready)} are ready, and {holders} have replicas: {nodes}"
     expect(early or holders == pods.ready == set(range(size)), f"{size} are wanted, but {state}")
+
+
+def _expect_capacity(pods: LoopbackPods) -> None:
+    """Expects that the shards have split for the last size, and that every node leads some."""
+    time.sleep(2)
+    shards = json.loads(run(*pods.command("shard", "ls", "-o", "json")))["items"]
+    leaders = [shard["leader"] for shard in shards if shard["id"] != 0]
+    is_spread = len({leader for leader in leaders if leader}) == SIZES[-1]
+    is_split = len(leaders) == SHARDS_PER_NODE * SIZES[-1]
+    expect(is_split and is_spread, f"too few shards or leaders for the pods: {leaders}")
 
 
 def _expect_guarded(api: ApiServer) -> None:
@@ -182,14 +190,3 @@ def _request(command: Callable[..., list[str]], stop: threading.Event) -> int:
         expect(found == str(count), f"{key} is {found} after a write of {count}")
         count += 2
     return count
-
-
-if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        guard(CHECKOUT / "deploy/chart")
-        say("the guard holds")
-        for given in sys.argv[1:]:
-            under_load(CHECKOUT / "deploy/chart", Path(given).resolve())
-    except Failure as failure:
-        sys.exit(str(failure))
