@@ -8,6 +8,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import socket
 import statistics
 import subprocess
@@ -30,7 +31,7 @@ START_SECONDS = 120
 
 # What the overview reads, and every how many seconds. No view reads more from the nodes.
 OVERVIEW = {"Console": 1, "NodeList": 1, "ShardList": 1, "TopNodeList": 1}
-OVERVIEW |= {"ClusterStatus": 2, "Diagnosis": 2, "History?span=hour": 10}
+OVERVIEW |= {"ClusterStatus": 2, "Diagnosis": 2, "Usage": 5, "History?span=hour": 10}
 TURN_SECONDS = 10
 
 # The files that exist only for traces, and the lines of other files that use them.
@@ -91,7 +92,9 @@ def turn(pids: list[int], link: str | None) -> list[float]:
     for second in range(TURN_SECONDS):
         for route in (it for it, period in OVERVIEW.items() if link and second % period == 0):
             console = HTTPConnection(url.netloc)
-            console.request("GET", f"/api/{route}", None, {"Authorization": f"Bearer {url.fragment}"})
+            console.request(
+                "GET", f"/api/{route}", None, {"Authorization": f"Bearer {url.fragment}"}
+            )
             response = console.getresponse()
             body = response.read()
             console.close()
@@ -186,7 +189,8 @@ def source(path: str) -> list[str]:
 def traced(program: Path, addresses: set[str]) -> Iterator[tuple[str, str]]:
     """Yields the addresses that stem from a line about traces, or were inlined into one."""
     ordered = sorted(addresses)
-    command = ["addr2line", "--addresses", "--inlines", f"--exe={program}"]
+    # LLVM's is much faster on a large program.
+    command = [shutil.which("llvm-addr2line") or "addr2line", "-a", "-i", "-e", str(program)]
     printed = subprocess.check_output(command, input="\n".join(ordered), text=True)
     stacks = re.split(r"^0x[0-9a-f]+\n", printed, flags=re.MULTILINE)[1:]
     for address, frames in zip(ordered, stacks, strict=True):
@@ -200,9 +204,9 @@ def instructions(stack: ExitStack, folder: Path, options: argparse.Namespace) ->
     program, stripped = options.programs / "coracle", folder / "coracle"
     # The addresses stay the same, and valgrind starts much sooner.
     subprocess.run(["strip", "--strip-debug", "-o", stripped, program], check=True)
-    flags = "-q --tool=callgrind --instr-atstart=no --fair-sched=yes --dump-instr=yes "
+    flags = "--tool=callgrind --instr-atstart=no --fair-sched=yes --dump-instr=yes "
     flags += "--dump-line=no --compress-pos=no --compress-strings=no"
-    server: list[str | Path] = ["valgrind", *flags.split()]
+    server: list[str | Path] = ["valgrind", *flags.split(), f"--log-file={folder}/log"]
     server += [f"--callgrind-out-file={folder}/counts", f"--vgdb-prefix={folder}/vgdb", stripped]
     endpoint, [pid] = start_cluster(stack, folder, program, server, 1, 3)
     vgdb = ["vgdb", f"--vgdb-prefix={folder}/vgdb", f"--pid={pid}"]
@@ -218,6 +222,7 @@ def instructions(stack: ExitStack, folder: Path, options: argparse.Namespace) ->
                 sys.exit(f"the load of {name}s has ended early")
         subprocess.run([*vgdb, "instrumentation", "off"], check=True, capture_output=True)
         counted[name] = costs(folder / f"counts.{number}", stripped)
+    stack.close()
     lines = dict(traced(program, {address for _, it in counted.values() for address in it}))
     verdicts = []
     for name, (total, by_address) in counted.items():
@@ -227,7 +232,9 @@ def instructions(stack: ExitStack, folder: Path, options: argparse.Namespace) ->
         print(f"{name}s: {total:,} instructions; most about traces: {by_line.most_common(5)}")
         if not (own := by_line.total()):
             sys.exit(f"{program} names no line about traces: use a release build of this checkout")
-        verdicts.append(judge(f"tracing off, more instructions a {name}", own / (total - own) * 100, 1))
+        verdicts.append(
+            judge(f"tracing off, more instructions a {name}", own / (total - own) * 100, 1)
+        )
     return all(verdicts)
 
 

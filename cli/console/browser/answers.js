@@ -234,6 +234,16 @@ function contents() {
         { name: "thumbnails", due: 0, later: 0, dead: 2 },
       ],
     },
+    LimitList: {
+      items: [{
+        name: "import", principal: "cert:analytics", keyspace: "default", operationsPerSecond: 500,
+        bytesPerSecond: null, quotaBytes: 2 ** 30, storedBytes: 2 ** 31,
+      }],
+    },
+    Usage: {
+      items: [{ principal: "cert:analytics", operations: 91_050, bytes: 3e7, refused: 315, idleMs: 2 }],
+      unreportedNodes: [],
+    },
     KeyspaceList: { items: [{ id: 1, name: "default", entity: "", historyMs: 0 }] },
     EntryList: {
       items: many(100, (it) => ({ key: { utf8: `order/${1000 + it}` }, version: "1" })),

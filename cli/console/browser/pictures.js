@@ -1,11 +1,14 @@
-// Makes the pictures of the manual. With a folder, makes one of every view in every state instead.
+// Makes the pictures of the manual from a real demo. With a folder, makes one of every view in every
+// state instead, from generated answers.
 
 import { execFileSync } from "node:child_process";
 import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
 import { serve } from "./generated.js";
-import { launch, open, VIEWS, visit } from "./tab.js";
+import { Home } from "./program.js";
+import { launch, open, shows, VIEWS, visit } from "./tab.js";
 
 /** @import { Page } from "playwright-core" */
 
@@ -17,7 +20,10 @@ const WORLDS = {
   large: { nodes: 100, shards: 4096, down: [7], regions: REGIONS },
 };
 
-const browser = await launch();
+/** Time in which the nodes take enough samples for a chart. */
+const HISTORY_MS = 60_000;
+
+const [browser, home] = [await launch(), new Home()];
 
 /**
  * Saves a picture of the manual, with a palette that keeps it small.
@@ -29,26 +35,40 @@ async function save(page, name) {
   execFileSync("pngquant", ["--force", "--strip", "--nofs", "--output", path, path]);
 }
 
-/** Generated answers make the same pictures on any machine. */
+/** Breaks a real demo, and takes its pictures. */
 async function manual() {
-  for (const [name, world, height] of /** @type {const} */ ([
-    ["demo", WORLDS.demo, 880],
-    ["overview", { ...WORLDS.broken, demo: false }, 1300],
-    ["load", { nodes: 6, shards: 24 }, 842],
-  ])) {
-    const server = await serve(world);
-    const viewport = { width: 1360, height };
-    const colorScheme = name === "demo" ? "dark" : "light";
-    const { page } = await open(browser, server.link, {
-      viewport,
-      colorScheme,
-      deviceScaleFactor: 1.5,
-    });
-    await visit(page, name === "load" ? name : "overview");
-    await save(page, name);
-    await page.close();
-    server.close();
-  }
+  const link = await home.start("demo --load 200 --no-open --plain");
+  const { page } = await open(browser, link, { deviceScaleFactor: 1.5 });
+  /** @param {string} name */
+  const press = (name) => page.getByRole("button", { name, exact: true }).click();
+  /** @param {number} height @param {"light" | "dark"} colorScheme @param {string} view */
+  const show = async (height, colorScheme, view) => {
+    await page.setViewportSize({ width: 1360, height });
+    await page.emulateMedia({ colorScheme });
+    await visit(page, view);
+  };
+  await show(880, "dark", "overview");
+  await sleep(HISTORY_MS);
+  await press("Kill the busiest leader");
+  const node = (await shows(page, ".failover", /n(\d) was killed.* 0 acknowledged writes lost/))?.[1];
+  await shows(page, ".findings", /Node down/);
+  await page.mouse.move(0, 0);
+  await save(page, "demo");
+
+  await press(`Restore n${node}`);
+  await press("Make a key hot");
+  await sleep(HISTORY_MS);
+  await show(842, "light", "load");
+  await shows(page, "[aria-label='Hot keys']", /\bhot default/);
+  await save(page, "load");
+
+  await visit(page, "overview");
+  await press("Pause n2");
+  await page.goto(await home.start("console --no-open --port 0"));
+  await sleep(HISTORY_MS / 2);
+  await show(1100, "light", "overview");
+  await shows(page, ".findings", /Node down/);
+  await save(page, "overview");
 }
 
 /** @param {string} folder */
@@ -77,5 +97,5 @@ try {
   if (process.argv[2]) await gallery(process.argv[2]);
   else await manual();
 } finally {
-  await browser.close();
+  await Promise.all([browser.close(), home.end()]);
 }

@@ -139,3 +139,17 @@ test("hostile keys and values stay text", async () => {
   assert.equal(await page.locator("main :is(img, script, td b)").count(), 0);
   assert.deepEqual(faults, []);
 });
+
+test("a caller that a limit refuses shows in the overview and the load", async () => {
+  await home.run(`cert client greedy`);
+  await home.run(`access grant read,write * --to cert:greedy ${as("node")}`);
+  await home.run(`limit set trickle --to cert:greedy --bytes 1KiB ${as("node")}`);
+  const { page, faults } = await open(browser, link);
+  const write = () => home.run(`put ${as("greedy")} --timeout 1s k`, "x".repeat(5000));
+  const writer = setInterval(() => write().catch(() => {}), 500);
+  await shows(page, ".figures", /refused\/s/).finally(() => clearInterval(writer));
+  await visit(page, "load");
+  await shows(page, "[aria-label=Callers]", /cert:greedy \d+ [\d.]+ \w+ [1-9]/);
+  await shows(page, "[aria-label=Limits]", /trickle cert:greedy all any 1 KiB/);
+  assert.deepEqual(faults, []);
+});

@@ -143,7 +143,7 @@ class Chart extends Drawing {
     return {
       width: this.clientWidth,
       height: HEIGHT,
-      padding: [8, 16, 0, 0],
+      padding: [8, 24, 0, 0],
       legend: { show: false },
       cursor: { y: false, sync: { key: "time" }, drag: { x: false, y: false } },
       scales: {

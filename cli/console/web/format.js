@@ -75,7 +75,7 @@ export const plural = (amount, noun) => `${count(amount)} ${noun}${amount === 1 
 export const sentence = (name) => name.charAt(0).toUpperCase() + name.slice(1);
 
 /** @param {string} problem */
-export const title = (problem) => sentence(problem.replaceAll("_", " "));
+export const title = (problem) => sentence(problem.replaceAll("_", " ").replace("cpu", "CPU"));
 
 /** Returns the sum, or null if no figure is known. @param {Figure[]} figures */
 export function sum(figures) {

@@ -73,6 +73,8 @@ export interface Reads {
   /** Only in the demo. It costs the cluster nothing. */
   Demo: Demo;
   // These may need a quorum.
+  LimitList: List<Limit>;
+  Usage: List<Caller> & { unreportedNodes: number[] };
   OperationList: List<Operation>;
   RebalanceStatus: { balancer: Balancer; operations: Operation[] };
   /** Only on request. The whole document is the file for `coracle rebalance apply`. */
@@ -434,6 +436,26 @@ export interface KeyShard {
   leader: number | null;
   voters: number[];
   learners: number[];
+}
+
+/** An amount of `null` is unlimited, and a principal of `null` stands for all. */
+export interface Limit {
+  name: string;
+  principal: string | null;
+  keyspace: string;
+  operationsPerSecond: number | null;
+  bytesPerSecond: number | null;
+  quotaBytes: number | null;
+  storedBytes: number | null;
+}
+
+/** Sums over all nodes, since each of them started. */
+export interface Caller {
+  principal: string;
+  operations: number;
+  bytes: number;
+  refused: number;
+  idleMs: number;
 }
 
 export interface TopNode {

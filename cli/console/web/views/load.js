@@ -1,4 +1,4 @@
-// Shows where the load is: the heat map, and the hot keys and slow requests of a selection.
+// Shows where the load is: the heat map, a selection's hot keys and slow requests, and the callers.
 
 import { noSamples, readHistory, spanChoice } from "../chart.js";
 import { clock, compact, percent, rate } from "../format.js";
@@ -7,6 +7,7 @@ import { answered, bar, card, disclosure, empty, nodeLink, shardLink, table } fr
 import { on, read, state } from "../store.js";
 import { exact } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
+import { limits } from "./limits.js";
 import { absent, slowRequests } from "./slow.js";
 
 /** @import { History, Reads } from "../views.js" */
@@ -41,7 +42,7 @@ export function load() {
   const of = shard === undefined ? "" : ` of shard ${shard}`;
   return html`${card("Load around the ring", answered(readHistory(), heat), tools)}
   ${card(`Hot keys${of}`, answered(read("TopKeyList", {}, 2000), hotKeys))}
-  ${card(`Slow requests${of}`, slow)}`;
+  ${card(`Slow requests${of}`, slow)}${limits()}`;
 }
 
 /** @param {History} history */

@@ -34,6 +34,7 @@ import { visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 import { demo, ledger } from "./demo.js";
 import { findings } from "./findings.js";
+import { refusals } from "./limits.js";
 
 /** @import { Line } from "../chart.js" */
 /** @import { Cluster } from "../cluster.js" */
@@ -86,7 +87,11 @@ function figures(cluster, status) {
   if (down) shardNote = badge("critical", `${count(down)} unavailable`);
   /** @type {[string, string, unknown][]} */
   const tiles = [
-    ["Requests/s", rate(sum(nodes.map((it) => it.requestsPerSecond))), `${rate(errors)} errors/s`],
+    [
+      "Requests/s",
+      rate(sum(nodes.map((it) => it.requestsPerSecond))),
+      html`${rate(errors)} errors/s ${refusals()}`,
+    ],
     ["Read p99", micros(most(nodes.map((it) => it.readP99Us))), "on the slowest node"],
     ["Write p99", micros(most(nodes.map((it) => it.writeP99Us))), "on the slowest node"],
     ["Shards", count(cluster?.arcs.length), shardNote],
