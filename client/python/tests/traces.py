@@ -32,7 +32,11 @@ PUT = b"\x12\x0asecret-key\x1a\x0csecret-value"
 NODE_SCRIPT = Path(__file__).parents[2] / "node/test/traces.js"
 ATTRIBUTES = {"db.system.name": "coracle", "db.namespace": "default", "db.operation.name": "put"}
 
+# Longer than a node waits for an export, and too long for a put that does not wait for one.
+HANG_SECONDS, PUT_SECONDS = 12, 5
+
 exports = []
+answering = threading.Event()
 own_spans = InMemorySpanExporter()
 
 
@@ -41,8 +45,11 @@ class HttpCollector(BaseHTTPRequestHandler):
         assert self.path == "/v1/traces", self.path
         body = self.rfile.read(int(self.headers["content-length"]))
         exports.append(trace_service_pb2.ExportTraceServiceRequest.FromString(body))
-        self.send_response(200)
-        self.end_headers()
+        answering.wait(DEADLINE)
+        # A node may have given up meanwhile.
+        with contextlib.suppress(OSError):
+            self.send_response(200)
+            self.end_headers()
 
     def log_message(self, *_):
         pass
@@ -51,6 +58,7 @@ class HttpCollector(BaseHTTPRequestHandler):
 class GrpcCollector(trace_service_pb2_grpc.TraceServiceServicer):
     def Export(self, request, context):
         exports.append(request)
+        answering.wait(DEADLINE)
         return trace_service_pb2.ExportTraceServiceResponse()
 
 
@@ -141,6 +149,37 @@ def check_clients(client, addresses, harness):
     return next(at for at, it in spans if it.name == "replicate")
 
 
+def check_hanging_collector(client):
+    """Sampled puts go on while no export is answered, and their spans arrive again afterwards."""
+    answering.clear()
+    until, slowest = time.monotonic() + HANG_SECONDS, 0
+    while (began := time.monotonic()) < until:
+        client.put(KEY, VALUE)
+        slowest = max(slowest, time.monotonic() - began)
+        time.sleep(0.2)
+    answering.set()
+    assert slowest < PUT_SECONDS, f"a put took {slowest:.1f} s while the collector hung"
+    client.put(KEY, VALUE)
+    expect("after the collector hung", last_span()[1], 2, "coracle put(")
+
+
+def check_fields():
+    """The exporter declares its messages itself, and a wrong tag would decode as an unknown field."""
+    for export in exports.copy():
+        known = type(export).FromString(export.SerializeToString())
+        known.DiscardUnknownFields()
+        assert known.ByteSize() == export.ByteSize(), f"an unknown field in {export}"
+        assert export.resource_spans[0].scope_spans[0].scope.name == "coracle", export
+    for _, span in received():
+        attributes = {it.key: it.value for it in span.attributes}
+        is_request = span.name.startswith("coracle ")
+        assert span.kind == (span.SPAN_KIND_SERVER if is_request else span.SPAN_KIND_INTERNAL), span
+        assert attributes["coracle.node"].int_value > 0, span
+        assert (span.status.code == span.status.STATUS_CODE_ERROR) == ("error.type" in attributes)
+        assert 0 <= time.time_ns() - span.start_time_unix_nano < 3_600e9, span
+        assert span.end_time_unix_nano >= span.start_time_unix_nano, span
+
+
 def free_addresses(count):
     with contextlib.ExitStack() as stack:
         bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
@@ -174,6 +213,7 @@ def start_nodes(stack, program, http_port, grpc_port):
 
 
 def main(program, harness):
+    answering.set()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(own_spans))
     trace.set_tracer_provider(provider)
@@ -195,16 +235,19 @@ def main(program, harness):
         nodes[leader].wait()
         print(f"killed the leader at {addresses.pop(leader)}", flush=True)
         check_clients(client, addresses, harness)
+        check_hanging_collector(client)
 
         with contextlib.suppress(CoracleError):
             client.increment(KEY)
         failed = last_span()[0]
         assert "error.type" in failed.attributes, "the value is no counter"
+        until = time.monotonic() + DEADLINE
+        while not any(it.trace_id.hex() == last_span()[1][0] for _, it in received()):
+            assert time.monotonic() < until, "the failed request has no span on a node"
+            time.sleep(0.05)
     texts = [str(it) for it in exports] + [it.to_json() for it in own_spans.get_finished_spans()]
     assert not any("secret" in text for text in texts), "a span quotes a key or a value"
-    for _, span in received():
-        assert 0 <= time.time_ns() - span.start_time_unix_nano < 3_600e9, span
-        assert span.end_time_unix_nano >= span.start_time_unix_nano, span
+    check_fields()
     print("ok: all trees are whole, and no span has a key or a value")
 
 
