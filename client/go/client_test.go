@@ -84,6 +84,7 @@ func TestOneNode(t *testing.T) {
 		"list": testList, "small": testSmallOperations, "watch": testWatch, "lock": testLock,
 		"election": testElection, "queue": testQueue, "subscription": testSubscription,
 		"batch": testBatch, "transfers": testTransfers, "conflicts": testConflicts, "ranges": testRanges,
+		"multi-get": testMultiGetInATransaction, "mistakes": testMistakes,
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer func() {
@@ -298,6 +299,36 @@ func testConflicts(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 		return nil
 	}), coracle.ConditionFailed)
 	equal(t, must(kv.Get(ctx, "1/balance")) == nil, true)
+}
+
+func testMultiGetInATransaction(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	must(kv.Put(ctx, "a/1", nil))
+	var seen []string
+	check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+		tx.Put("c/1", nil)
+		entries, err := tx.MultiGet([]string{"a/1", "b/1", "c/1"})
+		if err != nil {
+			return err
+		}
+		if seen = append(seen, fmt.Sprint(entries[0] != nil, entries[1] != nil, entries[2] != nil)); len(seen) == 1 {
+			must(kv.Put(ctx, "b/1", nil))
+		}
+		return nil
+	}))
+	equal(t, seen, "[true false true true true true]")
+}
+
+func testMistakes(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	says := func(err error, kind coracle.Kind, advice string) {
+		t.Helper()
+		if !errors.Is(err, kind) || !strings.Contains(err.Error(), advice) {
+			t.Errorf("got %v, want %v with %q", err, kind, advice)
+		}
+	}
+	says(errorOf(kv.Put(ctx, "k", nil, coracle.TTL(3600))), coracle.InvalidArgument, "time.Second")
+	says(errorOf(kv.Touch(ctx, "k", 3600)), coracle.InvalidArgument, "time.Second")
+	says(errorOf(kv.Put(ctx, "k", nil, coracle.IfVersion(0))), coracle.ConditionFailed, "IfAbsent")
+	says(errorOf(kv.Keyspace("nowhere").Get(ctx, "k")), coracle.NotFound, `no keyspace "nowhere"`)
 }
 
 func testRanges(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {

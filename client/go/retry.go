@@ -8,6 +8,7 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"sync"
 	"time"
@@ -94,6 +95,10 @@ func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Co
 	}
 	if e == nil {
 		e = ended(ctx, "the first attempt")
+	}
+	// A batch may also fail for another keyspace than that of the call, which the map then has.
+	if e.Reason == "UNKNOWN_KEYSPACE" && call.keyspace != "" && c.routes.Load().keyspaces[call.keyspace] == nil {
+		e.Message = fmt.Sprintf("no keyspace %q: see `coracle keyspace ls`, or call CreateKeyspace", call.keyspace)
 	}
 	if c.ctx.Err() != nil {
 		e.Kind, e.Message = Closed, "the client has been closed"

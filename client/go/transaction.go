@@ -115,6 +115,33 @@ func (tx *Tx) Get(key string) (*Entry, error) {
 	return &entry, nil
 }
 
+// MultiGet is [Tx.Get] for many keys, which it reads together. It returns their entries in order.
+func (tx *Tx) MultiGet(keys []string) ([]*Entry, error) {
+	r := tx.run
+	unread := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+		_, isRead := r.reads[place{tx.client.keyspace, key}]
+		_, isWritten := r.writes[place{tx.client.keyspace, key}]
+		return isRead || isWritten
+	})
+	if len(unread) > 1 && r.err == nil {
+		var stored []*Entry
+		if version := tx.version(); r.err == nil {
+			stored, r.err = tx.client.MultiGet(r.ctx, unread, At(version))
+		}
+		for i, entry := range stored {
+			r.reads[place{tx.client.keyspace, unread[i]}] = entry
+		}
+	}
+	entries := make([]*Entry, len(keys))
+	for i, key := range keys {
+		entries[i], _ = tx.Get(key) // The run keeps the error.
+	}
+	if r.err != nil {
+		return nil, r.err
+	}
+	return entries, nil
+}
+
 // version returns the version of the run's reads. Choosing it may spoil the run.
 func (tx *Tx) version() Version {
 	r, c := tx.run, tx.client.cluster

@@ -44,7 +44,7 @@ func IfPresent() WriteOption {
 	return when(&v1.Condition{Kind: &v1.Condition_IfPresent{IfPresent: true}})
 }
 
-// IfVersion writes only if the key has this version.
+// IfVersion writes only if the key has this version. No key has version 0: use [IfAbsent].
 func IfVersion(version Version) WriteOption {
 	return when(&v1.Condition{Kind: &v1.Condition_IfVersion{IfVersion: uint64(version)}})
 }
@@ -56,11 +56,15 @@ func IfValue(value []byte) WriteOption {
 
 // TTL makes a put expire. With [KeepTTL], and for an increment, it applies only to a new key.
 func TTL(ttl time.Duration) WriteOption {
-	return func(w *writing) {
-		if w.ttlMs = millis(ttl); ttl <= 0 {
-			w.err = refusal(InvalidArgument, "the TTL is %v, must be above zero", ttl)
-		}
+	return func(w *writing) { w.ttlMs, w.err = millis(ttl), cmp.Or(w.err, checkTTL(ttl)) }
+}
+
+// checkTTL refuses less than a millisecond, because Go takes a bare number as nanoseconds.
+func checkTTL(ttl time.Duration) error {
+	if ttl < time.Millisecond {
+		return refusal(InvalidArgument, "the TTL is %v, must be at least 1ms, such as 60*time.Second", ttl)
 	}
+	return nil
 }
 
 // KeepTTL makes a put keep the expiry of a key that exists, as an increment does.
@@ -158,10 +162,14 @@ func Increment(key string, by int64, options ...WriteOption) Op {
 
 // Touch is [Client.Touch] as an operation.
 func Touch(key string, ttl time.Duration, options ...WriteOption) Op {
-	return newOp(key, options, func(op *v1.Operation, w writing) bool {
+	touch := newOp(key, options, func(op *v1.Operation, w writing) bool {
 		op.Kind = &v1.Operation_Touch{Touch: &v1.TouchOperation{TtlMs: millis(ttl)}}
-		return w.isPlain() && !w.replaced && ttl >= 0
+		return w.isPlain() && !w.replaced
 	})
+	if ttl != 0 {
+		touch.err = cmp.Or(touch.err, checkTTL(ttl))
+	}
+	return touch
 }
 
 // Check is an operation that only has a condition.
@@ -333,16 +341,20 @@ func (c *Client) resultOf(ops []Op, response batchResponse) (result Result, err 
 		message := "the response does not match the request"
 		return result, &Error{Kind: Internal, Outcome: Unknown, Message: message, isWrite: true}
 	}
-	var failed []byte
+	var failed Op
 	for i, r := range response.GetResults() {
 		current := entryOf(string(ops[i].key()), r.Current)
 		result.Ops = append(result.Ops, OpResult{r.ConditionFailed, current, r.ValueLeftOut, r.Counter})
-		if r.ConditionFailed && failed == nil {
-			failed = ops[i].key()
+		if r.ConditionFailed && failed.key() == nil {
+			failed = ops[i]
 		}
 	}
 	if !response.GetApplied() {
-		return result, refusal(ConditionFailed, "the condition on %q is false, and nothing was written", failed)
+		e := refusal(ConditionFailed, "the condition on %q is false, and nothing was written", failed.key())
+		if kind, ok := failed.wire.GetCondition().GetKind().(*v1.Condition_IfVersion); ok && kind.IfVersion == 0 {
+			e.Message += ": no key has version 0, so use IfAbsent"
+		}
+		return result, e
 	}
 	result.Version = Version(response.GetVersion())
 	c.cluster.written.Store(response.GetVersion())
