@@ -99,6 +99,17 @@ function version(value, name) {
   throw refuse(name, "the version of an entry or write, which is a string of digits", value);
 }
 
+let hasWarnedOfVersionZero = false;
+
+/** @type {Check} Only warns of "0", since programs for 0.2.0 may rely on the false condition. */
+function expectedVersion(value, name) {
+  if (value === "0" && !hasWarnedOfVersionZero) {
+    hasWarnedOfVersionZero = true;
+    process.emitWarning(`${name} "0" never holds: pass ifAbsent: true to require an absent key`);
+  }
+  return version(value, name);
+}
+
 /**
  * Returns the amount of an increment as decimal text.
  * @param {unknown} by
@@ -177,7 +188,7 @@ const FRESHNESS = {
 };
 const IF_PRESENT = {
   ifPresent: required((value, name) => flag(value, name) || undefined),
-  ifVersion: required(version),
+  ifVersion: required(expectedVersion),
   ifValue: required((value, name) => own(storable(value, name))),
 };
 const CONDITION = {

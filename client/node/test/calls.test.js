@@ -68,6 +68,15 @@ test("a failed condition is a result with the current entry", async (t) => {
   assert.equal(await kv.get("a"), null);
 });
 
+test("version 0 fails its condition, with one hint", async (t) => {
+  const { kv } = inMemory(t);
+  const warn = t.mock.method(process, "emitWarning", () => {});
+  assert.equal((await kv.put("a", "1", { ifVersion: "0" })).applied, false);
+  assert.equal((await kv.batch([new Put("a", "1", { ifVersion: "0" })])).applied, false);
+  assert.equal(warn.mock.calls.length, 1);
+  assert.match(warn.mock.calls[0].arguments[0], /ifAbsent: true/);
+});
+
 test("mistaken arguments are refused before anything is written", async (t) => {
   const { kv } = inMemory(t);
   await kv.put("a", "kept");

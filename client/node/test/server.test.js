@@ -10,9 +10,9 @@ const { Client } = require("coracle-kv");
 const { PACKAGE, realNode, runModule } = require("./support.js");
 
 /** Runs examples as one program against a new node, and returns the lines of its output. */
-async function runExamples(t, blocks) {
+async function runExamples(t, blocks, setup = []) {
   const { directory, seeds, coracle } = await realNode(t, { secured: false });
-  await coracle("keyspace create orders --entity delimiter:/");
+  for (const command of setup) await coracle(command);
   await coracle("cert new 127.0.0.1");
   await coracle("cert client checkout");
   // The example creates its secured clients without connecting them.
@@ -24,7 +24,8 @@ async function runExamples(t, blocks) {
 
 test("the examples of 0.2.0 still run", async (t) => {
   const source = fs.readFileSync(path.join(__dirname, "examples-0.2.0.txt"), "utf8");
-  assert.deepEqual(await runExamples(t, [source]), [
+  const setup = ["keyspace create orders --entity delimiter:/"];
+  assert.deepEqual(await runExamples(t, [source], setup), [
     ...["{ name: 'Ada' }", "true 1", 'user/42 {"name":"Ada"}', "true 1", "tea", "link/b", "link/c"],
     ...["Aborted not_applied", "{ name: 'Ada' }", "1", "null"],
   ]);

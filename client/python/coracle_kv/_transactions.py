@@ -189,7 +189,7 @@ async def transact_async(
         while True:
             run = _Run(calls, begin.id)
             try:
-                result = await function(AsyncTransaction(run, calls))
+                result = await _require_awaitable(function(AsyncTransaction(run, calls)))
             except Exception:
                 if not await answer(run.finish(has_failed=True)):
                     raise
@@ -207,6 +207,12 @@ def _refuse_coroutine(result: object) -> None:
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError("Client.transact cannot await the function: use def, or an AsyncClient")
+
+
+def _require_awaitable(result: Awaitable[T]) -> Awaitable[T]:
+    if not inspect.isawaitable(cast("object", result)):
+        raise TypeError("AsyncClient.transact awaits the function: use async def")
+    return result
 
 
 def _copied(part: Any) -> Any:

@@ -113,6 +113,13 @@ def test_a_failed_condition_is_a_false_result(kv):
     assert kv.delete("k", if_value="b")
 
 
+def test_version_0_fails_its_condition_with_a_hint(kv):
+    with pytest.warns(RuntimeWarning, match="if_absent=True"):
+        assert not kv.put("k", "a", if_version=0)
+    with pytest.warns(RuntimeWarning, match="if_absent=True"):
+        assert not kv.batch([Put("k", "a", if_version=0)])
+
+
 def test_counters_keep_their_ttl(kv, coracle):
     assert kv.increment("n", ttl=timedelta(minutes=1)) == 1
     expiry = kv.get("n").expires_at_ms

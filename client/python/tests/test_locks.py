@@ -57,12 +57,14 @@ def test_a_function_that_raises_writes_nothing(kv, error):
     assert kv.get("7/a") is None
 
 
-def test_mistakes_in_a_transaction_are_named(kv):
+def test_mistakes_in_a_transaction_are_named(coracle, kv):
     async def unawaited(tx):
         tx.put("7/a", "x")
 
     with pytest.raises(TypeError, match="AsyncClient"):
         kv.transact(unawaited)
+    with pytest.raises(TypeError, match="use async def"):
+        asyncio.run(coracle.async_client(keyspace="orders").transact(lambda tx: tx.put("7/a", "x")))
     with pytest.raises(TypeError, match="value must be str or bytes"):
         kv.transact(lambda tx: tx.put("7/a", 1))
     with pytest.raises(InvalidArgumentError, match="entit"):

@@ -12,10 +12,12 @@ from programs import PACKAGES, run
 
 README = (Path(__file__).parent.parent / "README.md").read_text()
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", README, re.MULTILINE | re.DOTALL)
+RELEASED = (Path(__file__).parent / "examples-0.2.0.txt").read_text().split("# ---\n")
+today_and_released = pytest.mark.parametrize("page", [EXAMPLES, RELEASED], ids=["today", "0.2.0"])
 
 
-def example(word):
-    [found] = [source for source in EXAMPLES if word in source]
+def example(word, page=EXAMPLES):
+    [found] = [source for source in page if word in source]
     return found
 
 
@@ -42,7 +44,7 @@ def test_an_example_runs(server, word):
 
 
 def test_the_examples_of_the_last_release_still_run(tmp_path):
-    examples = (Path(__file__).parent / "examples-0.2.0.txt").read_text().split("# ---\n")
+    examples = [source for source in RELEASED if not any(word in source for word in OTHERS)]
     # A node of their own, because today's examples use the same keys.
     with start_server(tmp_path, secured=False) as node:
         node.run("keyspace", "create", "orders", "--entity", "delimiter:/")
@@ -56,16 +58,19 @@ def test_the_tls_example_runs(secured_server):
     secured_server.run("access", "token", "new", "ci", "--out", "ci.token")
     for principal in ["cert:checkout", "token:ci"]:
         secured_server.run("access", "grant", "read", "default", "--to", principal)
-    source = example("checkout.pem").replace("127.0.0.1:7400", secured_server.seeds)
-    run(source, cwd=secured_server.folder)
+    for page in [EXAMPLES, RELEASED]:
+        source = example("checkout.pem", page).replace("127.0.0.1:7400", secured_server.seeds)
+        run(source, cwd=secured_server.folder)
 
 
-def test_the_testing_examples_run():
-    run(example("cluster.advance"))
-    run(example("def test_visits") + "test_visits(MemoryCluster())")
+@today_and_released
+def test_the_testing_examples_run(page):
+    run(example("cluster.advance", page))
+    run(example("def test_visits", page) + "test_visits(MemoryCluster())")
 
 
-def test_the_starsessions_example_starts_a_session(server):
+@today_and_released
+def test_the_starsessions_example_starts_a_session(server, page):
     use = """
 import asyncio
 from starlette.responses import Response
@@ -77,21 +82,23 @@ async def send(message):
 app.add_route("/", log_in)
 asyncio.run(app({"type": "http", "method": "GET", "path": "/", "headers": []}, None, send))
 """
-    source = example("SessionMiddleware").replace("127.0.0.1:7400", server.seeds)
+    source = example("SessionMiddleware", page).replace("127.0.0.1:7400", server.seeds)
     assert "session=" in run(source + use)
 
 
-def test_the_django_example_runs(server):
+@today_and_released
+def test_the_django_example_runs(server, page):
     use = """
+from importlib import import_module
 from django.conf import settings
 settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SECRET_KEY="test")
-from coracle_kv.django_sessions import SessionStore
+SessionStore = import_module(SESSION_ENGINE).SessionStore
 session = SessionStore()
 session["user"] = 42
 session.save()
 print(SessionStore(session.session_key)["user"])
 """
-    assert run(example("CACHES").replace("127.0.0.1:7400", server.seeds) + use) == "42\n"
+    assert run(example("CACHES", page).replace("127.0.0.1:7400", server.seeds) + use) == "42\n"
 
 
 @pytest.mark.parametrize("checker", [["mypy", "--strict", "."], ["pyright"]], ids=lambda c: c[0])
