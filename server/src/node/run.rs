@@ -98,7 +98,8 @@ pub async fn run(config: Config) -> Result<RunningNode, StartError> {
     let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
     let fds_max = config::read_fd_usage(&RealFs).map_or(u64::MAX, |fds| fds.max);
     let open_files_max = files_per_store(fds_max, stores as u64);
-    let options = StateOptions { memory_bytes, open_files_max, seed, ..StateOptions::default() };
+    let (open_files_total, defaults) = (fds_max / 2, StateOptions::default());
+    let options = StateOptions { memory_bytes, open_files_max, open_files_total, seed, ..defaults };
     let (fs, engines): (Arc<dyn Fs>, _) = if config.test.in_memory {
         // Run the same code on an in-memory file system and RocksDB environment.
         let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(seed));

@@ -32,7 +32,9 @@ use crate::state::key::{self, MetaName};
 use crate::state::map_engine::image_view;
 use crate::state::rocks_checkpoint::CheckpointView;
 use crate::state::rocks_filter::FilterFactory;
-use crate::state::rocks_options::{PROTECTION_BYTES, RocksResources, StateOptions, WriteBuffer};
+use crate::state::rocks_options::{
+    PROTECTION_BYTES, RocksResources, SharedCounter, StateOptions, WriteBuffer,
+};
 use crate::state::rocks_view::{self, DataView, OpenDb, RocksView, map_error};
 use crate::state::row_cache::RowCache;
 use crate::state::write_attempt::WriteAttempt;
@@ -119,6 +121,8 @@ impl RocksEngines {
         let filter = Arc::new(Filter::default());
         let mut options = self.resources.options(dir);
         options.create_if_missing(create);
+        let (open_files_max, _file_share) = self.resources.share_files();
+        options.set_max_open_files(open_files_max);
         let (db_slot, failure) = (Arc::new(OnceLock::new()), Arc::new(BackgroundError::default()));
         let factory = FilterFactory { filter: filter.clone(), db: db_slot.clone() };
         options.set_compaction_filter_factory(factory);
@@ -148,6 +152,7 @@ impl RocksEngines {
         Ok(RocksEngine {
             db,
             write_buffer: self.resources.write_buffer(dir),
+            _file_share,
             dir: dir.to_path_buf(),
             space: self.space.clone(),
             failure,
@@ -261,6 +266,7 @@ impl Engines for RocksEngines {
 struct RocksEngine {
     db: Arc<OpenDb>,
     write_buffer: WriteBuffer,
+    _file_share: SharedCounter,
     dir: PathBuf,
     space: Option<SpaceManager>,
     /// First background error.

@@ -36,6 +36,8 @@ pub struct StateOptions {
     /// Open file limit per database. Above it files are closed and reopened, which costs several
     /// times as much as a read. The default covers a shard of 64 GiB.
     pub open_files_max: u32,
+    /// Limit on the sum of those limits. A database that opens beyond it keeps few files open.
+    pub open_files_total: u64,
     /// Per-node seed that jitters thresholds, so that replicas do not compact at the same time.
     pub seed: u64,
 }
@@ -47,6 +49,7 @@ impl Default for StateOptions {
             background_threads: 4,
             write_bytes_per_second: 256 * MIB,
             open_files_max: 4_096,
+            open_files_total: u64::MAX,
             seed: 0,
         }
     }
@@ -60,6 +63,7 @@ impl StateOptions {
             background_threads: 2,
             write_bytes_per_second: 0,
             open_files_max: 32,
+            open_files_total: u64::MAX,
             seed: 0,
         }
     }
@@ -141,6 +145,9 @@ const LEVEL_ZERO_FILES_MAX: i32 = i32::MAX;
 /// The open files of a database are divided among four locks. Each has a fixed share of the limit,
 /// so RocksDB's 64 would close files long before the limit is reached.
 const OPEN_FILES_SHARD_BITS: i32 = 2;
+/// Open files of a database that gets no share of [`StateOptions::open_files_total`]. The limits of
+/// the others cannot shrink while they are open, and a lack of file handles stops the node.
+const UNSHARED_FILES_MAX: u64 = 128;
 /// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 2;
@@ -162,6 +169,9 @@ pub(crate) struct RocksResources {
     /// Totals over all databases, see [`WriteBuffer`].
     written: Arc<AtomicU64>,
     deferred: Arc<AtomicU64>,
+    /// Open file limits of one database and of all together, and the sum of the shares given out.
+    open_files_max: [u64; 2],
+    shared_files: Arc<AtomicU64>,
     seed: u64,
 }
 
@@ -237,7 +247,7 @@ impl WriteBuffer {
     }
 }
 
-/// One database's byte count, which also feeds a total over all databases.
+/// One database's count, which also feeds a total over all databases.
 pub(crate) struct SharedCounter {
     local: AtomicU64,
     total: Arc<AtomicU64>,
@@ -309,7 +319,6 @@ impl RocksResources {
             options.set_ratelimiter(settings.write_bytes_per_second as i64, 100_000, 10);
         }
         options.set_max_background_jobs(settings.background_threads as i32);
-        options.set_max_open_files(settings.open_files_max as i32);
         options.set_table_cache_num_shard_bits(OPEN_FILES_SHARD_BITS);
         let memtable_bytes = memtable_bytes(bytes_max);
         // Memtable insert hints stay off: they have no measurable effect on the cost of a put.
@@ -336,6 +345,8 @@ impl RocksResources {
             write_buffer_bytes,
             written,
             deferred,
+            open_files_max: [settings.open_files_max.into(), settings.open_files_total],
+            shared_files: Arc::default(),
             seed,
         })
     }
@@ -349,6 +360,17 @@ impl RocksResources {
         // count does.
         options.set_max_bytes_for_level_base(files as u64 * FILE_BYTES);
         options
+    }
+
+    /// Returns the open file limit of another database, and the share to hold while it is open.
+    pub(crate) fn share_files(&self) -> (i32, SharedCounter) {
+        let ([each, total], share) = (self.open_files_max, SharedCounter::new(&self.shared_files));
+        share.set(each);
+        if share.total() <= total {
+            return (each as i32, share);
+        }
+        share.set(0);
+        (each.min(UNSHARED_FILES_MAX) as i32, share)
     }
 
     /// Picks the values of [`LEVEL_ZERO_FILES`] and [`FLUSHED_AT_PERCENT`] for the database in
@@ -477,6 +499,18 @@ mod tests {
         }
         assert!(StateOptions { memory_bytes: MIB, ..StateOptions::default() }.check().is_err());
         assert!(StateOptions { background_threads: 1, ..StateOptions::default() }.check().is_err());
+    }
+
+    #[test]
+    fn later_stores_keep_few_files_open_until_a_share_is_free() {
+        let (open_files_max, open_files_total) = (1_000, 2_500);
+        let options = StateOptions { open_files_max, open_files_total, ..StateOptions::test_min() };
+        let resources = RocksResources::new(&options, Env::mem_env().unwrap()).unwrap();
+        let [first, second, third] = [(); 3].map(|()| resources.share_files());
+        assert_eq!([first.0, second.0, third.0], [1_000, 1_000, 128]);
+        drop(first);
+        let [fourth, fifth] = [(); 2].map(|()| resources.share_files());
+        assert_eq!([fourth.0, fifth.0], [1_000, 128]);
     }
 
     #[test]
