@@ -19,6 +19,7 @@ use coracle_raft::locks::Lock;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::ReplicaId;
+use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use crate::commit_notices::Harness;
@@ -99,6 +100,27 @@ async fn waits_end_after_two_leases_and_a_follower_defers_to_its_leader() {
     let began = Instant::now();
     assert_eq!(leader.await_release(&scope, awaited, soon()).await, Err(GroupError::Locked));
     assert!(began.elapsed() < Timing::default().lease() * 3, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_reads_and_writes_are_limited() {
+    let Harness { leader, .. } = &Harness::start().await;
+    // The second round finds the places free again.
+    for position in [1, 2] {
+        let lock = prepare(leader, position).await;
+        let (scope, awaited) = (only(lock.entity), Awaited::Writes(lock.version));
+        let read = || leader.await_release(&scope, awaited, soon());
+        let write = || leader.wait_for_release(lock.entity, soon());
+        let mut reads = pin!(join_all((0..1_000).map(|_| read())));
+        let mut writes = pin!(join_all((0..1_000).map(|_| write())));
+        assert!(timeout(PAUSE, &mut reads).await.is_err(), "they wait for the lock");
+        assert!(timeout(PAUSE, &mut writes).await.is_err(), "they wait for the lock");
+        assert_eq!(timeout(PAUSE, read()).await, Ok(Err(GroupError::Locked)));
+        assert!(timeout(PAUSE, write()).await.expect("it does not wait").is_none());
+        resolve(leader, &lock, lock.version + 1).await;
+        assert!(reads.await.iter().all(Result::is_ok));
+        assert!(writes.await.iter().all(Option::is_some));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,7 @@ use coracle_raft::command::{
     Action, Cause, Change, Condition, DeleteRange, KeyHashing, Operation, Refusal, Step, Vote,
     Write,
 };
-use coracle_raft::locks::PROVISIONAL_BYTES_MAX;
+use coracle_raft::locks::{LOCKS_MAX, PROVISIONAL_BYTES_MAX};
 use coracle_storage::state::{MetaName, key};
 use coracle_storage_env::Mutant;
 
@@ -227,6 +227,43 @@ fn provisional_writes_are_limited() {
     let large = batch_with(&mut world, operation("1/0", Change::Put { value, ttl_ms: 0 }));
     assert_eq!(cause(world.prepare(&large, 1)), Some(Cause::Overloaded));
     world.check();
+}
+
+#[test]
+fn locks_are_limited() {
+    let mut world = World::new();
+    let (held, next) =
+        (batch_with(&mut world, put("1/0", "1")), batch_with(&mut world, put("2/0", "1")));
+    let vote = world.prepare(&held, 1).expect("unlocked");
+    let action = Action::Prepare { home: entity(0), span_ms: SPAN_MS };
+    let at =
+        |position| Step { write: Write { position, ..held[1].clone() }, action: action.clone() };
+    world.fill(&(10..).take(LOCKS_MAX - 1).map(at).collect::<Vec<_>>());
+    assert_eq!(world.locks().len(), 10_000);
+    assert_eq!(cause(world.prepare(&next, 1)), Some(Cause::Overloaded));
+    assert_eq!(world.prepare(&held, 1).expect("a repeat needs no room").version, vote.version);
+    world.send(Step::at(entity(1), held[1].id, Action::Discard { prepared: vote.version }));
+    assert_eq!(cause(world.prepare(&next, 1)), None);
+}
+
+#[test]
+fn records_are_limited() {
+    let mut world = World::new();
+    let refused = batch_with(&mut world, put("1/0", "1"));
+    let votes = vec![world.prepare(&refused, 1)];
+    let commit = |_| Step {
+        write: world.batch(vec![vec![check("3/0", Condition::IfAbsent)]]).remove(0),
+        action: Action::Commit { votes: votes.clone() },
+    };
+    let commits: Vec<Step> = (0..LOCKS_MAX).map(commit).collect();
+    world.fill(&commits);
+    assert_eq!(world.records().len(), 10_000);
+    assert_eq!(cause(world.commit(&refused, votes)), Some(Cause::Overloaded));
+    let alone = world.batch(vec![vec![put("0/1", "1")]]);
+    assert_eq!(cause(world.run(&alone)), None, "one entity needs no record");
+    world.send(Step::at(entity(3), commits[0].write.id, Action::Forget));
+    let next = batch_with(&mut world, put("2/0", "1"));
+    assert_eq!(cause(world.run(&next)), None);
 }
 
 #[test]

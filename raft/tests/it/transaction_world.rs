@@ -182,6 +182,13 @@ impl World {
         self.send_to(self.owner(step.write.position), step).outcome
     }
 
+    /// Applies many steps on the first shard, in few entries and without the reference.
+    pub(crate) fn fill(&mut self, steps: &[Step]) {
+        for steps in steps.chunks(1_000) {
+            self.entry(0, Command::Steps(steps.to_vec()), 0, None);
+        }
+    }
+
     pub(crate) fn prepare(&mut self, batch: &[Write], part: usize) -> Vote {
         let action = Action::Prepare { home: batch[0].entity(), span_ms: SPAN_MS };
         match self.send(Step { write: batch[part].clone(), action }) {
