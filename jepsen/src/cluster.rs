@@ -23,6 +23,8 @@ mod init_tests;
 mod disk_move_tests;
 #[cfg(test)]
 mod partition_tests;
+#[cfg(test)]
+mod backup_tests;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

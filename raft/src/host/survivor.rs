@@ -5,7 +5,8 @@
 //! (`split_child`). The survivor itself does not change, so after a crash the work begins again.
 //!
 //! The new group may take only a part of the survivor's arc. Like a split child it then hides the
-//! other keys, so both halves of an unfinished split or merge can come from one survivor.
+//! other keys, so both halves of an unfinished split or merge can come from one survivor. A merge
+//! in the log is completed from the node's frozen replica, since later entries write to both halves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,9 +25,9 @@ use super::{Host, LockKey, log_callback, log_result};
 use crate::apply::CHILD_START;
 use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
-use crate::command::{Command, TimestampedCommand, needs_own_batch};
+use crate::command::{AbsorbShard, Command, TimestampedCommand, needs_own_batch};
 use crate::entry::{decode_payload, get_log_id, put_vote};
-use crate::group::Group;
+use crate::group::{Frozen, Group};
 use crate::log_store::READ_BYTES_MAX;
 use crate::state_machine::{AppliedState, store_dir};
 use crate::types::{
@@ -49,6 +50,10 @@ pub struct LogSurvey {
     pub reshaping: bool,
     /// The positions of the splits that it has not applied.
     pub splits_at: Vec<u64>,
+    /// Its descriptor, as it will be after the merge with `absorbs`.
+    pub descriptor: Option<Descriptor>,
+    /// The shard that an unapplied entry absorbs, if its frozen replica on this node is intact.
+    pub absorbs: Option<ShardId>,
 }
 
 /// A group to build from a survivor.
@@ -56,6 +61,8 @@ pub struct LogSurvey {
 pub struct Rebuild {
     /// The surviving replica, which must be quarantined. Without one, the group begins empty.
     pub survivor: Option<ReplicaId>,
+    /// The node's quarantined replicas that are intact. Only these can complete a merge.
+    pub intact: Vec<ReplicaId>,
     /// The new group's only voter.
     pub replica: ReplicaId,
     /// This node.
@@ -81,26 +88,45 @@ impl Host {
         let (log, replica) = (self.context.log.clone(), group.replica());
         // Read before the merge's progress, so that no entry is missed between the two.
         let applied = group.state().applied();
-        let merge = group.merge_status();
+        let (merge, descriptor) = (group.merge_status(), group.descriptor());
         let mut reshaping = merge.merging.is_some()
             || merge.frozen.is_some()
             || merge.absorbed.is_some_and(|absorbed| !absorbed.flushed);
-        self.run_blocking(move || {
-            let mut splits_at = Vec::new();
+        let read = move || {
+            let (mut splits_at, mut merges) = (Vec::new(), Vec::new());
             read_to_end(&log, replica, applied.index + 1, |entries| {
                 for entry in entries.iter().filter(|entry| needs_own_batch(&entry.payload)) {
                     reshaping = true;
-                    let command = TimestampedCommand::decode(&entry.payload).map(|it| it.command);
-                    if let Ok(Command::Split(split)) = command {
-                        splits_at.push(split.at);
+                    match TimestampedCommand::decode(&entry.payload).map(|it| it.command) {
+                        Ok(Command::Split(split)) => splits_at.push(split.at),
+                        Ok(Command::Absorb(plan)) => merges.push(plan),
+                        _ => {}
                     }
                 }
                 Ok(true)
             })?;
             let last = last_position(&log, replica)?.unwrap_or(applied);
-            Ok(LogSurvey { last, reshaping, splits_at })
+            Ok((LogSurvey { last, reshaping, splits_at, descriptor, absorbs: None }, merges))
+        };
+        let (mut survey, merges) = self.run_blocking(read).await?;
+        for plan in merges.iter().filter(|plan| self.has_neighbour(replica, plan)) {
+            if let Some(merged) = survey.descriptor.as_ref().and_then(|it| merged(it, plan)) {
+                (survey.descriptor, survey.absorbs) =
+                    (Some(merged), Some(ShardId(plan.other.shard)));
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Returns whether the replica that `replica` is to absorb is intact, and durably frozen.
+    fn has_neighbour(&self, replica: ReplicaId, plan: &AbsorbShard) -> bool {
+        let frozen = Frozen { merge: plan.merge, index: plan.frozen_at };
+        self.group(ShardId(plan.other.shard)).is_some_and(|other| {
+            plan.replicas.get(&replica.0) == Some(&other.replica().0)
+                && other.merge_status().frozen == Some(frozen)
+                && !other.is_damaged()
+                && other.status().failed.is_none()
         })
-        .await
     }
 
     /// Builds and starts the new group, unless it runs. Durable when it returns. The caller must
@@ -150,6 +176,13 @@ impl Host {
     }
 }
 
+/// Returns the descriptor after a merge, unless the arcs do not meet: then it is already applied.
+fn merged(left: &Descriptor, plan: &AbsorbShard) -> Option<Descriptor> {
+    let ((start, middle), (begin, end)) = left.arc.zip(plan.other.arc)?;
+    let epoch = left.epoch.max(plan.other.epoch) + 1;
+    (middle == begin).then_some(Descriptor { shard: left.shard, arc: Some((start, end)), epoch })
+}
+
 /// Creates the new replica's store; durable when it returns. Blocks.
 fn build_store(
     engines: &dyn Engines,
@@ -165,7 +198,18 @@ fn build_store(
             let copy = copy_store(engines, &ReplicaState::open(engines, &from, open)?, &dir)?;
             let state = AppliedState::open(copy).map_err(failed)?;
             let kept = plan.descriptor.arc.map_or(0, |(start, _)| start);
-            replay_log(&state, log, survivor, kept, &dir)?;
+            let neighbour = |merge: &AbsorbShard| {
+                let other = merge.replicas.get(&survivor.0).copied().map(ReplicaId);
+                let Some(other) = other.filter(|it| plan.intact.contains(it)) else {
+                    return Ok(None);
+                };
+                let (from, open) = (store_dir(shards, other.0), OpenState { create: false });
+                let store = ReplicaState::open(engines, &from, open).map_err(io::Error::other)?;
+                Ok(AppliedState::open(store)?.frozen_replica(merge.merge))
+            };
+            replay_log(log, survivor, state.next_index(), |entries| {
+                state.replay(entries, kept, neighbour).map_err(failed)
+            })?;
             state
         }
         None => {
@@ -201,15 +245,14 @@ fn build_store(
     Ok(state)
 }
 
-/// Applies the survivor's log to its copy in `dir`, as far as that concerns the position `kept`.
+/// Passes the survivor's entries from index `next` on to `apply`, while it returns true.
 fn replay_log(
-    state: &AppliedState,
     log: &Log,
     survivor: ReplicaId,
-    kept: u64,
-    dir: &Path,
+    next: u64,
+    apply: impl Fn(&[Entry]) -> Result<bool, Error>,
 ) -> Result<(), Error> {
-    read_to_end(log, survivor, state.next_index(), |mut entries| {
+    read_to_end(log, survivor, next, |mut entries| {
         if Mutant::SkipsSurvivorTail.enabled() {
             let hint = log.state(survivor)?.committed;
             let committed = hint.and_then(|hint| get_log_id(&mut Reader::new(hint)).ok()?);
@@ -218,7 +261,7 @@ fn replay_log(
         let decode = |entry: LogEntry| decode_payload(id_from_bytes(&entry.id), entry.payload);
         let entries: Result<Vec<Entry>, _> = entries.into_iter().map(decode).collect();
         let entries = entries.map_err(|error| Error::invalid(error.to_string()))?;
-        state.replay(&entries, kept).map_err(|error| Error::io(dir, error))
+        apply(&entries)
     })
 }
 

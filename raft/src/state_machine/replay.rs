@@ -6,8 +6,9 @@ use coracle_storage::state::ReplicaState;
 use openraft::EntryPayload;
 
 use super::applied_state::{AppliedState, ExtraStep};
+use super::local_groups::FrozenReplica;
 use crate::apply::GroupState;
-use crate::command::{Command, TimestampedCommand};
+use crate::command::{AbsorbShard, Command, TimestampedCommand};
 use crate::types::Entry;
 
 impl AppliedState {
@@ -16,16 +17,26 @@ impl AppliedState {
         self.0.current.read().last_applied.map_or(0, |id| id.index() + 1)
     }
 
-    /// Applies entries as if they were committed. A split creates no child, and a merge is
-    /// cancelled. Returns false at a split that would give the position `kept` away, before it.
-    /// Blocks.
-    pub(crate) fn replay(&self, mut entries: &[Entry], kept: u64) -> io::Result<bool> {
+    /// Applies entries as if they were committed. A split creates no child. A merge is completed
+    /// if `neighbour` finds the frozen replica, and cancelled otherwise. Returns false at a split
+    /// that would give the position `kept` away, before it. Blocks.
+    pub(crate) fn replay(
+        &self,
+        mut entries: &[Entry],
+        kept: u64,
+        neighbour: impl Fn(&AbsorbShard) -> io::Result<Option<FrozenReplica>>,
+    ) -> io::Result<bool> {
         while !entries.is_empty() {
             let (replies, unwritten) = self.apply_batch(entries)?;
             entries = &entries[replies.len()..];
             let Some(mut prepared) = unwritten else { continue };
             match prepared.extra_step.take() {
-                Some(ExtraStep::Neighbour(_)) => {
+                Some(ExtraStep::Neighbour(plan)) => {
+                    if let Some(frozen) = neighbour(&plan)? {
+                        self.replay_absorb(&entries[0], &plan, &frozen)?;
+                        entries = &entries[1..];
+                        continue;
+                    }
                     let blank = Entry { log_id: entries[0].log_id, payload: EntryPayload::Blank };
                     prepared = self.prepare(&[blank], None)?;
                 }
@@ -35,6 +46,24 @@ impl AppliedState {
             entries = &entries[self.write_and_publish(prepared)?.len()..];
         }
         Ok(true)
+    }
+
+    /// Takes the steps of `StateMachine::absorb`.
+    fn replay_absorb(
+        &self,
+        entry: &Entry,
+        plan: &AbsorbShard,
+        frozen: &FrozenReplica,
+    ) -> io::Result<()> {
+        if self.merge_status().clean_epoch.is_none() && !self.drop_out_of_range()? {
+            return Err(io::Error::other("failed to drop out-of-range keys"));
+        }
+        self.check_space_for(frozen)?;
+        self.pause_compaction()?;
+        self.ingest(frozen, plan)?;
+        self.absorb(entry, frozen)?;
+        // This resumes compaction, with the merged arc.
+        self.flush()
     }
 
     /// Returns the store and the replicated metadata as of the last batch.

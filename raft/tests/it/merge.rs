@@ -14,7 +14,7 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Settings};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
-use coracle_raft::host::ReplicaCondition;
+use coracle_raft::host::{Rebuild, ReplicaCondition};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
@@ -28,6 +28,7 @@ use crate::cluster::{SHARD, WallClock};
 use crate::learners::{FOURTH, LEARNER, soon, until};
 use crate::ring_harness::{AT, CHILD, KEYSPACE, Ring, child_of, position, rules};
 use crate::split::stop_at;
+use crate::survivor::{boot, rebuild_of};
 
 const MERGE: u64 = 77;
 
@@ -511,6 +512,52 @@ async fn node_starts_during_an_absorb() {
     ring.merge().await;
     ring.check(0..30).await;
     ring.agree_on(&[SHARD], nodes()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_completes_a_merge_that_the_survivor_has_only_logged() {
+    let mut ring = halves(20).await;
+    let node = ring.crash_in_absorb().await;
+    let (own, other) = (ReplicaId(10 + node.0), ReplicaId(20 + node.0));
+    assert!((20..30).any(|n| position(&format!("k{n}")) >= AT), "a later write to the right half");
+    let written = ring.leading(SHARD).await.status().applied.expect("it has applied the writes");
+    ring.cluster.restart_with(node, 2, stop_at(Failpoint::NeighbourFound).0).await;
+    let host = ring.cluster.nodes[&node].host.clone();
+    let last = || host.log().state(own).expect("the log exists").last.map_or(0, |it| it.0);
+    until("the survivor has logged all writes", || last() >= written.index).await;
+    let left = host.group(SHARD).expect("the replica exists");
+    assert_eq!(left.descriptor().and_then(|it| it.arc), Some((0, AT)), "nothing is absorbed");
+    let survey = host.survey(&left).await.expect("a healthy disk");
+    let merged = survey.descriptor.expect("the replica has keys");
+    assert_eq!((survey.absorbs, merged.arc), (Some(CHILD), Some((0, 0))));
+    let frozen = host.group(CHILD).and_then(|it| it.descriptor()).expect("the replica exists");
+    assert!(merged.epoch > frozen.epoch, "a plan prefers the higher epoch");
+    drop((left, host));
+    ring.cluster.stop(node).await;
+
+    let host = boot(&ring.cluster.disks[&node], &[own, other]).await;
+    let half = |id: u64, arc, intact| {
+        let descriptor = Descriptor { shard: id, arc: Some(arc), epoch: 1_000 };
+        let replica = ReplicaId(id);
+        Rebuild { replica, descriptor, intact, rules: rules(), ..rebuild_of(own, node) }
+    };
+    let refused = host.rebuild(half(1_003, (AT, 0), vec![own])).await;
+    assert!(refused.is_err(), "the right half needs the frozen replica");
+    let both = || vec![own, other];
+    for (id, arc, intact) in
+        [(1_000, (0, AT), both()), (1_001, (AT, 0), both()), (1_002, (0, AT), vec![own])]
+    {
+        host.rebuild(half(id, arc, intact)).await.expect("the survivor holds this half");
+        let group = host.group(ShardId(id)).expect("the new group runs");
+        for n in (0..30).filter(|n| (position(&format!("k{n}")) >= AT) == (arc.0 == AT)) {
+            let read = group.read_local(0, soon(), move |view| {
+                let found = view.reader.get_at(KEYSPACE, format!("k{n}").as_bytes(), u64::MAX);
+                found.expect("readable").map(|it| it.value.to_vec())
+            });
+            let value = read.await.expect("the replica runs");
+            assert_eq!(value, Some(format!("v{n}").into_bytes()), "k{n} in shard {id}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

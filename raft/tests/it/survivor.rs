@@ -41,7 +41,7 @@ impl Transport for Alone {
 }
 
 /// Starts a host as a node does, with these replicas stopped.
-async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
+pub(crate) async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
     let (host, recovery) = new_host(disk.clone(), InlineExec::default(), Arc::new(Alone));
     host.quarantine(stopped, "a recovery replaces its group").await;
     host.open_all(&recovery).await.expect("the host opens");
@@ -49,11 +49,12 @@ async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
 }
 
 /// Plans the rebuild of a survivor, as of now.
-fn rebuild_of(survivor: ReplicaId, node: NodeId) -> Rebuild {
+pub(crate) fn rebuild_of(survivor: ReplicaId, node: NodeId) -> Rebuild {
     let descriptor = Descriptor { shard: REBUILT.0, arc: Some((0, 0)), epoch: 1_000 };
     let lost_until_ms = WallClock.now_ms();
     let (survivor, rules) = (Some(survivor), EntityRules::default());
-    Rebuild { survivor, replica: ReplicaId(2_000), node, descriptor, rules, lost_until_ms }
+    let (intact, replica) = (Vec::new(), ReplicaId(2_000));
+    Rebuild { survivor, intact, replica, node, descriptor, rules, lost_until_ms }
 }
 
 /// Returns the version of a write, unless it is refused.

@@ -81,7 +81,7 @@ impl NodeRecovery {
             _ if !is_stored => Err(early()),
             // Repair may already have moved the new replicas away.
             RecoveryPhase::Form if is_recorded => Ok(None),
-            RecoveryPhase::Form => form(&member, plan).await.map(|()| None),
+            RecoveryPhase::Form => form(&member, plan, &stored).await.map(|()| None),
             RecoveryPhase::Record => Ok(self.record(&member, plan).await),
             RecoveryPhase::Finish if !is_recorded => Err(early()),
             RecoveryPhase::Finish => self.finish(&member, plan, stored).await.map(|()| None),
@@ -310,12 +310,15 @@ impl Recoverable for NodeRecovery {
 }
 
 /// Builds the new groups whose survivors are on this node.
-async fn form(member: &Member, plan: &Plan) -> Result<(), Fault> {
+async fn form(member: &Member, plan: &Plan, stored: &v1::StoredRecovery) -> Result<(), Fault> {
     let node = member.identity.node;
+    let intact = stored.stopped.iter().filter(|it| it.surveyed.is_some());
+    let intact: Vec<ReplicaId> = intact.map(|it| ReplicaId(it.replica)).collect();
     let map = ShardMap::from_proto(&plan.map).map_err(|error| invalid(error.to_string()))?;
     for new in plan.groups.iter().filter(|new| new.survivor.node == node.0) {
         let rebuild = Rebuild {
             survivor: Some(ReplicaId(new.survivor.replica)).filter(|id| id.0 != 0),
+            intact: intact.clone(),
             replica: ReplicaId(new.replica),
             node,
             descriptor: descriptor_of(&new.shard),
@@ -338,27 +341,34 @@ async fn describe(
     group: &Group,
     lost: &[u64],
 ) -> Result<v1::SurveyedReplica, Fault> {
-    let (clock, locks, descriptor) = (group.clock(), group.locks(), group.descriptor());
+    let (clock, locks, settled) = (group.clock(), group.locks(), settled_clock(group));
     let survey = member.host.survey(group).await;
     let survey = survey.map_err(|error| unreadable(member, group, &error))?;
     let voters = group.status().members.into_values().filter(|it| it.role == Role::Voter);
-    let (start, end) = descriptor.as_ref().and_then(|it| it.arc).unwrap_or_default();
+    let absorbed = survey.absorbs.and_then(|shard| member.host.group(shard));
+    let (start, end) = survey.descriptor.as_ref().and_then(|it| it.arc).unwrap_or_default();
     Ok(v1::SurveyedReplica {
         shard: group.shard().0,
         replica: group.replica().0,
         last_term: survey.last.term,
         last_index: survey.last.index,
         clock_ms: HybridTime(clock).ms(),
-        clock: locks.oldest_write().map_or(clock, |lock| clock.min(lock - 1)),
+        clock: absorbed.map_or(settled, |other| settled.min(settled_clock(&other))),
         pending_batch_parts: (locks.len() + locks.records().len()) as u64,
         voter_nodes: voters.map(|voter| voter.node.0).collect(),
         keeps_majority: group.has_majority_without(lost),
         reshaping: survey.reshaping,
         start,
         end,
-        epoch: descriptor.map_or(0, |it| it.epoch),
+        epoch: survey.descriptor.map_or(0, |it| it.epoch),
         splits_at: survey.splits_at,
     })
+}
+
+/// Returns the version up to which a replica has applied every committed write.
+fn settled_clock(group: &Group) -> u64 {
+    let clock = group.clock();
+    group.locks().oldest_write().map_or(clock, |lock| clock.min(lock - 1))
 }
 
 /// Returns whether one of the plan's groups takes the place of a replica's.

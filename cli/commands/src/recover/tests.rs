@@ -294,20 +294,6 @@ fn the_plan_shows_each_arc_with_the_time_of_its_last_write() {
 }
 
 #[test]
-fn the_plan_says_what_a_cancelled_merge_may_lose() {
-    for (reshaping, splits_at, warns) in
-        [(false, vec![], false), (true, vec![3 << 62], false), (true, vec![], true)]
-    {
-        let mut reports = reports();
-        let replica = &mut reports[0].replicas[2];
-        (replica.reshaping, replica.splits_at) = (reshaping, splits_at);
-        let survey = survey(reports).unwrap();
-        let text = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey).plan();
-        assert_eq!(text.contains("The merge of shard 2 is unfinished on n1"), warns, "{text}");
-    }
-}
-
-#[test]
 fn the_lost_nodes_must_be_named() {
     let parses = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
     assert!(parses("coracle recover --lost n2,3 --dry-run"));

@@ -71,8 +71,6 @@ pub(super) struct GroupView {
     last_write_ms: Option<u64>,
     /// Whether a comparison has found that the survivor differs from two others.
     differs: bool,
-    /// Whether the survivor takes part in a merge that it has not completed.
-    merging: bool,
 }
 
 impl RecoveryView {
@@ -91,7 +89,6 @@ impl RecoveryView {
                 last_index: replica.map(|replica| replica.last_index),
                 last_write_ms: replica.map(|replica| replica.clock_ms).filter(|ms| *ms > 0),
                 differs: survey.differing.contains(&survivor.replica),
-                merging: replica.is_some_and(|it| it.reshaping && it.splits_at.is_empty()),
             }
         };
         let is_planned = |id: u64| plan.survivors.iter().any(|survivor| survivor.shard == id);
@@ -146,13 +143,6 @@ impl RecoveryView {
             lines.push(format!(
                 "The survivor of shard {shard} on n{node} differed from two other replicas. Its \
                  keys may be wrong,\nand new copies will equal it: check them against a backup."
-            ));
-        }
-        for GroupView { shard, node, .. } in self.groups.iter().filter(|group| group.merging) {
-            lines.push(format!(
-                "The merge of shard {shard} is unfinished on n{node}, and is cancelled. If the lost \
-                 nodes completed it,\nlater writes to its second half are lost, even those in a \
-                 survivor's log."
             ));
         }
         if self.shards_intact > 0 {

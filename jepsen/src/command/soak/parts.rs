@@ -62,7 +62,7 @@ pub(super) const PARTS: &[Part] = &[
     real("plan", "plan --quick"),
     real("hot", "hot --quick"),
     real("lost", "lost --quick"),
-    real("standby", "standby"),
+    real("standby", "standby --old OLD"),
     real("restart", "restart --rounds 1"),
     real("security", "security --quick"),
     real("restore", "restore --quick --weed WEED"),
