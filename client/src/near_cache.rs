@@ -107,7 +107,7 @@ impl CachedGet {
         if self.bound < CACHE_BOUND_MIN {
             return Err(Error::invalid(format!(
                 "the bound of a cached read is {:?}, must be at least {CACHE_BOUND_MIN:?}: for \
-                 less, use Consistency::Bounded",
+                 less, use a bounded read",
                 self.bound
             )));
         }
@@ -149,6 +149,9 @@ impl Invalidator {
         while let Some((watch, jitter)) = self.new_watch() {
             let Err(error) = self.follow(watch).await else { break };
             self.store.table().close(&self.keyspace);
+            if error.kind() == ErrorKind::Closed {
+                break;
+            }
             let is_passing = error.is_retryable() || error.kind() == ErrorKind::VersionGone;
             let keyspace = &*self.keyspace;
             if is_passing || std::mem::replace(&mut has_warned, true) {
