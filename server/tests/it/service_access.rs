@@ -211,8 +211,9 @@ async fn a_commit_needs_a_grant_in_each_of_its_keyspaces() {
         ..grant(role)
     };
     let batch = count_in_both_keyspaces(&key);
-    let (at_home, reader) = (grant_on(Role::Write, 1, "default"), grant_on(Role::Read, 2, "rows"));
-    setup.change(|policy| policy.grants = vec![at_home, reader]);
+    let at_home = [Role::Read, Role::Write].map(|role| grant_on(role, 1, "default"));
+    let reader = grant_on(Role::Read, 2, "rows");
+    setup.change(|policy| policy.grants = [at_home.as_slice(), &[reader]].concat());
     let refused = setup.kv.commit(setup.request(batch.clone())).await.unwrap_err();
     assert_eq!(Fault::from_status(&refused).reason, Reason::NotAllowed);
     assert_eq!(setup.nodes.one.value(&key).await, None);

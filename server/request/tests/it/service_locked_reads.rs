@@ -126,9 +126,15 @@ async fn a_delete_range_waits_for_a_batch_and_deletes_its_key() {
     let pending = Pending::prepare(&nodes).await;
     {
         let mut deleting = pin!(async {
-            let (router, ctx) = (nodes.one.router.clone(), RequestContext::client(None));
-            let mut delete = DeleteRange::begin(router, Default::default(), ctx).await.unwrap();
-            while delete.next_round().await.unwrap().is_some() {}
+            let mut request = v1::DeleteRangeRequest::default();
+            // The first call only returns a token, and the second deletes.
+            for _ in 0..2 {
+                let (router, ctx) = (nodes.one.router.clone(), RequestContext::client(None));
+                let mut delete = DeleteRange::begin(router, request.clone(), ctx).await.unwrap();
+                while let Some(progress) = delete.next_round().await.unwrap() {
+                    request.resume_token = progress.resume_token;
+                }
+            }
         });
         timeout(PAUSE, &mut deleting).await.expect_err("it waits");
         pending.resolve(pending.lock.version + 1).await;
