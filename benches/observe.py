@@ -1,6 +1,6 @@
 """Measures what the console and traces cost. Exits with 1 if an aim is missed.
 
-docs/console.md and docs/tracing.md describe each part's method.
+benches/README.md describes each part's method.
 """
 
 import argparse
@@ -35,7 +35,7 @@ OVERVIEW |= {"ClusterStatus": 2, "Diagnosis": 2, "Usage": 5, "History?span=hour"
 TURN_SECONDS = 10
 
 # The files that exist only for traces, and the lines of other files that use them.
-TRACE_FILES = re.compile(r"/(spans?|traces|trace_context|entry_times)\.rs$")
+TRACE_FILES = re.compile(r"(?<!/backup)/(spans?|traces|trace_context|entry_times)\.rs$")
 TRACE_LINES = re.compile(
     r"trace_context|TraceContext|tracer|(begin|end)_span|(new|with)_trace|trace_(write|gets)"
     r"|times_entries|self\.sampled\b"
