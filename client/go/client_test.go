@@ -351,9 +351,7 @@ func TestAnUnreadWatchHoldsLittleMemoryAndLeavesNoStream(t *testing.T) {
 	node.Run("init", "--nodes", "1", "--shards", "2")
 	awaitWatches := func(count int) {
 		for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(20 * time.Millisecond) {
-			response := must(http.Get("http://" + node.HTTPAddress + "/metrics"))
-			metrics := string(must(io.ReadAll(response.Body)))
-			if response.Body.Close(); strings.Contains(metrics, fmt.Sprintf("\ncoracle_watches %d\n", count)) {
+			if strings.Contains(page(node, "/metrics"), fmt.Sprintf("\ncoracle_watches %d\n", count)) {
 				return
 			}
 		}
@@ -455,4 +453,49 @@ func TestCountersWatchesAndQueuesSurviveACrash(t *testing.T) {
 		}
 	})
 	equal(t, must(kv.Queue("work").TryTake(ctx)) == nil, true)
+}
+
+// page returns a page of the node, or nothing while it is unavailable.
+func page(node *coracletest.Node, path string) string {
+	response := must(http.Get("http://" + node.HTTPAddress + path))
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return ""
+	}
+	return string(must(io.ReadAll(response.Body)))
+}
+
+func TestAClientReadsFromTheReplicaInItsRegion(t *testing.T) {
+	regions, nodes := []string{"fra", "ams", "lon"}, []*coracletest.Node{}
+	for i, region := range regions {
+		flags := []string{"--region", region, "--zone", region + "-a"}
+		if i > 0 {
+			flags = append(flags, "--join", nodes[0].PeerAddress)
+		}
+		nodes = append(nodes, coracletest.StartNode(t, flags...))
+	}
+	nodes[0].Run("init", "--nodes", "3", "--shards", "1", "--regions", "fra,ams,lon", "--voters", "3")
+	counter := regexp.MustCompile(`\ncoracle_reads_total\{served="any"\} (\d+)\n`)
+	readsServed := func(node *coracletest.Node) int {
+		if match := counter.FindStringSubmatch(page(node, "/metrics")); match != nil {
+			return must(strconv.Atoi(match[1]))
+		}
+		return 0
+	}
+	for i, node := range nodes {
+		for began := time.Now(); page(node, "/readyz") == ""; time.Sleep(20 * time.Millisecond) {
+			if time.Since(began) > time.Minute {
+				t.Fatalf("the node in %s never became ready", regions[i])
+			}
+		}
+		const reads = 60
+		kv, before := nodes[0].Connect(coracle.Config{Region: regions[i], Timeout: time.Minute}), readsServed(node)
+		for range reads {
+			equal(t, must(kv.Get(ctx, "absent", coracle.AnyStaleness())) == nil, true)
+		}
+		// On a busy machine, an attempt may time out and go elsewhere. Chance would give a third.
+		if served := readsServed(node) - before; served < reads*9/10 {
+			t.Errorf("the node in %s served %d of its region's %d reads", regions[i], served, reads)
+		}
+	}
 }

@@ -1,4 +1,4 @@
-// Tests TLS, tokens and the README's examples on real nodes, started from $CORACLE_PROGRAM.
+// Tests TLS, tokens, regions and the README's examples on real nodes from $CORACLE_PROGRAM.
 "use strict";
 
 const assert = require("node:assert/strict");
@@ -7,7 +7,7 @@ const path = require("node:path");
 const { test } = require("node:test");
 const { stripVTControlCharacters } = require("node:util");
 const { Client } = require("coracle-kv");
-const { PACKAGE, realNode, runModule } = require("./support.js");
+const { PACKAGE, realNode, runModule, startNode, until } = require("./support.js");
 
 /** Runs examples as one program against a new node, and returns the lines of its output. */
 async function runExamples(t, blocks, setup = []) {
@@ -88,4 +88,35 @@ test("a secured node accepts certificates and tokens within their grants", async
   await assert.rejects(misnamed.connect(), { message: /certificate/ });
   assert.throws(() => client({ token: content("ci.token") }), { kind: "InvalidArgument" });
   assert.throws(() => client({ credentials: file("none.pem") }), { message: /none\.pem/ });
+});
+
+test("a client reads from the replica in its region", async (t) => {
+  const [regions, reads, nodes] = [["fra", "ams", "lon"], 20, []];
+  for (const region of regions) {
+    const join = nodes.map(({ peer }) => `--join=${peer}`).slice(0, 1);
+    const flags = [`--region=${region}`, `--zone=${region}-a`, ...join];
+    nodes.push(await startNode(t, { flags }));
+  }
+  await nodes[0].coracle(`init --nodes 3 --shards 1 --regions ${regions} --voters 3`);
+  for (const { http } of nodes) {
+    await until("the node is ready", async () => (await fetch(`http://${http}/readyz`)).ok);
+  }
+  const readsServed = async ({ http }) => {
+    const metrics = await (await fetch(`http://${http}/metrics`)).text();
+    return Number(/^coracle_reads_total\{served="any"\} (\d+)$/m.exec(metrics)?.[1] ?? 0);
+  };
+
+  // A busy machine must not make the client try a second replica.
+  const patient = { timeoutMs: 60_000, attemptTimeoutMs: 60_000, connectTimeoutMs: 60_000 };
+  for (const region of regions) {
+    const before = await Promise.all(nodes.map(readsServed));
+    const kv = new Client(nodes[0].seeds, { region, hedgeReads: false, ...patient });
+    t.after(() => kv.close());
+    for (let read = 0; read < reads; read++) {
+      assert.equal(await kv.get("absent", { consistency: "any" }), null);
+    }
+    const served = (await Promise.all(nodes.map(readsServed))).map((now, i) => now - before[i]);
+    const expected = regions.map((each) => (each === region ? reads : 0));
+    assert.deepEqual(served, expected);
+  }
 });

@@ -1,4 +1,4 @@
-// Helps the tests: clients in memory, child processes, and a real node.
+// Helps the tests: clients in memory, child processes, and real nodes.
 "use strict";
 
 const assert = require("node:assert/strict");
@@ -52,10 +52,10 @@ function runModule(directory, source, flags = []) {
 }
 
 /**
- * Starts a cluster of one node. `coracle` runs a command as its administrator. If `secured`, the
- * directory has the files of `coracle cert new`.
+ * Starts a node with further flags, and does not initialize it. `coracle` runs a command as its
+ * administrator. If `secured`, the directory has the files of `coracle cert new`.
  */
-async function realNode(t, { secured }) {
+async function startNode(t, { secured = false, flags = [] }) {
   const program = process.env.CORACLE_PROGRAM;
   assert.ok(program, "set CORACLE_PROGRAM to the coracle binary");
   const stops = [];
@@ -68,7 +68,7 @@ async function realNode(t, { secured }) {
       ...options,
       timeout: DEADLINE_MS,
     });
-  const args = ["server", "--data-dir=data", "--log-format=json"];
+  const args = ["server", "--data-dir=data", "--log-format=json", ...flags];
   args.push(`--exit-with-parent=${process.pid}`, "--set=storage.disk_reserve_bytes=64MiB");
   args.push(...["listen", "peer-listen", "http-listen"].map((flag) => `--${flag}=127.0.0.1:0`));
   if (secured) {
@@ -85,9 +85,16 @@ async function realNode(t, { secured }) {
   const address = () => /"client":"(127\.0\.0\.1:\d+)"/.exec(log)?.[1];
   await until("the node listens", () => (assert.equal(server.exitCode, null, log), address()));
   options.env.CORACLE_ENDPOINTS = address();
-  await coracle("init --nodes 1 --shards 2");
   const [, http] = /"http":"(.*?)"/.exec(log);
-  return { directory, seeds: address(), http, coracle };
+  const [, peer] = /"peer":"(.*?)"/.exec(log);
+  return { directory, seeds: address(), peer, http, coracle };
 }
 
-module.exports = { PACKAGE, inMemory, project, realNode, runModule, until };
+/** Starts a cluster of one node; see `startNode`. */
+async function realNode(t, { secured }) {
+  const node = await startNode(t, { secured });
+  await node.coracle("init --nodes 1 --shards 2");
+  return node;
+}
+
+module.exports = { PACKAGE, inMemory, project, realNode, runModule, startNode, until };

@@ -1,4 +1,4 @@
-"""Starts real one-node clusters from the program that `$CORACLE_PROGRAM` names."""
+"""Starts real nodes from the program that `$CORACLE_PROGRAM` names."""
 
 import contextlib
 import os
@@ -23,6 +23,7 @@ class Server:
     """A node on loopback. `folder` holds its data, log and certificates."""
 
     seeds: str
+    peer: str
     http: str
     folder: Path
     credentials: Path | None = None
@@ -63,31 +64,40 @@ def free_addresses(count: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def start_server(folder: Path, *, secured: bool) -> Iterator[Server]:
+def start_node(
+    folder: Path, *flags: str, secured: bool = False, join: str | None = None
+) -> Iterator[tuple[Server, subprocess.Popen[bytes]]]:
+    """Starts a node with further flags of `coracle server`, and does not initialize it."""
     listen, peer, http = free_addresses(3)
-    node = Server(listen, http, folder)
+    node = Server(listen, peer, http, folder)
     arguments = ["server", "--data-dir", folder / "data", "--listen", listen]
-    arguments += ["--peer-listen", peer, "--http-listen", http, "--join", peer]
+    arguments += ["--peer-listen", peer, "--http-listen", http, "--join", join or peer, *flags]
     if secured:
         node.run("cert", "new", "127.0.0.1")
         node.credentials = folder / "node.pem"
         arguments += ["--credentials", node.credentials]
     env = {name: text for name, text in node.environment().items() if "CORACLE_" not in name}
-    log = folder / "node.log"
-    with log.open("w") as output:
+    with (folder / "node.log").open("w") as output:
         process = subprocess.Popen(node.command(*arguments), env=env, stdout=output, stderr=output)
     try:
+        yield node, process
+    finally:
+        process.kill()
+        process.wait()
+
+
+@contextlib.contextmanager
+def start_server(folder: Path, *, secured: bool) -> Iterator[Server]:
+    """Starts a cluster of one node."""
+    with start_node(folder, secured=secured) as (node, process):
         deadline = time.monotonic() + DEADLINE_SECONDS
         for step in [("init", "--nodes", 1, "--shards", 2), ("put", "ready", "yes")]:
             while (done := node.run(*step, check=False)).returncode != 0:
                 if "already" in done.stderr.lower():
                     break
                 is_starting = process.poll() is None and time.monotonic() < deadline
-                assert is_starting, done.stderr + log.read_text()
+                assert is_starting, done.stderr + (folder / "node.log").read_text()
         yield node
-    finally:
-        process.kill()
-        process.wait()
 
 
 @pytest.fixture(scope="session")
