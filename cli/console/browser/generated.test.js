@@ -10,6 +10,7 @@ import { frames, launch, open, shows, until, VIEWS, visit } from "./tab.js";
 
 /** @import { TestContext } from "node:test" */
 /** @import { BrowserContextOptions, Page } from "playwright-core" */
+/** @import { Finding } from "../web/views.js" */
 
 const browser = await launch();
 after(() => browser.close());
@@ -131,6 +132,97 @@ test("the heat map zooms and filters; costly and refused reads rest", async (con
   const times = (/** @type {string} */ kind) => server.asked.filter((it) => it === kind).length;
   await until("further polls", () => times("OperationList") > 2);
   assert.deepEqual(["Diagnosis", "QueueList", "RebalancePlan"].map(times), [1, 0, 0]);
+});
+
+test("round trips, restorable times, a standby's lag and locks show their figures", async (context) => {
+  const server = await serve({ nodes: 3, shards: 4, regions: ["fra", "ams", "lon"] });
+  const { BackupList, ClusterStatus, Standby } = server.documents;
+  const [main, offsite] = BackupList.items;
+  assert.ok(main.deltas && offsite.complete?.job);
+  main.deltas.restorableMs = Date.parse("2024-05-06T07:08:09Z");
+  offsite.complete.job.version = String(BigInt(Date.parse("2024-05-05T01:02:03Z")) << 16n);
+  Standby.appliedAt = "2024-05-06T07:08:01Z";
+  Object.assign(ClusterStatus, { role: "standby" });
+  // The way back differs, so that swapped rows and columns would show.
+  ClusterStatus.regions[1].links[0].roundTripMs = 31;
+  const page = await tab(context, server);
+  const row = (/** @type {number} */ at) => `[aria-label=Regions] tbody tr:nth-child(${at})`;
+  await shows(page, "[aria-label=Regions] thead", /to fra Round trip to ams Round trip to lon/);
+  await shows(page, row(1), /^\s*fra home .* – 9\.3 ms · 1 MiB\/s 14 ms · 1 MiB\/s\s*$/);
+  await shows(page, row(2), /^\s*ams .* 31 ms · 2 MiB\/s – 18 ms · 2 MiB\/s\s*$/);
+  await shows(page, row(3), /^\s*lon .* 14 ms · 3 MiB\/s 18 ms · 3 MiB\/s –\s*$/);
+  await shows(page, ".figures", /Standby 2\.4 s behind its primary/);
+  await visit(page, "backups");
+  await shows(page, "main", /Behind its primary 2\.4 s Applied up to \d+ d ago 2024-05-06 07:08:01/);
+  await shows(page, "main", /main Running \S+ Restorable to \d+ d ago 2024-05-06 07:08:09 UTC/);
+  await shows(page, "main", /offsite Failed \S+ Restorable to \d+ d ago 2024-05-05 01:02:03 UTC/);
+  await shows(page, "h1, h2", /^Backups Standby What can be restored$/);
+  await visit(page, "nodes?node=2");
+  await shows(page, ".node[aria-current]", /^n2 .* Locked entities: 7$/);
+  await shows(page, "aside", /Locked entities 7 /);
+});
+
+/** @type {Finding} */
+const STARVED = {
+  problem: "cpu_starved", severity: "warning", subject: "n2", shards: [], consequences: [],
+  evidence: "its timers were overdue 65 % of the time", command: "", advice: "",
+};
+
+test("a node that answers shows its findings, on a card and on a tile", async (context) => {
+  for (const [nodes, selector, pattern] of /** @type {const} */ ([
+    [3, ".node.warning", /^n2 Up .* CPU starved Leaders (?!.* Up )/],
+    [13, ".tile.warning", /^n2 CPU starved$/],
+  ])) {
+    const server = await serve({ nodes, shards: 6 });
+    server.documents.Diagnosis.findings = [STARVED, { ...STARVED, subject: "n3", severity: "info" }];
+    const page = await tab(context, server);
+    await visit(page, "nodes");
+    await shows(page, selector, pattern);
+    await shows(page, "main .note", /replicas of the 6 shards and the meta group/);
+  }
+});
+
+test("the commands in findings and in a backup's warnings are code", async (context) => {
+  const server = await serve(SMALL);
+  const advice =
+    "remove what coracle backup status shows; see `coracle node ls` and coracle top keys, " +
+    "or /opt/coracle first. Run coracle recover --lost n1,n2 --dry-run. " +
+    "See coracle operation watch 7, then <b>wait</b>";
+  server.documents.Diagnosis.findings = [{ ...STARVED, advice }];
+  server.documents.BackupList.items[0].pruneError = "if it was removed: coracle backup now main";
+  const page = await tab(context, server);
+  await shows(page, ".finding", /status shows; see coracle node ls and .*, then <b>wait<\/b>/);
+  assert.deepEqual(await page.locator(".finding code").allInnerTexts(), [
+    "coracle backup status",
+    "coracle node ls",
+    "coracle top keys",
+    "coracle recover --lost n1,n2 --dry-run",
+    "coracle operation watch 7",
+  ]);
+  await visit(page, "backups");
+  await shows(page, ".badge code", /^coracle backup now main$/);
+});
+
+test("the overview names a refused caller and the limits", async (context) => {
+  const server = await serve(SMALL);
+  const page = await tab(context, server);
+  await shows(page, "main", /No problems found .* shards\. Leader changes/);
+  const refuser = setInterval(() => server.documents.Usage.items[0].refused++, 100);
+  context.after(() => clearInterval(refuser));
+  await shows(page, ".pair", /refuse requests from cert:analytics .* import .* coracle limit set/);
+  await page.evaluate(axe.source);
+  assert.deepEqual(await flaws(page), []);
+});
+
+test("the heat map has no seams on a scaled screen", async (context) => {
+  const page = await tab(context, await serve(SMALL), { deviceScaleFactor: 1.5 });
+  await visit(page, "load");
+  const opacities = await page.locator("heat-map canvas").evaluate((it) => {
+    const canvas = /** @type {HTMLCanvasElement} */ (it);
+    const row = canvas.getContext("2d")?.getImageData(100, 100, canvas.width - 110, 1).data ?? [];
+    return [...new Set([...row].filter((_, at) => at % 4 === 3))];
+  });
+  assert.deepEqual(opacities, [255]);
 });
 
 test("a leader without a quorum does not count as available", async (context) => {

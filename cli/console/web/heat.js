@@ -47,6 +47,9 @@ export function columnsOf({ timesMs }, range) {
   return within.length ? within : all;
 }
 
+/** Rounds to the screen's pixels, since an edge within one shows as a seam. @param {number} px */
+const snap = (px) => Math.round(px * devicePixelRatio) / devicePixelRatio;
+
 /** @param {number} share */
 function colour(share) {
   const at = Math.max(0, Math.min(0.9999, share)) * (STOPS.length - 1);
@@ -84,16 +87,16 @@ class Heat extends Drawing {
     if (!this.#tip.isConnected) this.append(this.#brush, this.#tip);
     const [width, height] = [this.clientWidth - LEFT, this.clientHeight - BOTTOM - TOP];
     const [columns, top] = [columnsOf(history, range), decades(history)];
-    const x = (/** @type {number} */ index) => LEFT + Math.round((index * width) / columns.length);
-    const y = (/** @type {number} */ position) => TOP + Math.round(position * height);
+    const x = (/** @type {number} */ index) => snap(LEFT + (index * width) / columns.length);
+    const y = (/** @type {number} */ position) => snap(TOP + position * height);
     columns.forEach((at, index) => {
-      const [left, wide] = [x(index), Math.max(1, x(index + 1) - x(index))];
+      const [left, wide] = [x(index), Math.max(snap(1), x(index + 1) - x(index))];
       // A time without any sample is unknown, not idle.
       pen.fillStyle = history.cluster.nodesReporting[at] ? colour(0) : palette().sunken;
-      pen.fillRect(left, TOP, wide, height);
+      pen.fillRect(left, y(0), wide, y(1) - y(0));
       // The busiest comes last, so that a row shows its hottest shard.
       for (const [, from, to, reads, writes] of history.heat[at].toReversed()) {
-        const high = Math.max(ROW_PX_MIN, y(to || 1) - y(from));
+        const high = Math.max(snap(ROW_PX_MIN), y(to || 1) - y(from));
         pen.fillStyle = colour(Math.log10(reads + writes) / top);
         pen.fillRect(left, Math.min(y(from), y(1) - high), wide, high);
       }

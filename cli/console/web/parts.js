@@ -3,7 +3,7 @@
 import { link } from "./address.js";
 import { ago, count, sentence, UNKNOWN } from "./format.js";
 import { isOld, on, read, retry } from "./store.js";
-import { visible } from "./text.js";
+import { message, visible } from "./text.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
@@ -179,9 +179,9 @@ export function failure(error) {
   const isRefusal = error.status === 403;
   return html`<div class="failure">
     <p>
-      ${badge("warning", FAILURES[error.status] ?? "No answer")} ${visible(sentence(error.message))}
+      ${badge("warning", FAILURES[error.status] ?? "No answer")} ${message(sentence(error.message))}
     </p>
-    ${error.next ? html`<p class="muted">${visible(error.next, true)}</p>` : ""}
+    ${error.next ? html`<p class="muted">${message(error.next, true)}</p>` : ""}
     ${error.status === 503 ? html`<p><a href="#/overview">See the findings</a></p>` : ""}
     ${isRefusal ? html`<button @click=${retry}>Ask again</button>` : ""}
   </div>`;

@@ -10,6 +10,18 @@ const HIDDEN_IN_LINES = /((?:[^\P{Cc}\n\t]|[\p{Cf}\p{Zl}\p{Zp}])+)/u;
 /** Nesting beyond this is not indented further, so that the text cannot grow quadratically. */
 const INDENT_MAX = 16;
 
+/** The commands that have subcommands. */
+const GROUPS =
+  "access|backup|cert|config|context|keyspace|limit|node|operation|queue|rebalance|region|" +
+  "replica|ring|scale|shard|standby|subscription|upgrade";
+const NAME = String.raw`coracle (?:(?:${GROUPS}) [a-z-]+|top keys|[a-z]+)`;
+/** A flag, or a word that cannot be prose, such as n3 or a URL. */
+const ARGUMENT = String.raw`(?:--[a-z-]+|(?=[a-z:]*[\d_/])[\w,.:/-]*\w)`;
+/** A command in a sentence. One that follows a colon and ends the message may end in any name. */
+const COMMAND = new RegExp(
+  String.raw`((?<=: )${NAME} [\w-]+$|(?<![\w/.-])${NAME}(?: ${ARGUMENT})*)`,
+);
+
 /** @param {Text} text */
 export function bytesOf(text) {
   if ("utf8" in text) return new TextEncoder().encode(text.utf8);
@@ -35,6 +47,14 @@ function marked(text, pattern, escape) {
 export function visible(text, keepsLines = false) {
   const pattern = keepsLines ? HIDDEN_IN_LINES : HIDDEN;
   return marked(text, pattern, (it) => `\\u{${it.codePointAt(0)?.toString(16)}}`);
+}
+
+/** Shows a message of the cluster, with the commands in it as code. @param {string} text */
+export function message(text, keepsLines = false) {
+  return text
+    .replace(/`(coracle [^`]*)`/g, "$1")
+    .split(COMMAND)
+    .map((it, at) => (at % 2 ? html`<code class="inline">${it}</code>` : visible(it, keepsLines)));
 }
 
 /** Shows up to `limit` characters or bytes. @param {Text} text */

@@ -3,7 +3,7 @@
 import { ago, bytes, date, duration, sentence, UNKNOWN } from "../format.js";
 import { answered, badge, bar, card, empty, facts } from "../parts.js";
 import { read } from "../store.js";
-import { visible } from "../text.js";
+import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 import { progress } from "./operations.js";
 
@@ -31,7 +31,10 @@ export function backups() {
     );
   });
   const isPlain = (standby.data?.role ?? "primary") === "primary";
-  return [isPlain ? "" : card("Standby", answered(standby, following)), card("Backups", list)];
+  return [
+    isPlain ? "" : card("Standby", answered(standby, following)),
+    card("What can be restored", list),
+  ];
 }
 
 /** @param {number | null | undefined} ms */
@@ -84,7 +87,7 @@ function backup(it) {
             <p class="muted">A base is running: ${running[1]}</p>`
         : ""
     }
-    ${troubles.map((text) => html`<p>${badge("warning", visible(sentence(String(text))))}</p>`)}
+    ${troubles.map((text) => html`<p>${badge("warning", message(sentence(String(text))))}</p>`)}
     <p class="muted">${sentence(settings.filter(Boolean).join(" · "))}</p>
   </article>`;
 }
@@ -113,6 +116,6 @@ function following(it) {
       ],
       "facts large",
     )}
-    ${it.message ? html`<p>${visible(sentence(it.message))}</p>` : ""}
+    ${it.message ? html`<p>${message(sentence(it.message))}</p>` : ""}
   </article>`;
 }

@@ -3,8 +3,8 @@
 import { link } from "../address.js";
 import { count, plural, sentence, title } from "../format.js";
 import { answered, badge, card, command, disclosure, shardLink, some } from "../parts.js";
-import { read } from "../store.js";
-import { visible } from "../text.js";
+import { fresh, read } from "../store.js";
+import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Diagnosis, Finding } from "../views.js" */
@@ -14,6 +14,13 @@ export const readDiagnosis = () => read("Diagnosis", {}, 2000);
 
 /** @param {Finding} finding */
 export const toneOf = ({ severity }) => (severity === "info" ? "busy" : severity);
+
+/** Returns the warnings and critical findings about a node, causes first. @param {number} id */
+export function findingsOf(id) {
+  const causes = fresh(readDiagnosis())?.findings ?? [];
+  const all = [...causes, ...causes.flatMap((it) => it.consequences)];
+  return all.filter((it) => it.subject === `n${id}` && it.severity !== "info");
+}
 
 export function findings() {
   return card("Findings", answered(readDiagnosis(), list));
@@ -55,7 +62,7 @@ function cause(finding, index) {
   const consequence = (/** @type {Finding} */ it) =>
     html`<li>
       <a href=${link({ runbook: it.problem })}>${title(it.problem)}</a> ${visible(it.subject)}
-      <span class="muted">${visible(it.evidence)}</span>
+      <span class="muted">${message(it.evidence)}</span>
     </li>`;
   const folded = () =>
     html`<ul>
@@ -64,8 +71,8 @@ function cause(finding, index) {
   const id = `${problem} ${subject}`;
   const more = plural(consequences.length, "consequence");
   const body = () =>
-    html`<p>${visible(sentence(finding.evidence), true)}</p>
-      ${finding.advice ? html`<p class="muted">${visible(sentence(finding.advice), true)}</p>` : ""}
+    html`<p>${message(sentence(finding.evidence), true)}</p>
+      ${finding.advice ? html`<p class="muted">${message(sentence(finding.advice), true)}</p>` : ""}
       ${finding.command ? command(finding.command) : ""}
       <p class="muted">
         <a href=${link({ runbook: problem })}>Runbook</a>

@@ -2,9 +2,9 @@
 // no problem of the cluster, so nothing else shows it.
 
 import { bytes, count, duration, rate, sum } from "../format.js";
-import { answered, badge, card, empty, some, table } from "../parts.js";
+import { answered, badge, card, coracle, empty, some, table } from "../parts.js";
 import { fresh, read } from "../store.js";
-import { visible } from "../text.js";
+import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Caller, Limit, Reads } from "../views.js" */
@@ -39,9 +39,24 @@ export function refusals() {
   return all ? html`<a href="#/load">${badge("warning", `${rate(all)} refused/s`)}</a>` : "";
 }
 
+const readLimits = () => read("LimitList", {}, EVERY_MS);
+
+/** Says whom the nodes refuse now, and which limits there are, since no finding does. */
+export function refusedNow() {
+  const refused = fresh(readUsage())?.items.filter(refusedPerSecond) ?? [];
+  if (!refused.length) return "";
+  const names = some(refused, (it) => html`<strong>${visible(it.principal)}</strong>`, 3);
+  return card(
+    "Refused requests",
+    html`<p>The nodes refuse requests from ${names} that exceed a limit or lack a grant.</p>
+      ${answered(readLimits(), (list) => (list.items.length ? rules(list) : coracle("access ls")))}`,
+    refusals(),
+  );
+}
+
 export function limits() {
   return html`${card("Callers", answered(readUsage(), callers))}
-  ${card("Limits", answered(read("LimitList", {}, EVERY_MS), rules))}`;
+  ${card("Limits", answered(readLimits(), rules))}`;
 }
 
 /** @param {Reads["Usage"]} usage */
@@ -80,7 +95,7 @@ function rules({ items }) {
     const text = `${bytes(storedBytes)} of ${bytes(quotaBytes)}`;
     return (storedBytes ?? 0) > quotaBytes ? badge("warning", text) : text;
   };
-  return table(
+  const all = table(
     "Limits",
     [
       ["Name", (it) => html`<strong>${visible(it.name)}</strong>`],
@@ -92,4 +107,7 @@ function rules({ items }) {
     ],
     items,
   );
+  const next = "To change one, use coracle limit set; to remove one, coracle limit rm.";
+  return html`${all}
+    <p class="note">${message(next)}</p>`;
 }

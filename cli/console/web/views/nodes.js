@@ -11,15 +11,19 @@ import {
   micros,
   most,
   percent,
+  plural,
   rate,
+  title,
   UNKNOWN,
 } from "../format.js";
 import { answered, badge, bar, choice, facts } from "../parts.js";
 import { fresh, read } from "../store.js";
 import { visible } from "../text.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { findingsOf, toneOf } from "./findings.js";
 
 /** @import { Figure } from "../format.js" */
+/** @import { Tone } from "../parts.js" */
 /** @import { Node, TopNode } from "../views.js" */
 /** @typedef {Node & { top?: TopNode }} Row */
 
@@ -76,14 +80,23 @@ export function nodes() {
     const tools = html`<div class="tools">
       <span class="muted">Shade by</span>${choice("Shade by", names, shade, (it) => (shade = it))}
     </div>`;
-    return html`${areTiles ? tools : ""}${regions}`;
+    const note = html`<p class="note">
+      Leaders are counted among a node's replicas of the ${plural(cluster.arcs.length, "shard")} and
+      the meta group.
+    </p>`;
+    return html`${areTiles ? tools : ""}${regions}${note}`;
   });
+}
+
+/** What is wrong with a node although it answers. @param {Node} node @returns {[Tone, string][]} */
+function troublesOf({ id, answers }) {
+  return answers ? findingsOf(id).map((it) => [toneOf(it), title(it.problem)]) : [];
 }
 
 /** @param {Row} node @param {Figure} peak */
 function tile(node, peak) {
   const [figure, write] = SHADES[shade];
-  const [tone, word] = nodeState(node);
+  const [tone, word] = troublesOf(node)[0] ?? nodeState(node);
   const value = figure(node);
   const text = tone !== "good" ? word : value == null ? UNKNOWN : write(value);
   return html`<a
@@ -102,6 +115,7 @@ const meter = ([name, part, text]) => html`<span>${name}</span>${bar(part)}<span
 /** @param {Row} node */
 function nodeCard(node) {
   const [tone, word] = nodeState(node);
+  const troubles = troublesOf(node);
   const { top } = node;
   const vitals = node.answers ? read("NodeStatus", { node: node.id }, 10_000).data?.vitals : null;
   const locked = vitals?.lockedEntities;
@@ -116,12 +130,13 @@ function nodeCard(node) {
     ["Disk", diskShare(node), node.answers ? `${bytes(node.diskFreeBytes)} free` : UNKNOWN],
   ];
   return html`<a
-    class="card node ${tone}"
+    class="card node ${troubles[0]?.[0] ?? tone}"
     href=${link({ node: node.id })}
     aria-current=${current().node === node.id || nothing}
   >
     <div class="head"><strong>n${node.id}</strong>${badge(tone, word)}</div>
     <p class="muted">${[node.address, node.version, since].filter(Boolean).join(" · ")}</p>
+    ${troubles.map((it) => badge(...it))}
     ${facts(
       [
         ["Leaders", node.answers ? `${count(node.leaders)} of ${count(node.replicas)}` : UNKNOWN],

@@ -18,7 +18,7 @@ import {
   table,
 } from "../parts.js";
 import { on, ONCE, read, refresh } from "../store.js";
-import { visible } from "../text.js";
+import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Cluster } from "../cluster.js" */
@@ -112,7 +112,7 @@ function operation(it) {
         ["Shard", (move) => shardLink(move.shard)],
         ["Move", (move) => html`${nodeLink(move.fromNode)} → ${nodeLink(move.toNode)}`],
         ["State", (move) => badge(TONES[move.state], sentence(move.state))],
-        ["Note", (move) => visible(move.message)],
+        ["Note", (move) => message(move.message)],
         ["Size", (move) => bytes(move.bytes), "number"],
       ],
       it.moves,
@@ -128,7 +128,7 @@ function operation(it) {
       <span>${words}</span
       ><span>${it.estimateMs == null ? "" : `about ${duration(it.estimateMs)} left`}</span>
     </p>
-    ${it.message ? html`<p>${visible(sentence(it.message))}</p>` : ""}
+    ${it.message ? html`<p>${message(sentence(it.message))}</p>` : ""}
     ${it.moves.length ? disclosure(`moves ${it.id}`, plural(it.moves.length, "move"), moves) : ""}
   </article>`;
 }
@@ -144,7 +144,7 @@ function finished(all) {
           html`<p><span class="muted">${it.id}</span> ${sentence(it.kind)} ${subject(it)}</p>`,
       ],
       ["State", stateOf],
-      ["Result", (it) => visible(it.message || progress(it)[1])],
+      ["Result", (it) => message(it.message || progress(it)[1])],
       ["Took", (it) => duration((it.endedMs ?? 0) - it.beganMs), "number"],
       ["Ended", (it) => ago(it.endedMs), "number"],
     ],
@@ -163,7 +163,7 @@ function balancer(it) {
     ["Repairs after", duration(it.downAfterMs)],
     ["Fills disks to", percent(it.diskFillMax)],
     ["Splits at", it.splitBytes ? bytes(it.splitBytes) : "Never"],
-  ])}${it.reasons.map((reason) => html`<p>${visible(sentence(reason))}</p>`)}`;
+  ])}${it.reasons.map((reason) => html`<p>${message(sentence(reason))}</p>`)}`;
 }
 
 /** Returns the cluster as the plan would leave it. @param {Cluster} cluster @param {Plan} plan */
@@ -191,7 +191,7 @@ function save(plan) {
 /** @param {Plan} plan */
 function plan(plan) {
   const stalled = plan.stalled.map(
-    (it) => html`<p>${badge("warning", "Stalled")} ${visible(it)}</p>`,
+    (it) => html`<p>${badge("warning", "Stalled")} ${message(it)}</p>`,
   );
   if (!plan.moves.length && !plan.transfers.length)
     return html`${stalled}${empty("A rebalance would move nothing.")}`;

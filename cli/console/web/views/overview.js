@@ -34,7 +34,7 @@ import { visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 import { demo, ledger } from "./demo.js";
 import { findings } from "./findings.js";
-import { refusals } from "./limits.js";
+import { refusals, refusedNow } from "./limits.js";
 
 /** @import { Line } from "../chart.js" */
 /** @import { Cluster } from "../cluster.js" */
@@ -71,7 +71,9 @@ export function overview() {
         answered(cluster, (it) => ring(it, isDemo)),
         html`<a href=${link({}, "shards")}>As a table</a>`,
       )}
-      <div class="stack">${isDemo ? demo() : ""}${findings()}${isDemo ? "" : changes}</div>
+      <div class="stack">
+        ${isDemo ? demo() : ""}${findings()}${refusedNow()}${isDemo ? "" : changes}
+      </div>
     </div>
     ${card("Traffic", traffic, spanChoice())}${inRegions}${isDemo ? changes : ""}`;
 }

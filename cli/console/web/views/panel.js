@@ -28,7 +28,7 @@ import {
   table,
 } from "../parts.js";
 import { isOld, ONCE, read } from "../store.js";
-import { visible } from "../text.js";
+import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 import { TRAFFIC } from "./overview.js";
 
@@ -135,7 +135,7 @@ function vitals({ uptimeMs, logBytes, diskFreeBytes, diskTotalBytes, vitals, pro
     (it) =>
       html`<p>
         <a href=${link({ runbook: it.name })}>${badge("warning", title(it.name))}</a>
-        <br />${visible(sentence(it.detail))}
+        <br />${message(sentence(it.detail))}
       </p>`,
   );
   return html`${facts([
