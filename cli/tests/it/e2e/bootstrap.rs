@@ -1,5 +1,5 @@
 //! Tests the hints before bootstrap: the server, a premature command and a waiting `init` each
-//! print the next step.
+//! print the next step. So do `init` and `ring set` if the regions are too far apart.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -44,5 +44,28 @@ async fn next_step_is_printed_before_bootstrap() {
     // Users are likely to pass the client address by mistake.
     let (_, err) = bench.expect(&["node", "add", &endpoint], 8).await;
     assert!(err.contains("client address") && err.contains(&peer), "{err}");
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_and_ring_set_print_the_round_trip_to_set() {
+    // The zones a, b and c become the regions.
+    let mut bench = Testbed::prepare(3, &[]).await;
+    bench.cluster.spread(Duration::from_millis(100)).await.unwrap();
+    for at in 0..3 {
+        bench.cluster.set(at, "raft.round_trip=0ms");
+        bench.cluster.process(at).start().unwrap_or_else(|failure| panic!("{failure:?}"));
+    }
+    let all_answer = async || bench.cluster.statuses().await.iter().all(Option::is_some);
+    until("the nodes answer", TIMEOUT, all_answer).await;
+    for (command, outcome) in [
+        ("init --nodes 3 --shards 1 --regions a,b,c --voters 3", "the cluster is initialized, but"),
+        ("ring set default --regions b,a,c --voters 3", "nothing was changed"),
+    ] {
+        let (_, err) = bench.expect(&Vec::from_iter(command.split(' ')), 1).await;
+        let value = err.split_once("--round-trip ").and_then(|(_, rest)| rest.split_once("ms"));
+        let value = value.and_then(|(number, _)| number.parse::<u32>().ok());
+        assert!(err.contains(outcome) && value.is_some_and(|ms| ms >= 110), "{err}");
+    }
     bench.stop().await;
 }

@@ -100,8 +100,13 @@ async fn use_console(line: &str) {
     let restored = call(line, "POST /api/demo/restore").await;
     assert_eq!(restored["nodes"][2]["state"], "running", "{restored}");
     assert_eq!(restored["lost"], 0, "{restored}");
-    until("a node has a sample", limit, async || {
-        call(line, "GET /api/History?span=hour").await["timesMs"][0].is_u64()
+    until("the history shows the load", limit, async || {
+        let history = call(line, "GET /api/History?span=hour").await;
+        let shown = history.to_string();
+        for data in ["load/", "hello", "world"] {
+            assert!(!shown.contains(data), "the history holds a key or value: {shown}");
+        }
+        history["heat"].as_array().is_some_and(|times| times.iter().any(|it| it[0].is_array()))
     })
     .await;
 }

@@ -23,6 +23,7 @@ mod read_replicas;
 mod replicas;
 mod restarts;
 mod reshape;
+mod scale;
 mod security;
 mod session;
 mod stop;

@@ -1,0 +1,70 @@
+//! Tests the managed size on real nodes, and that requests do not depend on the controller.
+
+use std::time::Duration;
+
+use coracle_client::topology::{NodeId, Shard};
+use coracle_server_base::net::http_get;
+
+use super::{Testbed, until};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Testbed {
+    /// Waits until a node answers `GET /scale` with `status`, and returns the body.
+    async fn scale_signal(&mut self, at: usize, status: u16) -> String {
+        let (address, mut body) = (self.cluster.process(at).spec().ports.http, String::new());
+        until(&format!("/scale answers {status}"), TIMEOUT, async || {
+            let response = http_get(address, "/scale").await.expect("the node runs");
+            body.clone_from(response.body());
+            response.status() == status
+        })
+        .await;
+        body
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
+    let mut bench = Testbed::prepare(5, &[]).await;
+    (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
+    bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    bench.expect(&["rebalance", "auto", "off"], 0).await;
+    bench.expect(&["scale", "auto", "--min", "5", "--max", "8"], 0).await;
+    let (status, _) = bench.expect(&["scale", "status"], 0).await;
+    assert!(status.contains("5 to 8"), "{status}");
+    for at in 0..5 {
+        assert_eq!(bench.scale_signal(at, 200).await.trim(), r#"{"wanted":5,"target":5}"#);
+    }
+
+    let client = bench.cluster.client().clone();
+    let map = client.admin().map().await.expect("the shard map");
+    let meta: Vec<NodeId> = map.shards[0].replicas.iter().map(|it| it.node).collect();
+    let [first, second, last] = meta[..] else { panic!("the meta group is on {meta:?}") };
+    let is_on = |shard: &Shard, node| shard.replicas.iter().any(|it| it.node == node);
+    let mut keys = Vec::new();
+    for key in (0..32).map(|number| format!("k{number}")) {
+        let id = client.get(key.clone()).read().await.expect("a healthy cluster").served.shard;
+        let shard = map.shards.iter().find(|it| it.id == id).expect("a shard of the map");
+        if !(is_on(shard, first) && is_on(shard, second)) {
+            keys.push(key);
+        }
+    }
+    assert!(!keys.is_empty(), "no shard keeps its majority");
+    for node in [first, second] {
+        let at = bench.cluster.find(node).unwrap();
+        bench.cluster.kill(at);
+        bench.cluster.reap(at).await;
+    }
+    bench.scale_signal(bench.cluster.find(last).unwrap(), 503).await;
+    let created = bench.run_with(&["keyspace", "create", "new", "--timeout", "1s"], b"").await;
+    assert!(matches!(created.status.code(), Some(5 | 6)), "{created:?}");
+    for key in &keys {
+        client.put(key.clone(), "v").await.expect("the shard has a majority");
+        let entry = client.get(key.clone()).await.expect("the shard has a majority");
+        assert_eq!(entry.expect("it was just written").value, "v");
+    }
+    // A new client has no map yet.
+    bench.expect(&["put", &keys[0], "new"], 0).await;
+    assert_eq!(bench.expect(&["get", &keys[0]], 0).await.0, "new");
+    bench.stop().await;
+}
