@@ -71,7 +71,7 @@ impl Driver {
                     return Err(give_up(ErrorKind::Unsupported, message));
                 }
                 Err(NoRoute::UnknownKeyspace) => {
-                    let message = format!("no keyspace {keyspace:?}");
+                    let message = format!("no keyspace {keyspace:?}: check the name, or create it");
                     let missing = Fault::new(Reason::UnknownKeyspace, message);
                     let fault = table.closed_if_awaited(missing);
                     return Err(give_up(ErrorKind::of(fault.reason), fault.message));

@@ -163,7 +163,8 @@ impl InitBlocker {
                 continue;
             };
             let endpoint = endpoint.clone();
-            return match status.cluster_id.is_empty() && wanted > 1 {
+            let is_short = status.peers.len() + 1 < wanted as usize;
+            return match status.cluster_id.is_empty() && is_short {
                 true => InitBlocker::TooFewNodes {
                     wanted,
                     endpoint,

@@ -87,8 +87,9 @@ fn describe(job: &Job, remaining: Option<Duration>) -> String {
 /// since the start says nothing about the rate.
 pub(super) fn estimate(job: &Job, now_ms: u64) -> Option<Duration> {
     let left = job.bytes_all.saturating_sub(job.bytes_done);
-    if job.state != OperationState::Running || job.attempts > 1 || job.bytes_done == 0 || left == 0
-    {
+    // The total is an estimate from file sizes, and the first bytes include the start's delay.
+    let is_early = job.bytes_done <= job.bytes_all / 100;
+    if job.state != OperationState::Running || job.attempts > 1 || is_early || left == 0 {
         return None;
     }
     let elapsed_ms = now_ms.checked_sub(job.began_ms)?;
@@ -172,7 +173,9 @@ mod tests {
         (job.kind, job.state) = (JobKind::Backup, OperationState::Running);
         assert_eq!(progress(&job, 0), "starting");
         (job.parts_done, job.parts_all, job.records_done) = (3, 16, 1_000);
-        (job.bytes_done, job.bytes_all) = (1 << 20, 4 << 20);
+        (job.bytes_done, job.bytes_all) = (145, 4 << 20);
+        assert_eq!(estimate(&job, 10_000), None);
+        job.bytes_done = 1 << 20;
         assert_eq!(
             progress(&job, 10_000),
             "3 of 16 shards, 1 000 records, 1.0 MiB, about 30.0 s left"
