@@ -197,7 +197,7 @@ impl Put {
         self.when(v1::condition::Kind::IfPresent(true))
     }
 
-    /// Writes only if the key has this version.
+    /// Writes only if the key has this version. No key has version 0: use `if_absent`.
     pub fn if_version(self, version: Version) -> Put<When> {
         self.when(v1::condition::Kind::IfVersion(version.0))
     }

@@ -107,6 +107,11 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
         Right(call)
     };
     let what = format!("write {}", kv.quoted(&key));
+    // In etcd, version 0 means that the key is absent.
+    let advise = |failure: Failure| match (put.if_version, failure.exit) {
+        (Some(0), Exit::Precondition) => failure.next("no key has version 0: use --if-absent"),
+        _ => failure,
+    };
     if put.replaced {
         let replaced = match call {
             Left(call) => call.replaced().await,
@@ -114,14 +119,15 @@ pub async fn put(put: Put, global: &Global, output: &Output) -> Result<(), Failu
         };
         kv.save_session()?;
         let replaced = replaced.map_err(|error| Failure::call(what.as_str(), &error))?;
-        return report_replaced(&what, &key, replaced, put.addressing.encoding, output);
+        let encoding = put.addressing.encoding;
+        return report_replaced(&what, &key, replaced, encoding, output).map_err(advise);
     }
     let outcome = match call {
         Left(call) => call.await,
         Right(call) => call.await.map(Cas::Applied),
     };
     kv.save_session()?;
-    report_write(&what, &key, outcome, "written", output)
+    report_write(&what, &key, outcome, "written", output).map_err(advise)
 }
 
 /// Runs `coracle increment`.

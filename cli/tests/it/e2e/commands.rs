@@ -22,6 +22,8 @@ async fn put_get_delete_and_scan() {
     let version = entry["version"].as_str().unwrap().to_owned();
     bench.expect(&["put", "hello", "again", "--if-absent"], 8).await;
     bench.expect(&["put", "hello", "again", "--if-version", "1"], 8).await;
+    let (_, err) = bench.expect(&["put", "nothing", "new", "--if-version", "0"], 8).await;
+    assert!(err.contains("use --if-absent"), "{err}");
     bench.expect(&["put", "hello", "again", "--if-version", &version], 0).await;
     bench.expect(&["delete", "hello", "--if-value", "world"], 8).await;
     bench.expect(&["delete", "hello", "--if-value", "again"], 0).await;
