@@ -120,7 +120,7 @@ pub(super) fn check_absorb(
     if !plan.replicas.keys().eq(&state.membership.replicas) {
         return Err(ReshapeRefusal::Replicas);
     }
-    let epoch = descriptor.epoch.max(plan.other.epoch) + 1;
+    let epoch = plan.merged_epoch(&descriptor);
     Ok(Descriptor { arc: Some((start, end)), epoch, ..descriptor })
 }
 

@@ -172,6 +172,11 @@ impl EndMerge {
 }
 
 impl AbsorbShard {
+    /// Returns the epoch of the group `left` after it has absorbed its neighbour.
+    pub(crate) fn merged_epoch(&self, left: &Descriptor) -> u64 {
+        left.epoch.max(self.other.epoch) + 1
+    }
+
     pub(super) fn size(&self) -> usize {
         PlannedState::BYTES + 8 + 34 + 8 + 4 + 16 * self.replicas.len() + self.rules.size()
     }

@@ -179,7 +179,7 @@ impl Host {
 /// Returns the descriptor after a merge, unless the arcs do not meet: then it is already applied.
 fn merged(left: &Descriptor, plan: &AbsorbShard) -> Option<Descriptor> {
     let ((start, middle), (begin, end)) = left.arc.zip(plan.other.arc)?;
-    let epoch = left.epoch.max(plan.other.epoch) + 1;
+    let epoch = plan.merged_epoch(left);
     (middle == begin).then_some(Descriptor { shard: left.shard, arc: Some((start, end)), epoch })
 }
 

@@ -539,7 +539,7 @@ impl AppliedState {
 /// A batch that is evaluated but not yet written.
 pub(super) struct PreparedBatch {
     pub(super) store: ReplicaState,
-    group: GroupState,
+    pub(super) group: GroupState,
     pub(super) membership: Arc<StoredMembership>,
     last: LogId,
     pub(super) batch: Batch,

@@ -39,6 +39,10 @@ impl AppliedState {
                     }
                     let blank = Entry { log_id: entries[0].log_id, payload: EntryPayload::Blank };
                     prepared = self.prepare(&[blank], None)?;
+                    // Later writes to the first half carry the merged shard's epoch.
+                    if let Some(own) = &mut prepared.group.descriptor {
+                        own.epoch = plan.merged_epoch(own);
+                    }
                 }
                 Some(ExtraStep::Child(_)) if splits_off(&entries[0], kept) => return Ok(false),
                 _ => {}

@@ -11,7 +11,7 @@ use std::time::Duration;
 use coracle_raft::apply::{GroupState, Outcome};
 use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
-use coracle_raft::command::{Change, Settings};
+use coracle_raft::command::{Change, Settings, Write};
 use coracle_raft::error::ChangeError;
 use coracle_raft::group::{MergePlan, PrepareMerge, SplitPlan};
 use coracle_raft::host::{Rebuild, ReplicaCondition};
@@ -93,7 +93,12 @@ impl Ring {
             self.leader(SHARD).and_then(|group| group.descriptor()).is_some_and(whole)
         })
         .await;
-        self.fill(20..30).await;
+        // As clients do, these writes name the merged epoch.
+        let epoch = self.leading(SHARD).await.descriptor().expect("it has merged").epoch;
+        for n in 20..30 {
+            let put = Change::Put { value: format!("v{n}").into(), ttl_ms: 0 };
+            self.write(&Write { epoch, ..self.request(&format!("k{n}"), put) }).await;
+        }
         self.cluster.stop(node).await;
         node
     }
@@ -519,7 +524,8 @@ async fn recovery_completes_a_merge_that_the_survivor_has_only_logged() {
     let mut ring = halves(20).await;
     let node = ring.crash_in_absorb().await;
     let (own, other) = (ReplicaId(10 + node.0), ReplicaId(20 + node.0));
-    assert!((20..30).any(|n| position(&format!("k{n}")) >= AT), "a later write to the right half");
+    let right = (20..30).filter(|n| position(&format!("k{n}")) >= AT).count();
+    assert!((1..10).contains(&right), "later writes go to both halves");
     let written = ring.leading(SHARD).await.status().applied.expect("it has applied the writes");
     ring.cluster.restart_with(node, 2, stop_at(Failpoint::NeighbourFound).0).await;
     let host = ring.cluster.nodes[&node].host.clone();

@@ -152,6 +152,12 @@ impl Plan {
         losses.nodes.extend(&self.proto.lost);
         losses.nodes.sort_unstable();
         losses.nodes.dedup();
+        let mut keyspaces: Vec<_> = map.keyspaces.iter_mut().collect();
+        keyspaces.retain(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED);
+        if self.replaces(META_SHARD.0) {
+            // Shards may have revisions that the map has lost, and would take it for outdated.
+            keyspaces.iter_mut().for_each(|it| it.revision += lead(&self.proto));
+        }
         if self.groups.iter().all(|group| group.shard.id == META_SHARD.0) {
             return;
         }
@@ -164,10 +170,7 @@ impl Plan {
         } else {
             lost_before
         };
-        let keyspaces = map.keyspaces.iter_mut();
-        for keyspace in
-            keyspaces.filter(|it| it.id != SYSTEM_KEYSPACE.0 && it.revision != REVISION_DELETED)
-        {
+        for keyspace in keyspaces {
             keyspace.readable_from = keyspace.readable_from.max(readable_from);
             // The revision's entry moves the clocks of idle groups past the loss.
             keyspace.revision += 1;
@@ -374,6 +377,20 @@ mod tests {
         assert_eq!(record(4, None, &[0]), (vec![2, 3], 0, 0, 0));
         let earlier = v1::Losses { nodes: vec![3, 7], lost_before: 20, kept_upto: 10 };
         assert_eq!(record(4, Some(earlier), &[1]), (vec![2, 3, 7], 40, lost_before, 20));
+    }
+
+    #[test]
+    fn revisions_pass_those_that_a_lost_meta_group_may_have_sent() {
+        for (shards, expected) in [(&[0][..], ID_LEAD), (&[1], 1), (&[0, 1], ID_LEAD + 1)] {
+            let keyspace = |id, revision| v1::Keyspace { id, revision, ..Default::default() };
+            let keyspaces = vec![keyspace(1, 0), keyspace(2, REVISION_DELETED)];
+            let (mut map, mut plan) =
+                (v1::ShardMap { keyspaces, ..map(9) }, plan(&[0, 1]).unwrap());
+            plan.groups.retain(|group| shards.contains(&group.survivor.shard));
+            plan.record_losses(&mut map);
+            let revisions: Vec<u64> = map.keyspaces.iter().map(|it| it.revision).collect();
+            assert_eq!(revisions, [expected, REVISION_DELETED], "{shards:?}");
+        }
     }
 
     #[test]
