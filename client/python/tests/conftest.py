@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-import socket
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -16,6 +16,10 @@ pytest_plugins = ["coracle_kv.pytest_plugin"]
 
 # Limits each wait for a node, generously: the machine may be busy.
 DEADLINE_SECONDS = 120
+
+# A node chooses its ports and logs them, so that no other process can take them first.
+ANY_PORT = "127.0.0.1:0"
+LISTENING = re.compile(r'"client":"(.*?)","peer":"(.*?)","http":"(.*?)"')
 
 
 @dataclass
@@ -55,31 +59,27 @@ class Server:
         return done
 
 
-def free_addresses(count: int) -> list[str]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-
-
 @contextlib.contextmanager
 def start_node(
-    folder: Path, *flags: str, secured: bool = False, join: str | None = None
+    folder: Path, *flags: str, secured: bool = False
 ) -> Iterator[tuple[Server, subprocess.Popen[bytes]]]:
     """Starts a node with further flags of `coracle server`, and does not initialize it."""
-    listen, peer, http = free_addresses(3)
-    node = Server(listen, peer, http, folder)
-    arguments = ["server", "--data-dir", folder / "data", "--listen", listen]
-    arguments += ["--peer-listen", peer, "--http-listen", http, "--join", join or peer, *flags]
+    node, log = Server(ANY_PORT, ANY_PORT, ANY_PORT, folder), folder / "node.log"
+    arguments = ["server", "--data-dir", folder / "data", "--log-format=json", *flags]
+    arguments += [f"--{flag}={ANY_PORT}" for flag in ["listen", "peer-listen", "http-listen"]]
     if secured:
         node.run("cert", "new", "127.0.0.1")
         node.credentials = folder / "node.pem"
         arguments += ["--credentials", node.credentials]
     env = {name: text for name, text in node.environment().items() if "CORACLE_" not in name}
-    with (folder / "node.log").open("w") as output:
+    with log.open("w") as output:
         process = subprocess.Popen(node.command(*arguments), env=env, stdout=output, stderr=output)
     try:
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        while not (found := LISTENING.search(log.read_text())):
+            assert process.poll() is None and time.monotonic() < deadline, log.read_text()
+            time.sleep(0.02)
+        node.seeds, node.peer, node.http = found.groups()
         yield node, process
     finally:
         process.kill()

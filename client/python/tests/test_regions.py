@@ -29,10 +29,9 @@ def test_a_client_reads_from_the_replica_in_its_region(tmp_path_factory):
     with contextlib.ExitStack() as stack:
         nodes = []
         for region in REGIONS:
-            folder, join = tmp_path_factory.mktemp(region), nodes[0].peer if nodes else None
-            started = start_node(folder, "--region", region, "--zone", f"{region}-a", join=join)
+            folder, join = tmp_path_factory.mktemp(region), [f"--join={n.peer}" for n in nodes[:1]]
+            started = start_node(folder, "--region", region, "--zone", f"{region}-a", *join)
             nodes.append(stack.enter_context(started)[0])
-        until(lambda: all(fetch(node, "/metrics") for node in nodes))
         nodes[0].run("init", "--nodes=3", "--shards=1", "--regions=fra,ams,lon", "--voters=3")
         until(lambda: all(fetch(node, "/readyz") is not None for node in nodes))
         # A busy machine must not make the client try a second replica.
