@@ -23,7 +23,7 @@ const LINK: LinkSpeed = LinkSpeed { latency_ms_min: 1, latency_ms_max: 2, slow_o
 /// The home's timeouts in [`Episode::LongLease`]. Its lease outlasts a failover of the others.
 const LONG_LEASE_RAFT_MS: [u64; 3] = [100, 250, 5_000];
 
-/// The names under which reports count the episodes, in the order of [`Episode`].
+/// The names under which reports count the episodes, in the order of `Episode`.
 pub const EPISODES: [&str; 5] =
     ["calm regions", "region cut off", "region destroyed", "node destroyed", "long lease cut off"];
 
