@@ -97,7 +97,9 @@ impl Ring {
         let epoch = self.leading(SHARD).await.descriptor().expect("it has merged").epoch;
         for n in 20..30 {
             let put = Change::Put { value: format!("v{n}").into(), ttl_ms: 0 };
-            self.write(&Write { epoch, ..self.request(&format!("k{n}"), put) }).await;
+            let request = Write { epoch, ..self.request(&format!("k{n}"), put) };
+            let (_, reply) = self.write(&request).await;
+            assert!(matches!(reply.outcome, Outcome::Applied { .. }), "{reply:?}");
         }
         self.cluster.stop(node).await;
         node
