@@ -4,6 +4,9 @@
 //! ever be won, or its leader would be deposed at once. So a replica waits longer after a slow sync
 //! of its vote, and after several elections in a short time. A leader whose connection closes is
 //! dead rather than slow, and is replaced without that wait.
+//!
+//! Over long links, two replicas often campaign within one round trip and split the vote. Their
+//! pre-votes cross then, so the one with the higher id notices it and gives way.
 
 use std::time::Duration;
 
@@ -38,12 +41,15 @@ struct State {
     heard_at: Option<Instant>,
     /// The time by which the other voters will have synced their votes, if their disks are alike.
     synced_at: Option<Instant>,
+    /// The latest term with a granted pre-vote of a lower id, and the time of its first one. Later
+    /// ones do not count, so a rival that cannot win holds this replica back only once.
+    rival: (u64, Option<Instant>),
 }
 
 impl Campaigns {
     pub(crate) fn new(lease: Duration) -> Self {
-        let latest = (0, Instant::now());
-        let state = State { latest, elections: 0, heard_at: None, synced_at: None };
+        let (latest, rival) = ((0, Instant::now()), (0, None));
+        let state = State { latest, elections: 0, heard_at: None, synced_at: None, rival };
         Self { lease, state: Mutex::new(state) }
     }
 
@@ -55,6 +61,19 @@ impl Campaigns {
             state.latest = (term, Instant::now());
             state.heard_at = Some(Instant::now());
         }
+    }
+
+    /// Notes a pre-vote that this replica has granted to one with a lower id.
+    pub(crate) fn granted_to_rival(&self, term: u64) {
+        let mut state = self.state.lock();
+        if term > state.rival.0 {
+            state.rival = (term, Some(Instant::now()));
+        }
+    }
+
+    /// Returns whether a rival's pre-vote has crossed this replica's, which was sent at `sent`.
+    pub(crate) fn gives_way(&self, sent: Instant) -> bool {
+        self.state.lock().rival.1.is_some_and(|at| at >= sent)
     }
 
     /// Notes a request from a leader.
@@ -123,6 +142,18 @@ mod tests {
         assert!(!campaigns.must_wait());
         advance(LEASE * FORGET_LEASES * DOUBLINGS_MAX).await;
         assert_eq!(campaigns.backoff(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_gives_way_to_a_rival_once_per_term() {
+        let campaigns = Campaigns::new(LEASE);
+        for (term, gives_way) in [(2, true), (2, false), (3, true)] {
+            advance(LEASE).await;
+            let sent = Instant::now();
+            assert!(!campaigns.gives_way(sent));
+            campaigns.granted_to_rival(term);
+            assert_eq!(campaigns.gives_way(sent), gives_way, "term {term}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

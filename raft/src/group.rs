@@ -402,7 +402,12 @@ impl Group {
                 Err("the node has just restarted and is under vote embargo".to_owned())
             }
             PeerRequest::Vote { pre: true, request } => {
-                Ok(PeerResponse::Vote(self.raft.pre_vote(request).await.map_err(|e| why(&e))?))
+                let rival = request.vote.leader_id;
+                let response = self.raft.pre_vote(request).await.map_err(|e| why(&e))?;
+                if response.vote_granted && rival.voted_for < self.replica.0 {
+                    self.campaigns.granted_to_rival(rival.term);
+                }
+                Ok(PeerResponse::Vote(response))
             }
             PeerRequest::Vote { pre: false, request } => {
                 if !request.leadership_transfer {

@@ -266,7 +266,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
         if self.campaigns.must_wait() {
             return Err(unreachable("the campaign is postponed"));
         }
-        self.request_vote(true, request).await
+        let sent = tokio::time::Instant::now();
+        let response = self.request_vote(true, request).await?;
+        match response.vote_granted && self.campaigns.gives_way(sent) {
+            true => Err(unreachable("another replica campaigns too, and goes first")),
+            false => Ok(response),
+        }
     }
 
     async fn full_snapshot(
