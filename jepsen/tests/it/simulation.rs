@@ -106,3 +106,15 @@ fn recovery_that_skips_the_tail_of_a_log_is_found() {
     let more = ["--nodes", "3", "--seconds", "1", "--without", BREAKING, "--mutant", mutant];
     expect_of_disaster("majority", &more, 1, "every write in a survivor's log remains: ");
 }
+
+/// In seed 12 a merge waits for a destroyed region, and the layout that replaces it for the merge.
+/// In seed 706 the two voters that remain campaign within one round trip.
+#[test]
+fn region_that_is_lost_during_a_merge_blocks_neither_layout_nor_election() {
+    for seed in ["12", "706"] {
+        let output = sim(&["--regions", "--seed", seed]);
+        let text = text(&output);
+        assert!(output.status.success(), "{text}");
+        assert!(text.contains("loss after a merge"), "the seed's faults have changed:\n{text}");
+    }
+}

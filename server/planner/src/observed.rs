@@ -8,7 +8,7 @@ mod reported_shards;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_proto::{peer, v1};
+use coracle_proto::{layout, peer, v1};
 use prost::Message;
 pub use reported_shards::ReportedShards;
 use tokio::time::Instant;
@@ -299,6 +299,15 @@ impl ObservedState {
         node.state() == NodeState::Gone
             || self.replaced.contains(&node.id)
             || self.is_overdue(node.id, operations, now)
+    }
+
+    /// Returns whether a node is unreachable in a region that the layout no longer names. A merge
+    /// must not wait for it, because the layout's moves wait for the merge.
+    pub fn is_given_up(&self, map: &v1::ShardMap, node: &v1::Node) -> bool {
+        let regions = layout::of(map);
+        self.unreachable.contains_key(&node.id)
+            && !regions.is_empty()
+            && regions.iter().all(|it| it.region != node.region)
     }
 
     pub(crate) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {
