@@ -207,10 +207,14 @@ impl Story<'_> {
             workers.spawn(run.worker_with(number, client).run(stopped.clone()));
         }
         let client = connect(run, IN_VICTIM, self.world.victim).await?;
-        let worker = run.worker_with(IN_VICTIM, client);
+        let stop = stopped.clone();
         match self.world.episode {
-            Episode::LongLease => workers.spawn(worker.run_read_only(stopped.clone())),
-            _ => workers.spawn(worker.run(stopped.clone())),
+            // A forwarded call with a deadline below the round trip would count as a timeout.
+            Episode::Calm => workers.spawn(run.worker_with(IN_VICTIM, Patient(client)).run(stop)),
+            Episode::LongLease => {
+                workers.spawn(run.worker_with(IN_VICTIM, client).run_read_only(stop))
+            }
+            _ => workers.spawn(run.worker_with(IN_VICTIM, client).run(stop)),
         };
         for side in &run.sides {
             for (at, name) in side.clients.iter().enumerate() {
