@@ -301,13 +301,22 @@ impl ObservedState {
             || self.is_overdue(node.id, operations, now)
     }
 
-    /// Returns whether a node is unreachable in a region that the layout no longer names. A merge
-    /// must not wait for it, because the layout's moves wait for the merge.
-    pub fn is_given_up(&self, map: &v1::ShardMap, node: &v1::Node) -> bool {
-        let regions = layout::of(map);
-        self.unreachable.contains_key(&node.id)
-            && !regions.is_empty()
-            && regions.iter().all(|it| it.region != node.region)
+    /// Returns the nodes for which no operation waits. Besides the lost ones, these are unreachable
+    /// in a region that is to have no voters, while the layout's moves wait for the operations.
+    pub fn given_up(
+        &self,
+        map: &v1::ShardMap,
+        operations: &Operations,
+        now: Instant,
+    ) -> BTreeSet<u64> {
+        let is_due = !self.unreachable.is_empty()
+            && map.shards.iter().any(|shard| !layout::is_met(map, shard));
+        let votes = |it: &str| layout::of(map).iter().any(|of| of.region == it && of.voters > 0);
+        let nodes = map.nodes.iter().filter(|node| {
+            self.is_node_lost(node, operations, now)
+                || (is_due && self.unreachable.contains_key(&node.id) && !votes(&node.region))
+        });
+        nodes.map(|node| node.id).collect()
     }
 
     pub(crate) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {

@@ -23,7 +23,8 @@ const WRITE_PAUSE: Duration = Duration::from_millis(5);
 /// Deadline for writes to resume; missing it aborts the measurement.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Number of writes that shows that a shard has recovered, however slowly a busy machine makes them.
+/// Number of writes within [`WINDOW`] that shows that a shard has recovered. A busy machine slows
+/// the writers, so this is a small share of their usual rate.
 const RECOVERED_WRITES: usize = 20;
 
 /// Minimum observation time after a fault.
@@ -164,13 +165,13 @@ async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<In
         tokio::time::sleep(Duration::from_millis(20)).await;
         let now = Instant::now();
         // The old leader's last answers have long arrived by then.
-        let writes = ledger.since(shard.0, began + WINDOW * 3 / 4);
+        let writes = ledger.since(shard.0, (began + WINDOW * 3 / 4).max(now - WINDOW));
         if now - began >= WINDOW && writes >= RECOVERED_WRITES {
             return Ok(now);
         }
         if now - began >= RECOVERY_DEADLINE {
             return Err(format!(
-                "shard {shard} acknowledged only {writes} writes within {RECOVERY_DEADLINE:?}"
+                "after {RECOVERY_DEADLINE:?}, shard {shard} takes only {writes} writes in {WINDOW:?}"
             ));
         }
     }

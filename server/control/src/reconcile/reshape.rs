@@ -392,14 +392,10 @@ impl Controller {
             Some((replica.id, status))
         });
         let replicas = futures_util::future::join_all(probes).await.into_iter().flatten().collect();
-        let lost = records.map.nodes.iter().filter(|node| {
-            observed.is_node_lost(node, &records.operations, now)
-                || observed.is_given_up(&records.map, node)
-        });
         ReshapeFacts {
             replicas,
             unreachable: observed.unreachable.keys().copied().collect(),
-            lost: lost.map(|node| node.id).collect(),
+            lost: observed.given_up(&records.map, &records.operations, now),
             full: observed.full.clone(),
             stranded: observed.stranded(&records.leaving),
             refused_by,
