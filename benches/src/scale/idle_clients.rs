@@ -77,8 +77,9 @@ pub(super) async fn run(
     let text = format!(
         "Each client makes one call and then only watches the shard map. The {clients} clients \
          hold {} connections to three nodes. A node uses {:.0} % of a core to answer their pings, \
-         and {:.0} % without them. A failover lasts from the kill of a node until every shard has \
-         taken a write. The times are medians of {rounds}; the other figures are the highest.\n",
+         and {:.0} % without them. The clients share the nodes' cores, at the lowest priority. A \
+         failover lasts from the kill of a node until every shard has taken a write. The times are \
+         medians of {rounds}; the other figures are the highest.\n",
         most(&with, |it| it.connections as f64),
         100.0 * most(&with, |it| it.cores),
         100.0 * most(&without, |it| it.cores),
@@ -138,11 +139,13 @@ async fn measure(
 }
 
 /// Starts a process with `count` idle clients, and waits until they are connected. In this
-/// process, they would delay the probe.
+/// process, they would delay the probe. They stand for other machines, so they get the lowest
+/// priority.
 async fn start_idle(seeds: &[String], count: usize, log: &Path) -> Result<Process, Failure> {
     let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
-    let args = [&["idle".to_owned(), count.to_string()], seeds].concat();
-    let mut process = Process::start(&this, &args, log.to_owned())?;
+    let command = ["-n", "19", &this.to_string_lossy(), "idle", &count.to_string()];
+    let args = [&command.map(str::to_owned), seeds].concat();
+    let mut process = Process::start(Path::new("nice"), &args, log.to_owned())?;
     let is_connected = || {
         let text = std::fs::read_to_string(log).unwrap_or_default();
         std::future::ready(text.lines().any(|line| line == CONNECTED))
