@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -30,6 +31,8 @@ const (
 	responseBytesMax = 16 << 20
 	// avoidFor is how long calls prefer others to a node that stayed silent for an attempt.
 	avoidFor = 3 * time.Second
+	// idleBytesMax is the largest buffer that an idle exchange keeps.
+	idleBytesMax = 4 << 10
 )
 
 // node is a connection. It serves as the grpc.ClientConnInterface of calls outside the pipeline.
@@ -50,11 +53,28 @@ type node struct {
 // exchange is one attempt on a pipeline.
 type exchange struct {
 	id       uint64
-	message  []byte // A PipelineRequests of its own, so that the caller may reuse its buffers.
-	isSent   bool   // Guarded by the node's mutex.
-	done     chan struct{}
+	message  []byte        // A PipelineRequests of its own, so that the caller may reuse its buffers.
+	isSent   bool          // Guarded by the node's mutex.
+	done     chan struct{} // Has room for the one completion.
+	timer    *time.Timer
 	response *v1.PipelineResponse
 	err      error
+}
+
+// idleExchanges saves most attempts the allocation of a channel, a timer and a buffer.
+var idleExchanges = sync.Pool{New: func() any {
+	x := &exchange{done: make(chan struct{}, 1), timer: time.NewTimer(time.Hour)}
+	x.timer.Stop()
+	return x
+}}
+
+// release lets another attempt use an answered exchange, unless the queue may still hold it, or its
+// timer has fired: before Go 1.23, and in programs that ask for it, Reset leaves that in the channel.
+func (x *exchange) release() {
+	if x.timer.Stop() && x.isSent && cap(x.message) <= idleBytesMax {
+		*x = exchange{message: x.message[:0], done: x.done, timer: x.timer}
+		idleExchanges.Put(x)
+	}
 }
 
 func newNode(c *cluster, address string) *node {
@@ -92,30 +112,32 @@ func (n *node) isUsable() bool {
 	return (until == nil || time.Now().After(*until)) && n.GetState() != connectivity.TransientFailure
 }
 
-// encodeRequest returns a PipelineRequests with one request, without allocating that message.
-func encodeRequest(request *v1.PipelineRequest) ([]byte, error) {
+// appendRequest appends a PipelineRequests with one request, without allocating that message.
+func appendRequest(message []byte, request *v1.PipelineRequest) ([]byte, error) {
 	const requestsField = 1
 	size := proto.Size(request)
-	message := make([]byte, 0, protowire.SizeTag(requestsField)+protowire.SizeBytes(size))
+	message = slices.Grow(message, protowire.SizeTag(requestsField)+protowire.SizeBytes(size))
 	message = protowire.AppendTag(message, requestsField, protowire.BytesType)
 	message = protowire.AppendVarint(message, uint64(size))
 	return proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(message, request)
 }
 
-// exchange sends one operation and waits for its response. An error has the outcome NotApplied only
-// if the node says so, or the operation was never sent.
-func (n *node) exchange(ctx context.Context, request *v1.PipelineRequest) (*v1.PipelineResponse, error) {
-	deadline, _ := ctx.Deadline()
-	limit, heard := time.Until(deadline), n.heard.Load()
+// exchange sends one operation and waits for its response, at most for the limit. An error has the
+// outcome NotApplied only if the node says so, or the operation was never sent.
+func (n *node) exchange(
+	ctx context.Context, limit time.Duration, request *v1.PipelineRequest,
+) (*v1.PipelineResponse, error) {
+	x, heard := idleExchanges.Get().(*exchange), n.heard.Load()
 	request.Id, request.TimeoutMs = n.lastID.Add(1), max(millis(limit), 1)
-	message, err := encodeRequest(request)
+	message, err := appendRequest(x.message, request)
 	if err != nil {
 		return nil, refusal(InvalidArgument, "%v", err)
 	}
 	if len(message) > operationBytesMax {
 		return nil, refusal(TooLarge, "the request is %d bytes, must be at most 4 MiB", len(message))
 	}
-	x := &exchange{id: request.Id, message: message, done: make(chan struct{})}
+	x.id, x.message = request.Id, message
+	x.timer.Reset(limit)
 	n.mu.Lock()
 	n.pending[x.id] = x
 	n.mu.Unlock()
@@ -126,29 +148,38 @@ func (n *node) exchange(ctx context.Context, request *v1.PipelineRequest) (*v1.P
 	default:
 	}
 	var e *Error
+	isLate := false
 	for e == nil {
 		select {
 		case queue <- x:
 			queue = nil
 		case <-x.done:
-			if failed := x.response.GetError(); failed != nil {
+			if x.err != nil {
+				e = statusError(x.err, n.address)
+				break
+			}
+			response := x.response
+			x.release()
+			if failed := response.GetError(); failed != nil {
 				e = nodeError(codes.Code(failed.Code), failed.Message, failed.Reason, failed.Metadata)
 				e.RetryAfter = time.Duration(failed.RetryAfterMs) * time.Millisecond
 				return nil, e
-			} else if x.err == nil {
-				return x.response, nil
 			}
-			e = statusError(x.err, n.address)
+			return response, nil
 		case <-n.ctx.Done():
 			e = refusal(Unavailable, "the connection to %s was closed", n.address)
+		case <-x.timer.C:
+			e, isLate = refusal(TimedOut, "no answer from %s in time", n.address), true
 		case <-ctx.Done():
 			e = refusal(TimedOut, "no answer from %s in time", n.address)
-			// A short deadline of the caller is no evidence against the node.
-			if ctx.Err() == context.DeadlineExceeded && limit > time.Second/2 && n.heard.Load() == heard {
-				until := time.Now().Add(avoidFor)
-				n.avoidUntil.Store(&until)
-			}
+			isLate = ctx.Err() == context.DeadlineExceeded
 		}
+	}
+	x.timer.Stop()
+	// A short deadline of the caller is no evidence against the node.
+	if isLate && limit > time.Second/2 && n.heard.Load() == heard {
+		until := time.Now().Add(avoidFor)
+		n.avoidUntil.Store(&until)
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -169,7 +200,7 @@ func (n *node) send() {
 			for id, x := range n.pending {
 				delete(n.pending, id)
 				x.err = err
-				close(x.done)
+				x.done <- struct{}{}
 			}
 			n.mu.Unlock()
 		case <-n.ctx.Done():
@@ -245,7 +276,7 @@ func (n *node) receive(stream v1.KvService_PipelineClient) error {
 			if x := n.pending[response.Id]; x != nil {
 				delete(n.pending, x.id)
 				x.response = response
-				close(x.done)
+				x.done <- struct{}{}
 			}
 		}
 		n.mu.Unlock()

@@ -150,15 +150,13 @@ func (c *Client) getAfter(ctx context.Context, key []byte, mark string) *v1.Pipe
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(deadline)/2)
 	}
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
 	read := &v1.ReadOptions{Consistency: v1.Consistency_CONSISTENCY_SESSION, Session: token}
 	route := &v1.Route{Shard: shard.Id, ShardEpoch: shard.Epoch}
 	get := &v1.GetRequest{Keyspace: c.keyspace, Key: key, Read: read, Route: route}
 	request := c.cluster.traced(ctx, &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}})
 	n := c.cluster.choose(&call{keyspace: c.keyspace, key: key, anyReplica: true})
 	// An index says nothing about another shard's log.
-	if response, _ := n.exchange(ctx, request); response.GetGet().GetServed().GetShard() == shard.Id {
+	if response, _ := n.exchange(ctx, limit, request); response.GetGet().GetServed().GetShard() == shard.Id {
 		return response
 	}
 	return nil

@@ -50,8 +50,18 @@ func (c *cluster) timeout() time.Duration {
 	return cmp.Or(c.config.Timeout, 5*time.Second+60*c.roundTrip())
 }
 
-// retry makes attempts until one succeeds, fails for good, or the time is over.
+// retry is retryWithin for attempts that take their time limit from a context.
 func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Context, *node) error) error {
+	return c.retryWithin(ctx, call, func(limit time.Duration, n *node) error {
+		limited, cancel := context.WithTimeout(ctx, limit)
+		defer cancel()
+		return attempt(limited, n)
+	})
+}
+
+// retryWithin makes attempts until one succeeds, fails for good, or the time is over. Each attempt
+// must end within its limit, or with the context.
+func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time.Duration, *node) error) error {
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		deadline = time.Now().Add(c.timeout())
@@ -62,9 +72,7 @@ func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Co
 		n := c.choose(call)
 		// Later attempts wait longer, because a healthy node can be slow.
 		limit := min(c.attemptTimeout()<<min(timeouts/2, 3), time.Until(deadline))
-		limited, cancel := context.WithTimeout(ctx, limit)
-		err := attempt(limited, n)
-		cancel()
+		err := attempt(limit, n)
 		if err == nil {
 			return nil
 		}
@@ -191,8 +199,8 @@ func (ids *requestIDs) close(call *call) {
 func (c *cluster) pipelined(
 	ctx context.Context, call *call, build func() *v1.PipelineRequest,
 ) (response *v1.PipelineResponse, err error) {
-	err = c.retry(ctx, call, func(ctx context.Context, n *node) (err error) {
-		response, err = n.exchange(ctx, c.traced(ctx, build()))
+	err = c.retryWithin(ctx, call, func(limit time.Duration, n *node) (err error) {
+		response, err = n.exchange(ctx, limit, c.traced(ctx, build()))
 		return err
 	})
 	return response, err

@@ -20,6 +20,9 @@ import (
 	v1 "coracle/v1"
 )
 
+// silence is a step of a script that leaves its request unanswered.
+var silence = &v1.PipelineError{}
+
 type scripted struct {
 	v1.UnimplementedKvServiceServer
 	v1.UnimplementedClusterServiceServer
@@ -66,7 +69,9 @@ func (s *scripted) Pipeline(stream v1.KvService_PipelineServer) error {
 				s.script = s.script[1:]
 			}
 			s.mu.Unlock()
-			if response.GetWrite() == nil && response.GetError() == nil {
+			if response.GetError() == silence {
+				continue
+			} else if response.GetWrite() == nil && response.GetError() == nil {
 				return status.Error(codes.Unavailable, "a proxy has failed")
 			}
 			err = stream.Send(&v1.PipelineResponses{Responses: []*v1.PipelineResponse{response}})
@@ -105,6 +110,7 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 		outcome coracle.Outcome // Empty for success.
 	}{
 		"a retry keeps its id":              {script{unknown, nil, noQuorum, clock}, 1, ""},
+		"a silent attempt ends in doubt":    {script{silence, full}, 1, coracle.Unknown},
 		"a refusal is not applied":          {script{noQuorum, full}, 1, coracle.NotApplied},
 		"unknown stays unknown":             {script{unknown, noQuorum, full}, 1, coracle.Unknown},
 		"a broken stream is unknown":        {script{nil, full}, 1, coracle.Unknown},
@@ -130,6 +136,19 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 			equal(t, []any{outcome, len(ids)}, []any{c.outcome, c.ids})
 		})
 	}
+}
+
+func TestTheContextEndsAnAttempt(t *testing.T) {
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a"}, silence, silence)
+	kv := must(coracle.Connect(ctx, node.address))
+	defer kv.Close()
+	limited, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	defer cancel()
+	fails(t, errorOf(kv.Put(limited, "k", nil)), context.DeadlineExceeded)
+	canceled, cancel := context.WithCancel(ctx)
+	time.AfterFunc(300*time.Millisecond, cancel)
+	fails(t, errorOf(kv.Put(canceled, "k", nil)), context.Canceled)
+	must(kv.Put(ctx, "k", nil))
 }
 
 func TestFollowsOnlyAClusterThatContinuesItsOwn(t *testing.T) {
