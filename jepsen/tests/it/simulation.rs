@@ -107,6 +107,13 @@ fn recovery_that_skips_the_tail_of_a_log_is_found() {
     expect_of_disaster("majority", &more, 1, "every write in a survivor's log remains: ");
 }
 
+/// In this seed, a node has less than a round trip left to forward a write.
+#[test]
+fn request_is_not_forwarded_if_its_response_would_be_late() {
+    let output = sim(&["--regions", "--seed", "288"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
 /// In seed 12 a merge waits for a destroyed region, and the layout that replaces it for the merge.
 /// In seed 706 the two voters that remain campaign within one round trip.
 #[test]

@@ -49,8 +49,10 @@ impl Router {
         let limit = timing.stretch(FORWARD_TIMEOUT, 4) * (1u32 << (*late).min(DOUBLINGS_MAX));
         let remaining = ctx.remaining().min(limit);
         let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
-        // The leader may be near, so a short deadline is still worth an attempt.
-        let margin = margin + timing.round_trip.min(remaining / 4);
+        // The leader may be near, so a short deadline is still worth an attempt, unless the response
+        // is known to come too late.
+        let measured = self.parts.forwarder.round_trip(to).unwrap_or_default();
+        let margin = margin + timing.round_trip.min(measured.max(remaining / 4));
         let Some(timeout) = remaining.checked_sub(margin).filter(|remaining| !remaining.is_zero())
         else {
             self.stages.count_expired(Stage::Queue);

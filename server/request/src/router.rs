@@ -67,6 +67,11 @@ pub trait Forwarder: Send + Sync + 'static {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, ForwardError>>;
+
+    /// Returns the shortest recent round trip to a node, if one was measured.
+    fn round_trip(&self, _to: NodeId) -> Option<Duration> {
+        None
+    }
 }
 
 /// Check of whether a shard currently accepts writes.

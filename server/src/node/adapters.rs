@@ -25,6 +25,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::entry_times::EntryTimes;
+use super::gossip::Gossip;
 use crate::rpc::cluster::Keyspaces;
 use crate::transport::PeerTransport;
 
@@ -120,7 +121,7 @@ impl Observer for GroupMetrics {
 }
 
 /// Request forwarding over the transport.
-pub(super) struct ForwardOverTransport(pub(super) PeerTransport);
+pub(super) struct ForwardOverTransport(pub(super) PeerTransport, pub(super) Arc<Gossip>);
 
 impl Forwarder for ForwardOverTransport {
     fn forward(
@@ -137,6 +138,10 @@ impl Forwarder for ForwardOverTransport {
             })
         });
         response.boxed()
+    }
+
+    fn round_trip(&self, to: NodeId) -> Option<std::time::Duration> {
+        self.1.round_trip(to)
     }
 }
 

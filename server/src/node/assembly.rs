@@ -279,7 +279,7 @@ fn new_router(
         map: ctx.map.clone(),
         source: Arc::new(LocalMapSource(controller.clone())),
         host: controller.host.clone(),
-        forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone())),
+        forwarder: Arc::new(ForwardOverTransport(ctx.transport.clone(), ctx.gossip.clone())),
         clock: clock.clone(),
         gate: ctx.gossip.clone(),
         ids: RequestIds::new(ctx.draw("request ids"), clock),

@@ -566,6 +566,7 @@ impl ResponseHandle {
             }
             self.open = false;
             state.timeouts += 1;
+            tracing::debug!(timeout = ?self.timeout, "a request to a peer timed out");
             return Err(match state.cancel(self.call) {
                 true => TransportError::NotSent(format!("still queued after {:?}", self.timeout)),
                 false => TransportError::Timeout(self.timeout),
