@@ -149,18 +149,36 @@ def sampling(stack: ExitStack, folder: Path, options: argparse.Namespace) -> boo
         f'exec {shlex.quote(str(program))} "$@"\n'
     )
     sampled.chmod(0o700)
-    versus = [options.programs / "coracle-bench", "versus", program, sampled, f"--dir={folder}"]
-    versus += [f"--rounds={options.rounds or 7}"]
-    verdicts = []
-    for name, flags in [("puts", []), ("gets", ["--gets"])]:
-        Collector.received = 0
-        table = subprocess.check_output(versus + flags, env=ENV, text=True)
-        print(f"{table}{Collector.received:,} bytes of spans arrived")
-        if not Collector.received:
-            sys.exit(f"{program} exported no span: build it with the feature otlp")
-        change = float(re.findall(r"^sampled\s+([+-][\d.]+)", table, re.MULTILINE)[0])
-        verdicts.append(judge(f"sampling 1 %, fewer {name} a second", -change, 3))
+    losses: dict[str, list[float]] = {"put": [], "get": []}
+    for number in range(options.rounds or 6):
+        with ExitStack() as clusters:
+            endpoints = {}
+            for server in (program, sampled)[:: -1 if number % 2 else 1]:
+                data = Path(clusters.enter_context(tempfile.TemporaryDirectory(dir=folder)))
+                endpoints[server], _ = start_cluster(clusters, data, program, [server], 3, 3)
+            for name, found in losses.items():
+                rate = rates(name, endpoints, folder, options.programs / "coracle-bench")
+                print(f"{name}s a second, off and sampled: {rate[program]:.0f} {rate[sampled]:.0f}")
+                found.append((1 - rate[sampled] / rate[program]) * 100)
+    if not Collector.received:
+        sys.exit(f"{program} exported no span: build it with the feature otlp")
+    medians = {name: statistics.median(found) for name, found in losses.items()}
+    verdicts = [judge(f"sampling 1 %, fewer {n}s a second", it, 3) for n, it in medians.items()]
     return all(verdicts)
+
+
+def rates(name: str, endpoints: dict[Path, str], folder: Path, bench: Path) -> dict[Path, float]:
+    """Loads all clusters at once, so that the machine's changing speed affects them alike."""
+    files = {server: folder / f"{server.name}.json" for server in endpoints}
+    flags = ["--clients=256", "--value=256", "--warmup=1", "--seconds=5"]
+    with ExitStack() as stack:
+        loads = [
+            start(stack, bench, name, f"--endpoints={endpoint}", f"--json={files[server]}", *flags)
+            for server, endpoint in endpoints.items()
+        ]
+        if any(load.wait() for load in loads):
+            sys.exit(f"a load of {name}s has failed")
+    return {it: json.loads(file.read_text())["rows"][0]["per_second"] for it, file in files.items()}
 
 
 def costs(dump: Path, program: Path) -> tuple[int, Counter[str]]:
