@@ -301,8 +301,8 @@ impl ObservedState {
             || self.is_overdue(node.id, operations, now)
     }
 
-    /// Returns the nodes for which no operation waits. Besides the lost ones, these are unreachable
-    /// in a region that is to have no voters, while the layout's moves wait for the operations.
+    /// Returns the nodes for which no merge waits. Besides the lost ones, these are unreachable in
+    /// a region that is to have no voters, while the layout's moves wait for the merge.
     pub fn given_up(
         &self,
         map: &v1::ShardMap,

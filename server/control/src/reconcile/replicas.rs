@@ -183,7 +183,7 @@ impl Controller {
         let timed_out = state.unreachable.iter().filter(|(_, since)| now - **since >= grace);
         let full = observed.full.iter().map(|node| (*node, "has a disk under its reserve"));
         let reach = Reachability {
-            lost: observed.given_up(&records.map, &records.operations, now),
+            lost,
             cut_off: observed.cut_off_shards(now),
             uploading,
             damaged: observed.damaged.keys().copied().collect(),
