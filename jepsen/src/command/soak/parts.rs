@@ -46,7 +46,6 @@ pub(super) const PARTS: &[Part] = &[
     real("doctor", "doctor --only killed,cut-link,disk-full,foreign-ca"),
     real("failover", "failover --kills 5"),
     real("slow", "slow --quick"),
-    real("saturation", "saturation --minutes 0.3"),
     real(
         "exactly-once",
         "exactly-once --increments 20000 --changes 4 --drops 100 --duplicates 100",
@@ -70,6 +69,9 @@ pub(super) const PARTS: &[Part] = &[
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),
     real("near-cache", "feed near-cache --faults 2"),
+    // Last, when the light lane has ended. Beside it, one node can get much less processor time than
+    // the others, and hands over its leaderships.
+    real("saturation", "saturation --minutes 0.3"),
     light("slow-reader", "feed slow-reader --pause 150"),
     light("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
     light("regions", "regions --quick --old OLD --dir DIR"),
