@@ -207,14 +207,10 @@ impl Story<'_> {
             workers.spawn(run.worker_with(number, client).run(stopped.clone()));
         }
         let client = connect(run, IN_VICTIM, self.world.victim).await?;
-        let stop = stopped.clone();
+        let worker = run.worker_with(IN_VICTIM, client);
         match self.world.episode {
-            // A forwarded call with a deadline below the round trip would count as a timeout.
-            Episode::Calm => workers.spawn(run.worker_with(IN_VICTIM, Patient(client)).run(stop)),
-            Episode::LongLease => {
-                workers.spawn(run.worker_with(IN_VICTIM, client).run_read_only(stop))
-            }
-            _ => workers.spawn(run.worker_with(IN_VICTIM, client).run(stop)),
+            Episode::LongLease => workers.spawn(worker.run_read_only(stopped.clone())),
+            _ => workers.spawn(worker.run(stopped.clone())),
         };
         for side in &run.sides {
             for (at, name) in side.clients.iter().enumerate() {

@@ -23,8 +23,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(5);
 /// Deadline for writes to resume; missing it aborts the measurement.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Number of writes within [`WINDOW`] that shows that a shard has recovered. A busy machine slows
-/// the writers, so this is a small share of their usual rate.
+/// Number of recent writes that shows that a shard has recovered.
 const RECOVERED_WRITES: usize = 20;
 
 /// Minimum observation time after a fault.
@@ -164,14 +163,12 @@ async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<In
     loop {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let now = Instant::now();
-        // The old leader's last answers have long arrived by then.
-        let writes = ledger.since(shard.0, (began + WINDOW * 3 / 4).max(now - WINDOW));
-        if now - began >= WINDOW && writes >= RECOVERED_WRITES {
+        if now - began >= WINDOW && ledger.since(shard.0, now - WINDOW / 4) >= RECOVERED_WRITES {
             return Ok(now);
         }
         if now - began >= RECOVERY_DEADLINE {
             return Err(format!(
-                "after {RECOVERY_DEADLINE:?}, shard {shard} takes only {writes} writes in {WINDOW:?}"
+                "writes to shard {shard} did not resume within {RECOVERY_DEADLINE:?}"
             ));
         }
     }
