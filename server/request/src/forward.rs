@@ -51,8 +51,11 @@ impl Router {
         let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
         // The leader may be near, so a short deadline is still worth an attempt, unless the response
         // is known to come too late.
-        let measured = self.parts.forwarder.round_trip(to).unwrap_or_default();
-        let margin = margin + timing.round_trip.min(measured.max(remaining / 4));
+        let mut travel = remaining / 4;
+        if travel < timing.round_trip {
+            travel = travel.max(self.parts.forwarder.round_trip(to).unwrap_or_default());
+        }
+        let margin = margin + timing.round_trip.min(travel);
         let Some(timeout) = remaining.checked_sub(margin).filter(|remaining| !remaining.is_zero())
         else {
             self.stages.count_expired(Stage::Queue);
