@@ -110,7 +110,7 @@ fn recovery_that_skips_the_tail_of_a_log_is_found() {
 /// In this seed, a node has less than a round trip left to forward a write.
 #[test]
 fn request_is_not_forwarded_if_its_response_would_be_late() {
-    let output = sim(&["--regions", "--seed", "288"]);
+    let output = sim(&["--regions", "--seed", "17"]);
     assert!(output.status.success(), "{}", text(&output));
 }
 
