@@ -56,7 +56,7 @@ pub struct ReshapeFacts {
     pub replicas: BTreeMap<u64, v1::GroupStatus>,
     /// Unreachable nodes.
     pub unreachable: BTreeSet<u64>,
-    /// Permanently lost nodes.
+    /// Nodes for which no merge waits: lost, or unreachable in a region that voters must leave.
     pub lost: BTreeSet<u64>,
     /// Nodes whose free disk space is below the reserve.
     pub full: BTreeSet<u64>,
