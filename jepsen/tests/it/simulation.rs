@@ -114,6 +114,13 @@ fn request_is_not_forwarded_if_its_response_would_be_late() {
     assert!(output.status.success(), "{}", text(&output));
 }
 
+/// In this seed, a node's first forwarded request has too little time for a handshake.
+#[test]
+fn first_forwarded_request_finds_a_connection() {
+    let output = sim(&["--regions", "--seed", "97"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
 /// In seed 12 a merge waits for a destroyed region, and the layout that replaces it for the merge.
 /// In seed 706 the two voters that remain campaign within one round trip.
 #[test]

@@ -76,7 +76,7 @@ impl Drop for CloseGuard<'_> {
     }
 }
 
-/// Keeps a lane connected from its first use on.
+/// Keeps a lane connected, in most cases from its first use on.
 async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
     let connection = lane.connection();
     // A separate RNG per lane keeps its backoffs independent of other lanes' draws.
@@ -84,9 +84,13 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
         hub.seed
             ^ (peer.node.0.rotate_left(8) | connection as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15),
     );
+    // Between regions, the handshake would use up the deadline of the first forwarded request.
+    let is_eager = connection == Connection::Forward && !hub.timing().round_trip.is_zero();
     let mut failures = 0;
     loop {
-        lane.wait_until_used().await;
+        if !is_eager {
+            lane.wait_until_used().await;
+        }
         match connect(hub, peer, connection).await {
             Ok((link, closed)) => {
                 failures = 0;
