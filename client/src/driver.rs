@@ -35,6 +35,7 @@ use crate::session::{Consistency, OpenWrite};
 use crate::span::{CallSpan, ContextSource};
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
+use crate::transaction::Turns;
 
 mod after_write;
 mod exchange;
@@ -56,6 +57,7 @@ pub(crate) struct Driver {
     pub(crate) settings: CallSettings,
     pub(crate) counters: Arc<Counters>,
     pub(crate) cache: Option<Arc<CacheStore>>,
+    pub(crate) turns: Turns,
     budget: RetryBudget,
     selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
@@ -116,6 +118,7 @@ impl Driver {
             cache: CacheStore::new(settings.cache).map(Arc::new),
             watcher,
             settings,
+            turns: Turns::default(),
             budget: RetryBudget::new(Instant::now()),
             selector: ReplicaSelector::default(),
             hedging: Default::default(),

@@ -1,11 +1,11 @@
 //! Runs a closure as a transaction: begins its runs, commits one of them as an atomic batch, and
 //! decides when to run again. `run` is a run's handle, `footprint` what it has read and written,
-//! and `reader` sends its reads.
+//! `reader` sends its reads, and `turns` orders rivals.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -17,11 +17,14 @@ mod footprint;
 mod range_read;
 mod reader;
 mod run;
+mod turns;
 
-use footprint::{Footprint, Spoiled, listed};
+use footprint::{Footprint, Place, Spoiled, listed};
 pub use range_read::RangeRead;
 use reader::Reader;
 pub use run::Transaction;
+use turns::Turn;
+pub(crate) use turns::Turns;
 
 /// Runs after which a transaction fails with [`ErrorKind::TransactionConflict`]. More would only
 /// add to the load on keys that are this contended.
@@ -30,9 +33,9 @@ pub const RUNS_MAX: u32 = 32;
 /// The default timeout, in operation timeouts: enough for several runs, each with a failover.
 const TIMEOUT_OPERATIONS: u32 = 6;
 
-/// The longest pause between two runs doubles this often, to 256 times a run's duration. Runs that
-/// will fail take locks too, so of hundreds of rivals only a few may run at a time.
-const DOUBLINGS_MAX: u32 = 8;
+/// The longest pause between two runs grows fourfold this often, to 256 times a run's duration.
+/// Runs that will fail take locks too, so of hundreds of rivals only a few may run at a time.
+const GROWTHS_MAX: u32 = 4;
 
 /// The pause exceeds this only up to [`SLOW_PAUSE_RUNS`] times a run's duration.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -57,6 +60,8 @@ pub struct Transact {
     version_min: u64,
     /// The keys, ranges and shards that have ended runs, as messages name them.
     contended: BTreeSet<String>,
+    /// The turns of the keys that an earlier run failed to write.
+    turns: Vec<Turn>,
 }
 
 /// How the caller ends a run.
@@ -122,8 +127,16 @@ impl Keyspace {
     pub fn transaction(&self) -> Transact {
         let context = self.linearizable_context();
         let timeout = context.driver.operation_timeout().saturating_mul(TIMEOUT_OPERATIONS);
-        let (phase, contended) = (Phase::Ready, BTreeSet::new());
-        Transact { context, timeout, deadline: None, phase, runs: 0, version_min: 0, contended }
+        Transact {
+            context,
+            timeout,
+            deadline: None,
+            phase: Phase::Ready,
+            runs: 0,
+            version_min: 0,
+            contended: BTreeSet::new(),
+            turns: Vec::new(),
+        }
     }
 }
 
@@ -182,12 +195,15 @@ impl Transact {
             return Err(Error::invalid("the transaction has no open run"));
         };
         let reader = transaction.reader();
-        let committed = match transaction.end() {
-            Err(spoiled) => Err(spoiled),
+        // The turns end with this call, unless another run follows.
+        let turns = std::mem::take(&mut self.turns);
+        let footprint = transaction.end();
+        let committed = match &footprint {
+            Err(spoiled) => Err(spoiled.clone()),
             Ok(footprint) if ending == Ending::Abort || footprint.is_read_only() => {
-                reader.validate(&footprint).await.map(|()| None)
+                reader.validate(footprint).await.map(|()| None)
             }
-            Ok(footprint) => commit(reader, &footprint).await,
+            Ok(footprint) => commit(reader, footprint).await,
         };
         match committed {
             Ok(version) => Ok(Finished::Done(version)),
@@ -195,18 +211,36 @@ impl Transact {
             Err(Spoiled::Changed { names, version }) => {
                 self.contended.extend(names);
                 self.version_min = self.version_min.max(version);
-                sleep(self.pause_after(began.elapsed())?).await;
+                let run_time = began.elapsed().max(RUN_TIME_MIN);
+                sleep(self.pause_after(run_time)?).await;
+                let written = footprint.unwrap_or_default().writes.into_keys().collect();
+                self.turns = self.await_turns(turns, written, run_time).await;
                 self.phase = Phase::Ready;
                 Ok(Finished::Again)
             }
         }
     }
 
+    /// Exchanges the turns in `held` for those of the keys `written`. Returns none if the wait is
+    /// too long, because a holder's closure may hang, or may itself wait for this transaction.
+    async fn await_turns(
+        &self,
+        held: Vec<Turn>,
+        written: Vec<Place>,
+        run_time: Duration,
+    ) -> Vec<Turn> {
+        if written.is_empty() || held.iter().map(|turn| &turn.place).eq(&written) {
+            return held;
+        }
+        drop(held);
+        let driver = &self.context.driver;
+        let patience = driver.operation_timeout().min(self.spare(run_time) / 2);
+        timeout(patience, driver.turns.take(written)).await.unwrap_or_default()
+    }
+
     /// Returns the pause before the next run, or an error if there is to be none.
     fn pause_after(&self, run_time: Duration) -> Result<Duration, Error> {
-        let run_time = run_time.max(RUN_TIME_MIN);
-        // A commit that the timeout cuts short has an unknown outcome, so leave it room.
-        let spare = self.remaining().saturating_sub(run_time * 2);
+        let spare = self.spare(run_time);
         if self.runs >= RUNS_MAX || spare.is_zero() {
             let message = format!(
                 "each of the transaction's {} runs met a change, a lock or a delay at {}, and \
@@ -216,13 +250,17 @@ impl Transact {
             );
             return Err(Error::unsent(ErrorKind::TransactionConflict, message));
         }
-        let longest = run_time * 2u32.pow((self.runs - 1).min(DOUBLINGS_MAX));
+        let longest = run_time * 4u32.pow((self.runs - 1).min(GROWTHS_MAX));
         let longest = longest.min(PAUSE_MAX.max(run_time * SLOW_PAUSE_RUNS));
         Ok(longest.min(spare).mul_f64(self.context.driver.watcher.random()))
     }
 
-    fn remaining(&self) -> Duration {
-        self.deadline.map_or(self.timeout, |at| at.saturating_duration_since(Instant::now()))
+    /// Returns how long the next run can wait. A commit that the timeout cuts short has an unknown
+    /// outcome, so this leaves it room.
+    fn spare(&self, run_time: Duration) -> Duration {
+        let remaining =
+            self.deadline.map_or(self.timeout, |at| at.saturating_duration_since(Instant::now()));
+        remaining.saturating_sub(run_time * 2)
     }
 }
 

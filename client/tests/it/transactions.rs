@@ -68,6 +68,36 @@ async fn rivals_lose_no_update() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rivals_of_one_client_take_turns_after_their_first_run() {
+    let (fake, shop) = setup().await;
+    fake.delay(Duration::from_millis(2));
+    let runs = &Cell::new(0);
+    let counted = |tx| {
+        runs.set(runs.get() + 1);
+        count_up(tx)
+    };
+    let counts = join_all((0..100).map(|_| shop.transact(counted))).await;
+    assert!(counts.iter().all(Result::is_ok), "{counts:?}");
+    assert_eq!(stored_count(&shop).await, 100);
+    assert!(runs.get() <= 200, "{} runs", runs.get());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rival_that_keeps_its_turn_leaves_time_to_commit() {
+    let (_fake, shop) = setup().await;
+    let (mut stuck, mut brief) =
+        (shop.transaction(), shop.transaction().timeout(Duration::from_secs(1)));
+    for transact in [&mut stuck, &mut brief] {
+        count_up(transact.begin().unwrap()).await.unwrap();
+        shop.put("7/count", "100").await.unwrap();
+        assert_eq!(transact.finish(Ending::Commit).await.unwrap(), Finished::Again);
+    }
+    count_up(brief.begin().unwrap()).await.unwrap();
+    assert!(matches!(brief.finish(Ending::Commit).await, Ok(Finished::Done(Some(_)))));
+    assert_eq!(stored_count(&shop).await, 101);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_run_never_sees_two_states_even_of_a_key_that_comes_and_goes() {
     let (_fake, shop) = setup().await;
     let mut transact = shop.transaction();
