@@ -359,6 +359,10 @@ impl Admin {
         let request =
             v1::TransferLeaderRequest { shard: shard.0, to_node: to.map_or(0, |node| node.0) };
         let routes = &self.driver.watcher.routes;
+        if routes.table().route_of(shard).is_none() {
+            // The shard may be newer than the cached map.
+            self.driver.refresh_map(deadline).await;
+        }
         let mut redirects = 0;
         loop {
             let table = routes.table();

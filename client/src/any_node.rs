@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::connection::fault_of;
 use crate::driver::{Driver, TIMEOUT_MAX, UNREACHABLE_AFTER, closed_error};
 use crate::error::Error;
+use crate::idleness::Busy;
 use crate::map_watcher::MapWatcher;
 use crate::pipeline::Pipeline;
 use crate::refusals::{AfterRefusal, Refusals};
@@ -32,6 +33,8 @@ pub(crate) struct AnyNode {
     failed_nodes: Vec<String>,
     /// Backoffs since [`AnyNode::reset_backoff`].
     backoffs: u32,
+    /// A watch makes no calls, but needs a current map whenever its stream breaks.
+    _busy: Busy,
 }
 
 impl AnyNode {
@@ -45,6 +48,7 @@ impl AnyNode {
             range,
             failed_nodes: Vec::new(),
             backoffs: 0,
+            _busy: driver.watcher.idleness.keep_busy(),
         }
     }
 

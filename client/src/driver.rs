@@ -308,7 +308,9 @@ impl<'a> RetryLoop<'a> {
                 return Err(self.give_up(ErrorKind::Closed, "the client has been closed"));
             }
             let route = self.route().await?;
-            if Instant::now() >= self.deadline {
+            let now = Instant::now();
+            self.driver.watcher.idleness.record_call(now);
+            if now >= self.deadline {
                 return Err(match self.last_error.take() {
                     Some(failed) => self.error(&route, failed),
                     None => self.give_up(ErrorKind::TimedOut, "deadline passed before sending"),

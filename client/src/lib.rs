@@ -26,6 +26,7 @@ mod connection;
 mod adaptive_limit;
 mod node_limiter;
 mod pipeline;
+mod idleness;
 mod map_watcher;
 mod refusals;
 mod cache_store;

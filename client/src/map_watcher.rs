@@ -1,6 +1,6 @@
 //! Keeps the cached shard map current: watches one node's `WatchMap` stream, switches nodes when it
 //! breaks, and fetches a map when a call finds its route stale. After the first map, a node sends
-//! only what has changed.
+//! only what has changed. An idle client waits before it switches nodes (see `idleness`).
 //!
 //! If an address belongs to a cluster that continues the client's, the watcher switches to that
 //! cluster. It does so even while nodes of the old one still respond: they may be all that is left.
@@ -23,6 +23,7 @@ use tonic::Status;
 use crate::cluster_header::{Era, any_cluster, is_switchover};
 use crate::connection::{refusal_of, rejection_of};
 use crate::distance::Distance;
+use crate::idleness::Idleness;
 use crate::pipeline::{Pipeline, Pool};
 use crate::route::{RouteTable, Routes};
 use crate::session::Session;
@@ -72,6 +73,7 @@ pub(crate) struct MapWatcher {
     earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
     pub(crate) distance: Distance,
+    pub(crate) idleness: Arc<Idleness>,
     random: Mutex<StdRng>,
     /// Serializes refreshes, so that waiters reuse the map just fetched.
     refresh_lock: tokio::sync::Mutex<()>,
@@ -113,6 +115,7 @@ impl MapWatcher {
             earlier: None,
             attempt_timeout,
             distance: Distance::default(),
+            idleness: Arc::new(Idleness::new()),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             refresh_lock: tokio::sync::Mutex::new(()),
             lookup_lock: tokio::sync::Mutex::new(()),
@@ -301,19 +304,27 @@ impl MapWatcher {
     /// Watches one node after another. Never returns.
     async fn watch_in_turn(&self, generation: u64) {
         let mut backoff = BACKOFF_FIRST;
+        let mut ended: Option<String> = None;
         loop {
-            let (mut got_map, mut rejection) = (false, None);
-            for address in self.candidates() {
+            let waited = ended.is_some()
+                && self.routes.table().is_ready()
+                && self.idleness.wait_if_idle(|| self.random()).await;
+            // A call may need the map now, and the node of the last watch may hang.
+            let suspect = ended.take().filter(|_| waited);
+            let mut candidates = self.candidates();
+            candidates.sort_by_key(|address| Some(address) == suspect.as_ref());
+            let mut rejection = None;
+            for address in candidates {
                 match self.watch(&address).await {
                     Ok(()) => {
                         // The map may have changed, so recompute the candidates.
-                        got_map = true;
+                        ended = Some(address);
                         break;
                     }
                     Err(status) => rejection = rejection_of(&status, &address).or(rejection),
                 }
             }
-            if got_map {
+            if ended.is_some() {
                 backoff = BACKOFF_FIRST;
                 continue;
             }

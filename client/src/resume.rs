@@ -125,6 +125,7 @@ impl<R: Resumable> ResumingCall<R> {
             if driver.is_closed() {
                 return Err(StreamError::Closed);
             }
+            driver.watcher.idleness.record_call(Instant::now());
             attempts += 1;
             refusals.begin_attempt(self.generation());
             let time_limit = time_limit(driver.watcher.attempt_timeout(), self.timeout, attempts);

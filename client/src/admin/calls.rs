@@ -196,6 +196,7 @@ impl Admin {
         until: Instant,
         call: impl Fn(Arc<Pipeline>) -> F,
     ) -> Result<T, Fault> {
+        self.driver.watcher.idleness.record_call(Instant::now());
         let dialer = self.driver.watcher.pool.dialer();
         let generation = dialer.generation();
         let result = self.send_once(address, until, &call).await;

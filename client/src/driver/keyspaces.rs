@@ -22,16 +22,27 @@ impl Driver {
     }
 
     /// Refuses `what` unless all nodes know `Commit` and `unchanged_since`. An older node would
-    /// ignore the latter.
+    /// ignore the latter. Fetches a map before it refuses: the cached one may predate the upgrade.
     pub(crate) async fn require_transactions(
         &self,
         what: &str,
         keyspace: &str,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let active = self.any_route(keyspace, deadline).await?.map.active_version();
+        let mut active = self.any_route(keyspace, deadline).await?.map.active_version();
+        if formats::require(active, formats::FULLER_RECORDS, what).is_err() {
+            Box::pin(self.refresh_map(deadline)).await;
+            active = self.any_route(keyspace, deadline).await?.map.active_version();
+        }
         let required = formats::require(active, formats::FULLER_RECORDS, what);
         required.map_err(|fault| Error::from_fault(fault, 0, false))
+    }
+
+    /// Fetches a map for a call that the cached one would refuse. A failure leaves the cached one.
+    pub(crate) async fn refresh_map(&self, deadline: Instant) {
+        self.watcher.idleness.record_call(Instant::now());
+        let maps_seen = self.watcher.routes.table().maps_received();
+        self.watcher.refresh(maps_seen, None, deadline).await;
     }
 
     async fn any_route(&self, keyspace: &str, deadline: Instant) -> Result<Route, Error> {

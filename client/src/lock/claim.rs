@@ -17,6 +17,7 @@ use crate::answer::{Cas, Version};
 use crate::cache_store::Moment;
 use crate::driver::closed_error;
 use crate::error::{Error, ErrorKind};
+use crate::idleness::Busy;
 use crate::request::{CallContext, Delete, Put};
 
 /// Length of the hexadecimal id with which a lock's value begins. A colon and the payload follow.
@@ -46,6 +47,8 @@ pub(super) struct Claim {
     pub(super) dropped: CancellationToken,
     /// Whether the cluster has answered a release.
     is_released: AtomicBool,
+    /// Renewals may be rare, but must not lose time to an old map.
+    _busy: Busy,
 }
 
 /// Returns the part of a lock's value after the holder's id, or all of a value that has no id.
@@ -68,6 +71,7 @@ impl Claim {
             key: named.key.clone(),
             value: value.into(),
             ttl: named.ttl,
+            _busy: driver.watcher.idleness.keep_busy(),
             sent: Mutex::new(now(&named.context)),
             ended: driver.stop_token(),
             dropped: CancellationToken::new(),
