@@ -5,6 +5,7 @@
 //! one. This file provides their runtime, verdict and latency summary.
 
 pub mod load;
+mod failover_seldom;
 pub mod failover;
 pub mod saturation;
 pub mod exactly_once;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use coracle_client::{Client, ShardId};
 use tokio::time::Instant;
 
+use super::failover_seldom::SeldomClients;
 use super::load::{Ledger, WriteLoad};
 use super::{Quantiles, block_on};
 use crate::cluster::process::Cluster;
@@ -58,13 +59,19 @@ pub struct Options {
     /// Fail if the p99 write gap exceeds this, in milliseconds
     #[arg(long, value_name = "MS")]
     pub p99_ms_max: Option<u64>,
+    /// Number of further clients that seldom write; none of their writes may fail
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub seldom_clients: usize,
+    /// Longest random pause of such a client between two writes, in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 10_000)]
+    pub seldom_ms_max: u64,
     /// Server binary (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
 }
 
-/// Runs the measurement and prints the results. Passes if no write is lost and the p99 is within
-/// its limit.
+/// Runs the measurement and prints the results. Passes if no write is lost, the p99 is within its
+/// limit, and no write of a client that seldom calls fails.
 pub fn run(opts: &Options) -> Result<bool, String> {
     block_on(measure(opts))
 }
@@ -76,6 +83,8 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     let map = client.admin().map().await.map_err(|error| error.to_string())?;
     let shards: Vec<ShardId> =
         map.shards.iter().map(|shard| shard.id).filter(|shard| shard.0 != 0).collect();
+    let seeds = cluster.addresses();
+    let seldom = SeldomClients::start(&seeds, opts.seldom_clients, opts.seldom_ms_max).await?;
     tokio::time::sleep(WINDOW).await;
     let (mut gaps, mut others, mut acknowledged) = (Vec::new(), Vec::new(), 0);
     for round in 0..opts.kills {
@@ -112,8 +121,9 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         lost.len()
     );
     lost.iter().chain(ledger.failed().iter().take(10)).for_each(|line| println!("  {line}"));
+    let serves_seldom = seldom.finish().await;
     let is_late = opts.p99_ms_max.is_some_and(|max| gaps.p99 > Duration::from_millis(max));
-    Ok(lost.is_empty() && !is_late)
+    Ok(lost.is_empty() && !is_late && serves_seldom)
 }
 
 /// Finds the process that leads `shard`, and all shards that it leads.

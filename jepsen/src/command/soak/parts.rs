@@ -44,7 +44,7 @@ pub(super) const PARTS: &[Part] = &[
     real("clocks", "clocks --quick"),
     real("copies", "copies --quick"),
     real("doctor", "doctor --only killed,cut-link,disk-full,foreign-ca"),
-    real("failover", "failover --kills 5"),
+    real("failover", "failover --kills 5 --seldom-clients 100 --seldom-ms-max 3000"),
     real("slow", "slow --quick"),
     real(
         "exactly-once",
