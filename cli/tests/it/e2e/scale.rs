@@ -68,3 +68,36 @@ async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
     assert_eq!(bench.expect(&["get", &keys[0]], 0).await.0, "new");
     bench.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_removal_loses_no_write_once_the_nodes_return() {
+    let mut bench = Testbed::prepare(5, &[]).await;
+    (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
+    bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    bench.expect(&["scale", "to", "5"], 0).await;
+    let client = bench.cluster.client().clone();
+    let keys: Vec<String> = (0..128).map(|number| format!("k{number}")).collect();
+    for key in &keys {
+        client.put(key.clone(), key.clone()).await.expect("a healthy cluster");
+    }
+
+    // A manifest without `replicas` leaves one pod, and the volumes of the others.
+    let removed = [1, 2, 3, 4];
+    for at in removed {
+        bench.cluster.kill(at);
+        bench.cluster.reap(at).await;
+    }
+    bench.scale_signal(0, 503).await;
+    bench.cluster.restart(&removed).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+
+    assert_eq!(bench.scale_signal(0, 200).await.trim(), r#"{"wanted":5,"target":5}"#);
+    for key in &keys {
+        until(&format!("{key} is readable"), TIMEOUT, async || {
+            let Ok(entry) = client.get(key.clone()).await else { return false };
+            assert_eq!(entry.expect("its write was acknowledged").value, key.as_bytes());
+            true
+        })
+        .await;
+    }
+    bench.stop().await;
+}
