@@ -22,6 +22,9 @@ const CONNECTING_MAX: usize = 100;
 const PROBE_KEYS: usize = 128;
 /// Time for connections and memory to settle.
 const SETTLE: Duration = Duration::from_secs(3);
+/// Time from the last call of the idle clients to the kill. A client counts as idle after 2 s, and
+/// only then waits before it reconnects.
+const IDLE_TIME: Duration = Duration::from_secs(5);
 /// Most memory of a node for one client.
 const KIB_MAX: f64 = 100.0;
 /// Difference between failovers that chance explains: the range of the election timeout.
@@ -77,9 +80,9 @@ pub(super) async fn run(
     let text = format!(
         "Each client makes one call and then only watches the shard map. The {clients} clients \
          hold {} connections to three nodes. A node uses {:.0} % of a core to answer their pings, \
-         and {:.0} % without them. The clients share the nodes' cores, at the lowest priority. A \
-         failover lasts from the kill of a node until every shard has taken a write. The times are \
-         medians of {rounds}; the other figures are the highest.\n",
+         and {:.0} % without them. The clients share the nodes' cores. A failover lasts from the \
+         kill of a node until every shard has taken a write. The times are medians of {rounds}; \
+         the other figures are the highest.\n",
         most(&with, |it| it.connections as f64),
         100.0 * most(&with, |it| it.cores),
         100.0 * most(&without, |it| it.cores),
@@ -120,8 +123,8 @@ async fn measure(
         idle.push(start_idle(&seeds, PER_PROCESS.min(count - first), &log).await?);
     }
     let cpu_before = cluster.cpu_time();
-    tokio::time::sleep(SETTLE).await;
-    let cores = cluster.cpu_time().saturating_sub(cpu_before).div_duration_f64(SETTLE);
+    tokio::time::sleep(IDLE_TIME).await;
+    let cores = cluster.cpu_time().saturating_sub(cpu_before).div_duration_f64(IDLE_TIME);
     // A client has at most one connection to a node, but need not have one to each.
     let connections = open_files(&cluster).saturating_sub(before.1).max(1);
     let kib = cluster.memory_bytes().saturating_sub(before.0) as f64 / 1024.0;
@@ -139,13 +142,12 @@ async fn measure(
 }
 
 /// Starts a process with `count` idle clients, and waits until they are connected. In this
-/// process, they would delay the probe. They stand for other machines, so they get the lowest
-/// priority.
+/// process, they would delay the probe.
 async fn start_idle(seeds: &[String], count: usize, log: &Path) -> Result<Process, Failure> {
     let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
-    let command = ["-n", "19", &this.to_string_lossy(), "idle", &count.to_string()];
-    let args = [&command.map(str::to_owned), seeds].concat();
-    let mut process = Process::start(Path::new("nice"), &args, log.to_owned())?;
+    let command = ["idle".to_owned(), count.to_string()];
+    let args = [command.as_slice(), seeds].concat();
+    let mut process = Process::start(&this, &args, log.to_owned())?;
     let is_connected = || {
         let text = std::fs::read_to_string(log).unwrap_or_default();
         std::future::ready(text.lines().any(|line| line == CONNECTED))
