@@ -103,12 +103,15 @@ impl Soak {
         println!("running {} parts; their logs are in {}", self.selected().count(), dir.display());
         let start = Instant::now();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| format!("a runtime: {error}"))?;
         let lane = |lane| self.lane(lane, &dir);
-        let (real, light, simulated) =
-            runtime.map_err(|error| format!("a runtime: {error}"))?.block_on(async {
-                tokio::join!(lane(Lane::Real), lane(Lane::Light), lane(Lane::Virtual))
-            });
-        let rows: Vec<Row> = real?.into_iter().chain(light?).chain(simulated?).collect();
+        let (real, light, simulated) = runtime.block_on(async {
+            tokio::join!(lane(Lane::Real), lane(Lane::Light), lane(Lane::Virtual))
+        });
+        let mut rows: Vec<Row> = real?.into_iter().chain(light?).chain(simulated?).collect();
+        if rows.iter().all(|row| row.verdict != Verdict::Interrupted) {
+            rows.extend(runtime.block_on(lane(Lane::Alone))?);
+        }
         print!("\n{}", table(&rows, start.elapsed(), &dir));
         Ok(rows.iter().all(|row| row.verdict == Verdict::Passed))
     }

@@ -1,6 +1,6 @@
 //! Lists the parts of `soak`, each with the sizes of its quick form.
 
-/// A sequence of parts. The lanes run beside each other.
+/// A sequence of parts. All lanes but the last run beside each other.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Lane {
     /// Real processes under load, which a busy machine can make miss their deadlines.
@@ -9,6 +9,8 @@ pub(super) enum Lane {
     Light,
     /// A simulation, whose result does not depend on the machine.
     Virtual,
+    /// Real processes that need the whole machine, and so run after all others.
+    Alone,
 }
 
 /// One command of the harness.
@@ -32,6 +34,10 @@ const fn light(name: &'static str, command: &'static str) -> Part {
 
 const fn simulated(name: &'static str, command: &'static str) -> Part {
     Part { lane: Lane::Virtual, ..real(name, command) }
+}
+
+const fn alone(name: &'static str, command: &'static str) -> Part {
+    Part { lane: Lane::Alone, ..real(name, command) }
 }
 
 const fn control(part: Part) -> Part {
@@ -69,9 +75,6 @@ pub(super) const PARTS: &[Part] = &[
     real("clients", "clients --quick"),
     real("transactions", "transactions --kills 3 --dir DIR"),
     real("near-cache", "feed near-cache --faults 2"),
-    // Last, when the light lane has ended. Beside it, one node can get much less processor time than
-    // the others, and hands over its leaderships.
-    real("saturation", "saturation --minutes 0.3"),
     light("slow-reader", "feed slow-reader --pause 150"),
     light("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
     light("regions", "regions --quick --old OLD --dir DIR"),
@@ -107,6 +110,9 @@ pub(super) const PARTS: &[Part] = &[
         "sim --regions --mixed-timeouts --mutant trusts-own-lease --seeds 3",
     )),
     simulated("mutants", "mutants --quick"),
+    // Beside other work, even of low priority, one node can get much less processor time than the
+    // others. It then hands over its leaderships, which counts as elections.
+    alone("saturation", "saturation --minutes 0.3"),
 ];
 
 #[cfg(test)]
