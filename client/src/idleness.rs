@@ -11,9 +11,9 @@ use tokio::time::{Instant, timeout};
 /// Time without an attempt of a call after which a client is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
-/// Longest wait of an idle client. It is several times as long as a failover, so that few clients
-/// reconnect during one.
-const IDLE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Longest wait of an idle client. A reconnect costs client and node about a millisecond, so the
+/// thousands of clients of a failed node take a fifth of a core over this time.
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The value of `busy_until_ms` that asks the next call to end a wait.
 const WAITING: u64 = 0;

@@ -10,7 +10,7 @@ use crate::harness::start;
 
 const CLIENTS: usize = 20;
 /// Longer than a client needs to become idle, and than its longest wait.
-const LONG: Duration = Duration::from_secs(6);
+const LONG: Duration = Duration::from_secs(21);
 /// Enough to reconnect without a wait.
 const MOMENT: Duration = Duration::from_millis(50);
 
