@@ -61,7 +61,11 @@ struct Measured {
     kib_per_connection: f64,
     /// Cores that a node uses on average.
     cores: f64,
+    /// Cores that all idle clients use together.
+    client_cores: f64,
     failover: Duration,
+    /// Writes that failed during the failover.
+    failed: usize,
 }
 
 /// Measures clusters with and without idle clients in turn.
@@ -80,13 +84,16 @@ pub(super) async fn run(
     let text = format!(
         "Each client makes one call and then only watches the shard map. The {clients} clients \
          hold {} connections to three nodes. A node uses {:.0} % of a core to answer their pings, \
-         and {:.0} % without them. The clients share the nodes' cores. A failover lasts from the \
-         kill of a node until every shard has taken a write. The times are medians of {rounds}; \
-         the other figures are the highest.\n",
+         and {:.0} % without them. The clients themselves use {:.0} % of a core, and compete with \
+         the nodes for the same machine. A failover lasts from the kill of a node until every \
+         shard has taken a write. The times are medians of {rounds}; the other figures are the \
+         highest.\n",
         most(&with, |it| it.connections as f64),
         100.0 * most(&with, |it| it.cores),
         100.0 * most(&without, |it| it.cores),
+        100.0 * most(&with, |it| it.client_cores),
     );
+    let failed: usize = without.iter().chain(&with).map(|it| it.failed).sum();
     let kib = most(&with, |it| it.kib_per_connection);
     let [without, with] =
         [without, with].map(|all| median(all.iter().map(|it| it.failover).collect()));
@@ -95,6 +102,7 @@ pub(super) async fn run(
     let aims = vec![
         (memory, format!("at most {KIB_MAX} KiB"), kib <= KIB_MAX),
         (failover, format!("at most {FAILOVER_SLACK:?} longer"), with <= without + FAILOVER_SLACK),
+        (format!("failed writes: {failed}"), "none".to_owned(), failed == 0),
     ];
     Ok(Findings { text, aims })
 }
@@ -122,15 +130,17 @@ async fn measure(
         let log = logs.path().join(format!("{first}.log"));
         idle.push(start_idle(&seeds, PER_PROCESS.min(count - first), &log).await?);
     }
-    let cpu_before = cluster.cpu_time();
+    let cpu_times = || [cluster.cpu_time(), idle.iter().map(Process::cpu_time).sum()];
+    let cpu_before = cpu_times();
     tokio::time::sleep(IDLE_TIME).await;
-    let cores = cluster.cpu_time().saturating_sub(cpu_before).div_duration_f64(IDLE_TIME);
+    let [cores, client_cores] =
+        [0, 1].map(|at| cpu_times()[at].saturating_sub(cpu_before[at]).div_duration_f64(IDLE_TIME));
     // A client has at most one connection to a node, but need not have one to each.
     let connections = open_files(&cluster).saturating_sub(before.1).max(1);
     let kib = cluster.memory_bytes().saturating_sub(before.0) as f64 / 1024.0;
     let began = Instant::now();
     cluster.kill(1).await;
-    write_everywhere(&probe).await?;
+    let failed = write_everywhere(&probe).await?;
     let failover = began.elapsed();
     progress(&format!("{count} clients, {connections} connections: failover in {failover:.0?}"));
     for process in &mut idle {
@@ -138,7 +148,7 @@ async fn measure(
     }
     cluster.stop().await;
     let (kib_per_connection, cores) = (kib / connections as f64, cores / opts.nodes as f64);
-    Ok(Measured { connections, kib_per_connection, cores, failover })
+    Ok(Measured { connections, kib_per_connection, cores, client_cores, failover, failed })
 }
 
 /// Starts a process with `count` idle clients, and waits until they are connected. In this
@@ -164,10 +174,20 @@ async fn idle_client(seeds: &[String], number: usize) -> Result<Client, Failure>
     Ok(client)
 }
 
-/// Returns once every shard has taken a write.
-async fn write_everywhere(client: &Client) -> Result<(), Failure> {
-    let puts = (0..PROBE_KEYS).map(|key| client.put(format!("probe/{key}"), "v").into_future());
-    try_join_all(puts).await.map(drop).map_err(Failure::of("write to every shard"))
+/// Waits until every shard has taken a write, and returns how many writes failed before that.
+async fn write_everywhere(client: &Client) -> Result<usize, Failure> {
+    let deadline = Instant::now() + START_DEADLINE;
+    let write = |key| async move {
+        let mut failed = 0;
+        loop {
+            match client.put(format!("probe/{key}"), "v").await {
+                Err(_) if Instant::now() < deadline => failed += 1,
+                written => return written.map(|_| failed),
+            }
+        }
+    };
+    let failed = try_join_all((0..PROBE_KEYS).map(write)).await;
+    Ok(failed.map_err(Failure::of("write to every shard"))?.into_iter().sum())
 }
 
 /// Counts the file handles of all nodes.
