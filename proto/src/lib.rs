@@ -29,6 +29,8 @@ pub mod peer {
 /// Excludes the node-to-node protocol.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptor.bin");
 
+pub mod codec;
+
 pub mod units;
 
 pub mod utc;

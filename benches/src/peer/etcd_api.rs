@@ -221,7 +221,9 @@ impl Kv {
         let ready = self.0.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         let path = PathAndQuery::from_static(path);
-        let answer = self.0.unary(Request::new(request), path, ProstCodec::<A, B>::default());
+        // The codec of our own calls, so that both loads cost the generator the same.
+        let codec = coracle_proto::codec::Codec::<A, B>::default();
+        let answer = self.0.unary(Request::new(request), path, codec);
         answer.await.map(tonic::Response::into_inner)
     }
 }

@@ -201,6 +201,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
     tonic_prost_build::configure()
         .build_client(true)
         .build_server(true)
+        .codec_path("crate::codec::Codec")
         .bytes(".")
         .btree_map(".")
         // Box these rare, large fields, or they would enlarge every request and response.

@@ -1,6 +1,7 @@
 //! Lists the crate's tests. Each module tests the `src` file of the same name; `generated` checks
 //! code generation and backward compatibility.
 
+mod codec;
 mod credentials;
 mod entity;
 mod generated;
