@@ -83,6 +83,7 @@ use crate::rpc::backup::BackupApi;
 use crate::rpc::cluster::ClusterApi;
 use crate::rpc::diagnosis::DiagnosisApi;
 use crate::rpc::feed::Feed;
+use crate::rpc::handler::Handler;
 use crate::rpc::health::{Health, reflection};
 use crate::rpc::http::Probe;
 use crate::rpc::import::ImportApi;
@@ -306,8 +307,8 @@ fn with_fallback_error(routes: Routes, make_error: fn() -> Fault) -> Routes {
 
 impl NodeContext {
     /// Wraps routes with authentication. All routes that the listener serves pass through here.
-    fn guarded(&self, routes: Routes) -> Routes {
-        authenticated(routes, &self.access)
+    fn guarded(&self, routes: impl Into<Handler>) -> Handler {
+        authenticated(routes.into(), &self.access)
     }
 
     fn listener_settings(&self) -> listener::Settings {
@@ -358,12 +359,10 @@ impl NodeContext {
             Feed::new(member.router.clone(), member.watches.clone(), member.snapshots.clone());
         let recovery = RecoveryApi(NodeRecovery::new(self.clone()));
         let limit = MESSAGE_BYTES_MAX;
+        let kv = KvServiceServer::new(Kv::new(member.router.clone(), self.parts.exec.clone()))
+            .max_decoding_message_size(limit)
+            .max_encoding_message_size(limit);
         let routes = common
-            .add_service(
-                KvServiceServer::new(Kv::new(member.router.clone(), self.parts.exec.clone()))
-                    .max_decoding_message_size(limit)
-                    .max_encoding_message_size(limit),
-            )
             .add_service(
                 FeedServiceServer::new(feed)
                     .max_decoding_message_size(limit)
@@ -380,7 +379,7 @@ impl NodeContext {
             .add_service(StandbyServiceServer::new(standby).max_decoding_message_size(limit))
             .add_service(BackupServiceServer::new(backups).max_encoding_message_size(limit));
         // The cluster id is checked first: another cluster's client must move on, not fail.
-        let routes = self.guarded(routes);
+        let routes = self.guarded(Handler::from(routes).with_direct(kv));
         let routes = cluster_check::require_cluster(routes, &member.identity.cluster_id);
         let (admission, exec) = (member.router.admission(), &*self.parts.exec);
         let budget_bytes = self.parts.config.limits.request_bytes_in_flight;

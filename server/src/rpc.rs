@@ -13,6 +13,7 @@
 
 pub mod http;
 mod close_signal;
+pub mod handler;
 pub(crate) mod listener;
 pub mod cluster_check;
 pub mod authenticate;

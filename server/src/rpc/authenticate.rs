@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use axum::body::Body;
-use axum::extract::Request;
+use axum::http::Request;
 use axum::http::header::AUTHORIZATION;
-use axum::middleware::{Next, from_fn};
 use coracle_proto::FILE_DESCRIPTOR_SET;
 use coracle_proto::reason::Fault;
 use coracle_server_security::access::{Access, Caller};
 use coracle_server_security::tls::Channel;
 use prost::Message;
-use tonic::service::Routes;
+use tonic::body::Body;
+
+use super::handler::Handler;
 
 /// Probes speak no TLS and have no credential.
 const HEALTH: &str = "/grpc.health.v1.Health/";
@@ -36,22 +36,13 @@ static METHODS: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
     methods
 });
 
-/// Wraps `routes`, including their fallback, with authentication.
-pub fn authenticated(routes: Routes, access: &Arc<Access>) -> Routes {
+/// Wraps `handler` with authentication, also for paths that it does not know.
+pub fn authenticated(handler: Handler, access: &Arc<Access>) -> Handler {
     let access = access.clone();
-    let check = move |mut request: Request, next: Next| {
-        let attached = attach_caller(&access, &mut request);
-        async move {
-            match attached {
-                Ok(()) => next.run(request).await,
-                Err(fault) => fault.to_status().into_http::<Body>(),
-            }
-        }
-    };
-    Routes::from(routes.into_axum_router().layer(from_fn(check)))
+    handler.checked(move |request| attach_caller(&access, request))
 }
 
-fn attach_caller(access: &Arc<Access>, request: &mut Request) -> Result<(), Fault> {
+fn attach_caller(access: &Arc<Access>, request: &mut Request<Body>) -> Result<(), Fault> {
     let path = request.uri().path();
     let channel = request.extensions().get::<Channel>().cloned().unwrap_or_else(Channel::plain);
     let may_reflect = channel.is_encrypted() || !access.protection().requires_tls();

@@ -43,7 +43,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Creates the service. It needs the same layers and message sizes as
+    /// Creates the service. It needs the same wrappers and message sizes as
     /// [`Kv`](crate::rpc::kv::Kv).
     pub fn new(router: Arc<Router>, watches: Arc<Watches>, snapshots: Arc<Snapshots>) -> Feed {
         let watch_metrics = Arc::new(router.metrics().method("Watch"));

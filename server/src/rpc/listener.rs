@@ -25,7 +25,6 @@ use coracle_server_base::net::strangers::{Stranger, Strangers};
 use coracle_server_base::net::{Listener, Stream};
 use coracle_server_security::tls::{Channel, Tls};
 use coracle_storage_env::exec::Exec;
-use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use limiter::ConnectionSlot;
@@ -34,8 +33,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
-use tonic::service::Routes;
 use tonic::transport::Server;
+
+use super::handler::{Handler, Serving};
 
 /// Backoff after an accept error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -65,7 +65,7 @@ const REFUSED_AGE_MAX: Duration = Duration::from_secs(60);
 const LONG_LIVED: [&str; 3] = ["/Pipeline", "/WatchMap", "/Watch"];
 
 /// The current routes.
-type SharedRoutes = Arc<ArcSwap<axum::Router>>;
+type SharedRoutes = Arc<ArcSwap<Handler>>;
 
 /// The listener's limits and shutdown signal.
 pub(crate) struct Settings {
@@ -92,16 +92,16 @@ impl ClientListener {
         listener: Box<dyn Listener>,
         settings: Settings,
         exec: Arc<dyn Exec>,
-        routes: Routes,
+        routes: Handler,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let shared = Arc::new(ArcSwap::from_pointee(routes.prepare().into_axum_router()));
+        let shared = Arc::new(ArcSwap::from_pointee(routes));
         let handle = Self { routes: shared.clone(), limiter: settings.limiter.clone() };
         (handle, accept(listener, settings, exec, shared))
     }
 
     /// Replaces the routes, also on existing connections. Calls in flight finish on the old ones.
-    pub(crate) fn set_routes(&self, routes: Routes) {
-        self.routes.store(Arc::new(routes.prepare().into_axum_router()));
+    pub(crate) fn set_routes(&self, routes: Handler) {
+        self.routes.store(Arc::new(routes));
     }
 
     /// Whether no client is connected.
@@ -253,7 +253,7 @@ struct Dispatcher {
 impl Service<Request<tonic::body::Body>> for Dispatcher {
     type Response = Response;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+    type Future = Serving;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -263,7 +263,7 @@ impl Service<Request<tonic::body::Body>> for Dispatcher {
         request.extensions_mut().insert(self.channel.clone());
         let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
         let guard = (!is_long_lived).then(|| self.calls.begin());
-        let serving = axum::Router::clone(&self.routes.load()).call(request);
+        let serving = self.routes.load().serve(request);
         Box::pin(async move {
             // The call is in flight until its whole response is handed to the connection.
             let keep_guard = move |frame| {

@@ -15,18 +15,17 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::http::{HeaderMap, Response, Uri};
-use axum::middleware::map_response;
+use axum::http::HeaderMap;
 use backlog::{Backlog, Charge, PIECE_BYTES, Taken, Ticket};
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_server_request::admission::Admission;
 use coracle_storage_env::Exec;
-use futures_util::stream;
-use http_body_util::BodyExt;
+use futures_util::{FutureExt, TryFutureExt};
+use http_body::Frame;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
-use tonic::service::Routes;
+
+use super::handler::Handler;
 
 /// Divisor for the backlog's share of the byte budget. Requests keep the rest, whatever readers do.
 const SHARE_DIVISOR: u64 = 2;
@@ -39,21 +38,21 @@ const CALL_PATIENCE: Duration = Duration::from_secs(5);
 /// this many in the connection, and nothing could free them.
 const UNCOUNTED_PIECES: usize = 2;
 
-/// Wraps `routes` so that responses count against the byte budget, `budget_bytes`, until they are
+/// Wraps `handler` so that responses count against the byte budget, `budget_bytes`, until they are
 /// sent, and so that readers who stop cannot use it up. Spawns a task that ends at shutdown.
 pub fn counted(
-    routes: Routes,
+    handler: Handler,
     admission: &Arc<Admission>,
     budget_bytes: u64,
     exec: &dyn Exec,
-) -> Routes {
+) -> Handler {
     let backlog = Backlog::new(admission.clone(), budget_bytes / SHARE_DIVISOR);
     exec.spawn("response backlog", Box::pin(backlog.clone().run()));
-    let wrap = move |uri: Uri, response: Response<Body>| {
-        let (backlog, call) = (backlog.clone(), Call::of(uri.path()));
-        async move { response.map(|body| in_pieces(body, call, backlog)) }
-    };
-    Routes::from(routes.into_axum_router().layer(map_response(wrap)))
+    Handler::new(move |request| {
+        let (backlog, call) = (backlog.clone(), Call::of(request.uri().path()));
+        let wrap = move |body| in_pieces(body, call, backlog);
+        handler.serve(request).map_ok(|response| response.map(wrap)).boxed()
+    })
 }
 
 /// The kind of call that a response answers.
@@ -104,11 +103,7 @@ fn in_pieces(body: Body, call: Call, backlog: Arc<Backlog>) -> Body {
     if body.is_end_stream() {
         return body;
     }
-    let (sender, trailers) = oneshot::channel();
-    let (state, handed) = (State::Building(body), Arc::default());
-    let mut response = Outflow { backlog, call, state, handed, trailers: Some(sender) };
-    let pieces = Body::from_stream(stream::poll_fn(move |context| response.poll_piece(context)));
-    Body::new(pieces.with_trailers(async move { trailers.await.ok().map(Ok) }))
+    Body::new(Outflow { backlog, call, state: State::Building(body), handed: Arc::default() })
 }
 
 /// A response on its way to the connection.
@@ -117,7 +112,6 @@ struct Outflow {
     call: Call,
     state: State,
     handed: Arc<Handed>,
-    trailers: Option<oneshot::Sender<HeaderMap>>,
 }
 
 enum State {
@@ -127,19 +121,29 @@ enum State {
     Ended,
 }
 
+impl HttpBody for Outflow {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<NextFrame> {
+        self.get_mut().poll_piece(context)
+    }
+}
+
+/// A piece, or the trailers; `None` after the last.
+type NextFrame = Option<Result<Frame<Bytes>, axum::Error>>;
+
 impl Outflow {
-    fn poll_piece(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Bytes, axum::Error>>> {
+    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<NextFrame> {
+        let piece = |data| Poll::Ready(Some(Ok(Frame::data(data))));
         loop {
             let body = match &mut self.state {
                 State::Building(body) => body,
                 State::Parked(ticket) => {
                     match ticket.take() {
-                        Taken::Piece(data) => return Poll::Ready(Some(Ok(self.hand(data)))),
+                        Taken::Piece(data) => return piece(self.hand(data)),
                         Taken::Body(body) => self.state = State::Building(body),
-                        Taken::Dropped => self.end(Some(self.call.dropped())),
+                        Taken::Dropped => return self.end(Some(self.call.dropped())),
                     }
                     continue;
                 }
@@ -149,23 +153,22 @@ impl Outflow {
                 ready!(self.backlog.poll_room(context));
             }
             let Some(frame) = ready!(Pin::new(&mut *body).poll_frame(context)).transpose()? else {
-                self.end(None);
-                continue;
+                return self.end(None);
             };
             match frame.into_data() {
                 // A watch is parked even so: it has a buffer as large as its largest response.
                 Ok(data) if data.len() <= PIECE_BYTES && self.call != Call::Watch => {
-                    return Poll::Ready(Some(Ok(self.hand(data))));
+                    return piece(self.hand(data));
                 }
                 Ok(data) if self.call == Call::Pipeline && self.backlog.can_spare(data.len()) => {
                     let _charge = self.backlog.charge(data.len());
-                    return Poll::Ready(Some(Ok(Bytes::from_owner(WholeChunk { data, _charge }))));
+                    return piece(Bytes::from_owner(WholeChunk { data, _charge }));
                 }
                 Ok(data) => {
                     let (body, patience) = (std::mem::take(body), self.call.patience());
                     self.state = State::Parked(self.backlog.park(data, body, patience));
                 }
-                Err(frame) => self.end(frame.into_trailers().ok()),
+                Err(frame) => return self.end(frame.into_trailers().ok()),
             }
         }
     }
@@ -178,12 +181,9 @@ impl Outflow {
         Bytes::from_owner(Piece { data, handed: self.handed.clone() })
     }
 
-    fn end(&mut self, trailers: Option<HeaderMap>) {
+    fn end(&mut self, trailers: Option<HeaderMap>) -> Poll<NextFrame> {
         self.state = State::Ended;
-        if let Some((sender, trailers)) = self.trailers.take().zip(trailers) {
-            // The receiver is part of the body that polls this.
-            let _ = sender.send(trailers);
-        }
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 }
 

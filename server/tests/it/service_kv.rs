@@ -17,6 +17,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server::rpc::authenticate::authenticated;
 use coracle_server::rpc::cluster::{ClusterApi, Keyspaces};
+use coracle_server::rpc::handler::Handler;
 use coracle_server::rpc::health::{Health, HealthStatus, reflection};
 use coracle_server::rpc::kv::Kv;
 use coracle_server::rpc::{cluster_check, response_bytes};
@@ -89,15 +90,14 @@ pub(crate) async fn serve(nodes: &Nodes) -> (Channel, Health) {
     let facts = ClusterApi::new(router, Arc::new(FailingKeyspaces));
     let (health, health_service) = Health::new().await;
     let (reflection, older) = reflection();
-    let routes = Routes::new(kv)
-        .add_service(ClusterServiceServer::new(facts))
+    let routes = Routes::new(ClusterServiceServer::new(facts))
         .add_service(health_service)
         .add_service(reflection)
         .add_service(older);
+    let routes = Handler::from(routes).with_direct(kv);
     let routes = cluster_check::require_cluster(authenticated(routes, &access), "test");
     let routes = response_bytes::counted(routes, nodes.one.router.admission(), 64 << 20, &*exec);
-    let server = Server::builder().add_routes(routes);
-    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+    tokio::spawn(Server::builder().serve_with_incoming(routes, TcpListenerStream::new(listener)));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let endpoint =
         endpoint.initial_stream_window_size(WINDOW).initial_connection_window_size(16 * WINDOW);

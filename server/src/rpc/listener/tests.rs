@@ -10,6 +10,7 @@ use coracle_storage_env::RealFs;
 use coracle_storage_env::exec::RealExec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
+use tonic::service::Routes;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -46,7 +47,8 @@ async fn server(connections: usize, age: Option<Duration>, delay: Duration) -> S
     let limiter = ConnectionLimiter::new(connections, Arc::new(RealFs));
     let settings = Settings { limiter, age, seed: 7, tls: None, closing: closing.clone() };
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
-    let (handle, accept) = ClientListener::new(listener, settings, exec, Routes::from(routes));
+    let (handle, accept) =
+        ClientListener::new(listener, settings, exec, Routes::from(routes).into());
     tokio::spawn(accept);
     Server { address, handle, closing, calls }
 }
@@ -84,7 +86,7 @@ async fn stalled_stream_does_not_block_its_connection() {
     };
     let (_, health) = Health::new().await;
     let routes = Routes::new(health).into_axum_router().route("/hold", axum::routing::post(hold));
-    server.handle.set_routes(Routes::from(routes));
+    server.handle.set_routes(Routes::from(routes).into());
     let channel = server.channel();
     let mut client = HealthClient::new(channel.clone());
     client.check(HealthCheckRequest::default()).await.unwrap();

@@ -4,7 +4,8 @@
 use std::convert::Infallible;
 
 use coracle_proto::feed::UNREAD_MAX;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
+use http_body_util::BodyExt;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
