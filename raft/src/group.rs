@@ -201,6 +201,11 @@ impl Group {
         self.raft_status.status()
     }
 
+    /// Like [`Group::status`], but with no members, so that it allocates nothing.
+    pub fn brief_status(&self) -> GroupStatus {
+        self.raft_status.status_of(false)
+    }
+
     /// Returns whether this replica believes it is the leader.
     pub fn leads(&self) -> bool {
         self.raft_status.leader_term().is_ok()
@@ -378,8 +383,14 @@ impl Group {
                 self.campaigns.heard_leader();
                 self.appends.receive(from, session, first, request)
             }
+            // Frequent, and its future is much smaller than that of the others.
+            PeerRequest::ReadIndex => {
+                self.notices.release(from);
+                let group = self.clone();
+                Box::pin(async move { Ok(group.reads.read_index_for_peer().await.encode()) })
+            }
             other => {
-                if matches!(other, PeerRequest::ReadIndex | PeerRequest::Fix { .. }) {
+                if matches!(other, PeerRequest::Fix { .. }) {
                     self.notices.release(from);
                 }
                 let group = self.clone();
@@ -394,7 +405,7 @@ impl Group {
     async fn handle_unary(self: &Arc<Self>, message: PeerRequest) -> Result<PeerResponse, String> {
         let why = |error: &dyn std::fmt::Display| error.to_string();
         match message {
-            PeerRequest::Append { .. } => unreachable!("appends go through their session"),
+            PeerRequest::Append { .. } | PeerRequest::ReadIndex => unreachable!("handled earlier"),
             PeerRequest::Heartbeat(request) => self.receive_heartbeat(request).await,
             PeerRequest::Vote { .. }
                 if self.embargo.is_active() && !Mutant::VotesUnderEmbargo.enabled() =>
@@ -454,7 +465,6 @@ impl Group {
                 Ok(PeerResponse::Transfer(self.may_campaign() && is_healthy && accepts))
             }
             PeerRequest::Delay => Ok(self.report_delay()),
-            PeerRequest::ReadIndex => Ok(self.reads.read_index_for_peer().await),
             PeerRequest::Fix { version } => Ok(self.reads.fix_for_peer(version).await),
         }
     }

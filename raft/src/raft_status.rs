@@ -162,9 +162,14 @@ impl RaftStatus {
     }
 
     pub(crate) fn status(&self) -> GroupStatus {
+        self.status_of(true)
+    }
+
+    /// Returns the status. Its members are empty unless `with_members`.
+    pub(crate) fn status_of(&self, with_members: bool) -> GroupStatus {
         let metrics = self.0.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let voters: Vec<u64> = membership.voter_ids().collect();
+        let is_voter = |id| membership.get_joint_config().iter().any(|set| set.contains(&id));
         let matched = |id: &u64| {
             let replication = metrics.replication.as_ref()?;
             replication.get(id)?.as_ref().map(position)
@@ -172,7 +177,7 @@ impl RaftStatus {
         let last_contact =
             |id: &u64| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
         let member = |(id, location): (&u64, &crate::types::MemberNode)| {
-            let role = if voters.contains(id) { Role::Voter } else { Role::Learner };
+            let role = if is_voter(*id) { Role::Voter } else { Role::Learner };
             (
                 *id,
                 Member {
@@ -201,7 +206,10 @@ impl RaftStatus {
             committed: metrics.local_committed.as_ref().map(position),
             applied: metrics.last_applied.as_ref().map(position),
             purged: metrics.purged.as_ref().map(position),
-            members: membership.nodes().map(member).collect(),
+            members: match with_members {
+                true => membership.nodes().map(member).collect(),
+                false => BTreeMap::new(),
+            },
             joint: membership.get_joint_config().len() > 1,
             failed: metrics.running_state.as_ref().err().map(ToString::to_string),
         }

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use super::admission::{Admission, Permit};
 use super::commit::{Transactions, step};
 use super::context::{Origin, RequestContext};
-use super::error;
+use super::error::{self, LeaderHint};
 use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
@@ -338,35 +338,17 @@ impl Router {
         let (map, request) = self.resolve_route(owner, operation, ctx).await?;
         trace.shard = Some(request.shard);
         let group = self.parts.host.group(request.shard);
-        // Fast path: most requests arrive at the leader, so skip reading the full group status.
-        if let Some(group) = group.as_deref().filter(|group| history.term == 0 && group.leads()) {
-            return self.serve_local(&map, group, request, ctx, trace).await;
-        }
-        let status = group.as_deref().map(Group::status);
-        // After a restart, a replica that has had no contact with its leader would only block the
-        // read.
-        let would_block = self.parts.admission.is_starting() && !request.accepts_stale();
-        let in_map = map.shard(request.shard).is_some();
-        let relays = request.is_for_leader() && ctx.may_forward && in_map;
-        // A joining replica owns no keys until it has its first entries or a snapshot.
-        let has_state = group.as_deref().is_some_and(|group| group.descriptor().is_some());
-        let is_local = request.allows_follower()
-            && has_state
-            && !relays
-            && reads_locally(status.as_ref(), history, would_block);
-        let target = match map.shard(request.shard) {
-            _ if is_local => RouteTarget::Local,
-            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, attempt),
-            None if status.as_ref().is_some_and(leads) => RouteTarget::Local,
-            None => RouteTarget::Unknown,
+        // Fast path: most requests arrive at the leader, so skip reading the group's status.
+        let (target, local) = match group.as_deref() {
+            Some(group) if history.term == 0 && group.leads() => (RouteTarget::Local, None),
+            group => self.target_of(&map, &request, group, ctx, history, attempt),
         };
-        let began = Instant::now();
-        let local = status.as_ref().and_then(leader_in);
         match (target, group) {
             (RouteTarget::Local, Some(group)) => {
-                Box::pin(self.serve_local(&map, &group, request, ctx, trace)).await
+                self.serve_local(&map, &group, request, ctx, trace).await
             }
             (RouteTarget::Node(node), _) if ctx.may_forward => {
+                let began = Instant::now();
                 let operation = shard_request::with_route(operation, &request);
                 let known = target::latest_leader(Some(&map), request.shard, local);
                 let late = &mut history.late_forwards;
@@ -382,6 +364,37 @@ impl Router {
                 Err(error::not_leader(Some(&map), request.shard, leader))
             }
         }
+    }
+
+    /// Returns where an attempt goes, and the leader that the local replica knows.
+    fn target_of(
+        &self,
+        map: &ShardMap,
+        request: &ShardRequest,
+        group: Option<&Group>,
+        ctx: &RequestContext,
+        history: &AttemptHistory,
+        attempt: u32,
+    ) -> (RouteTarget, Option<LeaderHint>) {
+        let status = group.map(Group::brief_status);
+        // After a restart, a replica that has had no contact with its leader would only block the
+        // read.
+        let would_block = self.parts.admission.is_starting() && !request.accepts_stale();
+        let in_map = map.shard(request.shard).is_some();
+        let relays = request.is_for_leader() && ctx.may_forward && in_map;
+        // A joining replica owns no keys until it has its first entries or a snapshot.
+        let has_state = group.is_some_and(|group| group.descriptor().is_some());
+        let is_local = request.allows_follower()
+            && has_state
+            && !relays
+            && reads_locally(status.as_ref(), history, would_block);
+        let target = match map.shard(request.shard) {
+            _ if is_local => RouteTarget::Local,
+            Some(shard) => choose_target(shard, self.parts.node, status.as_ref(), history, attempt),
+            None if status.as_ref().is_some_and(leads) => RouteTarget::Local,
+            None => RouteTarget::Unknown,
+        };
+        (target, status.as_ref().and_then(leader_in))
     }
 
     /// Resolves an operation against the cached shard map. Refreshes the map and tries once more if

@@ -41,6 +41,9 @@ async fn acknowledged_writes_survive_the_loss_of_leaders_and_a_restart_of_all() 
         version = this;
     }
     check(&cluster, 40).await;
+    let (id, leader) = cluster.leader().expect("a leader");
+    let (full, brief) = (leader.status(), leader.brief_status());
+    assert_eq!((full.members.len(), brief.members.len(), brief.leader), (3, 0, Some(id)));
     for id in (1..=3).map(NodeId) {
         cluster.stop(id).await;
     }
