@@ -256,6 +256,15 @@ pub(crate) fn is_writes(encoded: &[u8]) -> bool {
     encoded.starts_with(&[FORMAT_VERSION, KIND_WRITES])
 }
 
+/// Returns the number of writes or steps in an encoded [`TimestampedCommand`], without decoding
+/// them; 0 for other commands.
+pub(crate) fn request_count(encoded: &[u8]) -> usize {
+    let [FORMAT_VERSION, KIND_WRITES | KIND_STEPS, rest @ ..] = encoded else { return 0 };
+    // It follows the timestamp and the ceiling.
+    let count = rest.get(8 + 8..).and_then(<[u8]>::first_chunk);
+    count.map_or(0, |count| u32::from_be_bytes(*count) as usize)
+}
+
 impl TimestampedCommand {
     /// Encodes the entry's payload.
     pub fn encode(&self) -> Bytes {

@@ -181,7 +181,8 @@ impl Queue {
     }
 
     fn take_within(&mut self, room: usize) -> Vec<QueueItem> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::with_capacity(self.items.len().min(ENTRY_WRITES_MAX));
+        let mut bytes = 0;
         while let Some(item) = self.items.front() {
             let size = match item {
                 QueueItem::Write(pending) => pending.bytes,

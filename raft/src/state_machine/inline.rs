@@ -19,7 +19,7 @@ use openraft::EntryPayload;
 use super::applied_state::{AppliedState, PreparedBatch, entry_bytes};
 use crate::apply::GroupState;
 use crate::apply::history::physical_ms;
-use crate::command::{Action, Change, Command, Step, TimestampedCommand, Write};
+use crate::command::{Action, Change, Command, Step, TimestampedCommand, Write, request_count};
 use crate::types::{Entry, Replies};
 
 /// Operations and reads of data keys in an inline batch: about 200 µs, for which the thread's other
@@ -75,8 +75,15 @@ pub(super) fn try_apply(state: &AppliedState, entries: &[Entry]) -> io::Result<A
     Ok(Attempt::Applied(state.publish(current, prepared)))
 }
 
+/// Returns whether the entries are worth decoding, which a blocking thread would do again.
 fn is_short(entries: &[Entry]) -> bool {
-    entries.len() <= OPERATIONS_MAX && entries.iter().map(entry_bytes).sum::<usize>() <= BYTES_MAX
+    let requests = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(command) => request_count(&command.0),
+        _ => 0,
+    };
+    entries.len() <= OPERATIONS_MAX
+        && entries.iter().map(entry_bytes).sum::<usize>() <= BYTES_MAX
+        && entries.iter().map(requests).sum::<usize>() <= OPERATIONS_MAX
 }
 
 /// Returns whether the entries hold only a few operations on single keys, and the keys and dedup

@@ -96,6 +96,16 @@ fn every_path_gives_the_same_replies_and_bytes() {
 }
 
 #[test]
+fn entries_with_too_many_requests_are_not_decoded() {
+    let writes = |count| vec![write(1, 1, None, put(1)); count];
+    let step = |write| Step { write, action: Action::Write };
+    let steps = |count| entry(3, Command::Steps(writes(count).into_iter().map(step).collect()));
+    let first = entry(2, Command::Writes(writes(OPERATIONS_MAX - 2)));
+    assert!(is_short(&[first.clone(), steps(2), entry(4, Command::RaiseCeiling)]));
+    assert!(!is_short(&[first, steps(3)]));
+}
+
+#[test]
 fn steps_are_applied_inline_unless_they_resolve_a_large_write() {
     let engines = rocks();
     let (state, model) = (shard(&engines, "/inline"), shard(&engines, "/blocking"));
