@@ -104,6 +104,9 @@ pub fn escape(bytes: &[u8]) -> String {
 
 /// Reverses [`escape`].
 pub fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
+    if !text.contains(&b'\\') {
+        return Ok(text.to_vec());
+    }
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {

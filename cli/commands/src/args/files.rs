@@ -104,7 +104,9 @@ pub struct Import {
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
     /// Maximum number of writes in flight; fewer while the cluster is slow
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    // A shard's log entry costs as much as a hundred writes in it. The default fills the entries of
+    // 16 shards, and the pipelines to three nodes.
+    #[arg(long, value_name = "N", default_value_t = 4096, value_parser = clap::value_parser!(u16).range(1..=16384))]
     pub concurrency: u16,
 }
 

@@ -4,7 +4,7 @@ use coracle_client::testing::FakeCluster;
 use futures_util::TryStreamExt;
 
 use super::*;
-use crate::args::{Column, Table};
+use crate::args::{Column, RecordFormat, Table};
 use crate::encoding::escape;
 use crate::failure::Exit;
 
@@ -81,6 +81,17 @@ async fn dumps_of_etcd_and_consul_are_read_as_they_are() {
         bench.import(&text).await.expect(&text);
         assert_eq!(bench.keys().await, expected, "{text}");
     }
+}
+
+#[tokio::test]
+async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
+    let mut bench = Testbed::new().await;
+    (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 4_096);
+    let text: String = (0..6_000).map(|line| format!("{:04}\t{line}\n", line % 3_000)).collect();
+    let state = bench.import(&text).await.unwrap();
+    assert_eq!((state.records, state.repeats.records), (6_000, 3_000));
+    let expected: Vec<_> = (0..3_000).map(|key| format!("{key:04}={}", key + 3_000)).collect();
+    assert_eq!(bench.keys().await, expected);
 }
 
 #[tokio::test]

@@ -404,13 +404,18 @@ impl Row {
     /// Parses a line without its terminator. Returns `false` if the row continues on the next line.
     pub fn parse_line(&mut self, line: &[u8]) -> bool {
         let mut field = self.fields.pop().unwrap_or_default();
+        if !self.has_quotes {
+            let fields = line.split(|byte| *byte == self.delimiter);
+            self.fields.extend(fields.map(<[u8]>::to_vec));
+            return true;
+        }
         if self.state == FieldState::Quoted {
             field.push(b'\n');
         }
         for &byte in line {
             self.state = match (self.state, byte) {
-                (FieldState::Begin, b'"') if self.has_quotes => FieldState::Quoted,
-                (FieldState::Begin, b' ') if self.has_quotes => FieldState::Begin,
+                (FieldState::Begin, b'"') => FieldState::Quoted,
+                (FieldState::Begin, b' ') => FieldState::Begin,
                 (FieldState::Quoted, b'"') => FieldState::Quote,
                 (FieldState::Quote, b'"') | (FieldState::Quoted, _) => {
                     field.push(byte);
@@ -432,9 +437,9 @@ impl Row {
         self.state != FieldState::Quoted
     }
 
-    /// Finishes a field. In formats with quoting, trims unquoted spaces.
+    /// Finishes a field of a format with quoting. Trims unquoted spaces.
     fn end_field(&mut self, mut field: Vec<u8>) {
-        while self.has_quotes && self.state == FieldState::Plain && field.last() == Some(&b' ') {
+        while self.state == FieldState::Plain && field.last() == Some(&b' ') {
             field.pop();
         }
         self.fields.push(field);

@@ -74,6 +74,8 @@ pub(super) struct ImportRun<'a> {
     output: &'a Output,
     pub(super) state: ImportState,
     bad: Option<BadRecords>,
+    /// Bad records found. `state` counts them only once all earlier writes have completed.
+    bad_found: u64,
     /// Whether a write failed. The next run writes all later records again.
     failed: bool,
     in_flight: InFlight,
@@ -96,6 +98,7 @@ impl<'a> ImportRun<'a> {
             options,
             keyspace,
             output,
+            bad_found: state.skipped,
             state,
             bad,
             failed: false,
@@ -256,11 +259,12 @@ impl<'a> ImportRun<'a> {
             return Err(failure.next("fix the line, or skip such lines with --skip-bad"));
         }
         self.progress.clear();
-        match self.state.skipped {
+        match self.bad_found {
             ..REPORTED_MAX => self.output.note(&format!("skipped {text}")),
             REPORTED_MAX => self.output.note("further bad records are only counted"),
             _ => {}
         }
+        self.bad_found += 1;
         Ok(())
     }
 

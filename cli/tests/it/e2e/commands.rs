@@ -225,6 +225,11 @@ async fn import_and_export_round_trip() {
     assert!(err.contains("bad.tsv:2"), "{err}");
     assert_eq!(bench.expect(&["get", "b", "-k", "copy"], 0).await.0, "2");
     assert_eq!(std::fs::read_to_string(path("bad.bad.tsv")).unwrap(), "bad\n");
+    // The reports are limited while an earlier write is in flight too.
+    std::fs::write(path("many.tsv"), format!("a\t1\nb\t2\n{}", "bad\n".repeat(50))).unwrap();
+    let many = ["import", &path("many.tsv"), "--format=tsv", "-k", "copy", "--skip-bad"];
+    let (_, err) = bench.expect(&many, 0).await;
+    assert_eq!(err.lines().filter(|line| line.starts_with("skipped ")).count(), 20, "{err}");
 
     // Progress stops at a failed record, even if later records were written.
     let large = "x".repeat(2 << 20);
