@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, Env, LogLevel, Options,
-    SliceTransform, WriteBufferManager,
+    SliceTransform, SstPartitionerFactory, WriteBufferManager,
 };
 
 use crate::error::Error;
@@ -68,10 +68,10 @@ impl StateOptions {
         }
     }
 
-    /// Returns the budget of all write buffers: a quarter of the memory. They are charged to the
+    /// Returns the budget of all write buffers: a third of the memory. They are charged to the
     /// block cache to keep the total within budget.
     pub fn write_buffers_bytes(&self) -> u64 {
-        self.memory_bytes / 4
+        self.memory_bytes / 3
     }
 
     /// Returns the row cache size: a quarter of the memory. A point read caches only its own bytes
@@ -80,11 +80,13 @@ impl StateOptions {
         self.memory_bytes / 4
     }
 
-    /// Returns the size of one write buffer: an eighth of their budget, since few of a node's
-    /// dozens of databases are busy. At most 32 MiB: larger ones flush slowly and give no better
-    /// files.
+    /// Returns the size of one write buffer: the most at which all buffers of a lone busy database
+    /// fit into the budget above the minimum. Larger flushes need fewer compactions. At most
+    /// 32 MiB: larger ones flush slowly and give no better files.
     pub fn write_buffer_bytes(&self) -> u64 {
-        (self.write_buffers_bytes() / 8).clamp(MIB / 2, 32 * MIB)
+        let memory_bytes = self.memory_bytes.saturating_sub(MEMORY_BYTES_MIN);
+        let budget = StateOptions { memory_bytes, ..*self }.write_buffers_bytes();
+        (budget / WRITE_BUFFERS_MAX).clamp(MIB / 2, 32 * MIB)
     }
 
     fn check(&self) -> Result<(), Error> {
@@ -135,6 +137,8 @@ pub(crate) const COMPACTION_BYTES: u64 = 12 * FILE_BYTES;
 /// get the same writes; with one threshold they would compact together, and no majority could
 /// respond quickly.
 const LEVEL_ZERO_FILES: RangeInclusive<i32> = 4..=7;
+/// Minimum size that level 1 assumes for a level 0 file. A smaller level 1 would only add levels.
+const LEVEL_ZERO_FILE_BYTES_MIN: u64 = 4 * MIB;
 /// Write buffer fill level that triggers a flush, in percent. Chosen at random per database, so
 /// that a shard's replicas do not flush together.
 const FLUSHED_AT_PERCENT: RangeInclusive<u64> = 70..=100;
@@ -205,7 +209,8 @@ impl WriteBuffer {
         // If half of the memory is already being flushed, more flushes would not help.
         let is_over_budget = active > self.total_max / 8 * 7
             || (total >= self.total_max && active >= self.total_max / 2);
-        bytes >= self.flush_at || (is_over_budget && bytes >= self.bytes_max / 16 && !is_flushing())
+        let is_small = bytes < (self.bytes_max / 16).min(self.total_max / 128);
+        bytes >= self.flush_at || (is_over_budget && !is_small && !is_flushing())
     }
 
     /// Returns whether flushes are falling behind, given the `unflushed` bytes.
@@ -357,8 +362,9 @@ impl RocksResources {
         let (files, _) = self.jittered_triggers(dir);
         options.set_level_zero_file_num_compaction_trigger(files);
         // Size level 1 like a full level 0. A smaller one would trigger compaction before the file
-        // count does.
-        options.set_max_bytes_for_level_base(files as u64 * FILE_BYTES);
+        // count does. A larger one would cost writes: each level 0 compaction rewrites all of it.
+        let file_bytes = self.write_buffer_bytes[0].max(LEVEL_ZERO_FILE_BYTES_MIN);
+        options.set_max_bytes_for_level_base(files as u64 * file_bytes);
         options
     }
 
@@ -435,6 +441,9 @@ fn set_lsm_options(options: &mut Options) {
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_compaction_bytes(COMPACTION_BYTES);
+    // Compactions write one `Kind` per file. A file that also had `Meta` or change records would
+    // overlap much of the next level, and so could never move there without being rewritten.
+    options.set_sst_partitioner_factory(&SstPartitionerFactory::fixed_prefix(size_of::<Kind>()));
     options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
     options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
     // RocksDB must never delay a write: async threads make some of them. `WriteThrottle` limits the
@@ -492,7 +501,8 @@ mod tests {
         for memory_bytes in [MEMORY_BYTES_MIN, 100 * MIB, 64 << 30] {
             let options = StateOptions { memory_bytes, ..StateOptions::default() };
             assert!(options.check().is_ok());
-            assert!(options.write_buffer_bytes() <= options.write_buffers_bytes());
+            let unflushed = WRITE_BUFFERS_MAX * options.write_buffer_bytes();
+            assert!(unflushed <= options.write_buffers_bytes());
             assert!(
                 options.write_buffers_bytes() + options.row_cache_bytes() < options.memory_bytes
             );

@@ -1,11 +1,12 @@
 //! Tests full and partial compactions: results, triggers and cancellation.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use coracle_storage::Error;
-use coracle_storage::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
-use coracle_storage_env::fs::read_file;
+use coracle_storage::state::{Batch, Engines, Kind, OpenState, RocksEngines, StateOptions, key};
+use coracle_storage_env::fs::{Fs, RealFs, read_file};
 
 use crate::state_engine::put;
 use crate::state_harness::{ALL, EngineKind, StoreHarness, dump};
@@ -25,25 +26,55 @@ fn a_compaction_of_a_range_without_keys_is_no_error() {
     }
 }
 
-/// Reads the trigger from RocksDB's OPTIONS file.
+/// Reads a number from RocksDB's OPTIONS file.
+fn option(dir: &Path, option: &str) -> u64 {
+    let names = RealFs.read_dir(dir).expect("a listing");
+    let options = names.iter().find(|name| name.starts_with("OPTIONS")).expect("an OPTIONS file");
+    let options = read_file(&RealFs, &dir.join(options)).expect("a file");
+    let options = String::from_utf8(options).expect("text");
+    let line = options.lines().find_map(|line| line.trim().strip_prefix(option)?.strip_prefix('='));
+    line.expect("the option").parse().expect("a number")
+}
+
+#[test]
+fn level_1_is_as_large_as_a_full_level_0() {
+    for (memory_mib, file_mib) in [(16, 4), (112, 8), (4_096, 32)] {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let options = StateOptions { memory_bytes: memory_mib << 20, ..StateOptions::test_min() };
+        let engines = RocksEngines::on_disk(&options, Arc::new(|_| {})).expect("valid options");
+        let dir = temporary.path().join("1");
+        let _engine = engines.open(&dir, OpenState { create: true }).expect("a new store");
+        let files = option(&dir, "level0_file_num_compaction_trigger");
+        assert_eq!(option(&dir, "max_bytes_for_level_base"), files * (file_mib << 20));
+    }
+}
+
+#[test]
+fn compactions_write_one_kind_per_file() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let (engine, mut batch) = (harness.open("1"), Batch::new());
+    batch.put(key::watermark(1), "1");
+    batch.put(key::data(1, b"a", 1), "1");
+    batch.put(key::data(2, b"z", 2), "1");
+    batch.put(key::change(1, 1, 9, 0), "1");
+    engine.write(batch).expect("a write");
+    engine.compact(None).expect("a compaction");
+    let files = engine.file_ranges().expect("a listing");
+    let mut kinds: Vec<_> = files.iter().map(|file| [file.first[0], file.last[0]]).collect();
+    kinds.sort_unstable();
+    assert_eq!(kinds, [Kind::Watermark, Kind::Data, Kind::Change].map(|kind| [kind as u8; 2]));
+}
+
 #[test]
 fn stores_begin_to_compact_at_different_times() {
     let harness = StoreHarness::new(EngineKind::RocksOnDisk);
     let trigger = |name: usize| {
         let name = name.to_string();
         let _engine = harness.open(&name);
-        let names = harness.fs().read_dir(&harness.dir(&name)).expect("a listing");
-        let options =
-            names.iter().find(|name| name.starts_with("OPTIONS")).expect("an OPTIONS file");
-        let options = read_file(&*harness.fs(), &harness.dir(&name).join(options)).expect("a file");
-        let options = String::from_utf8(options).expect("text");
-        let line = options
-            .lines()
-            .find_map(|line| line.trim().strip_prefix("level0_file_num_compaction_trigger="));
-        line.expect("the option").parse::<u32>().expect("a number")
+        option(&harness.dir(&name), "level0_file_num_compaction_trigger")
     };
     // They are all equal by chance once in 10^11 runs.
-    let triggers: BTreeSet<u32> = (0..20).map(trigger).collect();
+    let triggers: BTreeSet<u64> = (0..20).map(trigger).collect();
     assert!(
         triggers.len() > 1 && triggers.iter().all(|files| (4..=7).contains(files)),
         "{triggers:?}"

@@ -1,8 +1,9 @@
 //! Deletes the files of change records that have left the history.
 //!
-//! New records sort after all older ones of their keyspace, so their files overlap no others.
-//! RocksDB moves such files to lower levels without calling the compaction filter
-//! (facebook/rocksdb#1394). A range deletion would also remove them, but would void the row cache.
+//! Compactions give change records files of their own (see `rocks_options`). New records sort after
+//! all older ones of their keyspace, so a file of one keyspace rarely overlaps another. RocksDB
+//! moves such files to lower levels without calling the compaction filter (facebook/rocksdb#1394).
+//! A range deletion would also remove them, but would void the row cache.
 
 use std::collections::BTreeSet;
 
