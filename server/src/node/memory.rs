@@ -5,10 +5,16 @@ use coracle_server_base::metrics::Metrics;
 use coracle_storage::Log;
 use coracle_storage::state::Engines;
 
-/// Cap on the log cache, which gets an eighth of the budget. It serves followers near the log's
+/// Memory of a busy node that no cache counts: groups, threads, the buffers of compactions, and
+/// freed pages that the allocator keeps.
+const PROCESS_BYTES: u64 = 96 << 20;
+/// Memory that the shares keep even if the process then exceeds the budget. With less, the stores
+/// would mostly flush and compact.
+const SHARED_BYTES_MIN: u64 = 128 << 20;
+/// Cap on the log cache, which gets an eighth of the shares. It serves followers near the log's
 /// tail; those further behind are served from disk, so more would not help.
 const LOG_CACHE_BYTES_MAX: u64 = 128 << 20;
-/// Cap on the log index, which gets an eighth of the budget. At roughly 100 bytes per entry it
+/// Cap on the log index, which gets an eighth of the shares. At roughly 100 bytes per entry it
 /// covers a million entries; a typical log reaches its disk limit first.
 const LOG_INDEX_BYTES_MAX: u64 = 128 << 20;
 
@@ -24,11 +30,14 @@ pub(crate) struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// Splits `budget` into shares that add up to it.
+    /// Splits what `budget` leaves after the process itself, and after an eighth for the allocator,
+    /// which rounds up the sizes that the caches count.
     pub(crate) fn of(budget: u64) -> MemoryShares {
-        let log_cache_bytes = (budget / 8).min(LOG_CACHE_BYTES_MAX);
-        let log_index_bytes = (budget / 8).min(LOG_INDEX_BYTES_MAX);
-        let state_bytes = budget - log_cache_bytes - log_index_bytes;
+        let left = budget.saturating_sub(PROCESS_BYTES + budget / 8);
+        let shared = left.max(SHARED_BYTES_MIN).min(budget);
+        let log_cache_bytes = (shared / 8).min(LOG_CACHE_BYTES_MAX);
+        let log_index_bytes = (shared / 8).min(LOG_INDEX_BYTES_MAX);
+        let state_bytes = shared - log_cache_bytes - log_index_bytes;
         MemoryShares { state_bytes, log_cache_bytes, log_index_bytes }
     }
 }
@@ -55,12 +64,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_add_up_to_the_budget() {
-        for budget in [64 << 20, 512 << 20, 6 << 30, 1 << 40] {
+    fn shares_leave_room_for_the_process_unless_the_budget_is_small() {
+        for (budget, shared) in [(64, 64), (128, 128), (200, 128), (256, 128), (8_192, 7_072)] {
+            let (budget, shared) = (budget << 20, shared << 20);
             let MemoryShares { state_bytes, log_cache_bytes, log_index_bytes } =
                 MemoryShares::of(budget);
-            assert_eq!(state_bytes + log_cache_bytes + log_index_bytes, budget);
-            assert!(state_bytes >= budget / 2);
+            assert_eq!(state_bytes + log_cache_bytes + log_index_bytes, shared);
+            assert!(state_bytes >= shared / 4 * 3);
         }
     }
 }

@@ -306,8 +306,9 @@ pub(super) const KEYS: &[Key] = &[
             unknown: 512 * MIB,
         },
         doc: "Memory for the caches and write buffers of all shards, the newest Raft log \
-             entries (an eighth) and the log index (an eighth). Does not include requests in \
-             flight (limits.request_bytes_in_flight) or about 100 MiB for the process itself.",
+             entries, the log index and the process itself. Does not include requests in flight \
+             (limits.request_bytes_in_flight). A budget below 256MiB can be exceeded by about \
+             100 MiB.",
     },
     Key {
         name: "storage.log_segment_bytes",
