@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// Latency above the minimum at which a response is late. Far more than a healthy node needs, and a
@@ -28,7 +28,7 @@ const SAMPLES_PER_ROUND: usize = 64;
 
 /// An adaptive limit on operations in flight.
 pub(crate) struct AdaptiveLimit {
-    permits: Arc<Semaphore>,
+    permits: Semaphore,
     size_max: usize,
     state: Mutex<LimitState>,
 }
@@ -63,7 +63,6 @@ impl LimitState {
 
 /// A permit for one operation, released on drop.
 pub(crate) struct Permit {
-    permit: Option<OwnedSemaphorePermit>,
     limit: Arc<AdaptiveLimit>,
 }
 
@@ -71,20 +70,20 @@ impl AdaptiveLimit {
     pub(crate) fn new(size_max: usize) -> Arc<AdaptiveLimit> {
         let (resized_at, latency_min, latencies) = (Instant::now(), [None; 2], Vec::new());
         let state = LimitState { size: size_max, excess: 0, resized_at, latency_min, latencies };
-        let permits = Arc::new(Semaphore::new(size_max));
+        let permits = Semaphore::new(size_max);
         Arc::new(AdaptiveLimit { permits, size_max, state: Mutex::new(state) })
     }
 
     /// Acquires a permit in FIFO order.
     pub(crate) async fn acquire(self: &Arc<Self>) -> Permit {
-        let permit = self.permits.clone().acquire_owned().await.expect("never closed");
-        Permit { permit: Some(permit), limit: self.clone() }
+        self.permits.acquire().await.expect("never closed").forget();
+        Permit { limit: self.clone() }
     }
 
     /// Acquires a permit if one is free.
     pub(crate) fn try_acquire(self: &Arc<Self>) -> Option<Permit> {
-        let permit = self.permits.clone().try_acquire_owned().ok();
-        permit.map(|permit| Permit { permit: Some(permit), limit: self.clone() })
+        self.permits.try_acquire().ok()?.forget();
+        Some(Permit { limit: self.clone() })
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -150,7 +149,9 @@ impl Drop for Permit {
         let mut state = self.limit.state.lock();
         if state.excess > 0 {
             state.excess -= 1;
-            self.permit.take().expect("only drop takes the permit").forget();
+        } else {
+            drop(state);
+            self.limit.permits.add_permits(1);
         }
     }
 }

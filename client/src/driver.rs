@@ -25,7 +25,7 @@ use crate::error::{Error, ErrorKind};
 use crate::hedge::HedgePolicy;
 use crate::map_watcher::MapWatcher;
 use crate::mark::WriteMark;
-use crate::pipeline::{Tasks, WhenFull};
+use crate::pipeline::{Pipeline, Tasks, WhenFull};
 use crate::refusals::Refusals;
 use crate::replica_selector::ReplicaSelector;
 use crate::retry::Failure;
@@ -38,11 +38,14 @@ use crate::topology::{NodeId, ShardId};
 use crate::transaction::Turns;
 
 mod after_write;
+mod direct;
 mod exchange;
 mod failure;
 mod keyspaces;
 mod nearest;
 mod response;
+
+pub(crate) use direct::DirectGet;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
 /// finishes its fastest request well within it.
@@ -135,7 +138,8 @@ impl Driver {
 
     /// Runs a call to completion.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
-        let mut retry_loop = RetryLoop::new(self, call);
+        self.count_call();
+        let mut retry_loop = RetryLoop::new(self, call, Instant::now());
         let cache = self.cache.as_ref();
         let _write = cache
             .and_then(|it| it.begin_write(&retry_loop.call.keyspace, &retry_loop.call.operation));
@@ -147,6 +151,11 @@ impl Driver {
             span.fail(error.reason(), &format!("{:?}", error.kind()));
         }
         result
+    }
+
+    fn count_call(&self) {
+        self.budget.credit_call();
+        Counters::add(&self.counters.calls);
     }
 
     /// Runs a task until it ends, the client is closed, or its last handle is dropped.
@@ -267,10 +276,7 @@ struct AttemptError {
 }
 
 impl<'a> RetryLoop<'a> {
-    fn new(driver: &'a Driver, call: Call) -> RetryLoop<'a> {
-        let now = Instant::now();
-        driver.budget.credit_call(now);
-        Counters::add(&driver.counters.calls);
+    fn new(driver: &'a Driver, call: Call, began: Instant) -> RetryLoop<'a> {
         let is_write = matches!(
             call.operation,
             Operation::Put(_)
@@ -284,8 +290,8 @@ impl<'a> RetryLoop<'a> {
         let trace = driver.settings.trace.as_ref();
         RetryLoop {
             span: trace.map(|it| it.begin_operation(&call.operation, &call.keyspace)),
-            began: now,
-            deadline: now + timeout.min(TIMEOUT_MAX),
+            began,
+            deadline: began + timeout.min(TIMEOUT_MAX),
             driver,
             call,
             is_write,
@@ -389,6 +395,18 @@ impl<'a> RetryLoop<'a> {
             }
             Err(failed) => Err(failed),
         };
+        self.end_attempt(route, node, &pipeline, started, result)
+    }
+
+    /// Learns from the result of an attempt on `node`, and classifies a failure.
+    fn end_attempt(
+        &self,
+        route: &Route,
+        node: NodeId,
+        pipeline: &Pipeline,
+        started: Instant,
+        result: Result<Answer, (Failure, Fault)>,
+    ) -> Result<Answer, AttemptError> {
         if matches!(self.call.operation, Operation::Get(_)) && result.is_ok() {
             let now = Instant::now();
             self.driver.selector.record(node, now - started, now);

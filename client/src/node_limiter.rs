@@ -108,7 +108,15 @@ impl NodeLimiter {
 
     /// Acquires a slot if one is free.
     pub(crate) fn try_acquire(&self, shard: Option<ShardId>) -> Option<Slot> {
-        let queued_at = Instant::now();
+        self.try_acquire_at(shard, Instant::now())
+    }
+
+    /// Like [`NodeLimiter::try_acquire`], for a caller that has just read the clock.
+    pub(crate) fn try_acquire_at(
+        &self,
+        shard: Option<ShardId>,
+        queued_at: Instant,
+    ) -> Option<Slot> {
         let probe = match self.probes(shard) {
             Some(probes) => Some(probes.try_acquire_owned().ok()?),
             None => None,

@@ -20,7 +20,9 @@ use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
-use coracle_proto::v1::{PipelineRequest, PipelineRequests, PipelineResponse, ShardMap};
+use coracle_proto::v1::{
+    GetResponse, PipelineRequest, PipelineRequests, PipelineResponse, ShardMap,
+};
 use futures_util::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -35,6 +37,10 @@ use crate::cluster_header::Era;
 use crate::connection::{Connection, Dialer, fault_of, refusal_of};
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
+
+mod by_id;
+
+use by_id::ById;
 
 /// Behaviour of a call when a node's pipeline is full.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -102,8 +108,9 @@ struct StreamState {
     /// The node rejected the whole stream.
     rejected: bool,
     streams_opened: u64,
-    queued: BTreeMap<u64, Queued>,
-    waiting: BTreeMap<u64, oneshot::Sender<Completion>>,
+    queued: ById<Queued>,
+    /// Each sender takes the completion and its time.
+    waiting: ById<oneshot::Sender<(Completion, Instant)>>,
     /// Waker of the open stream, set when it finds `queued` empty.
     waker: Option<Waker>,
     /// Time of the last response whose caller had given up.
@@ -216,12 +223,12 @@ impl Pipeline {
         !connection.is_silent_since(since)
     }
 
-    /// Queues an operation.
+    /// Queues an operation, for which the node has `timeout` from `now`.
     pub(crate) fn submit(
-        self: &Arc<Self>,
+        self: Arc<Self>,
         mut slot: Slot,
         operation: Operation,
-        timeout: Duration,
+        (now, timeout): (Instant, Duration),
         trace: Option<TraceContext>,
     ) -> InFlight {
         let (sender, answer) = oneshot::channel();
@@ -248,8 +255,8 @@ impl Pipeline {
             trace_context: trace.map(TraceContext::encode).unwrap_or_default(),
             operation: Some(operation),
         };
-        state.queued.insert(id, Queued { queued_at: slot.queued_at, request });
-        state.waiting.insert(id, sender);
+        state.queued.push(id, Queued { queued_at: slot.queued_at, request });
+        state.waiting.push(id, sender);
         match state.stream {
             Some(_) => {
                 let waker = state.waker.take();
@@ -268,12 +275,13 @@ impl Pipeline {
             }
         }
         InFlight {
-            pipeline: self.clone(),
+            pipeline: self,
             id,
             answer,
-            sent_at: Instant::now(),
+            kept: None,
+            sent_at: now,
             outcome: Some(SlotOutcome::NoResponse),
-            is_complete: false,
+            completed_at: None,
             slot,
         }
     }
@@ -289,55 +297,79 @@ impl Pipeline {
 pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
     id: u64,
-    answer: oneshot::Receiver<Completion>,
+    answer: oneshot::Receiver<(Completion, Instant)>,
+    /// A completion that [`InFlight::got`] has left for [`InFlight::answer`].
+    kept: Option<Box<Completion>>,
     sent_at: Instant,
     /// `None` if the response says nothing about the node's load.
     outcome: Option<SlotOutcome>,
-    /// Whether the operation has completed, so that the stream has forgotten it.
-    is_complete: bool,
+    /// Set once the operation has completed, so that the stream has forgotten it.
+    completed_at: Option<Instant>,
     slot: Slot,
 }
 
 impl InFlight {
+    pub(crate) fn pipeline(&self) -> &Arc<Pipeline> {
+        &self.pipeline
+    }
+
+    /// Waits for a get to complete, and returns its response with the time of arrival. Leaves a
+    /// failure for [`InFlight::answer`].
+    pub(crate) async fn got(&mut self) -> Option<(GetResponse, Instant)> {
+        match self.answer().await {
+            Completion::Answer(pipeline_response::Result::Get(response)) => {
+                Some(response).zip(self.completed_at)
+            }
+            failure => {
+                self.kept = Some(Box::new(failure));
+                None
+            }
+        }
+    }
+
     /// Waits for the operation to complete.
     pub(crate) async fn answer(&mut self) -> Completion {
-        let reply = (&mut self.answer).await;
-        self.is_complete = true;
-        self.outcome = match &reply {
-            Ok(Completion::Answer(pipeline_response::Result::Error(error))) => {
+        if let Some(kept) = self.kept.take() {
+            return *kept;
+        }
+        let (completion, at) = (&mut self.answer).await.unwrap_or_else(|_| {
+            // The sender was dropped without a reply, so assume the operation was sent.
+            let why = Arc::new(Status::cancelled("the pipeline was dropped"));
+            (Completion::Broken { was_sent: true, why }, Instant::now())
+        });
+        self.completed_at = Some(at);
+        self.outcome = match &completion {
+            Completion::Answer(pipeline_response::Result::Error(error)) => {
                 // These refusals come late on purpose, and say nothing about the node's load.
                 let waits = [Reason::RateLimited.as_str(), Reason::KeyLocked.as_str()];
                 (!waits.contains(&error.reason.as_str())).then_some(SlotOutcome::Refused)
             }
-            Ok(Completion::Answer(_)) => Some(SlotOutcome::Served),
-            _ => Some(SlotOutcome::NoResponse),
+            Completion::Answer(_) => Some(SlotOutcome::Served),
+            Completion::Broken { .. } => Some(SlotOutcome::NoResponse),
         };
-        reply.unwrap_or_else(|_| Completion::Broken {
-            // The sender was dropped without a reply, so assume the operation was sent.
-            was_sent: true,
-            why: Arc::new(Status::cancelled("the pipeline was dropped")),
-        })
+        completion
     }
 
     /// Abandons the operation. Returns whether it was sent; if not, it never will be.
     pub(crate) fn withdraw(self) -> bool {
         let mut state = self.pipeline.inner.state.lock();
-        state.waiting.remove(&self.id);
-        state.queued.remove(&self.id).is_none()
+        state.waiting.remove(self.id);
+        state.queued.remove(self.id).is_none()
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         if let Some(outcome) = self.outcome {
-            self.pipeline.limiter.record(&self.slot, self.sent_at, Instant::now(), outcome);
+            let ended_at = self.completed_at.unwrap_or_else(Instant::now);
+            self.pipeline.limiter.record(&self.slot, self.sent_at, ended_at, outcome);
         }
-        if self.is_complete {
+        if self.completed_at.is_some() {
             return;
         }
         let mut state = self.pipeline.inner.state.lock();
-        state.waiting.remove(&self.id);
-        state.queued.remove(&self.id);
+        state.waiting.remove(self.id);
+        state.queued.remove(self.id);
     }
 }
 
@@ -369,21 +401,22 @@ async fn run_stream(inner: &Arc<PipelineInner>, stream: u64) -> Result<(), Statu
     };
     while let Some(batch) = responses.message().await? {
         inner.connection.record_response();
-        batch.responses.into_iter().for_each(|answer| inner.deliver(answer));
+        let now = Instant::now();
+        batch.responses.into_iter().for_each(|answer| inner.deliver(answer, now));
     }
     Ok(())
 }
 
 impl PipelineInner {
-    fn deliver(&self, response: PipelineResponse) {
-        let waiting = self.state.lock().waiting.remove(&response.id);
+    fn deliver(&self, response: PipelineResponse, now: Instant) {
+        let waiting = self.state.lock().waiting.remove(response.id);
         match (waiting, response.result) {
             // The caller may have timed out.
-            (Some(waiting), Some(result)) => drop(waiting.send(Completion::Answer(result))),
+            (Some(waiting), Some(result)) => drop(waiting.send((Completion::Answer(result), now))),
             // Dropping the sender reports the operation as sent, with an unknown outcome.
             (Some(waiting), None) => drop(waiting),
             (None, _) => {
-                self.state.lock().late_response_at = Some(Instant::now());
+                self.state.lock().late_response_at = Some(now);
                 tracing::trace!(id = response.id, "ignoring a late response");
             }
         }
@@ -399,7 +432,7 @@ impl PipelineInner {
 
     /// Fails all operations in flight.
     fn close_stream(&self, stream: u64, result: Result<(), Status>) {
-        let (waiting, queued, rejected, waker) = {
+        let (mut waiting, queued, rejected, waker) = {
             let mut state = self.state.lock();
             if state.stream != Some(stream) {
                 return;
@@ -418,10 +451,10 @@ impl PipelineInner {
         }
         let why =
             result.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));
-        let why = Arc::new(why);
-        for (id, sender) in waiting {
-            let was_sent = !rejected && !queued.contains_key(&id);
-            drop(sender.send(Completion::Broken { was_sent, why: why.clone() }));
+        let (why, now) = (Arc::new(why), Instant::now());
+        while let Some((id, sender)) = waiting.pop_first() {
+            let was_sent = !rejected && !queued.contains(id);
+            drop(sender.send((Completion::Broken { was_sent, why: why.clone() }, now)));
         }
         if let Some(waker) = waker {
             waker.wake();
@@ -509,7 +542,11 @@ mod tests {
 
     async fn submit(pipeline: &Arc<Pipeline>) -> InFlight {
         let slot = pipeline.limiter().try_acquire(None).expect("room");
-        pipeline.submit(slot, Operation::Get(Default::default()), Duration::from_secs(1), None)
+        pipeline.clone().submit(slot, Operation::Get(Default::default()), one_second(), None)
+    }
+
+    fn one_second() -> (Instant, Duration) {
+        (Instant::now(), Duration::from_secs(1))
     }
 
     async fn next_ids(outgoing: &mut Outgoing) -> Vec<u64> {
@@ -528,7 +565,7 @@ mod tests {
         let mut in_flight = Vec::new();
         for bytes in [1, PIPELINE_FRAME_BYTES, 1] {
             let slot = pipeline.limiter().try_acquire(None).expect("room");
-            in_flight.push(pipeline.submit(slot, put(bytes), Duration::from_secs(1), None));
+            in_flight.push(pipeline.clone().submit(slot, put(bytes), one_second(), None));
         }
         assert_eq!(next_ids(&mut outgoing).await, [in_flight[0].id, in_flight[1].id]);
         assert_eq!(next_ids(&mut outgoing).await, [in_flight[2].id]);
@@ -578,10 +615,12 @@ mod tests {
             let (pipeline, shard) = (pipeline(1), ShardId(1));
             let slot = pipeline.limiter().try_acquire(Some(shard)).expect("room");
             let get = Operation::Get(Default::default());
-            let mut sent = pipeline.submit(slot, get, Duration::from_secs(1), None);
+            let mut sent = pipeline.clone().submit(slot, get, one_second(), None);
             tokio::time::advance(Duration::from_millis(500)).await;
             let error = pipeline_response::Result::Error(Fault::new(reason, "").to_pipeline());
-            pipeline.inner.deliver(PipelineResponse { id: sent.id, result: Some(error) });
+            pipeline
+                .inner
+                .deliver(PipelineResponse { id: sent.id, result: Some(error) }, Instant::now());
             assert!(matches!(sent.answer().await, Completion::Answer(_)));
             drop(sent);
             assert_eq!(pipeline.limiter().is_unresponsive(shard), is_evidence, "{reason}");

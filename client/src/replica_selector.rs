@@ -93,7 +93,9 @@ impl ReplicaSelector {
             latency.seconds = sample;
         }
         let age = now.saturating_duration_since(latency.measured_at);
-        let weight = 1.0 - (-age.as_secs_f64() / DECAY.as_secs_f64()).exp();
+        let decays = age.as_secs_f64() / DECAY.as_secs_f64();
+        // The weight never exceeds `decays`, so a busy client needs no exponential.
+        let weight = if decays > WEIGHT_MIN { 1.0 - (-decays).exp() } else { WEIGHT_MIN };
         latency.seconds += (sample - latency.seconds) * weight.max(WEIGHT_MIN);
         latency.measured_at = now;
     }

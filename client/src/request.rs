@@ -10,10 +10,10 @@ use bytes::Bytes;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
-use futures_util::future::join_all;
+use futures_util::future::{TryFutureExt, join_all};
 
 use crate::answer::{Cas, Counter, Entry, Read, Served, Version, Written};
-use crate::driver::{Call, Driver};
+use crate::driver::{Call, DirectGet, Driver};
 use crate::error::{Error, ErrorKind};
 use crate::mark::WriteMark;
 use crate::session::Consistency;
@@ -129,8 +129,25 @@ impl Get {
     }
 
     /// Reads the key and reports where it was read, even if it is absent.
-    pub async fn read(mut self) -> Result<Read, Error> {
+    pub async fn read(self) -> Result<Read, Error> {
         limits::check_key(&self.key)?;
+        let CallContext { driver, keyspace, timeout, consistency, any_replica } = &self.context;
+        let is_plain = *consistency == Consistency::Linearizable
+            && !any_replica
+            && self.at.is_none()
+            && self.after_write.is_none();
+        let mut sent =
+            is_plain.then(|| driver.send_direct(keyspace, &self.key, *timeout)).flatten();
+        if let Some(get) = &mut sent
+            && let Some(response) = driver.await_direct(get).await
+        {
+            return Ok(read_of(response));
+        }
+        // Boxed, so that a direct get allocates and copies only a small future.
+        Box::pin(self.read_with_retries(sent)).await
+    }
+
+    async fn read_with_retries(mut self, sent: Option<DirectGet>) -> Result<Read, Error> {
         if self.at.is_some() && self.after_write.is_some() {
             return Err(Error::invalid("a read takes `at` or `after_write`, not both"));
         }
@@ -144,14 +161,20 @@ impl Get {
         if let Some(mark) = self.after_write {
             call.read_after(mark);
         }
-        match driver.call(call).await? {
-            Answer::Get(response) => Ok(Read {
-                entry: response.entry.map(Entry::from_wire),
-                served: Served::from_wire(response.served.as_ref()),
-            }),
+        let answer = match sent {
+            Some(get) => Box::pin(driver.resume(call, get)).await?,
+            None => driver.call(call).await?,
+        };
+        match answer {
+            Answer::Get(response) => Ok(read_of(response)),
             _ => Err(Error::wrong_response(false)),
         }
     }
+}
+
+fn read_of(response: v1::GetResponse) -> Read {
+    let served = Served::from_wire(response.served.as_ref());
+    Read { entry: response.entry.map(Entry::from_wire), served }
 }
 
 impl IntoFuture for Get {
@@ -159,7 +182,7 @@ impl IntoFuture for Get {
     type IntoFuture = Pending<Option<Entry>>;
 
     fn into_future(self) -> Pending<Option<Entry>> {
-        Box::pin(async move { Ok(self.read().await?.entry) })
+        Box::pin(self.read().map_ok(|read| read.entry))
     }
 }
 

@@ -1,6 +1,8 @@
 //! Implements the retry budget: a token bucket, shared by all calls of a client, that limits
 //! retries to a fraction of the traffic under overload. `retry` decides which retries cost a token.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
@@ -21,6 +23,8 @@ const TOKENS_PER_SECOND: f64 = 10.0;
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     state: Mutex<Bucket>,
+    /// Calls whose tokens the next refill adds.
+    calls: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -31,20 +35,19 @@ struct Bucket {
 
 impl RetryBudget {
     pub(crate) fn new(now: Instant) -> RetryBudget {
-        RetryBudget { state: Mutex::new(Bucket { tokens: CAPACITY, refilled_at: now }) }
+        let state = Mutex::new(Bucket { tokens: CAPACITY, refilled_at: now });
+        RetryBudget { state, calls: AtomicU64::new(0) }
     }
 
     /// Credits a call's first attempt.
-    pub(crate) fn credit_call(&self, now: Instant) {
-        let mut state = self.state.lock();
-        state.refill(now);
-        state.tokens = (state.tokens + TOKENS_PER_CALL).min(CAPACITY);
+    pub(crate) fn credit_call(&self) {
+        self.calls.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns whether a token is available.
     pub(crate) fn has_token(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
-        state.refill(now);
+        state.refill(now, self.calls.swap(0, Ordering::Relaxed));
         state.tokens >= 1.0
     }
 
@@ -52,16 +55,17 @@ impl RetryBudget {
     /// bucket is empty.
     pub(crate) fn spend(&self, now: Instant) {
         let mut state = self.state.lock();
-        state.refill(now);
+        state.refill(now, self.calls.swap(0, Ordering::Relaxed));
         state.tokens = (state.tokens - 1.0).max(0.0);
         assert!((0.0..=CAPACITY).contains(&state.tokens), "retry budget is out of range");
     }
 }
 
 impl Bucket {
-    fn refill(&mut self, now: Instant) {
+    fn refill(&mut self, now: Instant, calls: u64) {
         let elapsed: Duration = now.saturating_duration_since(self.refilled_at);
-        self.tokens = (self.tokens + elapsed.as_secs_f64() * TOKENS_PER_SECOND).min(CAPACITY);
+        let earned = elapsed.as_secs_f64() * TOKENS_PER_SECOND + calls as f64 * TOKENS_PER_CALL;
+        self.tokens = (self.tokens + earned).min(CAPACITY);
         self.refilled_at = self.refilled_at.max(now);
     }
 }
@@ -94,11 +98,11 @@ mod tests {
             budget.spend(now);
         }
         for _ in 0..4 {
-            budget.credit_call(now);
+            budget.credit_call();
         }
         assert!(!budget.has_token(now));
-        budget.credit_call(now);
-        budget.credit_call(now);
+        budget.credit_call();
+        budget.credit_call();
         assert!(budget.has_token(now));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{self, ReplicaRole, ShardMap};
 use coracle_proto::v1;
@@ -63,8 +63,6 @@ pub(crate) struct Route {
     pub(crate) shard: ShardId,
     pub(crate) epoch: u64,
     pub(crate) leader: Leader,
-    /// Nodes that may become leader.
-    pub(crate) voters: Vec<NodeId>,
 }
 
 /// Reason why a key has no route.
@@ -91,10 +89,14 @@ impl Routes {
         self.table.load_full()
     }
 
-    /// Lengthens a timeout by `round_trips` of the longest that the map names.
+    /// Like [`Routes::table`], but cheaper. Not to be held across an `await`.
+    pub(crate) fn borrow_table(&self) -> Guard<Arc<RouteTable>> {
+        self.table.load()
+    }
+
+    /// See [`RouteTable::stretch`].
     pub(crate) fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
-        let round_trip = self.table.load().map.as_ref().map(|map| map.round_trip());
-        timeout + round_trip.unwrap_or_default().min(ROUND_TRIP_MAX) * round_trips
+        self.table.load().stretch(timeout, round_trips)
     }
 
     /// Installs a node's map. An older map contributes only leader hints; another cluster's map is
@@ -269,6 +271,12 @@ impl RouteTable {
         }
     }
 
+    /// Lengthens a timeout by `round_trips` of the longest that the map names.
+    pub(crate) fn stretch(&self, timeout: Duration, round_trips: u32) -> Duration {
+        let round_trip = self.map.as_ref().map(|map| map.round_trip());
+        timeout + round_trip.unwrap_or_default().min(ROUND_TRIP_MAX) * round_trips
+    }
+
     /// Returns the number of maps received.
     pub(crate) fn maps_received(&self) -> u64 {
         self.maps_received
@@ -372,7 +380,6 @@ impl RouteTable {
             shard: shard.id,
             epoch: shard.epoch.0.max(reported),
             leader: self.leader(shard.id),
-            voters: shard.voters().map(|replica| replica.node).collect(),
         }
     }
 
@@ -439,8 +446,10 @@ impl Route {
         {
             return Some(leader);
         }
-        let count = self.voters.len();
-        let rotated = || (0..count).map(|offset| self.voters[(rotation % count + offset) % count]);
+        let replicas = self.map.shard(self.shard).into_iter().flat_map(|shard| shard.voters());
+        let voters: Vec<NodeId> = replicas.map(|replica| replica.node).collect();
+        let count = voters.len();
+        let rotated = || (0..count).map(|offset| voters[(rotation % count + offset) % count]);
         rotated()
             .find(|node| Some(*node) != avoid && usable(*node))
             .or_else(|| rotated().find(|node| Some(*node) != avoid))

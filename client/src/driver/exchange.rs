@@ -16,7 +16,7 @@ use tonic::Status;
 use super::{RetryLoop, UNREACHABLE_AFTER};
 use crate::connection::{refusal_of, unreachable_message};
 use crate::node_limiter::Slot;
-use crate::pipeline::{Completion, Pipeline, WhenFull};
+use crate::pipeline::{Completion, InFlight, Pipeline, WhenFull};
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::stats::Counters;
@@ -126,22 +126,35 @@ impl RetryLoop<'_> {
         Ok((slot, None))
     }
 
-    /// Sends one operation and waits for its response or the attempt timeout. With a `route`, also
-    /// stops when another node becomes leader, since the old leader may never respond.
-    pub(super) async fn exchange(
+    /// Sends one operation at once. The future is that of [`RetryLoop::await_answer`].
+    pub(super) fn exchange(
         &self,
         route: Option<&Route>,
         node: NodeId,
         pipeline: &Arc<Pipeline>,
         slot: Slot,
         operation: Operation,
-    ) -> Result<Answer, (Failure, Fault)> {
+    ) -> impl Future<Output = Result<Answer, (Failure, Fault)>> {
         Counters::add(&self.driver.counters.requests);
         // Time spent queueing does not count against the attempt timeout.
         let started = Instant::now();
-        let until = self.deadline.min(started + self.attempt_limit());
+        let limit = self.attempt_limit().min(self.deadline.saturating_duration_since(started));
         let trace = self.span.as_ref().and_then(|it| it.attempt(pipeline.connection().address()));
-        let mut in_flight = pipeline.submit(slot, operation, until - started, trace);
+        let in_flight = pipeline.clone().submit(slot, operation, (started, limit), trace);
+        self.await_answer(route, node, pipeline, in_flight, started)
+    }
+
+    /// Waits for an operation's response or the attempt timeout. With a `route`, also stops when
+    /// another node becomes leader, since the old leader may never respond.
+    pub(super) async fn await_answer(
+        &self,
+        route: Option<&Route>,
+        node: NodeId,
+        pipeline: &Pipeline,
+        mut in_flight: InFlight,
+        started: Instant,
+    ) -> Result<Answer, (Failure, Fault)> {
+        let until = self.deadline.min(started + self.attempt_limit());
         let routes = &self.driver.watcher.routes;
         let leader_changed = async {
             match route {

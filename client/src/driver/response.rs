@@ -5,12 +5,27 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 
-use super::{AttemptError, RetryLoop};
+use super::{AttemptError, Driver, RetryLoop};
 use crate::cache_store::plain_name;
 use crate::cluster_header::Era;
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::topology::{NodeId, ShardId};
+
+impl Driver {
+    /// Updates the known leader, cluster time and session from a response that has `version`.
+    pub(super) fn observe_served(&self, served: &v1::Served, version: u64) {
+        self.watcher.session.observe(served, version);
+        self.watcher.session.observe_server_time(served.server_time_ms);
+        let (shard, node) = (ShardId(served.shard), NodeId(served.node));
+        if served.leader {
+            self.watcher.routes.observe_leader(shard, node, served.term, true);
+        } else {
+            // Forget the node as leader, if it was cached as such.
+            self.watcher.routes.observe_follower(shard, node);
+        }
+    }
+}
 
 impl RetryLoop<'_> {
     /// Updates the known leader, cluster time and session from a response on a connection of `era`.
@@ -45,15 +60,8 @@ impl RetryLoop<'_> {
                 return;
             }
         };
-        let Some(served) = served else { return };
-        self.driver.watcher.session.observe(served, version);
-        self.driver.watcher.session.observe_server_time(served.server_time_ms);
-        let (shard, node) = (ShardId(served.shard), NodeId(served.node));
-        if served.leader {
-            self.driver.watcher.routes.observe_leader(shard, node, served.term, true);
-        } else {
-            // Forget the node as leader, if it was cached as such.
-            self.driver.watcher.routes.observe_follower(shard, node);
+        if let Some(served) = served {
+            self.driver.observe_served(served, version);
         }
     }
 

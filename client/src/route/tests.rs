@@ -131,7 +131,6 @@ fn asks_the_leader_then_the_others_in_turn() {
         shard: SHARD,
         epoch: 1,
         leader: Leader { node: Some(A), term: 5 },
-        voters: vec![A, B, C],
     };
     let all = |_| true;
     assert_eq!(route.choose_node(0, None, all), Some(A));
@@ -141,7 +140,7 @@ fn asks_the_leader_then_the_others_in_turn() {
     assert_eq!(route.choose_node(0, None, |node| node == C), Some(C), "only C is usable");
     assert_eq!(route.choose_node(0, Some(C), |node| node == C), Some(A), "not twice in a row");
     assert_eq!(route.choose_node(1, None, |_| false), Some(B), "picks a node even if all are down");
-    let no_voters = Route { leader: Leader::default(), voters: vec![], ..route };
+    let no_voters = Route { leader: Leader::default(), shard: ShardId(9), ..route };
     assert_eq!(no_voters.choose_node(3, None, all), None);
 }
 

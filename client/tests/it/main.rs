@@ -8,6 +8,7 @@ mod deletes;
 mod exactly_once;
 mod examples;
 mod faults;
+mod gets;
 mod idle;
 mod marks;
 mod nearest;
