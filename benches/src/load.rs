@@ -2,7 +2,8 @@
 //! constant rate (open loop). `workload` chooses the operations; `answer_check` checks responses.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -38,6 +39,14 @@ pub const NOT_STARTED: &str = "not started";
 
 /// Number of lock stripes for the statistics: enough to avoid contention on a few cores.
 const TALLIES: usize = 16;
+
+/// Number of threads that have chosen a stripe.
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    /// The stripe of this thread, whose histogram then stays in one core's cache.
+    static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % TALLIES;
+}
 
 /// Options of a load run.
 #[derive(Clone, Copy, Debug)]
@@ -315,54 +324,59 @@ pub async fn put_with_retry(binding: &mut Binding, entries: Vec<Entry>) -> Resul
 struct LoadRun {
     opts: LoadOptions,
     begin: Instant,
+    /// The measurement time.
+    window: Range<Instant>,
     /// Number of the next unclaimed operation of an open loop.
     next: AtomicU64,
-    tallies: Vec<Mutex<Tallies>>,
+    tallies: Vec<Stripe>,
 }
 
+/// A part of the statistics, on cache lines of its own.
+#[derive(Default)]
+#[repr(align(128))]
+struct Stripe(Mutex<Tallies>);
+
 async fn operate<O: Operate>(operators: Vec<O>, opts: LoadOptions) -> Tallies {
+    let begin = Instant::now();
     let run = Arc::new(LoadRun {
         opts,
-        begin: Instant::now(),
+        begin,
+        window: begin + opts.warmup..begin + opts.warmup + opts.window,
         next: AtomicU64::new(0),
-        tallies: (0..TALLIES).map(|_| Mutex::default()).collect(),
+        tallies: (0..TALLIES).map(|_| Stripe::default()).collect(),
     });
     let mut callers = JoinSet::new();
-    for (at, operator) in operators.into_iter().enumerate() {
+    for operator in operators {
         let run = run.clone();
         callers.spawn(async move {
             match run.opts.rate {
-                0 => run.closed_loop(at, operator).await,
-                rate => run.open_loop(at, operator, rate).await,
+                0 => run.closed_loop(operator).await,
+                rate => run.open_loop(operator, rate).await,
             }
         });
     }
     callers.join_all().await;
     let mut all = Tallies::default();
-    for tallies in &run.tallies {
+    for Stripe(tallies) in &run.tallies {
         all.add(&tallies.lock().unwrap_or_else(PoisonError::into_inner));
     }
     all
 }
 
 impl LoadRun {
-    fn end(&self) -> Instant {
-        self.begin + self.opts.warmup + self.opts.window
-    }
-
-    async fn closed_loop(&self, at: usize, mut operator: impl Operate) {
-        let (end, mut began) = (self.end(), Instant::now());
+    async fn closed_loop(&self, mut operator: impl Operate) {
+        let (end, mut began) = (self.window.end, Instant::now());
         while began < end {
             let kind = operator.next_kind();
             let error = operator.operate(kind).await;
             let ended = Instant::now();
-            self.record(at, kind, began, ended, error);
+            self.record(kind, began, ended, error);
             began = ended;
         }
     }
 
-    async fn open_loop(&self, at: usize, mut operator: impl Operate, rate: u64) {
-        let end = self.end();
+    async fn open_loop(&self, mut operator: impl Operate, rate: u64) {
+        let end = self.window.end;
         loop {
             let due = self.begin + offset(self.next.fetch_add(1, Ordering::Relaxed), rate);
             if due >= end {
@@ -376,30 +390,23 @@ impl LoadRun {
             let kind = operator.next_kind();
             if now >= end && !slept {
                 // Record the wait so far; omitting it would hide the worst latencies.
-                self.record(at, kind, due, end, Some(NOT_STARTED.to_owned()));
+                self.record(kind, due, end, Some(NOT_STARTED.to_owned()));
                 continue;
             }
             let error = operator.operate(kind).await;
-            self.record(at, kind, latency_start(due, now, slept), Instant::now(), error);
+            self.record(kind, latency_start(due, now, slept), Instant::now(), error);
         }
     }
 
     /// Records an operation that started or succeeded within the window.
-    fn record(
-        &self,
-        at: usize,
-        kind: OpKind,
-        began: Instant,
-        ended: Instant,
-        error: Option<String>,
-    ) {
-        let window = self.begin + self.opts.warmup..self.end();
+    fn record(&self, kind: OpKind, began: Instant, ended: Instant, error: Option<String>) {
+        let window = &self.window;
         let (is_answered, is_counted) =
             (error.is_none() && window.contains(&ended), began >= window.start);
         if !is_answered && !is_counted {
             return;
         }
-        let tallies = self.tallies[at % TALLIES].lock();
+        let tallies = self.tallies[STRIPE.with(|stripe| *stripe)].0.lock();
         let mut tallies = tallies.unwrap_or_else(PoisonError::into_inner);
         let batched = matches!(kind, OpKind::Get | OpKind::Put);
         let count = if batched { self.opts.batch as u64 } else { 1 };
@@ -420,7 +427,7 @@ mod tests {
     /// A service that responds in 1 ms, except during one stall.
     struct Stalling {
         begin: Instant,
-        stall: std::ops::Range<Duration>,
+        stall: Range<Duration>,
     }
 
     impl Operate for Stalling {
