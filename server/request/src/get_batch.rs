@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_proto::shard_map::{KeyspaceId, ShardId};
+use coracle_proto::limits;
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardId};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -20,7 +21,7 @@ use super::context::{Origin, RequestContext};
 use super::read::GET_BATCH_MAX;
 use super::response::value_bytes;
 use super::router::Router;
-use super::shard_request::{self, ShardOp};
+use super::shard_request::open_keyspace;
 use super::trace::{RequestTrace, TraceStep};
 
 /// Gets of one shard and keyspace, at least two.
@@ -34,16 +35,17 @@ pub struct GetBatch {
 }
 
 impl GetBatch {
-    fn new(group: Arc<Group>, shard: ShardId, keyspace: KeyspaceId) -> GetBatch {
+    fn new(group: Arc<Group>, shard: ShardId, keyspace: KeyspaceId, gets_max: usize) -> GetBatch {
+        let capacity = gets_max.min(GET_BATCH_MAX);
         let lookup = Lookup {
-            keys: Vec::new(),
+            keys: Vec::with_capacity(capacity),
             consistency: ReadConsistency::Linearizable { expiry_version_min: 0 },
             // A linearizable read does not use it.
             readable_from: 0,
             // One locked key must not delay the other gets.
             waits: false,
         };
-        GetBatch { group, shard, keyspace, lookup, indexes: Vec::new() }
+        GetBatch { group, shard, keyspace, lookup, indexes: Vec::with_capacity(capacity) }
     }
 
     /// Charges the gets, whose requests total `bytes`. Returns false if a limit refuses them.
@@ -59,30 +61,38 @@ impl Router {
             return Vec::new();
         };
         let (mut open, mut full) = (BTreeMap::new(), Vec::new());
+        // Consecutive gets nearly always name the same keyspace.
+        let mut last: Option<(&str, &Keyspace)> = None;
         for (index, request) in message.iter().enumerate() {
-            let Some(operation @ Operation::Get(v1::GetRequest { read: None, .. })) =
+            let Some(operation @ Operation::Get(get @ v1::GetRequest { read: None, .. })) =
                 request.operation.as_ref().filter(|_| request.needs == 0)
             else {
                 continue;
             };
-            let Ok(request) = shard_request::resolve(&map, operation, Origin::Client) else {
-                continue;
-            };
-            if !may_batch(rights, operation, request.keyspace.0) {
+            if last.is_none_or(|(name, _)| name != get.keyspace) {
+                let opened = open_keyspace(&map, &get.keyspace, Origin::Client).ok();
+                last = opened.map(|keyspace| (get.keyspace.as_str(), keyspace));
+            }
+            let Some((_, keyspace)) = last else { continue };
+            if limits::check_key(&get.key).is_err() || !may_batch(rights, operation, keyspace.id.0)
+            {
                 continue;
             }
-            let ShardOp::Get(lookup) = request.op else { continue };
-            let batch_if_leader = || {
-                let group = self.parts.host.group(request.shard).filter(|group| group.leads())?;
-                Some(GetBatch::new(group, request.shard, request.keyspace))
+            let shard = match get.route {
+                Some(route) if route.shard != 0 => ShardId(route.shard),
+                _ => map.locate_key(keyspace, &get.key).id,
             };
-            let gets =
-                open.entry((request.shard, request.keyspace)).or_insert_with(batch_if_leader);
+            let remaining = message.len() - index;
+            let batch_if_leader = || {
+                let group = self.parts.host.group(shard).filter(|group| group.leads())?;
+                Some(GetBatch::new(group, shard, keyspace.id, remaining))
+            };
+            let gets = open.entry((shard, keyspace.id)).or_insert_with(batch_if_leader);
             let Some(batch) = gets else { continue };
-            batch.lookup.keys.extend(lookup.keys);
+            batch.lookup.keys.push((map.position_of(keyspace, &get.key).0, get.key.clone()));
             batch.indexes.push(index);
             if batch.indexes.len() == GET_BATCH_MAX {
-                let next = GetBatch::new(batch.group.clone(), batch.shard, batch.keyspace);
+                let next = GetBatch::new(batch.group.clone(), shard, keyspace.id, remaining - 1);
                 full.push(std::mem::replace(batch, next));
             }
         }
