@@ -21,13 +21,14 @@ pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 128;
 ///
 /// Invariants:
 /// - each lane's entries, past and buffered, are in order;
-/// - `order` lists exactly the non-empty lanes, the one with the next key last;
+/// - `order` lists exactly the non-empty lanes, the one with the next key last, each with the
+///   [`leading_bytes`] of its first key;
 /// - `starved` lists the empty, unfinished lanes by their last examined key;
 /// - `unstarted` counts the starved lanes that have not delivered a page yet.
 pub(crate) struct ScanMerge {
     reverse: bool,
     lanes: Vec<LaneBuffer>,
-    order: Vec<usize>,
+    order: Vec<(u128, usize)>,
     starved: BTreeSet<(Bytes, usize)>,
     unstarted: usize,
 }
@@ -109,7 +110,7 @@ impl ScanMerge {
 
     /// Returns the next entry; `None` if a lane needs data first or all lanes have finished.
     pub(crate) fn next(&mut self) -> Result<Option<v1::KeyValue>, OutOfOrder> {
-        let Some(&lane) = self.order.last() else {
+        let Some(&(_, lane)) = self.order.last() else {
             return Ok(None);
         };
         let is_covered = |frontier| !self.is_after(self.head(lane), frontier);
@@ -173,18 +174,26 @@ impl ScanMerge {
             }
             return Ok(());
         };
-        let position = |other: &usize| {
-            let order = first.key.cmp(self.head(*other));
+        let leading = leading_bytes(&first.key);
+        let position = |(other_leading, other): &(u128, usize)| {
+            let order = leading.cmp(other_leading).then_with(|| first.key.cmp(self.head(*other)));
             if self.reverse { order.reverse() } else { order }
         };
         match self.order.binary_search_by(position) {
             Ok(_) => Err(OutOfOrder),
             Err(at) => {
-                self.order.insert(at, lane);
+                self.order.insert(at, (leading, lane));
                 Ok(())
             }
         }
     }
+}
+
+/// Returns the first 16 bytes of a key, padded with zeros. Where these differ they sort as their
+/// keys do, and comparing them reads no lane's memory.
+fn leading_bytes(key: &[u8]) -> u128 {
+    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+    u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
 #[cfg(test)]
@@ -242,6 +251,20 @@ mod tests {
         push_page(&mut merge, 0, &["d", "b"], false);
         push_page(&mut merge, 1, &["c"], false);
         assert_eq!(drain(&mut merge), ["d", "c", "b"]);
+    }
+
+    #[test]
+    fn keys_with_equal_leading_bytes_come_out_in_order() {
+        let long = ["sixteen bytes ok", "sixteen bytes ok1", "sixteen bytes ok2"];
+        let mut keys = [["a", "a\0", "a\0\0"], long].concat();
+        for reverse in [false, true] {
+            let mut merge = ScanMerge::new(keys.len(), reverse);
+            for lane in [4, 1, 3, 0, 5, 2] {
+                push_page(&mut merge, lane, &[keys[lane]], false);
+            }
+            assert_eq!(drain(&mut merge), keys);
+            keys.reverse();
+        }
     }
 
     #[test]
