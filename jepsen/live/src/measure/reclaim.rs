@@ -371,14 +371,12 @@ async fn compact_all(cluster: &Cluster) -> Result<bool, String> {
 }
 
 /// Returns the disk usage of a directory.
-/// Skips RocksDB's info logs: they have a limit of their own, and grow with each compaction.
 pub fn bytes_under(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         bytes += match entry.file_type()?.is_dir() {
             true => bytes_under(&entry.path()).unwrap_or_default(),
-            false if entry.file_name().as_encoded_bytes().starts_with(b"LOG") => 0,
             // The file may have just been removed.
             false => entry.metadata().map_or(0, |found| found.blocks() * 512),
         };
