@@ -428,7 +428,8 @@ fn set_integrity(options: &mut Options) {
     // written.
     options.set_recycle_log_file_num(0);
     options.set_wal_bytes_per_sync(0);
-    options.set_log_level(LogLevel::Info);
+    // At `Info`, each new file adds kilobytes, which outweigh the data of a small store.
+    options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS);
     options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
