@@ -18,6 +18,9 @@
 //! Callers' batches earn the credit that copies spend. Write amplification is thus at most 2, and
 //! an idle log copies nothing, for any segment and record size. Two cases need no credit: nearly
 //! free segments on a full disk, and the segments that `Log::free_before` names.
+//!
+//! Callers wait for the copy in their batch, which often has to be read from disk first. So a copy
+//! is no larger than what callers wrote in the batch before it, however much credit is saved.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -31,8 +34,12 @@ use crate::options::LogOptions;
 /// live data would copy itself forever.
 const LIVE_DIVISOR: u64 = 4;
 
-/// Advances `log_start` and queues copies; runs after each batch. Returns the segments to remove.
-pub(crate) fn advance(state: &mut LogState, options: &LogOptions) -> Vec<Segment> {
+/// Size of a copy when callers write less: enough to be worth a sync, and a few milliseconds of I/O.
+const STEP_BYTES_MIN: u64 = 256 << 10;
+
+/// Advances `log_start` and queues copies; runs after each batch, which has `earned` some credit.
+/// Returns the segments to remove.
+pub(crate) fn advance(state: &mut LogState, earned: u64, options: &LogOptions) -> Vec<Segment> {
     if let Some((planned, seq)) = state.log_start_planned
         && seq <= state.durable_seq
     {
@@ -51,7 +58,7 @@ pub(crate) fn advance(state: &mut LogState, options: &LogOptions) -> Vec<Segment
             state.log_start_planned = Some((needed, state.last_seq));
         }
     }
-    queue_rewrite(state, options, newest);
+    queue_rewrite(state, earned, options, newest);
     if state.log_start > state.log_start_durable && state.queue.is_empty() {
         // No other batch is queued that could record the new log start.
         let seq = state.next_seq();
@@ -63,12 +70,13 @@ pub(crate) fn advance(state: &mut LogState, options: &LogOptions) -> Vec<Segment
 }
 
 /// Updates the copy credit for a batch of `batch_bytes`: callers' bytes add, copies subtract.
+/// Returns the callers' bytes.
 pub(crate) fn update_credit(
     state: &mut LogState,
     ops: &[LogOp],
     batch_bytes: u64,
     options: &LogOptions,
-) {
+) -> u64 {
     let copied: u64 = ops
         .iter()
         .filter_map(|op| match &op.change {
@@ -83,9 +91,10 @@ pub(crate) fn update_credit(
     let earned = batch_bytes - cost.min(batch_bytes);
     let max = options.log_bytes_target as i64;
     state.copy_credit = (state.copy_credit + earned as i64 - cost as i64).min(max);
+    earned
 }
 
-fn queue_rewrite(state: &mut LogState, options: &LogOptions, newest: u64) {
+fn queue_rewrite(state: &mut LogState, earned: u64, options: &LogOptions, newest: u64) {
     if state.rewrite_seq.is_some() {
         return;
     }
@@ -100,7 +109,9 @@ fn queue_rewrite(state: &mut LogState, options: &LogOptions, newest: u64) {
     if !is_worthwhile {
         return;
     }
-    let rewrites = collect_live(state, oldest, options.rewrite_step_bytes);
+    // On a full disk, each further batch would take space that `frees_space` did not count.
+    let step_bytes = if state.full { u64::MAX } else { earned.max(STEP_BYTES_MIN) };
+    let rewrites = collect_live(state, oldest, step_bytes.min(options.rewrite_step_bytes));
     assert!(!rewrites.is_empty(), "a segment with live bytes has live records");
     let seq = state.next_seq();
     state.rewrite_seq = Some(seq);

@@ -47,6 +47,11 @@ impl StepExec {
         while self.run_once() {}
     }
 
+    /// Returns the number of jobs that wait to be run.
+    pub fn queued_jobs(&self) -> usize {
+        self.jobs.lock().len()
+    }
+
     /// Runs the queued jobs and one step of each woken worker. Returns false if there were none.
     pub fn run_once(&self) -> bool {
         let jobs = std::mem::take(&mut *self.jobs.lock());

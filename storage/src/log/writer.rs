@@ -65,7 +65,7 @@ pub(crate) struct Writer {
     pub(crate) torn_end: u64,
     /// The batch that is written but not synced.
     pub(crate) unsynced: Option<Unsynced>,
-    /// For failpoints. Weak, because the executor may own this writer.
+    /// For failpoints and slow closes. Weak, because the executor may own this writer.
     pub(crate) exec: Weak<dyn Exec>,
 }
 
@@ -81,6 +81,8 @@ pub(crate) struct Unsynced {
 const PADDING_BYTES: u64 = 256 << 10;
 /// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
 const SHORT_DIVISOR: u64 = 16;
+/// Size of removed segments up to which closing them takes about as long as a sync.
+const QUICK_CLOSE_BYTES_MAX: u64 = 4 << 20;
 
 /// Outcome of one writer iteration.
 enum Progress {
@@ -488,11 +490,13 @@ impl Writer {
             for (replica, error) in unreadable {
                 mark_damaged(&mut state, replica, &error);
             }
-            cleaner::update_credit(&mut state, &pending.ops, write.bytes, &shared.options);
-            cleaner::advance(&mut state, &shared.options)
+            let options = &shared.options;
+            let earned = cleaner::update_credit(&mut state, &pending.ops, write.bytes, options);
+            cleaner::advance(&mut state, earned, options)
         };
         complete(take_callbacks(&mut pending.ops), &Ok(()));
         self.remove_segments(&freed);
+        self.close_segments(freed);
         self.reserve_spare();
     }
 
@@ -512,6 +516,19 @@ impl Writer {
         if let Err(error) = removed {
             // Harmless: the next open removes segments before the log start.
             tracing::warn!(%error, "a freed log segment could not be removed");
+        }
+    }
+
+    /// Closes removed segments, which frees their blocks. For large files that can take a second,
+    /// as when the file system discards them, so another thread does it. Without a spare, the writer
+    /// needs the space first.
+    fn close_segments(&self, removed: Vec<Segment>) {
+        let bytes: u64 = removed.iter().map(|segment| segment.capacity).sum();
+        if bytes > QUICK_CLOSE_BYTES_MAX
+            && self.spare.is_some()
+            && let Some(exec) = self.exec.upgrade()
+        {
+            exec.blocking(Box::new(move || drop(removed)));
         }
     }
 

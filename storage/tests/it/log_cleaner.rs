@@ -112,6 +112,47 @@ fn the_log_writes_at_most_twice_what_callers_write() {
     assert!(written <= 2 * 250 * 4096 + (64 << 10), "{written}");
 }
 
+/// Builds a log of large segments, and queues a purge after which the first holds only 3 MiB of A.
+/// B has earned the credit to copy them.
+fn with_much_to_copy() -> LogHarness {
+    let options =
+        LogOptions { segment_bytes: 8 << 20, rewrite_small_bytes: 4 << 20, ..Default::default() };
+    let harness = LogHarness::new(options).with(&[A, B]);
+    harness.append(A, 1..769, 4 << 10);
+    harness.append(B, 1..5, 1 << 20);
+    harness.append(B, 5..6, 2 << 20);
+    assert_eq!(harness.log.stats().oldest_segment, 1, "B keeps too much to copy");
+    harness.log.purge(B, 5, entry(5, 0).id, expect_ok());
+    harness
+}
+
+#[test]
+fn small_appends_wait_for_small_copies_and_for_no_close() {
+    let harness = with_much_to_copy();
+    let mut appends = 0;
+    while harness.log.stats().oldest_segment == 1 {
+        appends += 1;
+        assert!(appends < 100, "the copies never end");
+        harness.log.append(B, entries(5 + appends..6 + appends, 100), expect_ok());
+        harness.exec.run_once();
+    }
+    assert!(appends >= 12, "3 MiB were copied beside only {appends} batches");
+    assert!(!harness.fs.exists(&segment(1)));
+    assert_eq!(harness.exec.queued_jobs(), 1, "a job closes the removed segment");
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.read(A).expect("whole"), entries(1..769, 4 << 10));
+}
+
+#[test]
+fn copies_keep_pace_with_large_appends() {
+    let harness = with_much_to_copy();
+    for index in 6..17 {
+        harness.log.append(B, entries(index..index + 1, 1 << 20), expect_ok());
+        harness.exec.run_once();
+    }
+    assert!(harness.log.stats().oldest_segment > 1, "{:?}", harness.log.stats());
+}
+
 /// The other voters commit faster than this node syncs.
 #[test]
 fn commits_during_every_sync_retain_no_segment() {
