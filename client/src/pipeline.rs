@@ -8,7 +8,6 @@
 //! A pipeline keeps the credentials that it was created with. After a renewal the pool creates
 //! another, and the old one ends with the last call that uses it.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,9 +19,7 @@ use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response;
-use coracle_proto::v1::{
-    GetResponse, PipelineRequest, PipelineRequests, PipelineResponse, ShardMap,
-};
+use coracle_proto::v1::{GetResponse, PipelineRequest, PipelineRequests, PipelineResponse};
 use futures_util::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -33,14 +30,15 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::adaptive_limit::Access;
-use crate::cluster_header::Era;
-use crate::connection::{Connection, Dialer, fault_of, refusal_of};
+use crate::connection::{Connection, fault_of, refusal_of};
 use crate::node_limiter::{NodeLimiter, Slot, SlotOutcome};
 use crate::stats::Counters;
 
 mod by_id;
+mod pool;
 
 use by_id::ById;
+pub(crate) use pool::Pool;
 
 /// Behaviour of a call when a node's pipeline is full.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -60,16 +58,6 @@ pub(crate) enum Completion {
     Answer(pipeline_response::Result),
     /// The stream broke. The operation may have been applied only if it was sent.
     Broken { was_sent: bool, why: Arc<Status> },
-}
-
-/// The connections to all nodes, each with its pipeline, by address.
-pub(crate) struct Pool {
-    dialer: Dialer,
-    in_flight_max: usize,
-    tasks: Tasks,
-    /// Counters of the whole client.
-    pub(crate) counters: Arc<Counters>,
-    by_address: Mutex<BTreeMap<String, Arc<Pipeline>>>,
 }
 
 /// The client's background tasks and their cancellation token.
@@ -121,66 +109,6 @@ struct StreamState {
 struct Queued {
     queued_at: Instant,
     request: PipelineRequest,
-}
-
-impl Pool {
-    pub(crate) fn new(dialer: Dialer, in_flight_max: usize, tasks: Tasks) -> Pool {
-        let (counters, by_address) = (Arc::default(), Mutex::default());
-        Pool { dialer, in_flight_max, tasks, counters, by_address }
-    }
-
-    /// Returns the pool's dialer.
-    pub(crate) fn dialer(&self) -> &Dialer {
-        &self.dialer
-    }
-
-    /// Returns the pipeline to `address`, creating it if none has the current credentials.
-    /// `None` if `address` is not a `host:port`.
-    pub(crate) fn get(&self, address: &str) -> Option<Arc<Pipeline>> {
-        let mut by_address = self.by_address.lock();
-        let old = by_address.get(address);
-        if let Some(pipeline) = old
-            && pipeline.connection().generation() == self.dialer.generation()
-        {
-            return Some(pipeline.clone());
-        }
-        let connection = self.dialer.dial(address)?;
-        if old.is_some_and(|old| !old.connection().is_usable()) {
-            connection.mark_down();
-        }
-        let limiter = match old {
-            Some(old) => old.limiter.clone(),
-            None => Arc::new(NodeLimiter::new(self.in_flight_max)),
-        };
-        let counters = self.counters.clone();
-        let pipeline = Arc::new(Pipeline::new(connection, limiter, &self.tasks, counters));
-        by_address.insert(address.to_owned(), pipeline.clone());
-        Some(pipeline)
-    }
-
-    /// Replaces the pipelines that have old credentials, so that idle connections close too.
-    pub(crate) fn replace_outdated(&self) {
-        let addresses: Vec<String> = self.by_address.lock().keys().cloned().collect();
-        addresses.iter().for_each(|address| drop(self.get(address)));
-    }
-
-    /// Drops all pipelines, and addresses new ones to another cluster. Returns their era. Calls in
-    /// flight still finish.
-    pub(crate) fn switch_to(&self, map: &ShardMap) -> Era {
-        let mut by_address = self.by_address.lock();
-        by_address.clear();
-        self.dialer.switch_to(map)
-    }
-
-    /// Returns whether the node at `address` is believed to be reachable.
-    pub(crate) fn is_usable(&self, address: &str) -> bool {
-        self.by_address.lock().get(address).is_none_or(|pipeline| pipeline.connection().is_usable())
-    }
-
-    /// Drops the pipelines whose address `keep` rejects. Calls in flight still finish.
-    pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
-        self.by_address.lock().retain(|address, _| keep(address));
-    }
 }
 
 impl Pipeline {
@@ -524,6 +452,7 @@ impl Stream for Outgoing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connection::Dialer;
     use crate::net::RealNet;
     use crate::topology::ShardId;
     use coracle_proto::reason::Fault;
