@@ -98,7 +98,7 @@ pub(super) async fn run(
     let [without, with] =
         [without, with].map(|all| median(all.iter().map(|it| it.failover).collect()));
     let memory = format!("memory of a node for a connected client: {kib:.0} KiB");
-    let failover = format!("failover: {with:.0?} with the clients, {without:.0?} without");
+    let failover = format!("failover: {with:.2?} with the clients, {without:.2?} without");
     let aims = vec![
         (memory, format!("at most {KIB_MAX} KiB"), kib <= KIB_MAX),
         (failover, format!("at most {FAILOVER_SLACK:?} longer"), with <= without + FAILOVER_SLACK),
@@ -142,7 +142,7 @@ async fn measure(
     cluster.kill(1).await;
     let failed = write_everywhere(&probe).await?;
     let failover = began.elapsed();
-    progress(&format!("{count} clients, {connections} connections: failover in {failover:.0?}"));
+    progress(&format!("{count} clients, {connections} connections: failover in {failover:.2?}"));
     for process in &mut idle {
         process.stop().await;
     }
