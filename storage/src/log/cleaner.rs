@@ -20,7 +20,8 @@
 //! free segments on a full disk, and the segments that `Log::free_before` names.
 //!
 //! Callers wait for the copy in their batch, which often has to be read from disk first. So a copy
-//! is no larger than what callers wrote in the batch before it, however much credit is saved.
+//! is about as large as what callers wrote in the batch before it, however much credit is saved, but
+//! at least `STEP_BYTES_MIN`. A full disk takes whole steps.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

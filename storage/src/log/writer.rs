@@ -520,12 +520,13 @@ impl Writer {
     }
 
     /// Closes removed segments, which frees their blocks. For large files that can take a second,
-    /// as when the file system discards them, so another thread does it. Without a spare, the writer
-    /// needs the space first.
+    /// as when the file system discards them, so another thread does it, unless the next two
+    /// spares could need the space.
     fn close_segments(&self, removed: Vec<Segment>) {
         let bytes: u64 = removed.iter().map(|segment| segment.capacity).sum();
+        let LogShared { fs, dir, options, .. } = &*self.shared;
         if bytes > QUICK_CLOSE_BYTES_MAX
-            && self.spare.is_some()
+            && check_space(&**fs, dir, 2 * options.segment_bytes, options.segment_bytes).is_ok()
             && let Some(exec) = self.exec.upgrade()
         {
             exec.blocking(Box::new(move || drop(removed)));

@@ -144,6 +144,16 @@ fn small_appends_wait_for_small_copies_and_for_no_close() {
 }
 
 #[test]
+fn the_writer_closes_segments_itself_if_space_is_short() {
+    let harness = with_much_to_copy();
+    harness.fs.set_capacity(harness.fs.used_bytes() + (8 << 20));
+    while harness.exec.run_once() {
+        assert_eq!(harness.exec.queued_jobs(), 0);
+    }
+    assert!(!harness.fs.exists(&segment(1)));
+}
+
+#[test]
 fn copies_keep_pace_with_large_appends() {
     let harness = with_much_to_copy();
     for index in 6..17 {
