@@ -31,8 +31,8 @@ const WRITERS_PER_ROUND: usize = 4;
 const ROUND: Duration = Duration::from_secs(5);
 /// Rounds after which the nodes must have starved. They measure that over 30 s.
 const ROUNDS_MAX: usize = 24;
-/// Large values that exceed a store's write buffers.
-const FILLING_VALUES: u64 = 24;
+/// Large values that exceed a store's write buffers under any memory budget.
+const FILLING_VALUES_MAX: u64 = 160;
 /// Watches whose unsent responses would exceed a node's budget for requests.
 const WATCHES: usize = 100;
 
@@ -180,11 +180,15 @@ async fn restart_leader(testbed: &mut Testbed) -> Result<(), String> {
 async fn hung_store(testbed: &mut Testbed) -> Result<(), String> {
     testbed.delay_syncs(&[0], "shards", None)?;
     // A store hangs only once its write buffers are full, so the gap bounds the replacement.
-    for number in 0..FILLING_VALUES {
+    let mut is_replaced = false;
+    for number in 0..FILLING_VALUES_MAX {
         put_large(testbed.cluster.client(), number, VALUE_BYTES_MAX).await?;
+        is_replaced = testbed.cluster.leaders().await.get(&SHARD).is_some_and(|it| it.at != 0);
+        if is_replaced {
+            break;
+        }
     }
-    let leader = testbed.cluster.leaders().await.get(&SHARD).map(|leader| leader.at);
-    testbed.require("another node leads the shard", leader.is_some_and(|at| at != 0));
+    testbed.require("another node leads the shard", is_replaced);
     Ok(())
 }
 
