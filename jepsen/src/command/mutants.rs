@@ -30,7 +30,8 @@
 //! Mutants that take slow for dead need `sim --slow`, and those of the lease need
 //! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`, and those of
 //! transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also detects
-//! `trusts-own-lease`. `RunKind` gives each mutant the runs that it needs.
+//! `trusts-own-lease`. `staleness-from-response` errs by the delay of an answer, so it needs late
+//! answers. `RunKind` gives each mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -112,6 +113,9 @@ impl RunKind {
                 RunKind { slow: Some(Slowness::Syncs), ..ordinary }
             }
             Mutant::TimesOutByAge => RunKind { slow: Some(Slowness::ThinLinks), ..ordinary },
+            Mutant::StalenessFromResponse => {
+                RunKind { slow: Some(Slowness::LateAnswers), ..ordinary }
+            }
             Mutant::KeepsStalledLeader => RunKind { slow: Some(Slowness::HungStore), ..ordinary },
             Mutant::RecordsCursorEarly | Mutant::DropsBackupHold => {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
