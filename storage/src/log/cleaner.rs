@@ -35,7 +35,7 @@ use crate::options::LogOptions;
 /// live data would copy itself forever.
 const LIVE_DIVISOR: u64 = 4;
 
-/// Size of a copy when callers write less: enough to be worth a sync, and a few milliseconds of I/O.
+/// Size of a copy when callers write less. Each copy may cost a sync, so it must not be tiny.
 const STEP_BYTES_MIN: u64 = 256 << 10;
 
 /// Advances `log_start` and queues copies; runs after each batch, which has `earned` some credit.

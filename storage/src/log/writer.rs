@@ -81,7 +81,7 @@ pub(crate) struct Unsynced {
 const PADDING_BYTES: u64 = 256 << 10;
 /// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
 const SHORT_DIVISOR: u64 = 16;
-/// Size of removed segments up to which closing them takes about as long as a sync.
+/// Size of removed segments up to which the writer closes them itself: they have few blocks.
 const QUICK_CLOSE_BYTES_MAX: u64 = 4 << 20;
 
 /// Outcome of one writer iteration.
