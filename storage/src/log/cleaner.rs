@@ -21,7 +21,8 @@
 //!
 //! Callers wait for the copy in their batch, which often has to be read from disk first. So a copy
 //! is about as large as what callers wrote in the batch before it, however much credit is saved, but
-//! at least `STEP_BYTES_MIN`. A full disk takes whole steps.
+//! at least `STEP_BYTES_MIN`. A full disk takes whole steps, and so does `Log::free_before` while
+//! no caller writes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -102,16 +103,19 @@ fn queue_rewrite(state: &mut LogState, earned: u64, options: &LogOptions, newest
     let Some(oldest) = state.index.live.oldest().filter(|&oldest| oldest < newest) else {
         return;
     };
+    let is_requested = oldest < state.free_before;
     let is_worthwhile = if state.full {
         frees_space(state, oldest)
     } else {
-        oldest < state.free_before || state.copy_credit > 0 && should_copy(state, oldest, options)
+        is_requested || state.copy_credit > 0 && should_copy(state, oldest, options)
     };
     if !is_worthwhile {
         return;
     }
+    let is_idle = earned == 0 && state.queue.is_empty();
     // On a full disk, each further batch would take space that `frees_space` did not count.
-    let step_bytes = if state.full { u64::MAX } else { earned.max(STEP_BYTES_MIN) };
+    let is_whole = state.full || is_requested && is_idle;
+    let step_bytes = if is_whole { u64::MAX } else { earned.max(STEP_BYTES_MIN) };
     let rewrites = collect_live(state, oldest, step_bytes.min(options.rewrite_step_bytes));
     assert!(!rewrites.is_empty(), "a segment with live bytes has live records");
     let seq = state.next_seq();

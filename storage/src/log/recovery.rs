@@ -362,6 +362,7 @@ fn resume(
         zeroed_end: 0,
         torn_end: 0,
         unsynced: None,
+        closing: Arc::default(),
         exec: Arc::downgrade(&exec),
     }
 }

@@ -47,14 +47,14 @@ impl StepExec {
         while self.run_once() {}
     }
 
-    /// Returns the number of jobs that wait to be run.
-    pub fn queued_jobs(&self) -> usize {
-        self.jobs.lock().len()
+    /// Removes the jobs that wait to be run, and returns them.
+    pub fn take_jobs(&self) -> Vec<Job> {
+        std::mem::take(&mut *self.jobs.lock())
     }
 
     /// Runs the queued jobs and one step of each woken worker. Returns false if there were none.
     pub fn run_once(&self) -> bool {
-        let jobs = std::mem::take(&mut *self.jobs.lock());
+        let jobs = self.take_jobs();
         let ran = !jobs.is_empty();
         jobs.into_iter().for_each(|job| job());
         let due: Vec<(Arc<Mutex<WorkerStep>>, Arc<AtomicBool>)> = {

@@ -65,6 +65,8 @@ pub(crate) struct Writer {
     pub(crate) torn_end: u64,
     /// The batch that is written but not synced.
     pub(crate) unsynced: Option<Unsynced>,
+    /// Each job that closes removed segments holds a clone, which counts the jobs.
+    pub(crate) closing: Arc<()>,
     /// For failpoints and slow closes. Weak, because the executor may own this writer.
     pub(crate) exec: Weak<dyn Exec>,
 }
@@ -83,6 +85,8 @@ const PADDING_BYTES: u64 = 256 << 10;
 const SHORT_DIVISOR: u64 = 16;
 /// Size of removed segments up to which the writer closes them itself: they have few blocks.
 const QUICK_CLOSE_BYTES_MAX: u64 = 4 << 20;
+/// Closes that other threads may have pending. Each holds disk space and a thread that reads share.
+const CLOSES_MAX: usize = 4;
 
 /// Outcome of one writer iteration.
 enum Progress {
@@ -301,11 +305,14 @@ impl Writer {
     ///
     /// The first write to a preallocated block needs a journal update before the sync can finish.
     /// Over zeroed blocks a sync waits only for its batch and takes a quarter less time. The
-    /// content is unchanged, since preallocated blocks also read as zeros.
+    /// content is unchanged, since preallocated blocks also read as zeros. A large batch gets no
+    /// padding, because the next one like it would end beyond that anyway.
     fn pad(&mut self, bytes: &mut Vec<u8>) {
-        let end = self.offset + align(bytes.len() as u64);
+        let len = align(bytes.len() as u64);
+        let end = self.offset + len;
         if end > self.zeroed_end {
-            self.zeroed_end = (end + PADDING_BYTES).min(self.active.capacity);
+            let padding = if len < PADDING_BYTES { PADDING_BYTES } else { 0 };
+            self.zeroed_end = (end + padding).min(self.active.capacity);
             bytes.resize((self.zeroed_end - self.offset) as usize, 0);
         }
         let torn = self.torn_end.saturating_sub(self.offset) as usize;
@@ -521,15 +528,18 @@ impl Writer {
 
     /// Closes removed segments, which frees their blocks. For large files that can take a second,
     /// as when the file system discards them, so another thread does it, unless the next two
-    /// spares could need the space.
+    /// segments could need the space, or the disk does not keep up with the closes.
     fn close_segments(&self, removed: Vec<Segment>) {
         let bytes: u64 = removed.iter().map(|segment| segment.capacity).sum();
         let LogShared { fs, dir, options, .. } = &*self.shared;
+        let largest = options.segment_bytes.max(options.batch_bytes);
         if bytes > QUICK_CLOSE_BYTES_MAX
-            && check_space(&**fs, dir, 2 * options.segment_bytes, options.segment_bytes).is_ok()
+            && Arc::strong_count(&self.closing) <= CLOSES_MAX
+            && check_space(&**fs, dir, 2 * largest, largest).is_ok()
             && let Some(exec) = self.exec.upgrade()
         {
-            exec.blocking(Box::new(move || drop(removed)));
+            let closing = self.closing.clone();
+            exec.blocking(Box::new(move || drop((removed, closing))));
         }
     }
 

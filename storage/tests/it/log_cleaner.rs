@@ -129,7 +129,7 @@ fn with_much_to_copy() -> LogHarness {
 #[test]
 fn small_appends_wait_for_small_copies_and_for_no_close() {
     let harness = with_much_to_copy();
-    let mut appends = 0;
+    let (mut appends, before) = (0, harness.fs.written_bytes());
     while harness.log.stats().oldest_segment == 1 {
         appends += 1;
         assert!(appends < 100, "the copies never end");
@@ -137,8 +137,10 @@ fn small_appends_wait_for_small_copies_and_for_no_close() {
         harness.exec.run_once();
     }
     assert!(appends >= 12, "3 MiB were copied beside only {appends} batches");
+    let written = harness.fs.written_bytes() - before;
+    assert!(written < 4 << 20, "copying 3 MiB wrote {written} bytes");
     assert!(!harness.fs.exists(&segment(1)));
-    assert_eq!(harness.exec.queued_jobs(), 1, "a job closes the removed segment");
+    assert_eq!(harness.exec.take_jobs().len(), 1, "a job closes the removed segment");
     let harness = harness.restart(Loss::All);
     assert_eq!(harness.read(A).expect("whole"), entries(1..769, 4 << 10));
 }
@@ -148,9 +150,62 @@ fn the_writer_closes_segments_itself_if_space_is_short() {
     let harness = with_much_to_copy();
     harness.fs.set_capacity(harness.fs.used_bytes() + (8 << 20));
     while harness.exec.run_once() {
-        assert_eq!(harness.exec.queued_jobs(), 0);
+        assert!(harness.exec.take_jobs().is_empty());
     }
     assert!(!harness.fs.exists(&segment(1)));
+}
+
+#[test]
+fn the_writer_closes_segments_itself_while_four_closes_are_pending() {
+    let options = LogOptions { segment_bytes: 8 << 20, ..Default::default() };
+    let harness = LogHarness::new(options).with(&[A]);
+    let mut pending = Vec::new();
+    let free_segment = |index: u64, pending: &mut Vec<_>| {
+        harness.log.append(A, entries(index..index + 1, 5 << 20), expect_ok());
+        harness.log.purge(A, index, entry(index, 0).id, expect_ok());
+        while harness.exec.run_once() {
+            pending.extend(harness.exec.take_jobs());
+        }
+        assert_eq!(harness.log.stats().oldest_segment, index);
+    };
+    (1..8).for_each(|index| free_segment(index, &mut pending));
+    assert_eq!(pending.len(), 4);
+    pending.drain(..).for_each(|close| close());
+    free_segment(8, &mut pending);
+    assert_eq!(pending.len(), 1);
+}
+
+/// Builds a log whose first segment holds 6 MiB of A, and queues the request to free it.
+fn with_much_to_erase() -> LogHarness {
+    let options = LogOptions { segment_bytes: 8 << 20, ..Default::default() };
+    let harness = LogHarness::new(options).with(&[A, B]);
+    harness.append(A, 1..1537, 4 << 10);
+    let next = harness.log.roll(expect_ok());
+    harness.log.free_before(next, expect_ok());
+    harness
+}
+
+#[test]
+fn a_lone_caller_waits_for_small_copies_while_the_log_is_erased() {
+    let harness = with_much_to_erase();
+    for index in 1..9 {
+        harness.log.append(B, entries(index..index + 1, 100), expect_ok());
+        // The second step acknowledges the append, and begins a copy that has a batch to itself.
+        harness.exec.run_once();
+        harness.exec.run_once();
+    }
+    assert_eq!(harness.log.stats().oldest_segment, 1, "the copies were large");
+}
+
+#[test]
+fn an_idle_log_is_erased_in_whole_steps() {
+    let harness = with_much_to_erase();
+    let before = harness.log.durable_batch();
+    harness.exec.run();
+    assert_eq!(harness.log.stats().oldest_segment, 2);
+    let batches = harness.log.durable_batch() - before;
+    assert!(batches <= 6, "6 MiB were copied in {batches} batches");
+    assert_eq!(harness.restart(Loss::All).read(A).expect("whole"), entries(1..1537, 4 << 10));
 }
 
 #[test]

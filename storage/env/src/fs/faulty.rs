@@ -53,6 +53,7 @@ struct DiskState {
     changes: Vec<(PathBuf, NameChange)>,
     capacity: u64,
     ops: u64,
+    written_bytes: u64,
     crash_at: Option<u64>,
     crashed: bool,
     lie_about_sync: bool,
@@ -87,6 +88,7 @@ impl FaultyFs {
             changes: Vec::new(),
             capacity: CAPACITY_DEFAULT,
             ops: 0,
+            written_bytes: 0,
             crash_at: None,
             crashed: false,
             lie_about_sync: false,
@@ -155,6 +157,11 @@ impl FaultyFs {
     /// Returns the number of mutating operations so far (writes, syncs, directory changes).
     pub fn ops(&self) -> u64 {
         self.0.lock().ops
+    }
+
+    /// Returns the bytes that writes were given so far.
+    pub fn written_bytes(&self) -> u64 {
+        self.0.lock().written_bytes
     }
 
     /// Schedules a crash during operation number `op`, counted from 1. All later operations fail;
@@ -521,6 +528,7 @@ impl File for FaultyFile {
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let has_space = {
             let mut disk = self.disk.0.lock();
+            disk.written_bytes += data.len() as u64;
             let refused = disk.full_writes_left > 0;
             disk.full_writes_left = disk.full_writes_left.saturating_sub(1);
             !refused
