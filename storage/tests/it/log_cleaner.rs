@@ -188,6 +188,7 @@ fn with_much_to_erase() -> LogHarness {
 #[test]
 fn a_lone_caller_waits_for_small_copies_while_the_log_is_erased() {
     let harness = with_much_to_erase();
+    let before = harness.fs.written_bytes();
     for index in 1..9 {
         harness.log.append(B, entries(index..index + 1, 100), expect_ok());
         // The second step acknowledges the append, and begins a copy that has a batch to itself.
@@ -195,6 +196,7 @@ fn a_lone_caller_waits_for_small_copies_while_the_log_is_erased() {
         harness.exec.run_once();
     }
     assert_eq!(harness.log.stats().oldest_segment, 1, "the copies were large");
+    assert!(harness.fs.written_bytes() - before > 3 << 20, "the copies stopped");
 }
 
 #[test]
