@@ -178,7 +178,12 @@ async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<In
         }
         if now - began >= RECOVERY_DEADLINE {
             return Err(format!(
-                "writes to shard {shard} did not resume within {RECOVERY_DEADLINE:?}"
+                "shard {shard} did not return to {RECOVERED_WRITES} writes in {:?} within \
+                 {RECOVERY_DEADLINE:?}: it acknowledged {} in all, and none for {:.0?} at most. \
+                 If that gap is short, the machine is busy: stop other work and run again",
+                WINDOW / 4,
+                ledger.since(shard.0, began),
+                ledger.longest_gap(shard.0, began, now),
             ));
         }
     }
