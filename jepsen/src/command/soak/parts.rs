@@ -50,6 +50,7 @@ pub(super) const PARTS: &[Part] = &[
     real("clocks", "clocks --quick"),
     real("copies", "copies --quick"),
     real("doctor", "doctor --only killed,cut-link,disk-full,foreign-ca"),
+    real("failover", "failover --kills 5 --seldom-clients 100 --seldom-ms-max 3000"),
     real("slow", "slow --quick"),
     real(
         "exactly-once",
@@ -109,9 +110,6 @@ pub(super) const PARTS: &[Part] = &[
         "sim --regions --mixed-timeouts --mutant trusts-own-lease --seeds 3",
     )),
     simulated("mutants", "mutants --quick"),
-    // A shard counts as recovered at 40 writes a second, which the cluster of another part can keep
-    // it from reaching.
-    alone("failover", "failover --kills 5 --seldom-clients 100 --seldom-ms-max 3000"),
     // Beside other work, even of low priority, one node can get much less processor time than the
     // others. It then hands over its leaderships, which counts as elections.
     alone("saturation", "saturation --minutes 0.3"),
