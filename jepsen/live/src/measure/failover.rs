@@ -92,7 +92,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
         let (led, victim) = leader(&cluster, &client, shard).await?;
         let began = Instant::now();
         inject(&mut cluster, victim, opts.how).await?;
-        let ended = recovered(&load.ledger, shard, began).await?;
+        let ended = recovered(&load.ledger, shard, &shards, began).await?;
         let gap = load.ledger.longest_gap(shard.0, began, ended);
         let untouched = shards.iter().filter(|shard| !led.contains(shard));
         let untouched = untouched.map(|shard| load.ledger.longest_gap(shard.0, began, ended)).max();
@@ -169,7 +169,12 @@ async fn heal(cluster: &mut Cluster, at: usize, how: LeaderFault) -> Result<(), 
     Ok(())
 }
 
-async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<Instant, String> {
+async fn recovered(
+    ledger: &Ledger,
+    shard: ShardId,
+    shards: &[ShardId],
+    began: Instant,
+) -> Result<Instant, String> {
     loop {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let now = Instant::now();
@@ -177,10 +182,12 @@ async fn recovered(ledger: &Ledger, shard: ShardId, began: Instant) -> Result<In
             return Ok(now);
         }
         if now - began >= RECOVERY_DEADLINE {
+            let counts: Vec<usize> = shards.iter().map(|it| ledger.since(it.0, began)).collect();
             return Err(format!(
                 "shard {shard} did not return to {RECOVERED_WRITES} writes in {:?} within \
                  {RECOVERY_DEADLINE:?}: it acknowledged {} in all, and none for {:.0?} at most. \
-                 If that gap is short, the machine is busy: stop other work and run again",
+                 The shards acknowledged {counts:?}. If all are as slow and the gap is short, the \
+                 machine is busy: stop other work and run again",
                 WINDOW / 4,
                 ledger.since(shard.0, began),
                 ledger.longest_gap(shard.0, began, now),
