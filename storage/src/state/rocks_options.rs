@@ -173,6 +173,8 @@ pub(crate) struct RocksResources {
     /// Totals over all databases, see [`WriteBuffer`].
     written: Arc<AtomicU64>,
     deferred: Arc<AtomicU64>,
+    /// See [`WriteThrottle::new`].
+    sleepers: Arc<AtomicU64>,
     /// Open file limits of one database and of all together, and the sum of the shares given out.
     open_files_max: [u64; 2],
     shared_files: Arc<AtomicU64>,
@@ -350,6 +352,7 @@ impl RocksResources {
             write_buffer_bytes,
             written,
             deferred,
+            sleepers: Arc::default(),
             open_files_max: [settings.open_files_max.into(), settings.open_files_total],
             shared_files: Arc::default(),
             seed,
@@ -411,7 +414,7 @@ impl RocksResources {
             written: SharedCounter::new(&self.written),
             deferred: SharedCounter::new(&self.deferred),
             allocated_max: AtomicU64::new(memtable_bytes(bytes_max)),
-            throttle: WriteThrottle::default(),
+            throttle: WriteThrottle::new(self.sleepers.clone()),
         }
     }
 }
@@ -522,6 +525,25 @@ mod tests {
         drop(first);
         let [fourth, fifth] = [(); 2].map(|()| resources.share_files());
         assert_eq!([fourth.0, fifth.0], [1_000, 128]);
+    }
+
+    /// A slow machine only lengthens the time.
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "the throttle sleeps on real threads")]
+    fn throttled_stores_share_one_write_rate() {
+        let resources = RocksResources::new(&StateOptions::test_min(), Env::mem_env().unwrap());
+        let resources = resources.unwrap();
+        let buffers = [(); 16].map(|()| resources.write_buffer(Path::new("store")));
+        let began = std::time::Instant::now();
+        std::thread::scope(|scope| {
+            for buffer in &buffers {
+                buffer.throttle.set_backlog(24, 0);
+                scope.spawn(|| (0..8).for_each(|_| buffer.throttle.wait(MIB / 4)));
+            }
+        });
+        // 32 MiB take a second at the shared rate, and 63 ms at a rate for each store.
+        assert!(began.elapsed().as_millis() >= 500, "{:?}", began.elapsed());
+        assert_eq!(resources.sleepers.load(Ordering::Relaxed), 0);
     }
 
     #[test]

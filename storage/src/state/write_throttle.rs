@@ -1,10 +1,15 @@
 //! Throttles writes to a store whose compactions fall behind: it has many level 0 files, each of
-//! which every read must check, or many bytes to compact.
+//! which every read must check and which take memory, or many bytes to compact.
+//!
+//! A node's throttled stores share one rate, as they share the disk and the compaction threads: a
+//! write counts once more for each other store that is sleeping. With a rate for each, 16 stores
+//! would together accept more than compactions can do, whatever their backlog.
 //!
 //! RocksDB's own throttle cuts the rate by a fifth after each flush that finds the compaction
 //! backlog no smaller, down to 16 KiB/s. If compactions wait for disk space, that lasts until space
 //! is freed, and reads queue behind the writes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -14,16 +19,22 @@ use std::time::Duration;
 const SLOWDOWN_FILES: u64 = 24;
 /// Bytes to compact that count like [`SLOWDOWN_FILES`] files: RocksDB's default soft limit.
 const SLOWDOWN_PENDING_BYTES: u64 = 64 << 30;
-/// Write rate at that file count. The rate is inversely proportional to the count.
+/// Total write rate of the stores at that file count. It is inversely proportional to the count.
 const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Maximum slowdown factor. Compactions keep up with that rate unless they are blocked.
 const SLOWDOWN_MAX: u64 = 8;
 /// Minimum sleep. Shorter delays accumulate, because threads oversleep.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// Most bytes that other stores add to a write: 125 ms at [`SLOWDOWN_FILES`], and 1 s at the most.
+/// Reads and a thread of the blocking pool wait that long, and a longer pause would look like a
+/// slow disk. The price is that many stores with large batches exceed the shared rate.
+const SHARED_BYTES_MAX: u64 = 4 << 20;
 
 /// Write throttle of one store. Supports one writer at a time.
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
+    /// Writers that are sleeping, in all stores of the node.
+    sleepers: Arc<AtomicU64>,
     /// Last reported backlog, in level 0 files.
     l0_files: AtomicU64,
     /// Accumulated delay not yet slept, in microseconds.
@@ -31,6 +42,11 @@ pub(crate) struct WriteThrottle {
 }
 
 impl WriteThrottle {
+    /// Creates a throttle that shares its rate with all others that have these `sleepers`.
+    pub(crate) fn new(sleepers: Arc<AtomicU64>) -> WriteThrottle {
+        WriteThrottle { sleepers, ..WriteThrottle::default() }
+    }
+
     /// Updates the level 0 file count and the bytes awaiting compaction. The worse one counts.
     pub(crate) fn set_backlog(&self, l0_files: u64, pending_bytes: u64) {
         let as_files = pending_bytes.saturating_mul(SLOWDOWN_FILES) / SLOWDOWN_PENDING_BYTES;
@@ -47,7 +63,9 @@ impl WriteThrottle {
     pub(crate) fn wait(&self, bytes: u64) {
         let pause = self.pause(bytes);
         if !pause.is_zero() {
+            self.sleepers.fetch_add(1, Ordering::Relaxed);
             thread::sleep(pause);
+            self.sleepers.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
@@ -56,6 +74,8 @@ impl WriteThrottle {
         if files < SLOWDOWN_FILES {
             return Duration::ZERO;
         }
+        let others = self.sleepers.load(Ordering::Relaxed);
+        let bytes = bytes + bytes.saturating_mul(others).min(SHARED_BYTES_MAX);
         let delay_us =
             bytes.saturating_mul(files * 1_000_000) / (SLOWDOWN_FILES * BYTES_PER_SECOND);
         let debt = Duration::from_micros(self.debt_us.load(Ordering::Relaxed) + delay_us);
@@ -89,6 +109,22 @@ mod tests {
             let small: Duration =
                 (0..1 << 15).map(|_| throttle.pause(BYTES_PER_SECOND >> 15)).sum();
             assert!(small.as_millis().abs_diff(millis) <= millis / 20, "{files} files: {small:?}");
+        }
+    }
+
+    #[test]
+    fn each_sleeping_store_lengthens_the_pause_up_to_a_limit() {
+        let sleepers = Arc::new(AtomicU64::new(0));
+        let throttle = WriteThrottle::new(sleepers.clone());
+        let cases = [(23, 15, 0), (24, 0, 31), (24, 3, 125), (24, 99, 156), (100_000, 99, 1_250)];
+        for (files, others, millis) in cases {
+            throttle.set_backlog(files, 0);
+            sleepers.store(others, Ordering::Relaxed);
+            assert_eq!(
+                throttle.pause(1 << 20).as_millis(),
+                millis,
+                "{files} files, {others} others"
+            );
         }
     }
 }
