@@ -114,6 +114,9 @@ impl S3 {
         // Nothing of the user's configuration, credentials or proxies may reach it.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("HOME", &dir).env("TMPDIR", &dir).env("AWS_EC2_METADATA_DISABLED", "true");
+        // By default it adds seven volumes at once. In its first 15 s it then pauses after the first
+        // volume, and blocks all but the first write.
+        command.env("WEED_MASTER_VOLUME_GROWTH_COPY_1", "1");
         command.current_dir(&dir).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(S3 { child: command.spawn()?, address: addresses[0], sockets })
     }
