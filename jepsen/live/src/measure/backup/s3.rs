@@ -66,11 +66,15 @@ impl S3 {
     pub(super) async fn start(weed: &Path, root: &Path) -> Result<S3, String> {
         let mut s3 = S3::spawn(weed, root).map_err(|error| format!("start SeaweedFS: {error}"))?;
         let (deadline, log) = (Instant::now() + START_DEADLINE, root.join("s3.log"));
+        let mut stored = 0;
         loop {
             // A repeated creation fails, so only the object counts.
             s3.put(BUCKET, "", SECRET_KEY).await?;
             let status = s3.put(&format!("{BUCKET}/ready"), "yes", SECRET_KEY).await?;
-            if status == "200" {
+            stored += u32::from(status == "200");
+            // Once the first write has created a volume, SeaweedFS holds all others back until it
+            // has run for 15 s. Only the second write shows that this time is over.
+            if stored == 2 {
                 break;
             }
             if !matches!(s3.child.try_wait(), Ok(None)) || Instant::now() >= deadline {
@@ -114,9 +118,6 @@ impl S3 {
         // Nothing of the user's configuration, credentials or proxies may reach it.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("HOME", &dir).env("TMPDIR", &dir).env("AWS_EC2_METADATA_DISABLED", "true");
-        // By default it adds seven volumes at once. In its first 15 s it then pauses after the first
-        // volume, and blocks all but the first write.
-        command.env("WEED_MASTER_VOLUME_GROWTH_COPY_1", "1");
         command.current_dir(&dir).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(S3 { child: command.spawn()?, address: addresses[0], sockets })
     }
