@@ -61,6 +61,8 @@ impl AppliedState {
 
     /// Returns this replica's state for the absorbing group, if it is frozen for `merge`.
     pub(crate) fn frozen_replica(&self, merge: u64) -> Option<FrozenReplica> {
+        // Async tasks poll this, and must not wait for a slow write. A frozen group writes no data.
+        self.0.summary.read().merge.frozen?;
         let current = self.0.current.read();
         let frozen = current.group.merge.frozen.is_some_and(|(id, _)| id == merge);
         let store = current.store.clone().filter(|_| frozen)?;
@@ -231,7 +233,8 @@ fn ingest_change_log(store: &ReplicaState, from: &dyn View) -> Result<(), coracl
 mod tests {
     use std::collections::BTreeMap;
     use std::path::Path;
-    use std::sync::Arc;
+    use std::sync::{Arc, mpsc};
+    use std::time::Duration;
 
     use coracle_proto::entity::EntityRule;
     use coracle_storage::state::{MapEngines, OpenState, ReplicaState};
@@ -406,6 +409,21 @@ mod tests {
         state.write_and_publish(prepared).expect("a healthy disk");
         assert_eq!(state.merge_status().clean_epoch, Some(4));
         assert!(!state.needs_cleanup(), "the store would be compacted again");
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "only another thread can wait for the lock")]
+    fn polling_for_a_freeze_does_not_wait_for_a_write() {
+        let state = new_state((Some((7, false)), None), None, &FaultyFs::new(0));
+        let mut writing = state.0.current.write();
+        let (polled, (answer, answered)) = (state.clone(), mpsc::channel());
+        std::thread::spawn(move || answer.send(polled.frozen_replica(7).is_some()));
+        assert_eq!(answered.recv_timeout(Duration::from_secs(10)), Ok(false));
+        writing.group.merge.frozen = Some((7, 3));
+        *state.0.summary.write() = writing.summary();
+        drop(writing);
+        assert!(state.frozen_replica(7).is_some());
+        assert!(state.frozen_replica(8).is_none(), "it is frozen for another merge");
     }
 
     #[test]
