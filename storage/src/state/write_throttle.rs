@@ -26,8 +26,8 @@ const SLOWDOWN_MAX: u64 = 8;
 /// Minimum sleep. Shorter delays accumulate, because threads oversleep.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Most bytes that other stores add to a write: 125 ms at [`SLOWDOWN_FILES`], and 1 s at the most.
-/// Reads and a thread of the blocking pool wait that long, and a longer pause would look like a
-/// slow disk. The price is that many stores with large batches exceed the shared rate.
+/// Reads and a thread of the blocking pool wait that long, and with a large backlog the node counts
+/// as slow. The price of the limit is that many stores with large batches exceed the shared rate.
 const SHARED_BYTES_MAX: u64 = 4 << 20;
 
 /// Write throttle of one store. Supports one writer at a time.
