@@ -153,15 +153,17 @@ impl Side {
 
 fn text(results: &Results, rounds: usize, aims: &[Aim]) -> String {
     let mut text = format!(
-        "Three nodes each, values of 256 bytes, the median of {rounds} rounds. All watches cover \
-         one range; each has its own stream, on {CONNECTIONS} clients. *Changes* are summed over \
-         the watches while {CALLERS} callers put; a backlog at the end does not count. The *delay* \
-         runs from a put's answer to its change, and is {DELAY_MIN:?} if the change comes first; \
-         such a delay gives no ratio. Each timed put follows {PAUSE:?} after the last change, or \
-         *back to back*.\n\n{}\n\
+        "Coracle and etcd ({}) have three nodes each. Values have 256 bytes, and each figure is \
+         the median of {rounds} rounds. All watches cover one range; each has its own stream, on \
+         {CONNECTIONS} clients. *Changes* are summed over the watches while {CALLERS} callers put; \
+         a backlog at the end does not count. The *delay* runs from a put's answer to its change, \
+         and is {DELAY_MIN:?} if the change comes first; such a delay gives no ratio. The time \
+         *from sending* includes the put, so it can always be compared. Each timed put follows \
+         {PAUSE:?} after the last change, or *back to back*.\n\n{}\n\
          Coracle / etcd:\n\n\
          | watches | puts per s | failed puts | p99 of delay | p50 back to back | p50 from \
          sending |\n|---|---|---|---|---|---|\n",
+        Etcd::version(),
         aims_table(aims)
     );
     let rate = |cell: &str| format!("{:.0}", results.rate(cell).unwrap_or_default());
