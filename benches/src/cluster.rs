@@ -118,6 +118,16 @@ impl Cluster {
         self.nodes.iter().map(|node| node.process.written_bytes()).sum()
     }
 
+    /// Returns the nodes' total of [`Process::output_bytes`].
+    pub fn output_bytes(&self) -> u64 {
+        self.nodes.iter().map(|node| node.process.output_bytes()).sum()
+    }
+
+    /// Returns the total bytes that the nodes have read from disk.
+    pub fn disk_read_bytes(&self) -> u64 {
+        self.nodes.iter().map(|node| node.process.disk_read_bytes()).sum()
+    }
+
     /// Kills one node, and waits for it to exit.
     pub async fn kill(&mut self, at: usize) {
         self.nodes[at].process.stop().await;

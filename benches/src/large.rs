@@ -142,14 +142,15 @@ impl Turn<'_> {
     }
 
     async fn gets(&mut self, node: &Node<'_>, cell: &str, absent: bool) -> Result<(), Failure> {
-        let (row, micros) = node.gets(Duration::from_secs(self.opts.seconds), absent).await?;
-        self.results.record(&format!("{cell}/{}", self.name), row);
-        self.figure(&format!("{cell}, µs"), micros);
+        let gets = node.gets(Duration::from_secs(self.opts.seconds), absent).await?;
+        self.results.record(&format!("{cell}/{}", self.name), gets.row);
+        self.figure(&format!("{cell}, µs"), gets.micros);
+        self.figure(&format!("{cell}, disk KiB"), gets.disk_bytes / 1024.0);
         Ok(())
     }
 
-    /// Fills one shard to a tenth and then to the whole. The page cache is not limited, so that the
-    /// cost of a get is the server's and not the disk's.
+    /// Fills one shard to a tenth and then to the whole. The page cache is not limited, but some
+    /// kernels evict idle pages anyway, so the disk's reads are reported beside a get's cost.
     async fn growing_shard(&mut self, program: &Path) -> Result<(), Failure> {
         let mut node = Node::start(&self.opts.cluster(program, 1), self.progress).await?;
         let tenth = (self.opts.size / RECORD_BYTES).div_ceil(FACTOR);
@@ -159,7 +160,10 @@ impl Turn<'_> {
             self.gets(&node, cell, false).await?;
         }
         let written = node.cluster.written_bytes().saturating_sub(before);
-        self.figure("written", written as f64 / (tenth * FACTOR * RECORD_BYTES) as f64);
+        // A file system in memory counts no writes.
+        if written > 0 {
+            self.figure("written", written as f64 / (tenth * FACTOR * RECORD_BYTES) as f64);
+        }
         node.stop().await;
         Ok(())
     }

@@ -116,6 +116,16 @@ impl Process {
         self.counter("io", "write_bytes:").unwrap_or(0)
     }
 
+    /// Returns the bytes written so far to anything, also to sockets and to files in memory.
+    pub fn output_bytes(&self) -> u64 {
+        self.counter("io", "wchar:").unwrap_or(0)
+    }
+
+    /// Returns the bytes read from disk so far, without those that the page cache had.
+    pub fn disk_read_bytes(&self) -> u64 {
+        self.counter("io", "read_bytes:").unwrap_or(0)
+    }
+
     /// Returns the number that follows `label` in one of the process's files in `/proc`.
     fn counter(&self, file: &str, label: &str) -> Option<u64> {
         let text = fs::read_to_string(format!("/proc/{}/{file}", self.id()?)).ok()?;

@@ -44,6 +44,13 @@ pub(super) struct Second {
     pub(super) memory_bytes: u64,
 }
 
+/// A load of gets, and what one of them cost the node.
+pub(super) struct Gets {
+    pub(super) row: Row,
+    pub(super) micros: f64,
+    pub(super) disk_bytes: f64,
+}
+
 impl<'a> Node<'a> {
     pub(super) async fn start(
         opts: &ClusterOptions,
@@ -71,9 +78,9 @@ impl<'a> Node<'a> {
         (self.progress)("waiting for compactions");
         let began = Instant::now();
         while began.elapsed() < IDLE_WAIT_MAX {
-            let before = self.cluster.written_bytes();
+            let before = self.cluster.output_bytes();
             tokio::time::sleep(IDLE_TIME).await;
-            if self.cluster.written_bytes().saturating_sub(before) < IDLE_BYTES_MAX {
+            if self.cluster.output_bytes().saturating_sub(before) < IDLE_BYTES_MAX {
                 return Ok(());
             }
         }
@@ -127,14 +134,20 @@ impl<'a> Node<'a> {
         Ok(seconds)
     }
 
-    /// Reads random keys after a warm-up. Also returns the server's microseconds per get.
-    pub(super) async fn gets(&self, window: Duration, absent: bool) -> Result<(Row, f64), Failure> {
+    /// Reads random keys after a warm-up.
+    pub(super) async fn gets(&self, window: Duration, absent: bool) -> Result<Gets, Failure> {
         let mut choices = self.generator(3)?;
         self.read(&mut choices, window / 2, absent).await?;
         let (began, before) = (Instant::now(), self.cluster.cpu_time());
+        let read_before = self.cluster.disk_read_bytes();
         let tally = self.read(&mut choices, window, absent).await?;
         let used = self.cluster.cpu_time().saturating_sub(before);
-        Ok((Row::new("get", &tally, began.elapsed()), used.as_secs_f64() * 1e6 / tally.ok as f64))
+        let read = self.cluster.disk_read_bytes().saturating_sub(read_before);
+        Ok(Gets {
+            row: Row::new("get", &tally, began.elapsed()),
+            micros: used.as_secs_f64() * 1e6 / tally.ok as f64,
+            disk_bytes: read as f64 / tally.ok as f64,
+        })
     }
 
     async fn read(

@@ -8,11 +8,13 @@ use crate::results::Results;
 use crate::suite::CALLERS;
 
 /// Labels and cells of the tables.
-const SHARD_ROWS: [(&str, &str); 5] = [
+const SHARD_ROWS: [(&str, &str); 7] = [
     ("gets per second, small shard", "small get"),
     ("gets per second, large shard", "large get"),
     ("server's µs per get, small shard", "small get, µs"),
     ("server's µs per get, large shard", "large get, µs"),
+    ("KiB read from disk per get, small shard", "small get, disk KiB"),
+    ("KiB read from disk per get, large shard", "large get, disk KiB"),
     ("bytes written per byte put", "written"),
 ];
 const MEMORY_ROWS: [(&str, &str); 10] = [
