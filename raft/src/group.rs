@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_storage::{Error, ReplicaId};
 use coracle_storage_env::Mutant;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -340,15 +341,20 @@ impl Group {
     }
 
     /// Bootstraps the group. Call it on exactly one initial replica. Idempotent.
-    pub async fn initialize(&self, members: BTreeMap<u64, NodeId>) -> Result<(), GroupError> {
-        let initialized = self.raft.is_initialized().await;
-        if initialized.map_err(|_| GroupError::Stopped)? {
-            return Ok(());
-        }
-        let members: BTreeMap<u64, MemberNode> =
-            members.into_iter().map(|(replica, node)| (replica, MemberNode { node })).collect();
-        let result = self.raft.initialize(members).await;
-        result.map_err(|error| GroupError::Storage(format!("group {}: {error}", self.shard)))
+    pub fn initialize(
+        &self,
+        members: BTreeMap<u64, NodeId>,
+    ) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(async move {
+            let initialized = self.raft.is_initialized().await;
+            if initialized.map_err(|_| GroupError::Stopped)? {
+                return Ok(());
+            }
+            let members: BTreeMap<u64, MemberNode> =
+                members.into_iter().map(|(replica, node)| (replica, MemberNode { node })).collect();
+            let result = self.raft.initialize(members).await;
+            result.map_err(|error| GroupError::Storage(format!("group {}: {error}", self.shard)))
+        })
     }
 
     /// Waits until anything in [`Group::status`] changes; false when the replica has stopped.
@@ -504,11 +510,13 @@ impl Group {
     }
 
     /// Campaigns now, unless the vote embargo, a stalled disk or a stalled apply prevents it.
-    pub(crate) async fn campaign(&self) {
-        if self.may_campaign() {
-            // A stopped group needs no leader.
-            let _ = self.raft.trigger().elect(true).await;
-        }
+    pub(crate) fn campaign(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.may_campaign() {
+                // A stopped group needs no leader.
+                let _ = self.raft.trigger().elect(true).await;
+            }
+        })
     }
 
     fn may_campaign(&self) -> bool {
@@ -542,15 +550,17 @@ impl Group {
     }
 
     /// Stops the replica's tasks and compactions.
-    pub(crate) async fn shutdown(&self) {
-        self.stop.cancel();
-        self.appends.clear();
-        let state = self.state.clone();
-        // Skipped if the node is stopping, when nothing waits for it.
-        let _ = blocking(&*self.context.exec, move || state.cancel_compactions()).await;
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(shard = %self.shard, %error, "the group's Raft core had failed");
-        }
+    pub(crate) fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stop.cancel();
+            self.appends.clear();
+            let state = self.state.clone();
+            // Skipped if the node is stopping, when nothing waits for it.
+            let _ = blocking(&*self.context.exec, move || state.cancel_compactions()).await;
+            if let Err(error) = self.raft.shutdown().await {
+                tracing::error!(shard = %self.shard, %error, "the group's Raft core had failed");
+            }
+        })
     }
 
     /// Closes the store permanently and waits until all handles are released. Call it after

@@ -34,6 +34,7 @@ use coracle_storage::log::{Done, Log, LogStats};
 use coracle_storage::state::{Engines, OpenState, ReplicaState};
 use coracle_storage::{Error, ReplicaId};
 use coracle_storage_env::exec::Exec;
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -240,19 +241,21 @@ impl Host {
     /// Creates a replica like [`Host::create`]. With `members`, a new replica starts with the
     /// group's initial membership, and can be elected if the replica that calls
     /// [`Group::initialize`] fails. Both must be given the same members.
-    pub async fn create_with_members(
+    pub fn create_with_members(
         self: &Arc<Self>,
         replica: ReplicaId,
         initial: Descriptor,
         members: Option<BTreeMap<u64, NodeId>>,
-    ) -> Result<Arc<Group>, Error> {
-        let (sender, created) = oneshot::channel();
-        let host = self.clone();
-        let create = async move {
-            let _ = sender.send(host.create_replica(replica, initial, members).await);
-        };
-        self.context.exec.spawn("create", Box::pin(create));
-        created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
+    ) -> BoxFuture<'_, Result<Arc<Group>, Error>> {
+        Box::pin(async move {
+            let (sender, created) = oneshot::channel();
+            let host = self.clone();
+            let create = async move {
+                let _ = sender.send(host.create_replica(replica, initial, members).await);
+            };
+            self.context.exec.spawn("create", Box::pin(create));
+            created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
+        })
     }
 
     async fn create_replica(
@@ -332,7 +335,18 @@ impl Host {
         self.groups().iter().find(overlaps).map(|group| group.shard())
     }
 
-    async fn start(
+    fn start(
+        &self,
+        replica: ReplicaId,
+        store_path: PathBuf,
+        state: AppliedState,
+        initial: Descriptor,
+        restarted: bool,
+    ) -> BoxFuture<'_, Result<Arc<Group>, Error>> {
+        Box::pin(self.start_unboxed(replica, store_path, state, initial, restarted))
+    }
+
+    async fn start_unboxed(
         &self,
         replica: ReplicaId,
         store_path: PathBuf,

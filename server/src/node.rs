@@ -74,6 +74,7 @@ use coracle_server_security::audit::{Audit, Destination};
 use coracle_server_security::tls::Tls;
 use coracle_storage::log::Log;
 use coracle_storage_env::fs::{Fs, RealFs};
+use futures_util::future::BoxFuture;
 use tonic::service::Routes;
 
 use crate::rpc::access::AccessApi;
@@ -119,7 +120,11 @@ pub struct Node {
 
 impl Node {
     /// Starts a node. Returns once it listens; the health checks report when it serves.
-    pub async fn start(parts: NodeParts) -> Result<Node, String> {
+    pub fn start(parts: NodeParts) -> BoxFuture<'static, Result<Node, String>> {
+        Box::pin(Self::start_unboxed(parts))
+    }
+
+    async fn start_unboxed(parts: NodeParts) -> Result<Node, String> {
         let config = parts.config.clone();
         let tls = load_tls(&parts)?;
         let backup_keys = load_keys(&*operator_fs(&parts), &config.backup.keys)?;
@@ -222,19 +227,21 @@ impl Node {
     }
 
     /// Stops immediately. Acknowledged writes are safe in the log.
-    pub async fn stop(&self) {
-        self.ctx.stop.cancel();
-        if let Some(member) = self.ctx.member.send_replace(None) {
-            stop_groups(&member.host, &member.log).await;
-        }
-        self.ctx.transport.stopped().await;
-        if let Some((log, _)) = self.ctx.unverified_log.lock().take() {
-            log.close();
-        }
-        // The node acknowledges nothing from here on, so a copy of the directory is complete.
-        self.ctx.save_peer_starts();
-        self.ctx.data_dir.record_stop();
-        let _ = tokio::time::timeout(AUDIT_WAIT, self.ctx.audit_closed.cancelled()).await;
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.ctx.stop.cancel();
+            if let Some(member) = self.ctx.member.send_replace(None) {
+                stop_groups(&member.host, &member.log).await;
+            }
+            self.ctx.transport.stopped().await;
+            if let Some((log, _)) = self.ctx.unverified_log.lock().take() {
+                log.close();
+            }
+            // The node acknowledges nothing from here on, so a copy of the directory is complete.
+            self.ctx.save_peer_starts();
+            self.ctx.data_dir.record_stop();
+            let _ = tokio::time::timeout(AUDIT_WAIT, self.ctx.audit_closed.cancelled()).await;
+        })
     }
 }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
+use futures_util::future::BoxFuture;
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
@@ -199,7 +200,16 @@ impl Group {
         })
     }
 
-    async fn change(
+    fn change(
+        &self,
+        change: MemberChange,
+        epoch: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, ChangeError>> {
+        Box::pin(self.change_unboxed(change, epoch, deadline))
+    }
+
+    async fn change_unboxed(
         &self,
         change: MemberChange,
         epoch: u64,

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
@@ -68,7 +69,11 @@ pub(crate) enum WaitsFor {
 
 impl Group {
     /// Purges log entries that the durable state covers.
-    pub(crate) async fn purge_log(&self, purge: Purge) -> Result<(), GroupError> {
+    pub(crate) fn purge_log(&self, purge: Purge) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(self.purge_log_unboxed(purge))
+    }
+
+    async fn purge_log_unboxed(&self, purge: Purge) -> Result<(), GroupError> {
         let abandoned = self.select_stragglers(purge.waits_for);
         let needed =
             [self.snapshot_index(), self.min_active_match(&abandoned)].into_iter().flatten().min();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use coracle_storage::ReplicaId;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::Group;
@@ -107,26 +108,29 @@ impl Group {
     }
 
     /// Like `reshape`, with a leader timestamp above `version`.
-    pub(super) async fn reshape_above(
+    pub(super) fn reshape_above(
         &self,
         version: u64,
         command: Command,
         deadline: Instant,
-    ) -> Result<Reshaped, ChangeError> {
-        let unknown =
-            || ChangeError::Unknown("the change was proposed but is not applied yet".to_owned());
-        let proposed = self.proposer.propose_above(version, command);
-        let replies = match tokio::time::timeout_at(deadline, proposed).await {
-            Ok(Ok(replies)) => replies,
-            Ok(Err(GroupError::Unknown(why))) => return Err(ChangeError::Unknown(why)),
-            Ok(Err(error)) => return Err(not_proposed(error)),
-            Err(_) => return Err(unknown()),
-        };
-        match replies.0.into_iter().next().map(|reply| reply.outcome) {
-            Some(Outcome::Reshaped(Ok(reshaped))) => Ok(reshaped),
-            Some(Outcome::Reshaped(Err(refused))) => Err(to_change_error(refused)),
-            other => panic!("unexpected reply to a reshape command: {other:?}"),
-        }
+    ) -> BoxFuture<'_, Result<Reshaped, ChangeError>> {
+        Box::pin(async move {
+            let unknown = || {
+                ChangeError::Unknown("the change was proposed but is not applied yet".to_owned())
+            };
+            let proposed = self.proposer.propose_above(version, command);
+            let replies = match tokio::time::timeout_at(deadline, proposed).await {
+                Ok(Ok(replies)) => replies,
+                Ok(Err(GroupError::Unknown(why))) => return Err(ChangeError::Unknown(why)),
+                Ok(Err(error)) => return Err(not_proposed(error)),
+                Err(_) => return Err(unknown()),
+            };
+            match replies.0.into_iter().next().map(|reply| reply.outcome) {
+                Some(Outcome::Reshaped(Ok(reshaped))) => Ok(reshaped),
+                Some(Outcome::Reshaped(Err(refused))) => Err(to_change_error(refused)),
+                other => panic!("unexpected reply to a reshape command: {other:?}"),
+            }
+        })
     }
 
     /// Returns this replica's statistics for choosing a split point. Keyspaces missing from `rules`

@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_proto::shard_map::META_SHARD;
 use coracle_storage::log::Log;
 use coracle_storage::{Error, ReplicaId};
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use tokio_util::sync::CancellationToken;
@@ -62,7 +63,17 @@ pub(super) fn networks(
 /// Starts openraft and replays the entries known to be committed. If an entry would wait for
 /// another local group, replay stops there and resumes once a leader reports it as committed again.
 /// The node serves its other groups meanwhile.
-pub(super) async fn start_core(
+pub(super) fn start_core<'a>(
+    spec: &'a GroupSpec,
+    context: &'a HostContext,
+    networks: NetworkFactory,
+    config: Config,
+    stop: &'a CancellationToken,
+) -> BoxFuture<'a, Result<Raft, Error>> {
+    Box::pin(start_core_unboxed(spec, context, networks, config, stop))
+}
+
+async fn start_core_unboxed(
     spec: &GroupSpec,
     context: &HostContext,
     networks: NetworkFactory,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use coracle_storage::ReplicaId;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use openraft::raft::VoteRequest;
 use tokio::time::Instant;
 
@@ -43,7 +43,15 @@ impl Group {
     /// Transfers leadership to the replica on `to`, or to the best voter. The target must be a
     /// voter, have the log as of about a heartbeat ago, and confirm that it can be elected.
     /// Returns once this replica knows the new leader.
-    pub async fn transfer_leadership(
+    pub fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<NodeId, GroupError>> {
+        Box::pin(self.transfer_leadership_unboxed(to, deadline))
+    }
+
+    async fn transfer_leadership_unboxed(
         &self,
         to: Option<NodeId>,
         deadline: Instant,
@@ -209,7 +217,11 @@ impl Group {
     /// heartbeats. If the target misses the request or dies, a third voter that is still catching
     /// up blocks elections for as long as it receives entries. So this leader steps down after a
     /// timeout; it may be re-elected.
-    pub(super) async fn start_transfer(&self, target: u64) -> Result<(), GroupError> {
+    pub(super) fn start_transfer(&self, target: u64) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(self.start_transfer_unboxed(target))
+    }
+
+    async fn start_transfer_unboxed(&self, target: u64) -> Result<(), GroupError> {
         let Ok(term) = self.raft_status.leader_term() else { return Ok(()) };
         let request = self.raft.trigger().transfer_leader(target).await;
         request.map_err(|_| GroupError::Stopped)?;

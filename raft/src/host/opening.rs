@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use coracle_storage::log::Recovery;
 use coracle_storage::state::{OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Error, ReplicaId};
+use futures_util::future::BoxFuture;
 
 use super::replica_dir::{read_initial, was_never_active};
 use super::{Host, LockKey};
@@ -18,7 +19,11 @@ impl Host {
     /// Starts every intact replica, concurrently so that one waiting for a merge neighbour blocks
     /// no other. Removes the leftovers of creations and destructions that a crash interrupted. Call
     /// it once, before creating or destroying any replica.
-    pub async fn open_all(&self, recovery: &Recovery) -> Result<(), Error> {
+    pub fn open_all<'a>(&'a self, recovery: &'a Recovery) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.open_all_unboxed(recovery))
+    }
+
+    async fn open_all_unboxed(&self, recovery: &Recovery) -> Result<(), Error> {
         let (engines, shards) = (self.context.engines.clone(), self.shards_dir.clone());
         let recover = move || {
             let fs = engines.fs();

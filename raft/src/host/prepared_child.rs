@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_storage::state::ReplicaState;
 use coracle_storage::{Error, ReplicaId};
 use coracle_storage_env::Failpoint;
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::replica_dir::{clear_dir, copy_store};
@@ -25,22 +26,24 @@ const PREPARED_TTL: Duration = Duration::from_secs(10);
 impl Host {
     /// Prepares the store for a child replica of this shard. Idempotent. Continues if the caller
     /// gives up; the split waits for it.
-    pub async fn prepare_child(
+    pub fn prepare_child(
         self: &Arc<Self>,
         shard: ShardId,
         child: ReplicaId,
-    ) -> Result<(), Error> {
-        let (sender, created) = oneshot::channel();
-        let host = self.clone();
-        let prepare = async move {
-            let _ = sender.send(host.create_prepared(shard, child).await);
-            tokio::select! {
-                () = host.context.stop.cancelled() => {}
-                () = tokio::time::sleep(PREPARED_TTL) => host.expire_prepared(child).await,
-            }
-        };
-        self.context.exec.spawn("prepare child", Box::pin(prepare));
-        created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let (sender, created) = oneshot::channel();
+            let host = self.clone();
+            let prepare = async move {
+                let _ = sender.send(host.create_prepared(shard, child).await);
+                tokio::select! {
+                    () = host.context.stop.cancelled() => {}
+                    () = tokio::time::sleep(PREPARED_TTL) => host.expire_prepared(child).await,
+                }
+            };
+            self.context.exec.spawn("prepare child", Box::pin(prepare));
+            created.await.unwrap_or_else(|_| Err(Error::invalid("the node is stopping")))
+        })
     }
 
     async fn create_prepared(&self, shard: ShardId, child: ReplicaId) -> Result<(), Error> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_storage::{Error, ReplicaId};
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::{Host, LockKey, log_callback, log_result};
@@ -49,23 +50,25 @@ impl Host {
     /// Stops and deletes a replica, running or not. Records its id, even if it was never created,
     /// so that it cannot return. Idempotent. Continues if the caller gives up; concurrent calls
     /// wait for the same destruction.
-    pub async fn destroy(
+    pub fn destroy(
         self: &Arc<Self>,
         shard: ShardId,
         replica: ReplicaId,
-    ) -> Result<(), Error> {
-        let (waiter, destroyed) = oneshot::channel();
-        if self.destroying.join(replica, waiter) {
-            let guard = DestroyGuard { host: self.clone(), replica, result: None };
-            let destroy = async move {
-                let result = guard.host.destroy_replica(shard, replica).await;
-                guard.finish(result);
-            };
-            self.context.exec.spawn("destroy", Box::pin(destroy));
-        }
-        let destroyed =
-            destroyed.await.map_err(|_| Error::invalid("the node is stopping".to_owned()))?;
-        destroyed.map_err(|error| Error::invalid(error.to_string()))
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let (waiter, destroyed) = oneshot::channel();
+            if self.destroying.join(replica, waiter) {
+                let guard = DestroyGuard { host: self.clone(), replica, result: None };
+                let destroy = async move {
+                    let result = guard.host.destroy_replica(shard, replica).await;
+                    guard.finish(result);
+                };
+                self.context.exec.spawn("destroy", Box::pin(destroy));
+            }
+            let destroyed =
+                destroyed.await.map_err(|_| Error::invalid("the node is stopping".to_owned()))?;
+            destroyed.map_err(|error| Error::invalid(error.to_string()))
+        })
     }
 
     async fn destroy_replica(&self, shard: ShardId, replica: ReplicaId) -> Result<(), Error> {

@@ -17,6 +17,7 @@ use coracle_storage::log::{Log, LogEntry};
 use coracle_storage::state::{Engines, OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Error, ReplicaId};
 use coracle_storage_env::Mutant;
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::replica_dir::{clear_dir, copy_store};
@@ -131,7 +132,11 @@ impl Host {
 
     /// Builds and starts the new group, unless it runs. Durable when it returns. The caller must
     /// not drop the future, because a partial creation would block the shard until a restart.
-    pub async fn rebuild(&self, plan: Rebuild) -> Result<(), Error> {
+    pub fn rebuild(&self, plan: Rebuild) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.rebuild_unboxed(plan))
+    }
+
+    async fn rebuild_unboxed(&self, plan: Rebuild) -> Result<(), Error> {
         let (shard, replica) = (ShardId(plan.descriptor.shard), plan.replica);
         let _shard = self.locks.lock(LockKey::Shard(shard)).await;
         let _survivor = match plan.survivor {

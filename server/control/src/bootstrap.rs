@@ -19,6 +19,7 @@ use coracle_server_planner::decide::operations::REPLICAS_AT_REST_MAX;
 use coracle_server_planner::decide::planning::voting_regions;
 use coracle_server_planner::placement::model::PlanSettings;
 use coracle_server_planner::placement::{Candidate, place};
+use futures_util::future::BoxFuture;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
@@ -60,7 +61,17 @@ pub struct InitOptions {
 
 /// Runs the first phase of init, on a node that may have no cluster yet: plans the cluster and
 /// adopts every node. The second phase is [`Controller::bootstrap`].
-pub async fn plan_and_adopt(
+pub fn plan_and_adopt<'a>(
+    commands: &'a dyn PeerCommands,
+    store: &'a dyn IdentityStore,
+    options: &'a InitOptions,
+    random: (String, u64),
+    deadline: Instant,
+) -> BoxFuture<'a, Result<v1::ShardMap, InitError>> {
+    Box::pin(plan_and_adopt_unboxed(commands, store, options, random, deadline))
+}
+
+async fn plan_and_adopt_unboxed(
     commands: &dyn PeerCommands,
     store: &dyn IdentityStore,
     options: &InitOptions,
@@ -257,7 +268,16 @@ fn refused_adoption(store: &dyn IdentityStore, n: usize, error: String) -> InitE
 impl Controller {
     /// Runs the second phase of init, on the same node: forms the meta group, writes the first map
     /// and waits for all shards to form. Returns the map and warnings.
-    pub async fn bootstrap(
+    pub fn bootstrap<'a>(
+        &'a self,
+        plan: &'a v1::ShardMap,
+        options: &'a InitOptions,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(v1::ShardMap, Vec<String>), InitError>> {
+        Box::pin(self.bootstrap_unboxed(plan, options, deadline))
+    }
+
+    async fn bootstrap_unboxed(
         &self,
         plan: &v1::ShardMap,
         options: &InitOptions,
@@ -371,7 +391,17 @@ impl Controller {
 }
 
 /// Sends join requests to discovered members until one admits this node.
-pub async fn join_cluster(
+pub fn join_cluster<'a>(
+    commands: &'a dyn PeerCommands,
+    store: &'a dyn IdentityStore,
+    nonce: u64,
+    slot: Option<u32>,
+    stop: CancellationToken,
+) -> BoxFuture<'a, ()> {
+    Box::pin(join_cluster_unboxed(commands, store, nonce, slot, stop))
+}
+
+async fn join_cluster_unboxed(
     commands: &dyn PeerCommands,
     store: &dyn IdentityStore,
     nonce: u64,

@@ -328,7 +328,11 @@ impl Controller {
 
     /// Refreshes the cached map from the local meta replica. On the controller, also creates
     /// initial replicas and distributes the map. The other meta voters relay it.
-    pub async fn reconcile(&self, stop: CancellationToken) {
+    pub fn reconcile(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(self.reconcile_unboxed(stop))
+    }
+
+    async fn reconcile_unboxed(&self, stop: CancellationToken) {
         let (mut sending, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // Number of replicas created, and when it last changed.
         let mut progress = (0, Instant::now());

@@ -35,6 +35,7 @@ use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError};
 use decoded::Decoded;
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -106,16 +107,18 @@ impl Records {
 
     /// Reads the latest records on any meta replica. Returns `None` unless a leader with a quorum
     /// confirms them by `deadline`.
-    pub async fn load_confirmed(&self, deadline: Instant) -> Option<RecordSet> {
-        self.group().ok()?.read(deadline, read).await.ok()?.ok()
+    pub fn load_confirmed(&self, deadline: Instant) -> BoxFuture<'_, Option<RecordSet>> {
+        Box::pin(async move { self.group().ok()?.read(deadline, read).await.ok()?.ok() })
     }
 
     /// Reads the possibly stale local records. Returns `None` without a meta replica or a map.
-    pub async fn load_local(&self) -> Option<Arc<RecordSet>> {
-        let (group, decoded) = (self.group().ok()?, self.decoded.clone());
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
-        let read = move |state: &ReadView| decoded.read(state);
-        group.read_local(0, deadline, read).await.ok()?.ok()
+    pub fn load_local(&self) -> BoxFuture<'_, Option<Arc<RecordSet>>> {
+        Box::pin(async move {
+            let (group, decoded) = (self.group().ok()?, self.decoded.clone());
+            let deadline = Instant::now() + CHANGE_TIMEOUT;
+            let read = move |state: &ReadView| decoded.read(state);
+            group.read_local(0, deadline, read).await.ok()?.ok()
+        })
     }
 
     /// Reads the latest records. Works only on the meta group's leader.
@@ -124,9 +127,11 @@ impl Records {
     }
 
     /// Like [`Records::load`], but without a copy.
-    pub(super) async fn load_shared(&self) -> Result<Arc<RecordSet>, RecordsError> {
-        let decoded = self.decoded.clone();
-        self.read_as_leader(move |state: &ReadView| decoded.read(state)).await
+    pub(super) fn load_shared(&self) -> BoxFuture<'_, Result<Arc<RecordSet>, RecordsError>> {
+        Box::pin(async move {
+            let decoded = self.decoded.clone();
+            self.read_as_leader(move |state: &ReadView| decoded.read(state)).await
+        })
     }
 
     /// Runs `read` on the latest state. Works only on the meta group's leader.
@@ -208,7 +213,14 @@ impl Records {
 
     /// Writes records atomically; returns false if a condition failed. Retries reuse the request
     /// id, so they are deduplicated.
-    pub(super) async fn commit(&self, operations: Vec<Operation>) -> Result<bool, RecordsError> {
+    pub(super) fn commit(
+        &self,
+        operations: Vec<Operation>,
+    ) -> BoxFuture<'_, Result<bool, RecordsError>> {
+        Box::pin(self.commit_unboxed(operations))
+    }
+
+    async fn commit_unboxed(&self, operations: Vec<Operation>) -> Result<bool, RecordsError> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let request = Write {
             id: RequestId {

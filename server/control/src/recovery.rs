@@ -15,6 +15,7 @@ use coracle_raft::command::Condition;
 use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::operations_record::{Operations, is_active};
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -251,7 +252,14 @@ fn may_have_majority(shard: &v1::Shard, lost: &[u64]) -> bool {
 impl Records {
     /// Records a recovery, unless that is done, and returns the map. Works only on the meta group's
     /// leader, even while the records are withheld.
-    pub async fn record_recovery(&self, plan: &Plan) -> Result<v1::ShardMap, RecordsError> {
+    pub fn record_recovery<'a>(
+        &'a self,
+        plan: &'a Plan,
+    ) -> BoxFuture<'a, Result<v1::ShardMap, RecordsError>> {
+        Box::pin(self.record_recovery_unboxed(plan))
+    }
+
+    async fn record_recovery_unboxed(&self, plan: &Plan) -> Result<v1::ShardMap, RecordsError> {
         let group = self.meta_group()?;
         if !group.leads() {
             return Err(RecordsError::NotLeader);

@@ -30,7 +30,7 @@ impl Router {
         ctx: &RequestContext,
     ) -> Result<(Answer, Permit), Fault> {
         if let Some(Operation::Commit(request)) = operation {
-            return Box::pin(self.serve_client_commit(rights, bytes, request, ctx)).await;
+            return self.serve_client_commit(rights, bytes, request, ctx).await;
         }
         let Some(known) = &mut operation else {
             return self.admit_and_execute(bytes, None, ctx).await;
@@ -105,7 +105,7 @@ impl Router {
         };
         match find() {
             Err(Fault { reason: Reason::UnknownKeyspace, .. }) => {
-                Box::pin(self.refresh(ctx.deadline)).await;
+                self.refresh(ctx.deadline).await;
                 find()
             }
             found => found,

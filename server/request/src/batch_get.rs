@@ -7,6 +7,7 @@ use coracle_proto::shard_map::{META_SHARD, ShardId};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 
 use super::consistency::required_consistency;
@@ -24,7 +25,16 @@ const PARTITIONINGS_MAX: usize = 3;
 
 impl Router {
     /// Reads keys from any shards and returns them in request order.
-    pub(super) async fn batch_get(
+    pub(super) fn batch_get<'a>(
+        &'a self,
+        request: &'a v1::BatchGetRequest,
+        ctx: &'a RequestContext,
+        trace: &'a mut RequestTrace,
+    ) -> BoxFuture<'a, Result<Answer, Fault>> {
+        Box::pin(self.batch_get_unboxed(request, ctx, trace))
+    }
+
+    async fn batch_get_unboxed(
         &self,
         request: &v1::BatchGetRequest,
         ctx: &RequestContext,

@@ -20,6 +20,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -85,24 +86,26 @@ impl Router {
     /// Repeats a write under a new request id, if a restored keyspace refused the one that this
     /// node issued and no attempt was applied. Otherwise returns `fault`. The keyspace's limit can
     /// lie slightly ahead of this node's clock, and the caller has no id to replace.
-    pub(super) async fn repeat_under_new_id(
-        &self,
-        operation: &mut Operation,
+    pub(super) fn repeat_under_new_id<'a>(
+        &'a self,
+        operation: &'a mut Operation,
         fault: Fault,
-        ctx: &RequestContext,
-        trace: &mut RequestTrace,
-    ) -> Result<Answer, Fault> {
-        let wait = wait_for_new_id(&fault, self.now_ms());
-        let is_from_restore = fault.number(metadata::FLOOR).is_some();
-        if !is_from_restore || fault.outcome != Outcome::NotApplied || wait >= ctx.remaining() {
-            return Err(fault);
-        }
-        sleep(wait).await;
-        if let Some(id) = shard_request::request_id(operation) {
-            *id = None;
-        }
-        let _issued = self.assign_id(operation);
-        self.execute_with_retries(operation, ctx, true, None, trace).await
+        ctx: &'a RequestContext,
+        trace: &'a mut RequestTrace,
+    ) -> BoxFuture<'a, Result<Answer, Fault>> {
+        Box::pin(async move {
+            let wait = wait_for_new_id(&fault, self.now_ms());
+            let is_from_restore = fault.number(metadata::FLOOR).is_some();
+            if !is_from_restore || fault.outcome != Outcome::NotApplied || wait >= ctx.remaining() {
+                return Err(fault);
+            }
+            sleep(wait).await;
+            if let Some(id) = shard_request::request_id(operation) {
+                *id = None;
+            }
+            let _issued = self.assign_id(operation);
+            self.execute_with_retries(operation, ctx, true, None, trace).await
+        })
     }
 }
 

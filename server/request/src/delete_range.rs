@@ -38,6 +38,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{delete_range, limits, v1};
 use coracle_raft::clock::HybridTime;
+use futures_util::future::BoxFuture;
 use futures_util::stream::StreamExt;
 use prost::Message;
 
@@ -80,7 +81,15 @@ pub struct DeleteRange {
 
 impl DeleteRange {
     /// Validates and admits a delete-range. Deletes nothing yet.
-    pub async fn begin(
+    pub fn begin(
+        router: Arc<Router>,
+        request: v1::DeleteRangeRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<DeleteRange, Fault>> {
+        Box::pin(Self::begin_unboxed(router, request, ctx))
+    }
+
+    async fn begin_unboxed(
         router: Arc<Router>,
         request: v1::DeleteRangeRequest,
         ctx: RequestContext,
@@ -117,11 +126,13 @@ impl DeleteRange {
 
     /// Returns the next progress response, or `None` after the last. An error ends this call; the
     /// last token resumes it on any node.
-    pub async fn next_round(&mut self) -> Result<Option<v1::DeleteRangeResponse>, Fault> {
-        let round = self.until_progress().await;
-        round.map_err(|fault| match self.may_have_deleted {
-            true => fault.with_outcome(Outcome::Unknown),
-            false => fault,
+    pub fn next_round(&mut self) -> BoxFuture<'_, Result<Option<v1::DeleteRangeResponse>, Fault>> {
+        Box::pin(async move {
+            let round = self.until_progress().await;
+            round.map_err(|fault| match self.may_have_deleted {
+                true => fault.with_outcome(Outcome::Unknown),
+                false => fault,
+            })
         })
     }
 

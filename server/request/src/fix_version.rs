@@ -9,6 +9,7 @@ use coracle_proto::shard_map::{Shard, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{ring, v1};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::context::{Origin, RequestContext};
@@ -77,7 +78,15 @@ pub(crate) async fn fix_on_ring(
 
 /// Lets each leader fix a version that covers its acknowledged writes, then fixes the highest, and
 /// at least `from`, on the other shards. Returns it and the responses in ring order.
-pub async fn fix_everywhere(
+pub fn fix_everywhere<'a>(
+    router: &'a Arc<Router>,
+    from: u64,
+    ctx: &'a RequestContext,
+) -> BoxFuture<'a, Result<(u64, Vec<ShardVersion>), Fault>> {
+    Box::pin(fix_everywhere_unboxed(router, from, ctx))
+}
+
+async fn fix_everywhere_unboxed(
     router: &Arc<Router>,
     from: u64,
     ctx: &RequestContext,

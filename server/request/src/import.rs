@@ -18,7 +18,7 @@ use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Import, ImportRecord};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -38,19 +38,21 @@ const LAST_MS: u64 = u64::MAX >> 16;
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes an import's records to their shards. The caller must have checked for `ADMIN`.
-pub async fn import(
-    router: &Arc<Router>,
-    request: &v1::ImportRequest,
-    ctx: &RequestContext,
-) -> Result<(), Fault> {
-    let _permit = router.admission().admit(request.encoded_len() as u64)?;
-    check_records(router, request)?;
-    if find_keyspace(&*router.current_map()?, request).is_err() {
-        // The follower may have just created the keyspace, or replaced its fence.
-        router.refresh(ctx.deadline).await;
-    }
-    let ctx = RequestContext { origin: Origin::Node, keyspace_id: request.keyspace_id, ..*ctx };
-    retry_stale_routes(router, &ctx, || send_parts(router, request, &ctx)).await
+pub fn import<'a>(
+    router: &'a Arc<Router>,
+    request: &'a v1::ImportRequest,
+    ctx: &'a RequestContext,
+) -> BoxFuture<'a, Result<(), Fault>> {
+    Box::pin(async move {
+        let _permit = router.admission().admit(request.encoded_len() as u64)?;
+        check_records(router, request)?;
+        if find_keyspace(&*router.current_map()?, request).is_err() {
+            // The follower may have just created the keyspace, or replaced its fence.
+            router.refresh(ctx.deadline).await;
+        }
+        let ctx = RequestContext { origin: Origin::Node, keyspace_id: request.keyspace_id, ..*ctx };
+        retry_stale_routes(router, &ctx, || send_parts(router, request, &ctx)).await
+    })
 }
 
 async fn send_parts(

@@ -206,17 +206,14 @@ impl Router {
         // Logs show only a key's length.
         let key_bytes = shard_request::first_key(&operation).map_or(0, |(_, key)| key.len());
         let result = match &mut operation {
-            Operation::BatchGet(request) => {
-                Box::pin(self.batch_get(request, ctx, &mut trace)).await
-            }
+            Operation::BatchGet(request) => self.batch_get(request, ctx, &mut trace).await,
             _ => {
                 // Held until the write completes, so that the client watermark cannot pass it.
                 let issued = self.assign_id(&mut operation);
                 let is_own = issued.is_some();
                 match self.execute_with_retries(&operation, ctx, is_own, None, &mut trace).await {
                     Err(fault) if is_own && fault.reason == Reason::RetryWindowPassed => {
-                        Box::pin(self.repeat_under_new_id(&mut operation, fault, ctx, &mut trace))
-                            .await
+                        self.repeat_under_new_id(&mut operation, fault, ctx, &mut trace).await
                     }
                     result => result,
                 }
@@ -240,7 +237,19 @@ impl Router {
 
     /// Serves a single-shard operation, with retries. `failed` is the error of a first attempt that
     /// the caller made itself.
-    pub(super) async fn execute_with_retries(
+    pub(super) fn execute_with_retries<'a>(
+        &'a self,
+        operation: &'a Operation,
+        ctx: &'a RequestContext,
+        id_assigned_here: bool,
+        failed: Option<Fault>,
+        trace: &'a mut RequestTrace,
+    ) -> BoxFuture<'a, Result<Answer, Fault>> {
+        // One allocation for each request, so that all callers share one copy of the request path.
+        Box::pin(self.execute_with_retries_unboxed(operation, ctx, id_assigned_here, failed, trace))
+    }
+
+    async fn execute_with_retries_unboxed(
         &self,
         operation: &Operation,
         ctx: &RequestContext,
@@ -310,7 +319,7 @@ impl Router {
             None => self.attempt_at(None, operation, ctx, history, attempt, trace).await,
         };
         let Err(Fault { reason: Reason::StaleRoute, .. }) = &result else { return result };
-        Box::pin(self.refresh(ctx.deadline)).await;
+        self.refresh(ctx.deadline).await;
         match self.newer_owner(operation, ctx) {
             None => result,
             owner => {
@@ -425,7 +434,7 @@ impl Router {
         };
         let resolved = match resolve(self.current_map()?) {
             Err(Fault { reason: Reason::UnknownKeyspace | Reason::StaleRoute, .. }) => {
-                Box::pin(self.refresh(ctx.deadline)).await;
+                self.refresh(ctx.deadline).await;
                 resolve(self.current_map()?)
             }
             Err(Fault { reason: Reason::KeyspaceClosed | Reason::Unsupported, .. }) => {
@@ -497,20 +506,22 @@ impl Router {
     }
 
     /// Refreshes the shard map, unless a refresh has begun since `called_at`.
-    pub(super) async fn refresh_since(&self, called_at: Instant, deadline: Instant) {
-        let refresh = async {
-            let mut last = self.refreshing.lock().await;
-            if last.is_none_or(|last| last < called_at) {
-                *last = Some(Instant::now());
-                self.parts.source.refresh().await;
-            }
-        };
-        // On timeout the caller uses the cached map.
-        let _ = tokio::time::timeout_at(
-            deadline.min(called_at + self.timing().stretch(REFRESH_TIMEOUT, 2)),
-            refresh,
-        )
-        .await;
+    pub(super) fn refresh_since(&self, called_at: Instant, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let refresh = async {
+                let mut last = self.refreshing.lock().await;
+                if last.is_none_or(|last| last < called_at) {
+                    *last = Some(Instant::now());
+                    self.parts.source.refresh().await;
+                }
+            };
+            // On timeout the caller uses the cached map.
+            let _ = tokio::time::timeout_at(
+                deadline.min(called_at + self.timing().stretch(REFRESH_TIMEOUT, 2)),
+                refresh,
+            )
+            .await;
+        })
     }
 
     /// Returns whether this node leads the shard but cannot reach a quorum.

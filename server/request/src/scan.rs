@@ -40,6 +40,7 @@ use coracle_proto::shard_map::SYSTEM_KEYSPACE;
 use coracle_proto::token::ScanToken;
 use coracle_proto::v1;
 use coracle_storage_env::Exec;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -97,7 +98,15 @@ enum ScanScope {
 
 impl Scan {
     /// Validates and admits a scan. Reads nothing yet.
-    pub async fn begin(
+    pub fn begin(
+        router: Arc<Router>,
+        request: v1::ScanRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'static, Result<Scan, Fault>> {
+        Box::pin(Self::begin_unboxed(router, request, ctx))
+    }
+
+    async fn begin_unboxed(
         router: Arc<Router>,
         request: v1::ScanRequest,
         ctx: RequestContext,
@@ -152,7 +161,11 @@ impl Scan {
 
     /// Returns the next page, or `None` after the last. An error ends this call; the last page's
     /// token resumes it on any node.
-    pub async fn next_page(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
+    pub fn next_page(&mut self) -> BoxFuture<'_, Result<Option<v1::ScanResponse>, Fault>> {
+        Box::pin(self.next_page_unboxed())
+    }
+
+    async fn next_page_unboxed(&mut self) -> Result<Option<v1::ScanResponse>, Fault> {
         if self.done {
             return Ok(None);
         }

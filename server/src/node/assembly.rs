@@ -159,10 +159,10 @@ fn log_damage(recovery: &Recovery) {
 /// Spawns the loops that start change logs, fix versions and hold history.
 fn spawn_feed_loops(ctx: &NodeContext, peers: &Arc<FeedPeers>) -> Arc<Retention> {
     let (exec, gossip) = (&ctx.parts.exec, ctx.gossip.clone());
-    exec.spawn("change logs", Box::pin(upkeep::run(peers.clone(), ctx.stop.clone())));
+    exec.spawn("change logs", upkeep::run(peers.clone(), ctx.stop.clone()));
     let is_short_of_space = move |shard: ShardId| gossip.is_short_of_space(shard);
     let retention = Retention::new(peers.clone(), Arc::new(is_short_of_space));
-    exec.spawn("retention", Box::pin(retention.clone().run(ctx.stop.clone())));
+    exec.spawn("retention", retention.clone().run(ctx.stop.clone()));
     retention
 }
 

@@ -18,6 +18,7 @@ use coracle_storage_env::Mutant;
 use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::fs::faulty::FaultyFs;
 use coracle_storage_env::fs::{Fs, RealFs};
+use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -78,7 +79,11 @@ fn files_per_store(fds_max: u64, stores: u64) -> u32 {
 }
 
 /// Starts a node. Returns when it listens.
-pub async fn run(config: Config) -> Result<RunningNode, StartError> {
+pub fn run(config: Config) -> BoxFuture<'static, Result<RunningNode, StartError>> {
+    Box::pin(run_unboxed(config))
+}
+
+async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
     raise_fd_limit();
     let (fatal_sender, fatal) = watch::channel(None);
     let on_fatal: Arc<dyn Fn(String) + Send + Sync> = Arc::new(move |why: String| {

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Node;
@@ -34,17 +35,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl Node {
     /// Transfers all leaderships, serves for `node.stop_delay`, finishes requests in flight, and
     /// stops, at `deadline` at the latest. Returns the number of leaderships not transferred.
-    pub async fn drain_and_stop(&self, deadline: Instant) -> usize {
-        let ctx = &self.ctx;
-        ctx.draining.cancel();
-        let serves_until = Instant::now() + ctx.parts.config.node.stop_delay;
-        let transfers = self.transfer_leaderships(serves_until.min(deadline), deadline);
-        let ((), remaining) = futures_util::future::join(ctx.announce_stop(), transfers).await;
-        ctx.closing.cancel();
-        // The node stops on timeout too.
-        let _ = timeout_at(deadline, self.finish_requests()).await;
-        self.stop().await;
-        remaining
+    pub fn drain_and_stop(&self, deadline: Instant) -> BoxFuture<'_, usize> {
+        Box::pin(async move {
+            let ctx = &self.ctx;
+            ctx.draining.cancel();
+            let serves_until = Instant::now() + ctx.parts.config.node.stop_delay;
+            let transfers = self.transfer_leaderships(serves_until.min(deadline), deadline);
+            let ((), remaining) = futures_util::future::join(ctx.announce_stop(), transfers).await;
+            ctx.closing.cancel();
+            // The node stops on timeout too.
+            let _ = timeout_at(deadline, self.finish_requests()).await;
+            self.stop().await;
+            remaining
+        })
     }
 
     /// Repeats leadership transfers until `until`. Returns the number of leaderships left.

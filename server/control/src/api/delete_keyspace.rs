@@ -9,6 +9,7 @@ use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::{Keyspace, KeyspaceId};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
+use futures_util::future::BoxFuture;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
@@ -59,16 +60,18 @@ impl Controller {
     }
 
     /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
-    pub async fn forget_keyspace(&self, id: KeyspaceId) -> Result<(), RecordsError> {
-        let name = Keyspace::deleted_name(id);
-        let changed = self.records.change(|map, _| {
-            let before = map.keyspaces.len();
-            map.keyspaces.retain(|keyspace| (keyspace.id, &keyspace.name) != (id.0, &name));
-            Ok(map.keyspaces.len() < before)
-        });
-        let records = changed.await?;
-        self.publisher.publish(&records.map).await;
-        Ok(())
+    pub fn forget_keyspace(&self, id: KeyspaceId) -> BoxFuture<'_, Result<(), RecordsError>> {
+        Box::pin(async move {
+            let name = Keyspace::deleted_name(id);
+            let changed = self.records.change(|map, _| {
+                let before = map.keyspaces.len();
+                map.keyspaces.retain(|keyspace| (keyspace.id, &keyspace.name) != (id.0, &name));
+                Ok(map.keyspaces.len() < before)
+            });
+            let records = changed.await?;
+            self.publisher.publish(&records.map).await;
+            Ok(())
+        })
     }
 }
 

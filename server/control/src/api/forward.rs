@@ -9,6 +9,7 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
+use futures_util::future::BoxFuture;
 use peer::cluster_command::Kind;
 use peer::elastic::Kind as Elastic;
 use prost::Message;
@@ -26,7 +27,15 @@ const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 impl Controller {
     /// Retries a command on the controller until it succeeds or fails permanently. The error says
     /// if the change may have been applied.
-    pub(crate) async fn call_controller(
+    pub(crate) fn call_controller(
+        &self,
+        kind: Kind,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, peer::CommandDone>> {
+        Box::pin(self.call_controller_unboxed(kind, deadline))
+    }
+
+    async fn call_controller_unboxed(
         &self,
         kind: Kind,
         deadline: Instant,

@@ -21,7 +21,7 @@ use coracle_proto::shard_map::NodeId;
 use coracle_proto::{formats, peer, v1};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use coracle_server_planner::record_set::RecordsError;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -67,31 +67,35 @@ impl Answer {
 
 impl Controller {
     /// Returns the active version of the cached map, and what each node knows. Callable on any node.
-    pub async fn upgrade(&self) -> Result<v1::GetUpgradeResponse, Fault> {
-        let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let answers = self.ask_nodes(&map.to_proto(), 0).await;
-        Ok(summarize(map.active_version(), &answers))
+    pub fn upgrade(&self) -> BoxFuture<'_, Result<v1::GetUpgradeResponse, Fault>> {
+        Box::pin(async move {
+            let map = self.map.current().ok_or(RecordsError::NoMap)?;
+            let answers = self.ask_nodes(&map.to_proto(), 0).await;
+            Ok(summarize(map.active_version(), &answers))
+        })
     }
 
     /// Raises the active version through the controller. Callable on any node.
-    pub async fn finalize_upgrade(
+    pub fn finalize_upgrade(
         &self,
         request: v1::FinalizeUpgradeRequest,
         deadline: Instant,
-    ) -> Result<v1::FinalizeUpgradeResponse, Fault> {
-        // Check here too: a controller that runs an older release cannot say what is wrong.
-        let map = self.map.current().ok_or(RecordsError::NoMap)?;
-        let Some(version) = self.version_to_activate(&map.to_proto(), request.version).await?
-        else {
-            return Ok(v1::FinalizeUpgradeResponse { active_version: map.active_version() });
-        };
-        let request = v1::FinalizeUpgradeRequest { version }.encode_to_vec().into();
-        let body = self.admin_request(peer::elastic::Kind::FinalizeUpgrade(request), deadline);
-        let body = body.await.map_err(|done| {
-            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
-        })?;
-        v1::FinalizeUpgradeResponse::decode(body)
-            .map_err(|error| Fault::new(Reason::Internal, error.to_string()))
+    ) -> BoxFuture<'_, Result<v1::FinalizeUpgradeResponse, Fault>> {
+        Box::pin(async move {
+            // Check here too: a controller that runs an older release cannot say what is wrong.
+            let map = self.map.current().ok_or(RecordsError::NoMap)?;
+            let Some(version) = self.version_to_activate(&map.to_proto(), request.version).await?
+            else {
+                return Ok(v1::FinalizeUpgradeResponse { active_version: map.active_version() });
+            };
+            let request = v1::FinalizeUpgradeRequest { version }.encode_to_vec().into();
+            let body = self.admin_request(peer::elastic::Kind::FinalizeUpgrade(request), deadline);
+            let body = body.await.map_err(|done| {
+                Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
+            })?;
+            v1::FinalizeUpgradeResponse::decode(body)
+                .map_err(|error| Fault::new(Reason::Internal, error.to_string()))
+        })
     }
 
     pub(super) async fn handle_finalize(

@@ -10,7 +10,7 @@ use coracle_proto::peer::compare::Kind as Step;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{DELETED_KEYSPACE_PREFIX, NodeId, SYSTEM_KEYSPACE, ShardId};
 use coracle_proto::{peer, v1};
-use futures_util::future::{join, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -38,8 +38,10 @@ pub(super) type Reply = Result<Bytes, String>;
 
 impl Controller {
     /// Compares and marks replicas while this node is the controller, until it stops.
-    pub async fn run_comparisons(&self, stop: CancellationToken) {
-        stop.run_until_cancelled(join(self.compare_in_turn(), self.repeat_marks())).await;
+    pub fn run_comparisons(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            stop.run_until_cancelled(join(self.compare_in_turn(), self.repeat_marks())).await;
+        })
     }
 
     async fn compare_in_turn(&self) {

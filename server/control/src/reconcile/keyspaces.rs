@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use coracle_proto::shard_map::{META_SHARD, ShardId};
 use coracle_raft::raft_status::RaftRole;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{Controller, RECONCILE_INTERVAL};
@@ -14,7 +15,11 @@ use crate::keyspace_settings::{ADOPT_TIMEOUT, missing_settings};
 
 impl Controller {
     /// Proposes missing keyspace settings to every group that this node leads.
-    pub async fn reconcile_keyspaces(&self, stop: CancellationToken) {
+    pub fn reconcile_keyspaces(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(self.reconcile_keyspaces_unboxed(stop))
+    }
+
+    async fn reconcile_keyspaces_unboxed(&self, stop: CancellationToken) {
         // Term and map epoch at which each group was last found up to date.
         let mut up_to_date: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
         loop {

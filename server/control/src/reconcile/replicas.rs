@@ -39,6 +39,7 @@ use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use coracle_server_planner::replica_status::is_lost_role;
 use coracle_server_planner::size;
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use peer::MemberChange;
 use peer::cluster_command::Kind;
@@ -62,15 +63,18 @@ const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
 impl Controller {
     /// Runs the control loops, which act while this node leads the meta group.
-    pub async fn run_control_loops(&self, stop: CancellationToken) {
-        let (reports, leaders) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
-        let (replicas, reshape) = (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
-        // The loops are independent, so a hung node or an election in one does not delay the
-        // others.
-        let (access, backups) = (self.access.run(&stop), self.backup.run(&stop));
-        let (role, scale) = (self.watch_role(&stop), self.reconcile_scale(&stop));
-        let others = futures_util::future::join4(access, backups, role, scale);
-        futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
+    pub fn run_control_loops(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (reports, leaders) = (self.poll_nodes(&stop), self.reconcile_leaders(&stop));
+            let (replicas, reshape) =
+                (self.reconcile_replicas(&stop), self.reconcile_reshapes(&stop));
+            // The loops are independent, so a hung node or an election in one does not delay the
+            // others.
+            let (access, backups) = (self.access.run(&stop), self.backup.run(&stop));
+            let (role, scale) = (self.watch_role(&stop), self.reconcile_scale(&stop));
+            let others = futures_util::future::join4(access, backups, role, scale);
+            futures_util::future::join5(replicas, reports, leaders, reshape, others).await;
+        })
     }
 
     async fn reconcile_replicas(&self, stop: &CancellationToken) {

@@ -7,6 +7,7 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
 use coracle_server_security::access::Rights;
+use futures_util::future::BoxFuture;
 use prost::Message;
 
 use crate::admission::Permit;
@@ -17,7 +18,17 @@ use crate::router::Router;
 
 impl Router {
     /// Like [`Router::serve_client`].
-    pub(crate) async fn serve_client_commit(
+    pub(crate) fn serve_client_commit<'a>(
+        &'a self,
+        rights: &'a Rights,
+        bytes: u64,
+        request: v1::CommitRequest,
+        ctx: &'a RequestContext,
+    ) -> BoxFuture<'a, Result<(Answer, Permit), Fault>> {
+        Box::pin(self.serve_client_commit_unboxed(rights, bytes, request, ctx))
+    }
+
+    async fn serve_client_commit_unboxed(
         &self,
         rights: &Rights,
         bytes: u64,

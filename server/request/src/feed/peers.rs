@@ -227,7 +227,17 @@ impl FeedPeers {
     }
 
     /// Sends a request to one node. Never returns `Answer::Error`.
-    async fn ask(
+    fn ask(
+        &self,
+        node: NodeId,
+        kind: Kind,
+        selections: Vec<peer::ChangesRequest>,
+        time: Duration,
+    ) -> BoxFuture<'_, Result<(Answer, Vec<AttachedPage>), Fault>> {
+        Box::pin(self.ask_unboxed(node, kind, selections, time))
+    }
+
+    async fn ask_unboxed(
         &self,
         node: NodeId,
         kind: Kind,

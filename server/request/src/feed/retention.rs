@@ -29,7 +29,7 @@ use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
-use futures_util::future::{join, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -145,7 +145,11 @@ impl Retention {
     }
 
     /// Runs a round every ten seconds, and keeps the holds of watches current, until `stop`.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub fn run(self: Arc<Self>, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_unboxed(stop))
+    }
+
+    async fn run_unboxed(self: Arc<Self>, stop: CancellationToken) {
         let rounds = async {
             let mut has_failed = false;
             loop {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -18,13 +18,15 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until `stop`.
-pub async fn run(peers: Arc<FeedPeers>, stop: CancellationToken) {
-    let leader = &peers.leader;
-    tokio::select! {
-        biased;
-        () = stop.cancelled() => {}
-        _ = join(start_logs(leader), leader.fixer.run()) => {}
-    }
+pub fn run(peers: Arc<FeedPeers>, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let leader = &peers.leader;
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            _ = join(start_logs(leader), leader.fixer.run()) => {}
+        }
+    })
 }
 
 async fn start_logs(leader: &Leader) {

@@ -20,6 +20,7 @@ use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, SYSTEM_KEYSPACE, ShardMap};
 use coracle_proto::{entity, v1};
 use coracle_storage_env::exec::Exec;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -61,7 +62,15 @@ impl Watches {
 
     /// Validates and registers a watch. One from now on first fixes a version on all shards; one
     /// that resumes needs no quorum to open.
-    pub async fn open(
+    pub fn open(
+        self: &Arc<Self>,
+        request: v1::WatchRequest,
+        ctx: RequestContext,
+    ) -> BoxFuture<'_, Result<Watch, Fault>> {
+        Box::pin(self.open_unboxed(request, ctx))
+    }
+
+    async fn open_unboxed(
         self: &Arc<Self>,
         request: v1::WatchRequest,
         ctx: RequestContext,
