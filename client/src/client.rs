@@ -1,6 +1,7 @@
 //! Defines the `Client` and `Keyspace` handles. They only create call builders (see `request`,
 //! `scan`, `admin`).
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -118,7 +119,15 @@ impl Client {
 
     /// Waits for the first shard map of a lazily connected client, as [`Builder::connect`] does.
     pub async fn ready(&self, timeout: Duration) -> Result<(), Error> {
-        self.default.context.driver.ready(Instant::now() + timeout.min(TIMEOUT_MAX)).await
+        self.ready_by(Instant::now() + timeout.min(TIMEOUT_MAX)).await
+    }
+
+    /// Waits for the first shard map. The public callers' futures are `Sync`, so this one is.
+    fn ready_by(
+        &self,
+        deadline: Instant,
+    ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + Sync + '_>> {
+        Box::pin(self.default.context.driver.ready(deadline))
     }
 
     /// Returns the handle for admin calls.

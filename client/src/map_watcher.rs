@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::{ClusterRole, GetMapRequest, ShardMap, WatchMapRequest, WatchMapResponse};
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -503,15 +504,18 @@ impl MapWatcher {
     }
 
     /// Fetches and installs one node's map. Repeats a rejected request if the files have changed.
-    async fn fetch(&self, address: &str, until: Instant) -> Result<(), Status> {
-        let dialer = self.pool.dialer();
-        let generation = dialer.generation();
-        let result = self.fetch_once(address, until).await;
-        let is_rejected = result.as_ref().is_err_and(|why| rejection_of(why, address).is_some());
-        match is_rejected && dialer.renew(generation, until).await {
-            true => self.fetch_once(address, until).await,
-            false => result,
-        }
+    fn fetch<'a>(&'a self, address: &'a str, until: Instant) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let dialer = self.pool.dialer();
+            let generation = dialer.generation();
+            let result = self.fetch_once(address, until).await;
+            let is_rejected =
+                result.as_ref().is_err_and(|why| rejection_of(why, address).is_some());
+            match is_rejected && dialer.renew(generation, until).await {
+                true => self.fetch_once(address, until).await,
+                false => result,
+            }
+        })
     }
 
     /// Completes when a round over all nodes has brought a rejection and no map, and the files hold

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
-use futures_util::future::{TryFutureExt, join_all};
+use futures_util::future::{BoxFuture, TryFutureExt, join_all};
 
 use crate::answer::{Cas, Counter, Entry, Read, Served, Version, Written};
 use crate::driver::{Call, DirectGet, Driver};
@@ -144,10 +144,14 @@ impl Get {
             return Ok(read_of(response));
         }
         // Boxed, so that a direct get allocates and copies only a small future.
-        Box::pin(self.read_with_retries(sent)).await
+        self.read_with_retries(sent).await
     }
 
-    async fn read_with_retries(mut self, sent: Option<DirectGet>) -> Result<Read, Error> {
+    fn read_with_retries(self, sent: Option<DirectGet>) -> BoxFuture<'static, Result<Read, Error>> {
+        Box::pin(self.read_with_retries_unboxed(sent))
+    }
+
+    async fn read_with_retries_unboxed(mut self, sent: Option<DirectGet>) -> Result<Read, Error> {
         if self.at.is_some() && self.after_write.is_some() {
             return Err(Error::invalid("a read takes `at` or `after_write`, not both"));
         }
@@ -468,7 +472,14 @@ impl MultiGet {
     }
 
     /// Like [`MultiGet::each`], with these options in each request.
-    pub(crate) async fn each_with(
+    pub(crate) fn each_with(
+        self,
+        read: Option<v1::ReadOptions>,
+    ) -> BoxFuture<'static, Vec<Result<Option<Entry>, Error>>> {
+        Box::pin(self.each_with_unboxed(read))
+    }
+
+    async fn each_with_unboxed(
         self,
         read: Option<v1::ReadOptions>,
     ) -> Vec<Result<Option<Entry>, Error>> {
@@ -531,22 +542,25 @@ async fn read_chunk(
 }
 
 /// Reads keys in one request. Their indexes are ignored.
-pub(crate) async fn batch_get(
+pub(crate) fn batch_get(
     context: CallContext,
     keys: &[(usize, Bytes)],
     read: Option<v1::ReadOptions>,
-) -> Result<Vec<Option<Entry>>, Error> {
-    let request = v1::BatchGetRequest {
-        keyspace: context.keyspace_name(),
-        keys: keys.iter().map(|(_, key)| key.clone()).collect(),
-        read,
-    };
-    match context.call(keys[0].1.clone(), WireOperation::BatchGet(request)).await? {
-        Answer::BatchGet(response) if response.items.len() == keys.len() => {
-            Ok(response.items.into_iter().map(|item| item.entry.map(Entry::from_wire)).collect())
+) -> BoxFuture<'_, Result<Vec<Option<Entry>>, Error>> {
+    Box::pin(async move {
+        let request = v1::BatchGetRequest {
+            keyspace: context.keyspace_name(),
+            keys: keys.iter().map(|(_, key)| key.clone()).collect(),
+            read,
+        };
+        match context.call(keys[0].1.clone(), WireOperation::BatchGet(request)).await? {
+            Answer::BatchGet(response) if response.items.len() == keys.len() => {
+                let items = response.items.into_iter();
+                Ok(items.map(|item| item.entry.map(Entry::from_wire)).collect())
+            }
+            _ => Err(Error::wrong_response(false)),
         }
-        _ => Err(Error::wrong_response(false)),
-    }
+    })
 }
 
 fn unconditional(outcome: Cas) -> Result<Written, Error> {

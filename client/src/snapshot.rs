@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_proto::v1;
+use futures_util::future::BoxFuture;
 
 use crate::answer::Version;
 use crate::any_node::AnyNode;
@@ -27,14 +28,16 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Asks any node to fix a version.
-    pub(crate) async fn take(context: CallContext) -> Result<Snapshot, Error> {
-        let mut nodes = AnyNode::new(&context, v1::ScanRequest::default());
-        let taking = nodes.run("snapshot", |pipeline: Arc<Pipeline>| async move {
-            pipeline.connection().feed().snapshot(v1::SnapshotRequest {}).await
-        });
-        let response = context.driver.stop_token().run_until_cancelled_owned(taking).await;
-        let version = Version(response.ok_or_else(closed_error)??.into_inner().version);
-        Ok(Snapshot { context, version })
+    pub(crate) fn take(context: CallContext) -> BoxFuture<'static, Result<Snapshot, Error>> {
+        Box::pin(async move {
+            let mut nodes = AnyNode::new(&context, v1::ScanRequest::default());
+            let taking = nodes.run("snapshot", |pipeline: Arc<Pipeline>| async move {
+                pipeline.connection().feed().snapshot(v1::SnapshotRequest {}).await
+            });
+            let response = context.driver.stop_token().run_until_cancelled_owned(taking).await;
+            let version = Version(response.ok_or_else(closed_error)??.into_inner().version);
+            Ok(Snapshot { context, version })
+        })
     }
 
     /// Returns the version. A watch [after](crate::watch::Watch::after) it reports exactly the

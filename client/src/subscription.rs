@@ -15,6 +15,7 @@ use coracle_proto::feed_keys::{
     parse_subscription_key, subscription_key,
 };
 use coracle_proto::{formats, limits, v1};
+use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -433,7 +434,15 @@ impl Subscription {
 }
 
 /// Reads the subscriptions whose keys have this prefix. Without a map, none counts as orphaned.
-async fn list(
+fn list(
+    client: &Client,
+    prefix: String,
+    map: Option<ClusterMap>,
+) -> BoxFuture<'_, Result<Vec<SubscriptionState>, Error>> {
+    Box::pin(list_unboxed(client, prefix, map))
+}
+
+async fn list_unboxed(
     client: &Client,
     prefix: String,
     map: Option<ClusterMap>,

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::answer::Version;
@@ -190,6 +191,14 @@ impl Transact {
     /// - the commit's error. It is sent again under one request id until the timeout, and only this
     ///   error can have an unknown [outcome](Error::outcome). So has a dropped future.
     pub async fn finish(&mut self, ending: Ending) -> Result<Finished, Error> {
+        self.finish_boxed(ending).await
+    }
+
+    fn finish_boxed(&mut self, ending: Ending) -> BoxFuture<'_, Result<Finished, Error>> {
+        Box::pin(self.finish_unboxed(ending))
+    }
+
+    async fn finish_unboxed(&mut self, ending: Ending) -> Result<Finished, Error> {
         let Phase::Running(transaction, began) = std::mem::replace(&mut self.phase, Phase::Over)
         else {
             return Err(Error::invalid("the transaction has no open run"));

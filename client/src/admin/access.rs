@@ -5,6 +5,7 @@ mod policy;
 mod update;
 mod usage;
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -202,18 +203,18 @@ impl Access {
         Ok(PolicyChanged::from_wire(response.await?))
     }
 
-    async fn read<T, F: RpcFuture<T>>(
+    async fn read<T: Any + Send, F: RpcFuture<T>>(
         &self,
-        call: impl Fn(Arc<Pipeline>) -> F,
+        call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         self.admin.call_any(self.admin.timeout(), false, call).await
     }
 
     /// Sends a request that one node answers after it has heard from the others.
-    async fn on_all_nodes<T, F: RpcFuture<T>>(
+    async fn on_all_nodes<T: Any + Send, F: RpcFuture<T>>(
         &self,
         effect: Effect,
-        call: impl Fn(Arc<Pipeline>) -> F,
+        call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         let timeout = self.admin.timeout() + ALL_NODES_TIMEOUT;
         self.admin.call_any_within(timeout, ALL_NODES_TIMEOUT, effect, call).await

@@ -1,6 +1,7 @@
 //! Provides the calls that create, list and end backups, record restores, and close and open
 //! keyspaces. Every change is idempotent, so the client repeats it on another node.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -297,10 +298,10 @@ impl BackupAdmin {
     }
 
     /// Sends a request that the controller answers after it has heard from the other nodes.
-    async fn on_all_nodes<T, F: RpcFuture<T>>(
+    async fn on_all_nodes<T: Any + Send, F: RpcFuture<T>>(
         &self,
         effect: Effect,
-        call: impl Fn(Arc<Pipeline>) -> F,
+        call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         // A silent node would hold the request for the whole of the long timeout.
         let candidates = self.admin.responsive_first().await;

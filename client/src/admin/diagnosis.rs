@@ -1,6 +1,7 @@
 //! Provides the calls that diagnose a cluster and collect a bug report. The diagnosis needs no
 //! quorum.
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
@@ -156,10 +157,10 @@ impl DiagnosisAdmin {
     }
 
     /// Sends a request that changes nothing to one node.
-    pub(super) async fn read<T, F: RpcFuture<T>>(
+    pub(super) async fn read<T: Any + Send, F: RpcFuture<T>>(
         &self,
         address: &str,
-        call: impl Fn(Arc<Pipeline>) -> F,
+        call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         self.admin.call_node(address, self.admin.timeout(), false, call).await
     }

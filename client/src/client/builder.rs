@@ -321,7 +321,7 @@ impl Builder {
     pub async fn connect(self) -> Result<Client, Error> {
         let deadline = Instant::now() + self.settings.operation_timeout;
         let client = self.connect_lazy()?;
-        client.default.context.driver.ready(deadline).await?;
+        client.ready_by(deadline).await?;
         Ok(client)
     }
 

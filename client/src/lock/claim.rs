@@ -62,6 +62,11 @@ impl Claim {
     /// Makes one attempt. It runs in a task of its own, which releases the lock if the caller has
     /// gone by the time that it is acquired.
     pub(super) async fn acquire(named: &NamedLock) -> Result<Option<Lock>, Error> {
+        Claim::spawn(named).await.map_err(|_| closed_error())?
+    }
+
+    /// Spawns the task of an attempt, and returns the receiver of its result.
+    fn spawn(named: &NamedLock) -> oneshot::Receiver<Result<Option<Lock>, Error>> {
         let driver = &named.context.driver;
         let (high, low) = (driver.watcher.random_bits(), driver.watcher.random_bits());
         let mut value = format!("{high:016x}{low:016x}:").into_bytes();
@@ -79,7 +84,7 @@ impl Claim {
         });
         let (answer, answered) = oneshot::channel();
         driver.spawn(claim.run(answer));
-        answered.await.map_err(|_| closed_error())?
+        answered
     }
 
     /// Returns how much longer the holder may rely on the lock. Zero is final.

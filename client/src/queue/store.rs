@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use futures_util::future::BoxFuture;
 
 use crate::admin::NewKeyspace;
 use crate::answer::{KeyValue, Version};
@@ -25,7 +26,14 @@ pub(crate) fn open(client: &Client, keyspace: &str) -> Keyspace {
 }
 
 /// Creates the keyspace unless it exists, and checks its entity rule.
-pub(crate) async fn create(client: &Client, keyspace: &str) -> Result<(), Error> {
+pub(crate) fn create<'a>(
+    client: &'a Client,
+    keyspace: &'a str,
+) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(create_unboxed(client, keyspace))
+}
+
+async fn create_unboxed(client: &Client, keyspace: &str) -> Result<(), Error> {
     let admin = client.admin();
     let existing = admin.map().await?.keyspaces.into_iter().find(|it| it.name == keyspace);
     let new = NewKeyspace { entity_rule: RULE, ..NewKeyspace::new(keyspace) };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -76,12 +76,18 @@ impl Worker {
         Worker { tasks, visibility_timeout, position: Arc::default() }
     }
 
-    pub(super) async fn try_take(&self, max: usize) -> Result<Vec<Task>, Error> {
-        let found = self.find(u64::MAX).await?;
-        self.take_among(found, max).await
+    pub(super) fn try_take(&self, max: usize) -> BoxFuture<'_, Result<Vec<Task>, Error>> {
+        Box::pin(async move {
+            let found = self.find(u64::MAX).await?;
+            self.take_among(found, max).await
+        })
     }
 
-    pub(super) async fn take(&self) -> Result<Task, Error> {
+    pub(super) fn take(&self) -> BoxFuture<'_, Result<Task, Error>> {
+        Box::pin(self.take_unboxed())
+    }
+
+    async fn take_unboxed(&self) -> Result<Task, Error> {
         let (mut watch, mut look_ms, mut written_ms) = (None, None, u64::MAX);
         loop {
             let found = self.find(written_ms).await?;

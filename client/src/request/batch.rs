@@ -12,6 +12,7 @@ use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{limits, v1};
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::{CallContext, Operation, Pending};
@@ -75,7 +76,14 @@ impl Batch {
 
     /// Sends the batch under one request id. Also returns the version at which a condition failed,
     /// or 0 if the node does not tell.
-    pub(crate) async fn send_once(&self, deadline: Instant) -> Result<(BatchOutcome, u64), Error> {
+    pub(crate) fn send_once(
+        &self,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(BatchOutcome, u64), Error>> {
+        Box::pin(self.send_once_unboxed(deadline))
+    }
+
+    async fn send_once_unboxed(&self, deadline: Instant) -> Result<(BatchOutcome, u64), Error> {
         let mut items = Vec::with_capacity(self.operations.len() + self.ranges.len());
         for operation in &self.operations {
             let (keyspace, wire) = match operation.is_push {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_proto::limits;
 use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
-use futures_util::future::join;
+use futures_util::future::{BoxFuture, join};
 use parking_lot::Mutex;
 
 use super::footprint::{Footprint, Place, Reads, Spoiled};
@@ -107,7 +107,11 @@ impl Transaction {
         std::mem::replace(&mut *self.run.state.lock(), Err(Spoiled::Failed(ended)))
     }
 
-    async fn read(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>, Error> {
+    fn read(&self, keys: Vec<Bytes>) -> BoxFuture<'_, Result<Vec<Option<Entry>>, Error>> {
+        Box::pin(self.read_unboxed(keys))
+    }
+
+    async fn read_unboxed(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>, Error> {
         let _reading = self.run.reading.lock().await;
         let (wanted, is_first) = self.update(|footprint| {
             let mut wanted = BTreeSet::new();
