@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_client::{Builder, Client};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
@@ -368,7 +368,11 @@ impl Target {
 
     /// Connects to a bootstrapped cluster. Fails quickly if no node responds, or if the endpoints
     /// belong to several primaries.
-    pub async fn client(&self, global: &Global) -> Result<Client, Failure> {
+    pub fn client<'a>(&'a self, global: &'a Global) -> BoxFuture<'a, Result<Client, Failure>> {
+        Box::pin(self.client_unboxed(global))
+    }
+
+    async fn client_unboxed(&self, global: &Global) -> Result<Client, Failure> {
         if let Some(pinned) = Pinned::current() {
             return Ok(pinned.client.clone());
         }

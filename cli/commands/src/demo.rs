@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
+use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -61,7 +62,15 @@ const ALIVE_TIMEOUT: Duration = Duration::from_millis(200);
 pub type OpenConsole<'a> = &'a dyn Fn(Remote) -> Result<String, Failure>;
 
 /// Runs `coracle demo`.
-pub async fn run(
+pub fn run<'a>(
+    demo: Demo,
+    open_console: OpenConsole<'a>,
+    output: &'a Output,
+) -> LocalBoxFuture<'a, Result<(), Failure>> {
+    Box::pin(run_unboxed(demo, open_console, output))
+}
+
+async fn run_unboxed(
     demo: Demo,
     open_console: OpenConsole<'_>,
     output: &Output,

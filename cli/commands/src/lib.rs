@@ -30,3 +30,4 @@ pub mod backup;
 pub mod restore;
 pub mod standby;
 pub mod demo;
+pub mod dispatch;

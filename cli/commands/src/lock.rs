@@ -8,6 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use coracle_client::Lock;
+use futures_util::future::LocalBoxFuture;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
@@ -31,7 +32,19 @@ const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
 /// Acquires the lock, runs the program, releases the lock, and returns the program's exit code.
-pub async fn run(args: LockArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
+pub fn run<'a>(
+    args: LockArgs,
+    global: &'a Global,
+    output: &'a Output,
+) -> LocalBoxFuture<'a, Result<ExitCode, Failure>> {
+    Box::pin(run_unboxed(args, global, output))
+}
+
+async fn run_unboxed(
+    args: LockArgs,
+    global: &Global,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
     let key = decode(&args.addressing, "the name", &args.name)?;
     let name = format!("the lock \"{}\"", escape(&key));
     let target = resolve(global, &EnvVars::read())?;

@@ -16,6 +16,7 @@ use coracle_cli_commands::admin::cluster_state::is_refusal;
 use coracle_cli_commands::args::{Cli, Format, Global, parse_node};
 use coracle_cli_commands::demo::remote::Remote;
 use coracle_cli_commands::demo::screen::Command;
+use coracle_cli_commands::dispatch;
 use coracle_cli_commands::doctor::findings::DiagnosisView;
 use coracle_cli_commands::doctor::wire_json;
 use coracle_cli_commands::failure::{Exit, Failure};
@@ -31,7 +32,7 @@ use tokio::time::{Instant, timeout};
 use crate::collector::Collector;
 use crate::history;
 use crate::http::{Call, Waiting};
-use crate::reads::{self, READS, Read, WATCH};
+use crate::reads::{READS, Read, WATCH};
 use crate::reply::{Reply, response};
 
 /// Wait for a read, after which the page is told to ask again. A browser has six connections, which
@@ -195,7 +196,7 @@ impl Api {
         let matches = self.parser.borrow_mut().try_get_matches_from_mut(words);
         let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
         let cli = cli.map_err(|error| Failure::usage(error.to_string()))?;
-        self.collector.pinned.clone().run(reads::run(cli.command, &self.global, output)).await
+        self.collector.pinned.clone().run(dispatch::run(cli.command, &self.global, output)).await
     }
 
     fn about(&self) -> Reply {

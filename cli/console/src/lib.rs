@@ -90,7 +90,7 @@ pub async fn demo(demo: Demo, output: &Output) -> Result<(), Failure> {
         running.replace(Some(console));
         Ok(link)
     };
-    let run = Box::pin(coracle_cli_commands::demo::run(demo, &open, output));
+    let run = coracle_cli_commands::demo::run(demo, &open, output);
     LocalSet::new().run_until(run).await
 }
 

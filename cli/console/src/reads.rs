@@ -1,11 +1,6 @@
-//! Lists the commands that the page can run, and runs them. All of them only read.
+//! Lists the commands that the page can run. All of them only read.
 
-use coracle_cli_commands::args::{Command, Global};
 use coracle_cli_commands::failure::Failure;
-use coracle_cli_commands::output::Output;
-use coracle_cli_commands::{access, admin, backup, data, doctor, feed, standby, top};
-use futures_util::FutureExt;
-use futures_util::future::LocalBoxFuture;
 
 /// A command, by the kind of the document that it prints.
 pub(crate) struct Read {
@@ -93,36 +88,6 @@ impl Read {
             words.extend(["--".to_owned(), argument.to_owned()]);
         }
         Ok(words)
-    }
-}
-
-/// Starts a command that [`Read::command_line`] has made.
-pub(crate) fn run<'a>(
-    command: Command,
-    global: &'a Global,
-    output: &'a Output,
-) -> LocalBoxFuture<'a, Result<(), Failure>> {
-    match command {
-        Command::Status { .. } => admin::cluster::status(global, output).boxed_local(),
-        Command::Doctor { args, settings } => {
-            doctor::run(args, *settings, global, output).boxed_local()
-        }
-        Command::Top(args) => top::run(args, global, output).boxed_local(),
-        Command::Node(args) => admin::node::run(args, global, output).boxed_local(),
-        Command::Shard(args) => admin::shard::run(args, global, output).boxed_local(),
-        Command::Replica(args) => admin::replica::run(args, global, output).boxed_local(),
-        Command::Operation(args) => admin::operation::run(args, global, output).boxed_local(),
-        Command::Rebalance(args) => admin::rebalance::run(args, global, output).boxed_local(),
-        Command::Keyspace(args) => admin::keyspace::run(args, global, output).boxed_local(),
-        Command::Backup(args) => backup::run(args, global, output).boxed_local(),
-        Command::Standby(args) => standby::run(args, global, output).boxed_local(),
-        Command::Feed(args) => feed::run(args, global, output).boxed_local(),
-        Command::Limit(args) => access::limit::run(args, global, output).boxed_local(),
-        Command::Usage => access::usage::run(global, output).boxed_local(),
-        Command::Scan(args) => data::scan(args, global, output).boxed_local(),
-        Command::Get(args) => data::get(args, global, output).boxed_local(),
-        _ => std::future::ready(Err(Failure::usage("the console runs no such command")))
-            .boxed_local(),
     }
 }
 
