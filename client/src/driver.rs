@@ -35,7 +35,7 @@ use crate::session::{Consistency, OpenWrite};
 use crate::span::{CallSpan, ContextSource};
 use crate::stats::Counters;
 use crate::topology::{NodeId, ShardId};
-use crate::transaction::Turns;
+use crate::turns::Turns;
 
 mod after_write;
 mod direct;

@@ -30,6 +30,7 @@ mod idleness;
 mod map_watcher;
 mod refusals;
 mod cache_store;
+mod turns;
 mod driver;
 pub mod admin;
 mod queue_layout;

@@ -1,6 +1,6 @@
 //! Runs a closure as a transaction: begins its runs, commits one of them as an atomic batch, and
 //! decides when to run again. `run` is a run's handle, `footprint` what it has read and written,
-//! `reader` sends its reads, and `turns` orders rivals.
+//! and `reader` sends its reads. The crate's module `turns` orders rivals.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,19 +13,17 @@ use crate::client::{Client, Keyspace};
 use crate::driver::TIMEOUT_MAX;
 use crate::error::{Error, ErrorKind};
 use crate::request::{Batch, CallContext};
+use crate::turns::{Place, Turn};
 
 mod footprint;
 mod range_read;
 mod reader;
 mod run;
-mod turns;
 
-use footprint::{Footprint, Place, Spoiled, listed};
+use footprint::{Footprint, Spoiled, listed};
 pub use range_read::RangeRead;
 use reader::Reader;
 pub use run::Transaction;
-use turns::Turn;
-pub(crate) use turns::Turns;
 
 /// Runs after which a transaction fails with [`ErrorKind::TransactionConflict`]. More would only
 /// add to the load on keys that are this contended.

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_proto::reason::{Outcome, metadata};
 use coracle_proto::v1;
 use coracle_proto::v1::operation::Kind;
@@ -12,6 +11,7 @@ use coracle_proto::v1::operation::Kind;
 use crate::answer::{Entry, OperationOutcome, Version};
 use crate::error::{Error, ErrorKind};
 use crate::request::Operation;
+use crate::turns::Place;
 
 /// Keys that an error names. It counts the others, so that it stays readable.
 const NAMED_KEYS_MAX: usize = 8;
@@ -22,9 +22,6 @@ const HISTORY_MARGIN_MS: u64 = 250;
 
 /// The low bits of a version, which count writes within a millisecond.
 pub(super) const LOGICAL_BITS: u32 = 16;
-
-/// A keyspace and a key.
-pub(super) type Place = (Arc<str>, Bytes);
 
 /// The entry that a run has read of each key.
 pub(super) type Reads = BTreeMap<Place, Option<Entry>>;

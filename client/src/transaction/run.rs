@@ -10,11 +10,12 @@ use coracle_proto::shard_map::DEFAULT_KEYSPACE_NAME;
 use futures_util::future::{BoxFuture, join};
 use parking_lot::Mutex;
 
-use super::footprint::{Footprint, Place, Reads, Spoiled};
+use super::footprint::{Footprint, Reads, Spoiled};
 use super::reader::{Reader, at};
 use crate::answer::Entry;
 use crate::error::Error;
 use crate::request::Operation;
+use crate::turns::Place;
 
 /// The handle of one run of a transaction, for the keys of one keyspace. Clones share the run.
 ///

@@ -6,10 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use super::footprint::Place;
+/// A keyspace and a key.
+pub(crate) type Place = (Arc<str>, Bytes);
 
 /// The queues of the keys whose turn a transaction holds or awaits.
 #[derive(Clone, Default)]
@@ -23,16 +25,16 @@ struct Queue {
 }
 
 /// A position in the queue of a key. Dropping it leaves the queue.
-pub(super) struct Turn {
+pub(crate) struct Turn {
     turns: Turns,
-    pub(super) place: Place,
+    pub(crate) place: Place,
     /// `None` while it waits.
     guard: Option<OwnedMutexGuard<()>>,
 }
 
 impl Turns {
     /// Waits for the turn of each key. The keys must ascend, so that no waits form a cycle.
-    pub(super) async fn take(&self, places: Vec<Place>) -> Vec<Turn> {
+    pub(crate) async fn take(&self, places: Vec<Place>) -> Vec<Turn> {
         let mut taken = Vec::with_capacity(places.len());
         for place in places {
             let front = {
