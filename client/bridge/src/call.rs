@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::scan::KeyRange;
 use coracle_client::{Consistency, TraceContext, Version};
 
 use crate::failure::Failure;
 use crate::named::Named;
-use crate::operations;
+use crate::range::Range;
 
 /// One call to a client.
 #[derive(Clone, Debug)]
@@ -186,17 +185,6 @@ pub enum Condition {
     Value(Bytes),
 }
 
-/// The keys that lie within the bounds and have the prefix. The default is all keys.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Range {
-    /// Inclusive start; empty for none.
-    pub start: Bytes,
-    /// Exclusive end. An end at or before the start makes the range empty.
-    pub end: Option<Bytes>,
-    /// Prefix of all keys; empty for none.
-    pub prefix: Bytes,
-}
-
 /// The request for one page. All pages of a scan repeat it, with only `resume_token` changed.
 #[derive(Clone, Debug, Default)]
 pub struct Scan {
@@ -252,7 +240,7 @@ impl Call {
     /// Returns whether the call may change data.
     pub fn is_write(&self) -> bool {
         if let Kind::Named(named) = &self.kind {
-            return operations::is_write(named);
+            return named.is_write();
         }
         matches!(
             self.kind,
@@ -344,12 +332,6 @@ impl DeleteRange {
             self.mode == DeleteMode::Atomic && has_steps,
             "an atomic delete has no steps: omit the keys per step and the resume token",
         )
-    }
-}
-
-impl KeyRange for &Range {
-    fn bounds(self) -> (Bytes, Option<Bytes>) {
-        (self.start.clone(), self.end.clone())
     }
 }
 

@@ -10,36 +10,16 @@ use coracle_client::{
     Version, range, scan,
 };
 use futures_util::TryStreamExt;
-use tokio::time::{Instant, timeout_at};
 
 use crate::answer::{Answer, WriteResult};
+use crate::batch::batch_operation;
 use crate::call::{Action, Condition, DeleteMode, DeleteRange, Kind, Operation, ReadOptions, Scan};
-use crate::failure::{Failure, interrupted};
-use crate::pending::PendingCalls;
+use crate::deadline::Deadline;
+use crate::failure::Failure;
+use crate::pending::Caller;
 use crate::resume::{NextStep, OpenDelete, Resumption};
 use crate::settings::set;
 use crate::{locks, operations, transaction};
-
-/// Time after the deadline at which a call of several requests is stopped. Until then the Rust
-/// client can report its own, more precise error.
-const OVERRUN_MAX: Duration = Duration::from_millis(20);
-
-/// The time by which a call ends.
-#[derive(Clone, Copy)]
-pub(crate) struct Deadline {
-    pub(crate) at: Instant,
-    /// The whole time from submission to `at`.
-    pub(crate) timeout: Duration,
-    /// Whether the call named a timeout, instead of using the client's.
-    pub(crate) is_explicit: bool,
-}
-
-/// The number of a call, and the client's calls, among which it may leave a lock or transaction.
-#[derive(Clone, Copy)]
-pub(crate) struct Caller<'a> {
-    pub(crate) calls: &'a Arc<PendingCalls>,
-    pub(crate) id: u64,
-}
 
 /// Runs a call. Boxes all but gets, so that their tasks stay small.
 pub(crate) async fn execute(
@@ -112,29 +92,6 @@ pub(crate) async fn execute(
     }
 }
 
-impl Deadline {
-    fn remaining(self) -> Duration {
-        self.at.saturating_duration_since(Instant::now())
-    }
-
-    /// Returns the remaining time, for a call to which the client's timeout does not apply.
-    pub(crate) fn explicit(self) -> Option<Duration> {
-        self.is_explicit.then(|| self.remaining())
-    }
-
-    /// Stops a call whose requests each have the whole timeout. Others need no timer of their own.
-    pub(crate) async fn enforce(
-        self,
-        is_write: bool,
-        call: impl Future<Output = Result<Answer, Failure>>,
-    ) -> Result<Answer, Failure> {
-        timeout_at(self.at + OVERRUN_MAX, call).await.unwrap_or_else(|_| {
-            let message = "the call did not finish in time: allow a longer timeout";
-            Err(Failure::new(ErrorKind::TimedOut, interrupted(is_write), message))
-        })
-    }
-}
-
 fn get(keyspace: &Keyspace, key: Bytes, options: ReadOptions) -> Get {
     let mut get = set(keyspace.get(key), options.consistency, Get::consistency);
     get = set(get, options.at, Get::at);
@@ -191,34 +148,6 @@ async fn write(
     };
     let (version, mark) = written.map(|written| (written.version, written.mark())).unzip();
     Ok(WriteResult { version, mark, current, counter: None, served })
-}
-
-pub(crate) fn batch_operation(
-    Operation { keyspace, key, action, condition }: Operation,
-) -> coracle_client::Operation {
-    use coracle_client::Operation;
-    let operation = match action {
-        Action::Put { value, ttl } => set(Operation::put(key, value), ttl, Operation::ttl),
-        Action::PutKeepTtl { value, ttl } => {
-            set(Operation::put_keep_ttl(key, value), ttl, Operation::ttl)
-        }
-        Action::Touch(ttl) => Operation::touch(key, ttl),
-        Action::Delete => Operation::delete(key),
-        Action::Increment { by, keep_ttl: false, .. } => Operation::increment(key, by),
-        Action::Increment { by, ttl, keep_ttl: true } => {
-            set(Operation::increment(key, by).keep_ttl(), ttl, Operation::ttl)
-        }
-        Action::Check => Operation::check(key),
-        Action::Push(body) => Operation::push(String::from_utf8_lossy(&key), body),
-    };
-    let operation = set(operation, keyspace, Operation::keyspace);
-    match condition {
-        None => operation,
-        Some(Condition::Absent) => operation.if_absent(),
-        Some(Condition::Present) => operation.if_present(),
-        Some(Condition::Version(version)) => operation.if_version(version),
-        Some(Condition::Value(value)) => operation.if_value(value),
-    }
 }
 
 async fn scan_page(keyspace: &Keyspace, call: Scan, deadline: Deadline) -> Result<Answer, Failure> {

@@ -3,7 +3,6 @@
 //! A task owns each, and serves the requests for its number until that is given up. Streams are
 //! read only on request, so a slow consumer holds one batch and the Rust client's own buffers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::queue::Retries;
@@ -16,11 +15,10 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::execute::Caller;
 use crate::failure::Failure;
 use crate::locks::{RETRY_PAUSE, is_passing};
 use crate::named::{Named, Value};
-use crate::pending::{Holding, PendingCalls};
+use crate::pending::{Caller, Holding, PendingCalls, Request};
 use crate::settings::set;
 
 /// Events at which a watch's batch ends, so that converting it stalls no event loop.
@@ -37,14 +35,6 @@ const LEASE_MIN: Duration = Duration::from_secs(1);
 
 /// Longest wait of a leaving member for its deliveries, which a program may never answer.
 const LEAVE_WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// A call for an owner. Pending calls bound their number.
-pub(crate) struct Request {
-    named: Named,
-    calls: Arc<PendingCalls>,
-    id: u64,
-    reply: oneshot::Sender<Result<Value, Failure>>,
-}
 
 type Requests = mpsc::UnboundedReceiver<Request>;
 

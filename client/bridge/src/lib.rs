@@ -9,29 +9,34 @@
 mod process;
 mod failure;
 pub mod options;
+mod range;
+mod named;
 mod call;
 mod trace;
-mod named;
 mod answer;
 mod settings;
 mod mailbox;
+mod deadline;
+mod batch;
+mod kept_lock;
+mod kept_transaction;
+mod pending;
 mod log;
 mod engine;
 mod resume;
-mod execute;
-mod pending;
 mod locks;
 mod transaction;
 mod feed;
 mod operations;
+mod execute;
 mod worker;
 mod handle;
 mod memory;
 
 pub use answer::{Answer, Grant, Reply, WriteResult};
 pub use call::{
-    Acquire, Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, Range, ReadOptions,
-    Scan, Step,
+    Acquire, Action, Call, Condition, DeleteMode, DeleteRange, Kind, Operation, ReadOptions, Scan,
+    Step,
 };
 pub use coracle_client::testing::Counts;
 pub use coracle_client::{
@@ -46,4 +51,5 @@ pub use mailbox::Mailbox;
 pub use memory::MemoryCluster;
 pub use named::{ARGUMENTS, Named, Type, Value};
 pub use pending::PENDING_MAX;
+pub use range::Range;
 pub use settings::{Secret, Settings};

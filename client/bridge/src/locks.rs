@@ -1,54 +1,27 @@
 //! Acquires named locks, keeps each until its holder gives it up, and observes elections.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::lock::TTL_DEFAULT;
-use coracle_client::{Election, Error, ErrorKind, Keyspace, Lock, NamedLock, Outcome};
+use coracle_client::{Election, Error, ErrorKind, Keyspace, NamedLock, Outcome};
 use futures_util::TryStreamExt;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::answer::{Answer, Grant};
 use crate::call::Acquire;
-use crate::execute::{Caller, Deadline};
+use crate::deadline::Deadline;
 use crate::failure::Failure;
-use crate::pending::Holding;
+use crate::kept_lock::KeptLock;
+use crate::pending::{Caller, Holding};
 
 /// Pause of a waiter after a failed attempt, which the client has already retried.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// An acquired lock, shared by the handle and the task that will release it.
-pub(crate) struct KeptLock {
-    lock: Lock,
-    given_up: Notify,
-    /// Whether the cluster has answered a release.
-    is_released: AtomicBool,
-}
-
 /// The result of one attempt: `None` if the lock is held.
 type Attempt = Result<Option<(Holding, Grant)>, Error>;
-
-impl KeptLock {
-    pub(crate) fn is_held(&self) -> bool {
-        self.lock.is_held()
-    }
-
-    /// Has the lock released in the background. Any thread may call this.
-    pub(crate) fn give_up(&self) {
-        self.given_up.notify_one();
-    }
-
-    async fn release(&self) -> Result<(), Error> {
-        if !self.is_released.load(Ordering::Relaxed) {
-            self.lock.release().await?;
-            self.is_released.store(true, Ordering::Relaxed);
-        }
-        Ok(())
-    }
-}
 
 /// Runs [`Kind::Acquire`](crate::Kind::Acquire).
 ///
@@ -160,10 +133,9 @@ async fn keep(
     };
     let value = lock.guard().required_value().cloned().unwrap_or_default();
     let grant = Grant { number, token: lock.token(), key: lock.name().clone(), value };
-    let (given_up, is_released) = (Notify::new(), AtomicBool::new(false));
-    let kept = Arc::new(KeptLock { lock, given_up, is_released });
+    let kept = Arc::new(KeptLock::new(lock));
     drop(answer.send(Ok(Some((Holding::Lock(kept.clone()), grant)))));
-    kept.given_up.notified().await;
+    kept.given_up().await;
     if let Err(error) = kept.release().await {
         tracing::debug!(%error, "a lock was not released, and is left to expire");
     }

@@ -6,7 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_client::{Change, Entry, KeyValue, Version};
 
-use crate::call::Range;
+use crate::range::Range;
+
+/// The calls that change nothing, so that their outcome is never unknown.
+const READS: &str =
+    "cachedGet list snapshot queueInfo deadTasks deadLetters watch subscribe consume next extend";
 
 /// The type of an argument.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -100,6 +104,11 @@ pub struct Named {
 }
 
 impl Named {
+    /// Returns whether the call may change data.
+    pub(crate) fn is_write(&self) -> bool {
+        !READS.split(' ').any(|read| read == self.call)
+    }
+
     pub(crate) fn flag(&self, name: &str) -> bool {
         matches!(self.get(name), Some(Value::Flag(true)))
     }

@@ -11,19 +11,12 @@ use coracle_client::subscription::{DeadLetter, NewSubscription};
 use coracle_client::{Client, ErrorKind, Keyspace, Outcome};
 
 use crate::answer::Answer;
-use crate::execute::{Caller, Deadline};
+use crate::deadline::Deadline;
 use crate::failure::Failure;
 use crate::named::{Named, Value};
+use crate::pending::Caller;
 use crate::settings::set;
 use crate::{feed, options};
-
-/// The calls that change nothing, so that their outcome is never unknown.
-const READS: &str =
-    "cachedGet list snapshot queueInfo deadTasks deadLetters watch subscribe consume next extend";
-
-pub(crate) fn is_write(named: &Named) -> bool {
-    !READS.split(' ').any(|read| read == named.call)
-}
 
 /// Runs [`Kind::Named`](crate::Kind::Named). Without a timeout, each request has the client's.
 pub(crate) async fn run(
@@ -33,7 +26,7 @@ pub(crate) async fn run(
     named: Named,
     deadline: Deadline,
 ) -> Result<Answer, Failure> {
-    let is_write = is_write(&named);
+    let is_write = named.is_write();
     let running = async move {
         let value = match named.call.as_str() {
             "watch" | "subscribe" | "consume" => feed::open(client, caller, &keyspace, &named),

@@ -7,18 +7,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_client::{ErrorKind, Outcome};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::answer::Answer;
 use crate::call::{Call, Kind};
 use crate::failure::{Failure, interrupted};
-use crate::feed::Request;
-use crate::locks::KeptLock;
+use crate::kept_lock::KeptLock;
+use crate::kept_transaction::KeptTransaction;
 use crate::mailbox::Inbox;
+use crate::named::{Named, Value};
 use crate::process::lock;
-use crate::transaction::KeptTransaction;
 
 /// Maximum pending calls of one client, which bounds its memory if a program does not await them.
 /// Further calls fail with `Overloaded`.
@@ -45,12 +45,27 @@ pub(crate) struct PendingCalls {
     pub(crate) keepers: watch::Sender<()>,
 }
 
+/// The number of a call, and the client's calls, among which it may leave a lock or transaction.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub(crate) calls: &'a Arc<PendingCalls>,
+    pub(crate) id: u64,
+}
+
 /// What a call leaves behind, under its number. Dropping it gives that up.
 pub(crate) enum Holding {
     Lock(Arc<KeptLock>),
     Transaction(Arc<KeptTransaction>),
     /// The only sender to the owner of a stream, a delivery or a queue's task.
     Feed(mpsc::UnboundedSender<Request>),
+}
+
+/// A call for the owner of a [`Holding::Feed`]. Pending calls bound their number.
+pub(crate) struct Request {
+    pub(crate) named: Named,
+    pub(crate) calls: Arc<PendingCalls>,
+    pub(crate) id: u64,
+    pub(crate) reply: oneshot::Sender<Result<Value, Failure>>,
 }
 
 /// A call that has not started.

@@ -1,29 +1,18 @@
-//! Keeps a transaction between the calls of its runs, so that a language needs only the loop.
+//! Runs the calls of a transaction, so that a language needs only the loop.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_client::transaction::{Ending, Finished, RangeRead};
-use coracle_client::{Keyspace, Transact, Transaction};
+use coracle_client::{Keyspace, Transact};
 
 use crate::answer::Answer;
 use crate::call::{Scan, Step};
-use crate::execute::{Caller, Deadline, batch_operation};
+use crate::deadline::Deadline;
 use crate::failure::Failure;
-use crate::pending::Holding;
-use crate::process::lock;
+use crate::kept_transaction::{KeptTransaction, Run, ended};
+use crate::pending::{Caller, Holding};
 use crate::settings::set;
-
-/// A transaction's current run; `None` while a run finishes, and after the last. Dropping it
-/// abandons the run.
-pub(crate) struct KeptTransaction(Mutex<Option<Run>>);
-
-struct Run {
-    transact: Transact,
-    tx: Transaction,
-    /// The number of the caller's writes that `tx` has.
-    writes: usize,
-}
 
 /// Runs [`Kind::Begin`](crate::Kind::Begin).
 pub(crate) fn begin(
@@ -32,7 +21,7 @@ pub(crate) fn begin(
     deadline: Deadline,
 ) -> Result<Answer, Failure> {
     let run = Run::begin(set(keyspace.transaction(), deadline.explicit(), Transact::timeout))?;
-    let kept = Arc::new(KeptTransaction(Mutex::new(Some(run))));
+    let kept = Arc::new(KeptTransaction::new(run));
     caller.calls.hold(caller.id, Holding::Transaction(kept))?;
     Ok(Answer::Begun(caller.id))
 }
@@ -78,37 +67,4 @@ pub(crate) async fn finish(
         kept.replace(Some(Run::begin(transact)?));
     }
     Ok(Answer::Again(is_again))
-}
-
-impl KeptTransaction {
-    /// Adds the writes that the run lacks, and returns its handle.
-    fn deliver(&self, step: Step) -> Result<Transaction, Failure> {
-        let mut current = lock(&self.0);
-        let run = current.as_mut().ok_or_else(ended)?;
-        let known = run.writes.checked_sub(step.skipped).ok_or_else(ended)?;
-        for write in step.writes.into_iter().skip(known) {
-            run.writes += 1;
-            // A refusal spoils the run, so its next read and its end report it.
-            drop(run.tx.apply(batch_operation(write)));
-        }
-        Ok(run.tx.clone())
-    }
-
-    fn replace(&self, run: Option<Run>) -> Option<Run> {
-        std::mem::replace(&mut *lock(&self.0), run)
-    }
-}
-
-impl Run {
-    fn begin(mut transact: Transact) -> Result<Run, Failure> {
-        let tx = transact.begin()?;
-        Ok(Run { transact, tx, writes: 0 })
-    }
-}
-
-fn ended() -> Failure {
-    Failure::invalid(
-        "this run of the transaction has ended, or belongs to the parent process: start a new \
-         transaction",
-    )
 }

@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::answer::Answer;
 use crate::call::Kind;
-use crate::execute::{Caller, Deadline, execute};
+use crate::deadline::Deadline;
+use crate::execute::execute;
 use crate::failure::{Failure, interrupted};
-use crate::pending::{Next, PendingCalls, Queued};
+use crate::pending::{Caller, Next, PendingCalls, Queued};
 use crate::resume::Resumption;
 use crate::settings::{TIMEOUT_MAX, Target};
 use crate::trace::TRACE;

@@ -1,0 +1,32 @@
+//! Translates a write to the Rust client's operation, for batches and transactions.
+
+use crate::call::{Action, Condition, Operation};
+use crate::settings::set;
+
+pub(crate) fn batch_operation(
+    Operation { keyspace, key, action, condition }: Operation,
+) -> coracle_client::Operation {
+    use coracle_client::Operation;
+    let operation = match action {
+        Action::Put { value, ttl } => set(Operation::put(key, value), ttl, Operation::ttl),
+        Action::PutKeepTtl { value, ttl } => {
+            set(Operation::put_keep_ttl(key, value), ttl, Operation::ttl)
+        }
+        Action::Touch(ttl) => Operation::touch(key, ttl),
+        Action::Delete => Operation::delete(key),
+        Action::Increment { by, keep_ttl: false, .. } => Operation::increment(key, by),
+        Action::Increment { by, ttl, keep_ttl: true } => {
+            set(Operation::increment(key, by).keep_ttl(), ttl, Operation::ttl)
+        }
+        Action::Check => Operation::check(key),
+        Action::Push(body) => Operation::push(String::from_utf8_lossy(&key), body),
+    };
+    let operation = set(operation, keyspace, Operation::keyspace);
+    match condition {
+        None => operation,
+        Some(Condition::Absent) => operation.if_absent(),
+        Some(Condition::Present) => operation.if_present(),
+        Some(Condition::Version(version)) => operation.if_version(version),
+        Some(Condition::Value(value)) => operation.if_value(value),
+    }
+}
