@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand, ValueEnum};
 use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
-use coracle_jepsen_live::measure::{
+use coracle_jepsen_live::scenario::{
     backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
     recover, regions, restart, saturation, scan, scan_reader, security, slow, standby, steps,
     traces, transactions, upgrade,

@@ -2,7 +2,7 @@
 
 pub mod slow_reader;
 
-use coracle_jepsen_live::measure::near_cache;
+use coracle_jepsen_live::scenario::near_cache;
 
 /// A test of the change feed.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -1,6 +1,6 @@
 // Runs the transactions of `coracle-jepsen transactions` through the package's public API.
 //
-// Usage: node append.js SEEDS. jepsen/live/src/measure/transactions/languages.rs describes the
+// Usage: node append.js SEEDS. jepsen/live/src/scenario/transactions/languages.rs describes the
 // lines that it reads and writes.
 "use strict";
 

@@ -1,7 +1,7 @@
 // Makes the calls of `coracle-jepsen clients` through the package's public API.
 //
 // Usage: node driver.js SETTINGS. It reads calls from standard input and writes answers in any
-// order, as JSON lines: see jepsen/live/src/measure/clients/codec.rs.
+// order, as JSON lines: see jepsen/live/src/testbed/driver/codec.rs.
 "use strict";
 
 const readline = require("node:readline");

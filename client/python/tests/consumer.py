@@ -1,6 +1,6 @@
 """Watches, works and subscribes for `coracle-jepsen clients`, through the package's public API.
 
-Usage: consumer.py asyncio|threads SEEDS NAME AFTER. jepsen/live/src/measure/clients/consumers.rs
+Usage: consumer.py asyncio|threads SEEDS NAME AFTER. jepsen/live/src/scenario/clients/consumers.rs
 describes the lines that it writes.
 """
 

@@ -1,7 +1,7 @@
 """Makes the calls of `coracle-jepsen clients` through the package's public API.
 
 Usage: driver.py asyncio|threads SETTINGS. It reads calls from standard input and writes answers in
-any order, as JSON lines: see jepsen/live/src/measure/clients/codec.rs.
+any order, as JSON lines: see jepsen/live/src/testbed/driver/codec.rs.
 """
 
 import asyncio

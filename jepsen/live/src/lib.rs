@@ -2,5 +2,6 @@
 //! through the client, the `coracle` program and the operating system.
 
 pub mod cluster;
-pub mod measure;
+pub mod testbed;
 pub mod chaos;
+pub mod scenario;

@@ -1,4 +1,4 @@
-// Runs the transactions that jepsen/live/src/measure/transactions/languages.rs describes.
+// Runs the transactions that jepsen/live/src/scenario/transactions/languages.rs describes.
 
 package main
 

@@ -1,4 +1,4 @@
-// Watches and works as jepsen/live/src/measure/clients/consumers.rs describes.
+// Watches and works as jepsen/live/src/scenario/clients/consumers.rs describes.
 
 package main
 

@@ -1,7 +1,7 @@
 // Driver makes the calls of `coracle-jepsen` and `coracle-bench` through the package's public API.
 //
 // With the arguments `driver SETTINGS`, it reads calls from standard input and writes answers in any
-// order, as JSON lines: see jepsen/live/src/measure/clients/codec.rs.
+// order, as JSON lines: see jepsen/live/src/testbed/driver/codec.rs.
 package main
 
 import (

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::measure::load::{keys_of_shards, longest_gap};
+use crate::testbed::load::{keys_of_shards, longest_gap};
 
 /// Keyspace of the probes.
 pub(super) const NAME: &str = "probes";

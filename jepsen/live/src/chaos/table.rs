@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::fault::KINDS;
 use super::journal::{self, Contents, InjectionStatus, Round};
 use super::workloads;
-use crate::measure::Quantiles;
+use crate::testbed::Quantiles;
 
 /// Options of the command `table`.
 #[derive(Clone, Debug, clap::Args)]

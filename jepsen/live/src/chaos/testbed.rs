@@ -14,7 +14,7 @@ use super::clock::FakeClock;
 use super::disk::{self, Disk};
 use super::net::{self, TestNet};
 use crate::cluster::process::{Cluster, NodeEnv, Setup, http_get};
-use crate::measure::moves;
+use crate::testbed::moves;
 
 /// Number of nodes: each shard has three replicas, so two nodes hold none of it.
 pub(super) const NODES: usize = 5;

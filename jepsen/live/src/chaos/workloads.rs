@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::measure::testbed::{Testbed, until};
+use crate::testbed::{Testbed, until};
 
 /// Concurrent register clients; more would make the linearizability search expensive.
 const REGISTER_CLIENTS: u32 = 5;

@@ -9,7 +9,7 @@ use super::drill::{Drill, Expected};
 use super::inputs::Inputs;
 use super::report::{Outcome, Report};
 use super::testbed::{self, Layout};
-use crate::measure::load::WriteLoad;
+use crate::testbed::load::WriteLoad;
 
 /// Pause of each shard's one writer.
 const LOAD_PAUSE: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ use super::prometheus::{JOB, Prometheus};
 use super::report::Report;
 use super::testbed::{self, Equipment, Layout, Testbed};
 use crate::cluster::process::http_get;
-use crate::measure::checked_load::{CheckedLoad, LoadReport, LoadShape};
+use crate::testbed::checked_load::{CheckedLoad, LoadReport, LoadShape};
 
 /// Dashboard panels that may have no data here, with what they need.
 const MAY_BE_EMPTY: &[(&str, &str)] = &[

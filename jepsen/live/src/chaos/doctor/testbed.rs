@@ -15,7 +15,7 @@ use crate::chaos::disk::Disk;
 use crate::chaos::net::{self, TestNet};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{NodeEnv, Setup};
-use crate::measure::testbed;
+use crate::testbed;
 
 /// Index of n3, which most faults hit. It is alone in its zone, so it votes in every shard.
 pub(super) const N3: usize = 2;

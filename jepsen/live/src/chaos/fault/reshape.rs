@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{Fault, FaultFuture, InjectError, Installed};
 use crate::chaos::testbed::{NODES, Target, Testbed, zone_of};
-use crate::measure::moves::{Arcs, arcs, middle};
+use crate::testbed::moves::{Arcs, arcs, middle};
 
 /// Range of the random delay before the kill; it spans the steps of an operation.
 const WORK_MS: u64 = 1_000;

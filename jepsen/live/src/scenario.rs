@@ -1,0 +1,40 @@
+//! Tests and measures clusters of real processes, one property per command.
+//!
+//! A module named after a command runs it; modules with that name as a prefix are its parts. What
+//! several scenarios need belongs in [`testbed`](crate::testbed), which shows how to write a new
+//! one.
+
+mod failover_seldom;
+pub mod failover;
+pub mod saturation;
+pub mod exactly_once;
+mod reads_setup;
+mod reads_checker;
+mod reads_bounded;
+mod reads_sessions;
+mod reads_rate;
+pub mod reads;
+pub mod reclaim_keys;
+pub mod reclaim;
+mod scan_load;
+pub mod scan_reader;
+pub mod scan;
+pub mod elastic;
+mod steps_work;
+pub mod steps;
+pub mod plan;
+pub mod hot;
+pub mod lost;
+pub mod recover;
+pub mod standby;
+pub mod restart;
+pub mod security;
+pub mod backup;
+pub mod clients;
+pub mod transactions;
+pub mod near_cache;
+pub mod upgrade;
+pub mod regions;
+pub mod traces;
+pub mod slow;
+pub mod everything;

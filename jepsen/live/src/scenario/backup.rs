@@ -1,0 +1,90 @@
+//! Tests backups and restores with the commands that an operator uses: `restore` loses a cluster
+//! and brings it back, and `rot` damages each object of a backup.
+//!
+//! `ledger` and `damage` decide what is right, without I/O.
+
+pub(super) mod ledger;
+mod damage;
+mod s3;
+pub(super) mod reading;
+mod load;
+mod testbed;
+mod faults;
+mod prober;
+mod retry;
+mod recovery;
+mod repairs;
+mod restore;
+mod forgery;
+mod rot;
+
+use std::path::PathBuf;
+
+use crate::cluster::operator::Operator;
+use crate::testbed::in_directory;
+use testbed::Run;
+
+/// Options of both tests.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Use less data and fewer faults
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed for data and faults
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Keep logs, data and backups in this new or empty directory, even if the test passes
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Binary of the servers and the commands (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+/// Options of the test `restore`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestoreOptions {
+    /// Where the backup is stored
+    #[arg(long, value_name = "KIND", default_value = "s3")]
+    pub bucket: BucketKind,
+    /// Binary of SeaweedFS, the S3 server
+    #[arg(long, value_name = "FILE", default_value = "weed")]
+    pub weed: PathBuf,
+    /// The common arguments.
+    #[command(flatten)]
+    pub common: Options,
+}
+
+/// The kinds of buckets.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub enum BucketKind {
+    /// SeaweedFS on loopback.
+    S3,
+    /// A local folder, which cannot be paused.
+    Folder,
+}
+
+/// Runs the test `restore`, and returns whether it passed.
+pub fn run_restore(opts: RestoreOptions) -> Result<bool, String> {
+    let weed = (opts.bucket == BucketKind::S3).then_some(opts.weed.as_path());
+    let Options { program, dir, .. } = &opts.common;
+    in_directory("restore", program.clone(), dir.as_deref(), async |operator| {
+        let run = begin(&opts.common, &operator);
+        restore::run(operator, run, weed).await
+    })
+}
+
+/// Runs the test `rot`, and returns whether it passed.
+pub fn run_rot(opts: Options) -> Result<bool, String> {
+    in_directory("rot", opts.program.clone(), opts.dir.as_deref(), async |operator| {
+        let run = begin(&opts, &operator);
+        rot::run(operator, run).await
+    })
+}
+
+/// Announces a run, and returns its parameters.
+fn begin(opts: &Options, operator: &Operator) -> Run {
+    let (dir, quick, seed) = (operator.root.clone(), opts.quick, opts.seed);
+    println!("seed {seed}, files in {}", dir.display());
+    Run { dir, quick, seed, rng: coracle_jepsen_check::rng::of(seed, "testbed") }
+}

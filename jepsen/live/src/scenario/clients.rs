@@ -1,0 +1,241 @@
+//! Checks the Python, Node.js and Go clients at once, through a driver program in each language.
+//!
+//! 1. The conformance checks pass against the in-memory cluster and against real processes.
+//! 2. Increments count once, registers are linearizable, and a read includes the write of its mark:
+//!    in memory with lagging followers, and on real processes whose leaders are killed. Both lose
+//!    answers. A run without lost answers or without reads on followers fails as vacuous.
+//! 3. The negative control breaks the clients. Each of the three checks must then find violations.
+//! 4. While the leaders are killed, watches, queue workers and subscriptions miss nothing.
+
+mod consumers;
+mod memory;
+mod control;
+mod workloads;
+mod testbed;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle_client::Client;
+use coracle_client::testing::conformance;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use super::exactly_once;
+use crate::cluster::process::{Cluster, Setup};
+use crate::testbed::block_on;
+use crate::testbed::driver::{Driver, Mode};
+use consumers::Consumers;
+use memory::MemoryCluster;
+use testbed::{Counts, Load, Report, Testbed};
+
+/// Lag of the in-memory followers: longer than a mark takes to reach the other process, and shorter
+/// than a follower waits to catch up.
+const LAG: Duration = Duration::from_millis(100);
+
+/// Successful calls of each workload and language before and after each kill.
+const CALLS_PER_STEP: u64 = 20;
+
+/// Rounds in which the negative control must show every violation. One is usually enough.
+const CONTROL_ROUNDS_MAX: u64 = 10;
+
+/// Maximum violations printed per rule.
+const REPORTED_MAX: usize = 5;
+
+/// Options of the test.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Test only this language
+    #[arg(long, value_name = "LANGUAGE")]
+    pub only: Option<Language>,
+    /// Kill 2 leaders instead of 30
+    #[arg(long)]
+    pub quick: bool,
+    /// Random seed for calls, faults and victims
+    #[arg(long, value_name = "SEED", default_value_t = 1)]
+    pub seed: u64,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+}
+
+/// The languages that have a client.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
+pub enum Language {
+    /// Python, with asyncio and with blocking threads.
+    Python,
+    /// Node.js.
+    Node,
+    /// Go.
+    Go,
+}
+
+impl Options {
+    fn modes(&self) -> &'static [Mode] {
+        match self.only {
+            None => &[Mode::PythonAsyncio, Mode::PythonThreads, Mode::Node, Mode::Go],
+            Some(Language::Python) => &[Mode::PythonAsyncio, Mode::PythonThreads],
+            Some(Language::Node) => &[Mode::Node],
+            Some(Language::Go) => &[Mode::Go],
+        }
+    }
+}
+
+/// Runs the test, prints the results, and returns whether it passed.
+pub fn run(opts: &Options) -> Result<bool, String> {
+    block_on(async {
+        let began = Instant::now();
+        let memory = MemoryCluster::start().await?;
+        let admin = memory.fake.client().await;
+        let (conforms, tolerates_lag) =
+            tokio::join!(conform(opts, "in memory", &admin, &memory.address_map), with_lag(opts));
+        let mut passed = conforms? & tolerates_lag?;
+
+        let program = opts.program.clone();
+        let setup = Setup { program, nodes: 3, shards: 4, ..Setup::default() };
+        let mut cluster = Cluster::start_with(setup).await?;
+        let nodes: BTreeMap<_, _> =
+            cluster.addresses().into_iter().map(|node| (node.clone(), node)).collect();
+        passed &= conform(opts, "on processes", cluster.client(), &nodes).await?;
+        passed &= with_kills(opts, &mut cluster, &nodes).await?;
+        println!("{} after {:.0} s", verdict(passed), began.elapsed().as_secs_f64());
+        Ok(passed)
+    })
+}
+
+/// Runs the conformance checks from every language.
+async fn conform(
+    opts: &Options,
+    place: &str,
+    admin: &Client,
+    nodes: &BTreeMap<String, String>,
+) -> Result<bool, String> {
+    let runs = opts.modes().iter().map(|mode| async move {
+        let (driver, name, began) = (Driver::start(*mode, nodes)?, mode.name(), Instant::now());
+        let mut checks = Vec::new();
+        let started = |check: &str| checks.push(check.to_owned());
+        let run = conformance::run_subject(admin.admin(), driver.subject(), name, started);
+        // A failed check panics, which prints its assertion.
+        let passed = AssertUnwindSafe(run).catch_unwind().await.is_ok();
+        let result = match passed {
+            true => format!("{} checks in {:.0} s", checks.len(), began.elapsed().as_secs_f64()),
+            false => checks.pop().unwrap_or_default(),
+        };
+        println!("{}: {name}, conformance {place}: {result}", verdict(passed));
+        driver.finish().await.map(|()| passed)
+    });
+    let results: Result<Vec<bool>, String> = join_all(runs).await.into_iter().collect();
+    Ok(!results?.contains(&false))
+}
+
+/// Runs the workloads and the negative control in memory, where every follower lags.
+async fn with_lag(opts: &Options) -> Result<bool, String> {
+    let memory = MemoryCluster::start().await?;
+    for node in memory.fake.nodes() {
+        memory.fake.hold_back(node, LAG);
+    }
+    let admin = memory.fake.client().await;
+    let testbed = Testbed::start(opts.modes(), admin, &memory.address_map, opts.seed).await?;
+    let passed = async {
+        let load = testbed.load("lag", false).await?;
+        let calls = CALLS_PER_STEP * if opts.quick { 2 } else { 10 };
+        let reports = load.run(opts.seed, load.advance(calls)).await?;
+        Ok::<_, String>(
+            print_reports("lagging followers", &reports) & control(opts, &testbed).await?,
+        )
+    };
+    let passed = passed.await;
+    // A failed driver explains any other error.
+    testbed.finish().await.and(passed)
+}
+
+/// Returns whether each check finds violations in each language once its client is defective.
+async fn control(opts: &Options, testbed: &Testbed) -> Result<bool, String> {
+    let (mut expected, mut found) = (BTreeSet::new(), BTreeSet::new());
+    for round in 0..CONTROL_ROUNDS_MAX {
+        let load = testbed.load(&format!("control{round}"), true).await?;
+        for report in load.run(opts.seed + round, load.advance(3 * CALLS_PER_STEP)).await? {
+            for (rule, violations) in &report.violations {
+                let case = (report.mode.name(), *rule);
+                expected.insert(case);
+                found.extend(violations.first().map(|_| case));
+            }
+        }
+        if found == expected {
+            println!("PASS: the negative control violates every rule in every language");
+            return Ok(true);
+        }
+    }
+    for (name, rule) in expected.difference(&found) {
+        println!("FAIL: {name}, the negative control does not violate: {rule}");
+    }
+    Ok(false)
+}
+
+/// Runs the workloads on real processes while leaders are killed.
+async fn with_kills(
+    opts: &Options,
+    cluster: &mut Cluster,
+    nodes: &BTreeMap<String, String>,
+) -> Result<bool, String> {
+    let testbed = Testbed::start(opts.modes(), cluster.client().clone(), nodes, opts.seed).await?;
+    let seeds = cluster.addresses().join(",");
+    let mut consumers = Consumers::start(opts.modes(), cluster.client().clone(), &seeds).await?;
+    let kills = if opts.quick { 2 } else { 30 };
+    let reports = async {
+        let load = testbed.load("kills", false).await?;
+        let script = consumers.feed_during(kill_leaders(cluster, &load, kills, opts.seed));
+        load.run(opts.seed, script).await
+    };
+    let reports = reports.await;
+    let reports = testbed.finish().await.and(reports)?;
+    let faults = format!("{kills} leaders killed");
+    let passed = print_reports(&faults, &reports) & consumers.check(&faults).await;
+    cluster.unexpected_exit().map_or(Ok(passed), Err)
+}
+
+/// Kills leaders one after the other. Every language makes progress before and after each kill.
+async fn kill_leaders(
+    cluster: &mut Cluster,
+    load: &Load<'_>,
+    kills: u32,
+    seed: u64,
+) -> Result<(), String> {
+    let mut random = StdRng::seed_from_u64(seed);
+    for _ in 0..kills {
+        load.advance(CALLS_PER_STEP).await?;
+        let leaders = cluster.leaders().await;
+        exactly_once::kill(cluster, &leaders, &mut random).await?;
+    }
+    load.advance(CALLS_PER_STEP).await
+}
+
+/// Prints the reports, and returns whether they are free of violations.
+fn print_reports(faults: &str, reports: &[Report]) -> bool {
+    let is_clean = |report: &Report| report.violations.iter().all(|(_, found)| found.is_empty());
+    for report in reports {
+        let Counts { calls, lost_answers, follower_reads } = report.counts;
+        println!(
+            "{}: {}, {faults}, {lost_answers} answers lost: {} increments, {} register calls, {} \
+             reads with a mark ({follower_reads} answers from followers)",
+            verdict(is_clean(report)),
+            report.mode.name(),
+            calls.increments,
+            calls.register_calls,
+            calls.marked_reads,
+        );
+        for (rule, found) in &report.violations {
+            found.iter().take(REPORTED_MAX).for_each(|line| println!("  {rule}: {line}"));
+        }
+    }
+    reports.iter().all(is_clean)
+}
+
+fn verdict(passed: bool) -> &'static str {
+    if passed { "PASS" } else { "FAIL" }
+}

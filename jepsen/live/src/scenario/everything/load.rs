@@ -1,0 +1,109 @@
+//! Runs the load with the application's certificate: checked requests, none of which may fail, and
+//! workloads whose histories are checked at the end.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::testbed::{APP, REQUEST_TIMEOUT, Testbed};
+use crate::chaos::workloads::{self, DynWorkload, StartContext};
+use crate::testbed::checked_load::{CheckedLoad, LoadShape};
+
+/// The workloads, each with the scopes of its grants.
+const WORKLOADS: &[(&str, &[&str])] = &[
+    ("set", &["set"]),
+    ("feed", &["feed", "feed-long"]),
+    ("append", &["append", "append-other"]),
+    ("transfer", &["transfer", "queues --prefix transfer/"]),
+    ("ticket", &["ticket"]),
+    ("queue", &["queues --prefix queue/"]),
+    (
+        "subscription",
+        &[
+            "subscription",
+            "subscriptions --prefix subscription/",
+            "queues --prefix subscription-failed/",
+        ],
+    ),
+];
+
+/// The checked requests, and the factor on the workloads' pauses: light enough for debug servers.
+const SHAPE: LoadShape =
+    LoadShape { keys: 200, rate: 20, deadline: REQUEST_TIMEOUT, ..LoadShape::LIGHT };
+const PAUSE_TIMES: u32 = 4;
+/// Deadline for the clients to stop, and for each final read. The subscription's may take 35 s.
+const END_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The running load.
+pub(super) struct Load {
+    /// `None` once they have been stopped.
+    requests: Option<CheckedLoad>,
+    workloads: Vec<Box<dyn DynWorkload>>,
+    tasks: JoinSet<()>,
+    stop: watch::Sender<bool>,
+}
+
+impl Load {
+    /// Counts the following requests for the step of this name.
+    pub(super) fn enter(&self, name: &str) {
+        if let Some(requests) = &self.requests {
+            requests.enter(name);
+        }
+    }
+}
+
+/// Creates the keyspaces and grants of the load, and starts it.
+pub(super) async fn start(testbed: &mut Testbed) -> Result<(), String> {
+    let mut workloads = workloads::with_transactions(Instant::now());
+    workloads.retain(|workload| WORKLOADS.iter().any(|(name, _)| *name == workload.name()));
+    assert_eq!(workloads.len(), WORKLOADS.len(), "each name is that of a workload");
+    for workload in &workloads {
+        let made = workload.set_up(testbed.cluster.client().clone()).await;
+        made.map_err(|error| format!("set up {}: {error}", workload.name()))?;
+    }
+    testbed.grant(APP, "default").await?;
+    for scope in WORKLOADS.iter().flat_map(|(_, scopes)| scopes.iter()) {
+        testbed.grant(APP, scope).await?;
+    }
+
+    let mut seeds = testbed.operator.endpoints.clone();
+    seeds.extend(testbed.extras.standby.iter().flat_map(|standby| standby.addresses()));
+    let (seed, builder) = (testbed.extras.seed, testbed.builder_for(APP, seeds));
+    let requests = CheckedLoad::start(&testbed.client(APP)?, LoadShape { seed, ..SHAPE }).await?;
+    requests.enter("start the load");
+    let (stop, stopped) = watch::channel(false);
+    let (mut tasks, mut rng) = (JoinSet::new(), coracle_jepsen_check::rng::of(seed, "workloads"));
+    for workload in &workloads {
+        workload.start(StartContext {
+            builder: &|name, _| builder.clone().name(name),
+            pause_times: PAUSE_TIMES,
+            rng: &mut rng,
+            stop: &stopped,
+            tasks: &mut tasks,
+        })?;
+    }
+    testbed.extras.load = Some(Load { requests: Some(requests), workloads, tasks, stop });
+    Ok(())
+}
+
+/// Stops the checked requests, and checks them. The workloads go on.
+pub(super) async fn stop_requests(testbed: &mut Testbed) {
+    if let Some(requests) = testbed.extras.load.as_mut().and_then(|load| load.requests.take()) {
+        testbed.stop_load(requests).await;
+    }
+}
+
+/// Stops the load, reads the final state, writes the histories, and checks them.
+pub(super) async fn stop(testbed: &mut Testbed) -> Result<(), String> {
+    testbed.say("stop the load and check its histories");
+    stop_requests(testbed).await;
+    let load = testbed.extras.load.take().ok_or("the load does not run")?;
+    let Load { workloads, tasks, stop, .. } = load;
+    stop.send_replace(true);
+    let stopped = timeout(END_TIMEOUT, tasks.join_all()).await;
+    stopped.map_err(|_| format!("calls are still in flight after {END_TIMEOUT:?}"))?;
+    let client = testbed.client(APP)?;
+    workloads::judge(&workloads, testbed, &client, END_TIMEOUT).await
+}

@@ -1,0 +1,103 @@
+//! Runs the steps under load.
+
+use std::time::Duration;
+
+use coracle_client::ErrorKind;
+use futures_util::future::try_join_all;
+use rand::RngExt;
+
+use super::refusals::Request::{Put, Watch};
+use super::refusals::expect;
+use super::testbed::{APP, NODES, ORDERS, Testbed};
+use super::{load, mailer};
+use crate::cluster::process::http_get;
+use crate::scenario::backup::reading::scan;
+use crate::testbed::until;
+
+/// The keyspace that is above its quota.
+const FULL: &str = "full";
+/// Its quota, and its contents, which do not compress.
+const QUOTA: &str = "16KiB";
+const FULL_KEYS: usize = 2_048;
+const VALUE_BYTES: usize = 128;
+/// The certificate whose only grant is on [`ORDERS`].
+const TENANT: &str = "tenant";
+/// Deadline for a restarted node to allow the next restart.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Enforces grants, sets the quota, creates the subscriptions, and starts the load and the backup.
+pub(super) async fn switch_on(testbed: &mut Testbed) -> Result<(), String> {
+    for certificate in [APP, TENANT, "revoked"] {
+        testbed.operator.run(&format!("cert client {certificate}")).await?;
+    }
+    testbed.operator.run("access mode enforced").await?;
+    testbed.grant("revoked", "default").await?;
+    testbed.operator.run("cert revoke revoked.pem").await?;
+    expect(testbed, "a revoked certificate", "revoked", Put("default"), ErrorKind::Unauthenticated);
+    expect(testbed, "a write without a grant", TENANT, Put("default"), ErrorKind::NotAllowed);
+
+    exceed_quota(testbed).await?;
+    create_orders(testbed).await?;
+    testbed.grant(TENANT, ORDERS).await?;
+    mailer::create(testbed).await?;
+    load::start(testbed).await?;
+    testbed.schedule_backup().await
+}
+
+async fn exceed_quota(testbed: &mut Testbed) -> Result<(), String> {
+    testbed.operator.run(&format!("keyspace create {FULL}")).await?;
+    testbed.grant(APP, FULL).await?;
+    let full = testbed.client(APP)?.keyspace(FULL);
+    // Many small values, because the estimate counts unflushed ones by their store's average size.
+    let puts = (0..FULL_KEYS).map(|number| {
+        let value: Vec<u8> = (0..VALUE_BYTES).map(|_| rand::rng().random()).collect();
+        full.put(format!("ballast-{number}"), value).into_future()
+    });
+    try_join_all(puts).await.map_err(|error| format!("fill {FULL}: {error}"))?;
+    testbed.operator.run(&format!("limit set small --keyspace {FULL} --stored {QUOTA}")).await?;
+    expect(testbed, "a write above the quota", APP, Put(FULL), ErrorKind::QuotaExceeded);
+    Ok(())
+}
+
+/// The history outlasts the test, so that it never explains a `VERSION_GONE`.
+async fn create_orders(testbed: &Testbed) -> Result<(), String> {
+    testbed.operator.run(&format!("keyspace create {ORDERS} --history 1h")).await?;
+    testbed.grant(APP, ORDERS).await
+}
+
+/// Replaces a keyspace by one of the same name, which must inherit nothing.
+pub(super) async fn create_again(testbed: &mut Testbed) -> Result<(), String> {
+    let written = testbed.client(TENANT)?.keyspace(ORDERS).put("old", "x").await;
+    let cursor = written.map_err(|error| format!("write to {ORDERS}: {error}"))?.version;
+    testbed.operator.run(&format!("keyspace delete {ORDERS} --yes")).await?;
+    create_orders(testbed).await?;
+
+    let left: Vec<String> = scan(&testbed.client(APP)?, ORDERS).await?.into_keys().collect();
+    testbed.check("the new keyspace is empty", &left);
+    expect(testbed, "the deleted keyspace's grant", TENANT, Put(ORDERS), ErrorKind::NotAllowed);
+    let watch = Watch(ORDERS, cursor);
+    expect(testbed, "the deleted keyspace's cursor", APP, watch, ErrorKind::VersionGone);
+    mailer::remove_orphan(testbed).await?;
+    mailer::create(testbed).await
+}
+
+/// Removes the last node, which shares its zone with the first.
+pub(super) async fn decommission(testbed: &mut Testbed) -> Result<(), String> {
+    let node = testbed.cluster.status(NODES).await?.node.id.0;
+    testbed.operator.run(&format!("node decommission n{node} --wait --timeout 120s")).await?;
+    testbed.cluster.terminate(NODES).await?;
+    testbed.operator.endpoints.truncate(NODES);
+    Ok(())
+}
+
+/// Restarts the remaining nodes, each once the probe of the previous one passes.
+pub(super) async fn restart(testbed: &mut Testbed) -> Result<(), String> {
+    for at in 0..NODES {
+        testbed.restart(at).await?;
+        let http = testbed.cluster.http(at);
+        let probe = async || http_get(http, "/readyz?strict").await;
+        until("the node is strictly ready", READY_TIMEOUT, probe).await?;
+        testbed.say(&format!("restarted n{}", at + 1));
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! Restarts the nodes one at a time, each at a new address under its old name, and checks that no
+//! request fails: neither the Rust client's, nor plain gRPC calls through a late load balancer.
+//!
+//! The command runs itself again in new namespaces, with its own loopback and `/etc/hosts`.
+
+mod balancer;
+mod pods;
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use coracle_client::Client;
+
+use crate::cluster::process::server_binary;
+use crate::testbed::checked_load::{CheckedLoad, LoadShape};
+use crate::testbed::{block_on, conclude};
+use balancer::Balancer;
+use pods::{Child, NODES, Pods, until};
+
+/// Prepares the namespaces, then runs its arguments. `$0` is the hosts file.
+const ENTER: &str = r#"ip link set lo up && mount --bind "$0" /etc/hosts && exec "$@""#;
+/// The Python example, with its requirements.
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/python");
+/// The program that makes the plain calls. The end-to-end tests use it too.
+const PLAIN_CALLS: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../cli/tests/it/e2e/plain_calls.py");
+/// Maximum lines printed per kind of failure.
+const REPORTED_MAX: usize = 10;
+
+/// Options of the test.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Number of rolling restarts
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub rounds: u8,
+    /// The nodes' node.stop_delay; with 0ms, plain calls must fail
+    #[arg(long, value_name = "DURATION", default_value = "3s")]
+    pub stop_delay: String,
+    /// Python with the packages of docs/python/requirements.txt (default: install them)
+    #[arg(long, value_name = "FILE")]
+    pub python: Option<PathBuf>,
+    /// Server binary (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// The scratch directory, once the namespaces exist
+    #[arg(long, hide = true)]
+    pub inside: Option<PathBuf>,
+}
+
+/// Runs the test, prints the results, and returns whether it passed.
+pub fn run(options: &Options) -> Result<bool, String> {
+    match &options.inside {
+        Some(dir) => block_on(measure(options, dir)),
+        None => run_in_namespaces(options),
+    }
+}
+
+fn run_in_namespaces(options: &Options) -> Result<bool, String> {
+    let failed = |error: std::io::Error| format!("prepare the test: {error}");
+    let scratch = tempfile::Builder::new().prefix("coracle-restart-").tempdir().map_err(failed)?;
+    let dir = scratch.path();
+    if options.python.is_none() {
+        let mut venv = Command::new("python3");
+        succeed(venv.args(["-m", "venv"]).arg(dir.join("venv")))?;
+        let mut pip = Command::new(python(options, dir));
+        pip.args(["-m", "pip", "install", "--quiet", "--only-binary=:all:", "-r"]);
+        succeed(pip.arg(Path::new(EXAMPLE).join("requirements.txt")))?;
+    }
+    let hosts = pods::hosts_file(dir);
+    File::create(&hosts).map_err(failed)?;
+    let mut inner = Command::new("unshare");
+    inner.args(["--map-root-user", "--mount", "--net", "sh", "-c", ENTER]).arg(&hosts);
+    inner.arg(std::env::current_exe().map_err(failed)?).args(std::env::args_os().skip(1));
+    let status = inner.arg("--inside").arg(dir).status();
+    let status = status.map_err(|error| format!("unshare: {error}"))?;
+    if status.success() {
+        return Ok(true);
+    }
+    // The nodes' directories exist only if the namespaces could be set up.
+    let has_run = dir.join("pod-0").exists();
+    println!("the logs are in {}", scratch.keep().display());
+    if has_run { Ok(false) } else { Err("the test needs unshare, mount and ip".to_owned()) }
+}
+
+fn python(options: &Options, dir: &Path) -> PathBuf {
+    options.python.clone().unwrap_or_else(|| dir.join("venv/bin/python"))
+}
+
+fn succeed(command: &mut Command) -> Result<(), String> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("{command:?}: {status}")),
+        Err(error) => Err(format!("{command:?}: {error}")),
+    }
+}
+
+async fn measure(options: &Options, dir: &Path) -> Result<bool, String> {
+    let mut pods = Pods::new(server_binary(options.program.clone())?, dir, &options.stop_delay);
+    let balancer = Balancer::start(NODES).await?;
+    for pod in 0..NODES {
+        balancer.watch(pod, pods.start(pod, 0)?);
+    }
+    until("the cluster forms by itself", || balancer.is_complete()).await?;
+    let seeds: Vec<String> = (0..NODES).map(|pod| format!("{}:7400", pods::name(pod))).collect();
+    let client = Client::builder().seeds(seeds).connect().await;
+    let client = client.map_err(|error| format!("connect: {error}"))?;
+    let load = CheckedLoad::start(&client, LoadShape::LIGHT).await?;
+    let output = dir.join("plain-calls.txt");
+    let mut plain = start_plain_calls(&python(options, dir), balancer.address(), &output)?;
+    let read = || fs::read_to_string(&output).unwrap_or_default();
+    until("the plain calls begin", || read().contains("ready")).await?;
+
+    for round in 1..=options.rounds {
+        load.enter(&format!("round {round}"));
+        for pod in 0..NODES {
+            pods.stop(pod).await?;
+            balancer.watch(pod, pods.start(pod, round)?);
+            until("the balancer uses the new address", || balancer.is_complete()).await?;
+        }
+    }
+
+    drop(plain.0.stdin.take());
+    plain.wait("the plain calls end").await?;
+    let report = load.stop().await?;
+    report.print_phases(REPORTED_MAX);
+    println!("{} acknowledged writes lost", report.lost.len());
+    let printed = read();
+    printed.lines().skip(1).take(REPORTED_MAX).for_each(|line| println!("plain gRPC: {line}"));
+    Ok(conclude(report.is_clean() && !printed.contains("failed")))
+}
+
+/// Starts the plain calls, which continue until their standard input ends.
+fn start_plain_calls(python: &Path, address: &str, output: &Path) -> Result<Child, String> {
+    let output = File::create(output).map_err(|error| format!("{}: {error}", output.display()))?;
+    let mut command = Command::new(python);
+    command.args([PLAIN_CALLS, EXAMPLE, address]).env("PYTHONDONTWRITEBYTECODE", "1");
+    let child = command.stdin(Stdio::piped()).stdout(output).spawn();
+    child.map(Child).map_err(|error| format!("{}: {error}", python.display()))
+}

@@ -1,0 +1,182 @@
+//! Tests that slow disks, links, processors and readers make a cluster slow, but never stop it.
+//!
+//! Each case has its own cluster of three nodes with the default timeouts and one shard, which n1
+//! leads. The slowness lasts until the last request has ended, so that its end lets none succeed.
+//! No request may fail, except with `OVERLOADED`, and writes must not pause for long. Meanwhile
+//! `coracle doctor` must name the cause first, and never a clock.
+
+mod faults;
+mod row;
+mod cases;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::PossibleValuesParser;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::operator::Operator;
+use crate::testbed::checked_load::{CheckedLoad, LoadShape};
+use crate::testbed::{conclude, in_directory};
+use cases::{CASES, Case};
+use faults::Testbed;
+use row::Row;
+
+/// A load that a tenth of a core can serve, with a deadline of dozens of slow commits.
+const LOAD: LoadShape =
+    LoadShape { keys: 300, rate: 10, deadline: Duration::from_secs(60), ..LoadShape::LIGHT };
+/// Time for which a slowness lasts after a case's own steps, in the full and the quick form.
+const LASTS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(5)];
+/// Further wait for `doctor` to name the cause.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause between two runs of `doctor`.
+const DOCTOR_PAUSE: Duration = Duration::from_secs(2);
+/// Time after which a command is killed.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Options of the command.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Run only these cases
+    #[arg(long, value_name = "CASE", value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(CASES.iter().map(|case| case.name)))]
+    pub only: Vec<String>,
+    /// Keep each slowness for a shorter time, and without --only skip the longest cases
+    #[arg(long)]
+    pub quick: bool,
+    /// Binary of the servers and the commands (default: `coracle` next to this binary)
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Keep each case's logs and data in a folder of this directory
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+}
+
+/// What `doctor` has listed so far, without repeats.
+#[derive(Clone, Debug, Default)]
+struct Diagnoses {
+    /// The problem of each first finding, or `healthy`.
+    first: Vec<String>,
+    /// The problems of all findings and their consequences.
+    all: Vec<String>,
+}
+
+/// Runs the cases, prints their table, and returns whether all passed.
+pub fn run(opts: &Options) -> Result<bool, String> {
+    let is_selected = |case: &&Case| match opts.only.is_empty() {
+        true => !(opts.quick && case.is_long),
+        false => opts.only.iter().any(|name| name == case.name),
+    };
+    let mut rows = Vec::new();
+    for case in CASES.iter().filter(is_selected) {
+        println!("\n{}: {}", case.name, case.about);
+        let mut row = Row { name: case.name, about: case.about, ..Row::default() };
+        let dir = opts.dir.as_ref().map(|dir| dir.join(case.name));
+        let passed =
+            in_directory("slow", opts.program.clone(), dir.as_deref(), async |mut operator| {
+                operator.timeout = Some(COMMAND_TIMEOUT);
+                let mut testbed = Testbed::with_faults(operator, case.settings).await?;
+                let steps =
+                    measure(&mut testbed, case, LASTS[usize::from(opts.quick)], &mut row).await;
+                let healed = testbed.heal().await;
+                Ok(testbed.finish(steps.and(healed)))
+            })?;
+        rows.push(Row { passed, ..row });
+    }
+    println!("\n{}", row::table(&rows));
+    Ok(conclude(rows.iter().all(|row| row.passed)))
+}
+
+/// Runs a case under load, fills its row, and records its violations.
+async fn measure(
+    testbed: &mut Testbed,
+    case: &Case,
+    lasts: Duration,
+    row: &mut Row,
+) -> Result<(), String> {
+    testbed.cluster.lead_all(0).await?;
+    let terms = testbed.cluster.terms().await?;
+    let load = CheckedLoad::start(testbed.cluster.client(), LOAD).await?;
+    load.enter(case.name);
+    let (sender, mut diagnoses) = watch::channel(Diagnoses::default());
+    let mut doctor = JoinSet::new();
+    doctor.spawn(keep_diagnosing(testbed.operator.clone(), sender));
+    let steps = (case.steps)(testbed).await;
+    sleep(lasts).await;
+    let is_named = |said: &Diagnoses| {
+        case.cause.is_none_or(|cause| said.first.iter().any(|first| first == cause))
+    };
+    // The verdict follows below.
+    let _ = timeout(DIAGNOSIS_TIMEOUT, async { diagnoses.wait_for(is_named).await.is_ok() }).await;
+    let report = load.stop().await;
+    doctor.shutdown().await;
+    let said = diagnoses.borrow().clone();
+    (row.doctor, row.replaced_after) = (said.first.join(", "), testbed.extras.replaced_after);
+    if let Some(cause) = case.cause {
+        testbed.require(&format!("doctor names {cause} first: {:?}", said.first), is_named(&said));
+    }
+    testbed.require("doctor blames no clock", !said.all.iter().any(|it| it == "clock_skew"));
+    let report = report.map_err(|why| format!("{why}; the steps: {steps:?}"))?;
+    report.print_phases(0);
+    let failed = row.count(&report);
+    testbed.check("every request succeeds, or is refused with OVERLOADED", &failed);
+    let wrong = report.phases.iter().flat_map(|phase| &phase.wrong).chain(&report.lost);
+    testbed.check("every answer is right", &wrong.cloned().collect::<Vec<_>>());
+    let claim = format!("writes pause for at most {:?}: {:.1?}", case.gap_max, row.gap);
+    testbed.require(&claim, row.gap <= case.gap_max);
+    steps?;
+    testbed.heal().await?;
+    row.terms = testbed.cluster.terms().await?.saturating_sub(terms);
+    Ok(())
+}
+
+async fn keep_diagnosing(operator: Operator, said: watch::Sender<Diagnoses>) {
+    loop {
+        // A command that cannot start leaves the cause unnamed, which fails the case.
+        if let Ok(finished) = operator.attempt("doctor --output json").await {
+            said.send_modify(|said| said.add(&finished.stdout));
+        }
+        sleep(DOCTOR_PAUSE).await;
+    }
+}
+
+impl Diagnoses {
+    /// Adds the output of `doctor --output json`.
+    fn add(&mut self, output: &str) {
+        let add = |list: &mut Vec<String>, problem: &str| {
+            if !list.iter().any(|known| known == problem) {
+                list.push(problem.to_owned());
+            }
+        };
+        let Ok(diagnosis) = serde_json::from_str::<Value>(output) else {
+            return add(&mut self.first, "no answer");
+        };
+        let findings = &diagnosis["findings"];
+        add(&mut self.first, findings[0]["problem"].as_str().unwrap_or("healthy"));
+        let mut open: Vec<&Value> = findings.as_array().into_iter().flatten().collect();
+        while let Some(finding) = open.pop() {
+            add(&mut self.all, finding["problem"].as_str().unwrap_or_default());
+            open.extend(finding["consequences"].as_array().into_iter().flatten());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_consequence_is_listed_but_is_no_cause() {
+        let mut said = Diagnoses::default();
+        let starved = r#"{"findings": [{"problem": "cpu_starved",
+            "consequences": [{"problem": "clock_skew"}]}]}"#;
+        for output in [r#"{"findings": []}"#, starved, starved, ""] {
+            said.add(output);
+        }
+        assert_eq!(said.first, ["healthy", "cpu_starved", "no answer"]);
+        assert_eq!(said.all, ["cpu_starved", "clock_skew"]);
+    }
+}

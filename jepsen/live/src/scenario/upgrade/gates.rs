@@ -1,0 +1,152 @@
+//! Checks what is refused before and after an upgrade is finalized.
+//!
+//! Refusals are requested by plain gRPC, because the client may choose a node of either release.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use coracle_client::{Client, Event};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::admin_service_client::AdminServiceClient;
+use coracle_proto::v1::feed_service_client::FeedServiceClient;
+use coracle_proto::v1::{FinalizeUpgradeRequest, WatchRequest};
+use futures_util::TryStreamExt;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+
+use super::testbed::{Release, TIMEOUT, Testbed};
+use crate::testbed::{moves, until};
+
+/// The remedy that the old release prints for a finalized data directory.
+const REMEDY: &str = "start the newer release";
+/// The file into which even a refused start writes its process id.
+const LOCK: &str = "LOCK";
+/// The key that the watch expects.
+const WATCHED: &str = "watched";
+
+/// Checks that the new node `at` refuses to finalize, and names the node `old`.
+pub(super) async fn check_finalize_is_refused(
+    testbed: &Testbed,
+    at: usize,
+    old: usize,
+) -> Result<(), String> {
+    let expected = format!("n{} runs a program that knows versions up to", testbed.id(old).await?);
+    let mut admin = AdminServiceClient::new(connect(testbed, at).await?);
+    let refusal = until("finalizing names the old node", TIMEOUT, async || {
+        let Err(status) = admin.finalize_upgrade(FinalizeUpgradeRequest::default()).await else {
+            return Ok(None);
+        };
+        // A node that has just started reports its peers as silent.
+        let Fault { reason, message, .. } = Fault::from_status(&status);
+        match reason == Reason::Conflict && message.contains(&expected) {
+            true => Ok(Some(message)),
+            false => Err(message),
+        }
+    });
+    println!("        {}", refusal.await?.ok_or("finalizing succeeds beside an old node")?);
+    Ok(())
+}
+
+/// Checks that the new node `at` refuses a watch, and names the remedy.
+pub(super) async fn check_watch_is_refused(testbed: &Testbed, at: usize) -> Result<(), String> {
+    let mut feed = FeedServiceClient::new(connect(testbed, at).await?);
+    let first = async {
+        let requests = futures_util::stream::iter([WatchRequest::default()]);
+        let mut responses = feed.watch(requests).await?.into_inner();
+        responses.message().await
+    };
+    let first = timeout(TIMEOUT, first).await.map_err(|_| "a watch gets no answer")?;
+    let fault = Fault::from_status(&first.err().ok_or("a watch opens before finalizing")?);
+    match fault.reason == Reason::Unsupported && fault.message.contains("upgrade finalize") {
+        true => Ok(()),
+        false => Err(format!("a watch is refused without the remedy: {fault}")),
+    }
+}
+
+/// Finalizes with the operator's command, and checks that a watch then works.
+pub(super) async fn finalize(testbed: &Testbed) -> Result<(), String> {
+    let printed = until("`coracle upgrade finalize` succeeds", TIMEOUT, async || {
+        let finished = testbed.operator.attempt("upgrade finalize --yes").await?;
+        if finished.code == Some(0) { Ok(finished.output()) } else { Err(finished.output()) }
+    });
+    println!("        {}", printed.await?.trim_end());
+    check_watch_works(testbed.cluster.client()).await
+}
+
+/// Checks that a watch opens and reports a write.
+pub(super) async fn check_watch_works(client: &Client) -> Result<(), String> {
+    // The active version reaches the nodes with the shard map.
+    let opened = until("a watch opens", TIMEOUT, async || {
+        let mut watch = client.keyspace("default").watch(..).prefix(WATCHED).stream();
+        watch.try_next().await.map_err(|error| error.to_string())?;
+        Ok(watch)
+    });
+    let mut watch = opened.await?;
+    let version = client.put(WATCHED, "").await.map_err(|error| error.to_string())?.version;
+    let arrival = async {
+        loop {
+            match watch.try_next().await {
+                Ok(Some(Event::Change(change))) if change.version == version => return Ok(()),
+                Ok(Some(Event::Resolved(resolved))) if resolved < version => {}
+                other => return Err(format!("expected the change at {version}: {other:?}")),
+            }
+        }
+    };
+    timeout(TIMEOUT, arrival).await.map_err(|_| "a watch misses a write")?
+}
+
+/// Checks that the old release exits on a node's data, names the remedy and changes no file. Then
+/// starts the new release again.
+pub(super) async fn check_old_release_is_refused(
+    testbed: &mut Testbed,
+    at: usize,
+) -> Result<(), String> {
+    testbed.cluster.terminate(at).await?;
+    let dir = testbed.cluster.dir(at).to_owned();
+    let read = || hash_files(&dir).map_err(|error| format!("{}: {error}", dir.display()));
+    let before = read()?;
+    testbed.start_as(at, Release::Old)?;
+    let cluster = &mut testbed.cluster;
+    let ended = until("the old release exits", TIMEOUT, async || {
+        cluster.exit_reason(at).ok_or_else(|| "it runs on finalized data".to_owned())
+    });
+    let ended = ended.await?;
+    // Forget the process, so that its exit does not count as unexpected.
+    testbed.cluster.kill(at)?;
+    let refusal = ended.lines().find(|line| line.contains(REMEDY));
+    let refusal = refusal.ok_or_else(|| format!("the old release names no remedy: {ended}"))?;
+    println!("        {refusal}");
+    let after = read()?;
+    let mut paths = before.keys().chain(after.keys());
+    if let Some(path) = paths.find(|path| before.get(*path) != after.get(*path)) {
+        return Err(format!("the old release has changed {}", path.display()));
+    }
+    testbed.start_as(at, Release::New)?;
+    moves::caught_up(&mut testbed.cluster, at).await
+}
+
+async fn connect(testbed: &Testbed, at: usize) -> Result<Channel, String> {
+    let address = testbed.cluster.address(at);
+    let failed = |error: tonic::transport::Error| format!("connect to {address}: {error}");
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?;
+    endpoint.connect().await.map_err(failed)
+}
+
+/// Returns a hash of each file in a data directory, except its lock.
+fn hash_files(root: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let (mut hashes, mut dirs) = (BTreeMap::new(), vec![root.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            if path.is_dir() {
+                dirs.push(path);
+            } else if path != root.join(LOCK) {
+                let hash = digest(&SHA256, &fs::read(&path)?);
+                hashes.insert(path, hash.as_ref().to_vec());
+            }
+        }
+    }
+    Ok(hashes)
+}

@@ -1,0 +1,98 @@
+//! Starts a cluster of the old release, and switches its nodes between the two releases.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle_client::{NodeId, ShardId};
+
+use crate::cluster::operator::Operator;
+use crate::cluster::process::Setup;
+use crate::testbed::{self, moves, until};
+
+/// Indexes of the nodes. The first and the last share a zone, so replicas can move between them.
+pub(super) const N1: usize = 0;
+pub(super) const N2: usize = 1;
+pub(super) const N3: usize = 2;
+pub(super) const N4: usize = 3;
+/// Initial number of shards; few, because each restart hands over their leaderships.
+const SHARDS: u32 = 2;
+/// Timeout for a condition that needs only nodes to reconnect, or a new shard map to reach them.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+/// The metric that shows a snapshot, in both releases.
+const SNAPSHOT_BYTES: &str = "coracle_snapshot_sent_bytes_total";
+
+/// The program that a node runs.
+#[derive(Clone, Copy)]
+pub(super) enum Release {
+    Old,
+    New,
+}
+
+/// The binary of the previous release. The operator has the new one.
+pub(super) struct OldProgram(PathBuf);
+
+pub(super) type Testbed = testbed::Testbed<OldProgram>;
+
+/// Starts three old nodes with all replicas, and a fourth without any.
+pub(super) async fn start(operator: Operator, old: PathBuf) -> Result<Testbed, String> {
+    let setup = Setup { program: Some(old.clone()), nodes: 3, shards: SHARDS, ..Setup::default() };
+    let mut testbed = Testbed::start(operator, setup, OldProgram(old)).await?;
+    moves::disable_balancer(testbed.cluster.client()).await?;
+    testbed.cluster.add().await?;
+    testbed.operator.endpoints = testbed.cluster.addresses();
+    Ok(testbed)
+}
+
+impl Testbed {
+    /// Returns a running node's id.
+    pub(super) async fn id(&self, at: usize) -> Result<NodeId, String> {
+        Ok(self.cluster.status(at).await?.node.id)
+    }
+
+    /// Starts a stopped node, without waiting for it.
+    pub(super) fn start_as(&mut self, at: usize, release: Release) -> Result<(), String> {
+        let program = match release {
+            Release::Old => &self.extras.0,
+            Release::New => &self.operator.program,
+        };
+        self.cluster.set_command(at, program, Vec::new());
+        self.cluster.restart(at)
+    }
+
+    /// Stops a node cleanly, starts it as `release`, and waits until it responds.
+    pub(super) async fn switch(&mut self, at: usize, release: Release) -> Result<(), String> {
+        self.cluster.terminate(at).await?;
+        self.start_as(at, release)?;
+        self.cluster.wait_listening(at).await
+    }
+
+    /// Switches nodes one at a time, each once the previous one has caught up.
+    pub(super) async fn roll(&mut self, nodes: &[usize], release: Release) -> Result<(), String> {
+        for at in nodes.iter().copied() {
+            self.switch(at, release).await?;
+            moves::caught_up(&mut self.cluster, at).await?;
+        }
+        Ok(())
+    }
+
+    /// Moves a replica while n2 leads, so that its release writes the snapshot. Fails without one.
+    pub(super) async fn move_replica(
+        &self,
+        shard: ShardId,
+        from: usize,
+        to: usize,
+    ) -> Result<(), String> {
+        self.cluster.lead_all(N2).await?;
+        let (client, from, to) = (self.cluster.client(), self.id(from).await?, self.id(to).await?);
+        let before = moves::metric_sum(&self.cluster, SNAPSHOT_BYTES).await?;
+        let admin = client.admin();
+        let operation = until("the move begins", TIMEOUT, async || {
+            admin.move_replica(shard, from, to).await.map_err(|error| error.to_string())
+        });
+        moves::done(client, operation.await?.id).await?;
+        moves::settle(client).await?;
+        let sent = moves::metric_sum(&self.cluster, SNAPSHOT_BYTES).await?.saturating_sub(before);
+        println!("        shard {shard} moved from n{from} to n{to}: {sent} bytes of snapshots");
+        if sent == 0 { Err(format!("shard {shard} moved without a snapshot")) } else { Ok(()) }
+    }
+}
