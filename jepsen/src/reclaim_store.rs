@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_jepsen_live::scenario::reclaim::bytes_under;
-use coracle_jepsen_live::scenario::reclaim_keys::noise;
 use coracle_jepsen_live::testbed::Quantiles;
+use coracle_jepsen_live::testbed::disk_usage::bytes_under;
+use coracle_jepsen_live::testbed::noise::noise;
 use coracle_storage::state::{
     Batch, FilterState, OpenState, ReplicaState, RocksEngines, StateOptions, key, value,
 };

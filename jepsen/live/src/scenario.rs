@@ -14,7 +14,7 @@ mod reads_bounded;
 mod reads_sessions;
 mod reads_rate;
 pub mod reads;
-pub mod reclaim_keys;
+mod reclaim_keys;
 pub mod reclaim;
 mod scan_load;
 pub mod scan_reader;

@@ -27,8 +27,14 @@
 //! ```
 
 mod quantiles;
+pub mod noise;
 pub mod memory;
+pub mod disk_usage;
 pub mod moves;
+pub(crate) mod leaders;
+pub(crate) mod standby;
+pub(crate) mod contents;
+pub(crate) mod counters;
 pub mod load;
 mod attempts;
 mod steal_time;

@@ -3,10 +3,10 @@
 //!
 //! `ledger` and `damage` decide what is right, without I/O.
 
-pub(super) mod ledger;
+mod ledger;
 mod damage;
 mod s3;
-pub(super) mod reading;
+mod reading;
 mod load;
 mod testbed;
 mod faults;

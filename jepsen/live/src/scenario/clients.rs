@@ -26,10 +26,10 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use super::exactly_once;
 use crate::cluster::process::{Cluster, Setup};
 use crate::testbed::block_on;
 use crate::testbed::driver::{Driver, Mode};
+use crate::testbed::leaders::kill;
 use consumers::Consumers;
 use memory::MemoryCluster;
 use testbed::{Counts, Load, Report, Testbed};
@@ -210,7 +210,7 @@ async fn kill_leaders(
     for _ in 0..kills {
         load.advance(CALLS_PER_STEP).await?;
         let leaders = cluster.leaders().await;
-        exactly_once::kill(cluster, &leaders, &mut random).await?;
+        kill(cluster, &leaders, &mut random).await?;
     }
     load.advance(CALLS_PER_STEP).await
 }

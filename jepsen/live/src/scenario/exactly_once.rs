@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coracle_client::{Client, Keyspace, Outcome, ShardId};
+use coracle_client::{Client, Outcome, ShardId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -24,18 +24,14 @@ use tokio::time::Instant;
 use crate::cluster::process::{Cluster, Leader, Setup};
 use crate::cluster::proxy::{FaultCounts, FaultRates, Proxies};
 use crate::testbed::block_on;
-
-/// Timeout of an increment; long enough that its outcome is always known.
-pub(super) const INCREMENT_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::testbed::counters::{Acked, INCREMENT_TIMEOUT, Verdict, check, key, read_back};
+use crate::testbed::leaders::kill;
 
 /// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(10);
 
 /// Factor on the fault probabilities, so that random faults reach the required counts.
 const MARGIN: f64 = 1.3;
-
-/// Wait for the vote embargo of a restarted node: twice the default lease.
-const EMBARGO: Duration = Duration::from_secs(1);
 
 /// Options of the test.
 #[derive(Clone, Debug, clap::Args)]
@@ -84,12 +80,6 @@ impl Options {
     }
 }
 
-/// The values returned by the acknowledged increments of one counter.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Acked {
-    pub(super) values: Vec<i64>,
-}
-
 /// All outcomes that the clients received.
 #[derive(Debug, Default)]
 struct Ledger {
@@ -98,15 +88,6 @@ struct Ledger {
     /// Increments reported as not applied, and then reissued.
     refused: AtomicU64,
     unknown: Mutex<Vec<String>>,
-}
-
-/// Result of the final check.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(super) struct Verdict {
-    expected: i64,
-    sum: i64,
-    /// Violations, by counter.
-    pub(super) wrong: Vec<String>,
 }
 
 /// Runs the test, prints the results, and returns whether it passed: every increment counted once
@@ -221,10 +202,6 @@ async fn increment(
     }
 }
 
-pub(super) fn key(counter: usize) -> String {
-    format!("counter-{counter:03}")
-}
-
 async fn print_progress(ledger: Arc<Ledger>, began: Instant) {
     let mut before = 0;
     loop {
@@ -282,25 +259,6 @@ async fn change_leaders(
     Ok(changes)
 }
 
-/// Kills a leader's node and restarts it once its shards have new leaders.
-pub(super) async fn kill(
-    cluster: &mut Cluster,
-    before: &BTreeMap<ShardId, Leader>,
-    random: &mut StdRng,
-) -> Result<u64, String> {
-    let all: Vec<&Leader> = before.iter().filter(|(id, _)| id.0 != 0).map(|(_, led)| led).collect();
-    let victim = all.get(random.random_range(0..all.len().max(1))).ok_or("no leader")?.at;
-    let led: BTreeMap<_, _> =
-        before.iter().filter(|(_, leads)| leads.at == victim).map(|(id, at)| (*id, *at)).collect();
-    cluster.kill(victim)?;
-    cluster.wait_new_leaders(&led).await?;
-    cluster.restart(victim)?;
-    cluster.wait_restarted(victim).await?;
-    tokio::time::sleep(EMBARGO).await;
-    println!("n{} killed and restarted: {} shards changed leader", victim + 1, led.len());
-    Ok(led.len() as u64)
-}
-
 /// Transfers the leadership of a random shard.
 async fn transfer(
     cluster: &Cluster,
@@ -315,46 +273,6 @@ async fn transfer(
     cluster.wait_new_leaders(&BTreeMap::from([(**shard, **leads)])).await?;
     println!("shard {shard}: leadership transferred from n{} to n{to}", leads.at + 1);
     Ok(1)
-}
-
-/// Reads all counters linearizably.
-pub(super) async fn read_back(kv: &Keyspace, counters: usize) -> Result<Vec<i64>, String> {
-    let mut found = Vec::with_capacity(counters);
-    for counter in 0..counters {
-        let entry = kv.get(key(counter)).timeout(INCREMENT_TIMEOUT).await;
-        let entry = entry.map_err(|error| format!("read {} back: {error}", key(counter)))?;
-        let value = entry.map_or(Ok(0), |entry| {
-            let text = String::from_utf8_lossy(&entry.value).into_owned();
-            text.parse().map_err(|_| format!("{} holds {text:?}", key(counter)))
-        });
-        found.push(value?);
-    }
-    Ok(found)
-}
-
-/// Checks that each counter equals its number of acknowledged increments, and that each increment
-/// returned a distinct value.
-pub(super) fn check(acked: &[Acked], found: &[i64]) -> Verdict {
-    let mut verdict = Verdict { sum: found.iter().sum(), ..Verdict::default() };
-    for (counter, (acked, found)) in acked.iter().zip(found).enumerate() {
-        let acknowledged = acked.values.len() as i64;
-        verdict.expected += acknowledged;
-        if acknowledged != *found {
-            let key = key(counter);
-            let line = format!("{key}: {acknowledged} acknowledged, but the value is {found}");
-            verdict.wrong.push(line);
-        }
-        let mut values = acked.values.clone();
-        values.sort_unstable();
-        let odd = values.iter().zip(1..).find(|(value, place)| *value != place);
-        if let Some((value, place)) = odd {
-            let key = key(counter);
-            let line =
-                format!("{key}: the results are not 1 to {acknowledged}: {value} at {place}");
-            verdict.wrong.push(line);
-        }
-    }
-    verdict
 }
 
 fn summary(
@@ -417,33 +335,4 @@ fn summary(
     };
     println!("{verdict}");
     passed && did_enough
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn acked(values: &[i64]) -> Acked {
-        Acked { values: values.to_vec() }
-    }
-
-    #[test]
-    fn each_increment_counts_once_in_any_order() {
-        let verdict = check(&[acked(&[2, 1, 3]), acked(&[])], &[3, 0]);
-        assert_eq!(verdict, Verdict { expected: 3, sum: 3, wrong: Vec::new() });
-    }
-
-    #[test]
-    fn detects_duplicated_and_lost_increments() {
-        assert_eq!(check(&[acked(&[1, 3])], &[3]).wrong.len(), 2, "one was applied twice");
-        assert_eq!(check(&[acked(&[1, 2, 3])], &[2]).wrong.len(), 1, "an acknowledged one is lost");
-    }
-
-    #[test]
-    fn detects_errors_that_cancel_out_in_the_sum() {
-        let verdict = check(&[acked(&[1, 2]), acked(&[1, 2])], &[3, 1]);
-        assert_eq!((verdict.sum, verdict.expected, verdict.wrong.len()), (4, 4, 2));
-        let verdict = check(&[acked(&[1, 1])], &[2]);
-        assert_eq!(verdict.wrong.len(), 1, "two increments returned the same value");
-    }
 }

@@ -11,9 +11,9 @@ use coracle_client::{Client, ErrorKind};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use super::reclaim_keys::noise;
 use crate::cluster::process::{Cluster, Setup};
-use crate::testbed::moves::{self, TIMEOUT};
+use crate::testbed::moves::{self, SNAPSHOT_BYTES, TIMEOUT};
+use crate::testbed::noise::noise;
 use crate::testbed::{block_on, conclude};
 
 /// Keeps the log short, so that a new replica needs a snapshot.
@@ -96,9 +96,6 @@ async fn measure(plan: &Options) -> Result<bool, String> {
     passed &= report(left.is_empty(), "nothing is left over on any node");
     Ok(conclude(passed))
 }
-
-/// Metric for the snapshot bytes that a node has sent.
-pub(crate) const SNAPSHOT_BYTES: &str = "coracle_snapshot_sent_bytes_total";
 
 fn report(holds: bool, what: &str) -> bool {
     println!("{:>5}: {what}", if holds { "ok" } else { "WRONG" });

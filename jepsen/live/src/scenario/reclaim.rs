@@ -6,9 +6,7 @@
 //! all steps, and by a scan.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +18,8 @@ use tokio::time::Instant;
 use super::reclaim_keys::{CheckResult, Keys};
 use crate::cluster::process::{Cluster, Setup};
 use crate::cluster::proxy;
+use crate::testbed::disk_usage::bytes_under;
+use crate::testbed::noise::noise;
 use crate::testbed::{block_on, conclude};
 
 const KEYSPACE: &str = "reclaim";
@@ -349,8 +349,7 @@ impl ReclaimRun {
     async fn fill(&self, seed: u64, round: u64) -> Result<(), String> {
         let client = self.cluster.client();
         let puts = (0..FILLERS_PER_ROUND).map(|number| {
-            let value =
-                super::reclaim_keys::noise(seed ^ round << 32 ^ u64::from(number), FILLER_BYTES);
+            let value = noise(seed ^ round << 32 ^ u64::from(number), FILLER_BYTES);
             client.put(format!("fill-{number}"), value).timeout(WRITE_TIMEOUT).into_future()
         });
         let done = stream::iter(puts).buffer_unordered(16).try_collect::<Vec<_>>().await;
@@ -368,18 +367,4 @@ async fn compact_all(cluster: &Cluster) -> Result<bool, String> {
         }
     }
     Ok(true)
-}
-
-/// Returns the disk usage of a directory.
-pub fn bytes_under(dir: &Path) -> std::io::Result<u64> {
-    let mut bytes = 0;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        bytes += match entry.file_type()?.is_dir() {
-            true => bytes_under(&entry.path()).unwrap_or_default(),
-            // The file may have just been removed.
-            false => entry.metadata().map_or(0, |found| found.blocks() * 512),
-        };
-    }
-    Ok(bytes)
 }

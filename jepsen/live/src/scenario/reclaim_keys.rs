@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+
+use crate::testbed::noise::noise;
 
 const VALUE_BYTES: usize = 1_024;
 
@@ -130,13 +130,6 @@ fn expiring_key(number: u32) -> Bytes {
 
 fn kept_key(number: u32) -> Bytes {
     format!("kept-{number:07}").into()
-}
-
-/// Generates incompressible bytes.
-pub fn noise(seed: u64, bytes: usize) -> Bytes {
-    let mut noise = vec![0; bytes];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut noise);
-    noise.into()
 }
 
 #[cfg(test)]

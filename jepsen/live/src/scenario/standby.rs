@@ -12,13 +12,13 @@ use coracle_client::testing::conformance::Handle;
 use coracle_client::{Builder, Client, Credentials, Error, ErrorKind, Event, Lock, Version};
 use coracle_proto::v1::{ClusterRole, StandbyState};
 use futures_util::StreamExt;
-use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::operator::{Operator, Running};
+use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
 use crate::testbed::driver::{Driver, Mode};
+use crate::testbed::standby::begin_standby;
 use crate::testbed::{Testbed, binary, in_directory, until};
 use counters::{Counters, Outcomes};
 use old_client::OldClient;
@@ -195,7 +195,7 @@ impl Testbed<West> {
 
     async fn switch_over(&mut self, app: &mut Application, buckets: &str) -> Result<(), String> {
         let (url, west) = (format!("{buckets}/1/main"), self.extras.operator.clone());
-        let (standby, follower) = begin_standby(&west, &url, SHARDS[1]).await?;
+        let (standby, follower) = begin_standby(&west, &url, NODES, SHARDS[1]).await?;
         follower.kill().await?;
         let follower = west.spawn(&format!("standby follow {url}"))?;
         self.say("killed the follower, and started another");
@@ -226,7 +226,7 @@ impl Testbed<West> {
         for at in 0..NODES {
             self.cluster.restart(at)?;
         }
-        let (standby, follower) = begin_standby(&east, &url, SHARDS[0]).await?;
+        let (standby, follower) = begin_standby(&east, &url, NODES, SHARDS[0]).await?;
         for at in 0..NODES {
             self.extras.cluster.kill(at)?;
         }
@@ -263,24 +263,6 @@ impl Testbed<West> {
         self.require("the lock's next holder gets a higher token", rises);
         Ok(())
     }
-}
-
-/// Makes a standby of the operator's empty nodes, and lets it follow for a while. Returns its id
-/// and its follower.
-pub(super) async fn begin_standby(
-    operator: &Operator,
-    url: &str,
-    shards: u32,
-) -> Result<(String, Running), String> {
-    let has_base = async || operator.run(&format!("backup show {url}")).await;
-    until("the backup has a base", TIMEOUT, has_base).await?;
-    let init = format!("init --nodes {NODES} --shards {shards} --standby-of {url}");
-    let made = operator.attempt(&format!("{init} --timeout 60s -o json")).await?;
-    let printed = serde_json::from_str::<Value>(&made.stdout).unwrap_or_default();
-    let id = printed["clusterId"].as_str().ok_or_else(|| made.to_string())?;
-    let follower = operator.spawn(&format!("standby follow {url}"))?;
-    sleep(LOAD_TIME).await;
-    Ok((id.to_owned(), follower))
 }
 
 /// Runs `standby promote`, kills it once the cluster of `watched` is half way, and runs it again.

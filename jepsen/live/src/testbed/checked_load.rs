@@ -24,6 +24,7 @@ use tracing::Instrument;
 
 use super::attempts::{Attempt, Attempts};
 use super::checked_counter::CheckedCounter;
+use super::noise::noise;
 use super::steal_time::CpuTicks;
 
 pub use super::checked_report::{LoadReport, Phase};
@@ -143,8 +144,7 @@ fn number(key: &[u8]) -> Option<u64> {
 fn value(shape: &LoadShape, key: u64, seq: u64) -> String {
     let head = format!("{key}-{seq}-");
     // Pad with random data, so that the value does not compress away.
-    let noise =
-        crate::scenario::reclaim_keys::noise(shape.seed ^ key << 24 ^ seq, shape.value_bytes);
+    let noise = noise(shape.seed ^ key << 24 ^ seq, shape.value_bytes);
     let tail = noise.iter().map(|byte| char::from(b'0' + byte % 64));
     let mut value = head;
     value.extend(tail.take(shape.value_bytes.saturating_sub(value.len())));

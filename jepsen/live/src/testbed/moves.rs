@@ -30,6 +30,9 @@ const LAG_MAX: u64 = 500;
 /// Interval between checks of the shard map invariants.
 const MAP_POLL: Duration = Duration::from_millis(50);
 
+/// Metric for the snapshot bytes that a node has sent.
+pub(crate) const SNAPSHOT_BYTES: &str = "coracle_snapshot_sent_bytes_total";
+
 /// The nodes that hold each shard's voters.
 pub type Placement = BTreeMap<ShardId, BTreeSet<NodeId>>;
 

@@ -16,8 +16,7 @@ use tokio::time::Instant;
 
 use super::case::{Case, CaseContext, CaseError, CaseReport};
 use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
-use crate::scenario::plan::SNAPSHOT_BYTES;
-use crate::testbed::moves;
+use crate::testbed::moves::{self, SNAPSHOT_BYTES};
 
 /// Disk size: enough for a node's data in one case and its 64 MiB reserve.
 const DISK_BYTES: u64 = 384 << 20;

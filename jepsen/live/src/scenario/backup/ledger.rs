@@ -8,22 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::testbed::contents::{Contents, Stored, shown};
+
 /// Time by which a restored key may outlive its original.
 const LATE_MS_MAX: u64 = 30_000;
-
-/// A key's value and metadata, as read from a base or a cluster.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Stored {
-    pub(super) value: Bytes,
-    pub(super) version: u64,
-    pub(crate) expires_at_ms: Option<u64>,
-}
-
-/// The keys of one keyspace.
-pub(crate) type Contents = BTreeMap<String, Stored>;
-
-/// The values that each key may have; `None` for absence. Other keys must be absent.
-pub(crate) type Allowed = BTreeMap<String, Vec<Option<Bytes>>>;
 
 /// What a write does to one key.
 #[derive(Clone, Debug)]
@@ -191,31 +179,6 @@ fn difference(
     };
     (!has_right_version)
         .then(|| format!("has version {}; its write had {:?}", found.version, expected.version))
-}
-
-/// Allows exactly the values of `contents`.
-pub(crate) fn exactly(contents: &Contents) -> Allowed {
-    contents.iter().map(|(key, stored)| (key.clone(), vec![Some(stored.value.clone())])).collect()
-}
-
-/// Describes each key of `found` or `allowed` whose value is not allowed.
-pub(crate) fn disallowed(allowed: &Allowed, found: &Contents) -> Vec<String> {
-    let keys: BTreeSet<&String> = allowed.keys().chain(found.keys()).collect();
-    let of_key = |key: &String| {
-        let value = found.get(key).map(|stored| stored.value.clone());
-        let values = allowed.get(key).cloned().unwrap_or_else(|| vec![None]);
-        let names: Vec<String> = values.iter().map(|value| shown(value.as_ref())).collect();
-        (!values.contains(&value)).then(|| {
-            format!("{key} is {} instead of {}", shown(value.as_ref()), names.join(" or "))
-        })
-    };
-    keys.into_iter().filter_map(of_key).collect()
-}
-
-/// Formats the beginning of a value.
-fn shown(value: Option<&Bytes>) -> String {
-    let beginning = |it: &Bytes| format!("{:?}", String::from_utf8_lossy(&it[..it.len().min(16)]));
-    value.map_or_else(|| "absent".to_owned(), beginning)
 }
 
 #[cfg(test)]

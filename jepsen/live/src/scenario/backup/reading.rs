@@ -1,30 +1,12 @@
-//! Reads whole keyspaces from a cluster, a base or an export.
+//! Reads whole keyspaces from a base or an export.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use coracle_backup::base::Base;
 use coracle_backup::{BucketUrl, Buckets, Error, Keys, RealBuckets, catalog};
-use coracle_client::Client;
-use futures_util::TryStreamExt;
 
-use super::ledger::{Contents, Stored};
-
-fn text(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).into_owned()
-}
-
-/// Scans a keyspace.
-pub(crate) async fn scan(client: &Client, keyspace: &str) -> Result<Contents, String> {
-    let (mut entries, mut contents) =
-        (client.keyspace(keyspace).scan(..).stream(), Contents::new());
-    let failed = |error| format!("scan {keyspace}: {error}");
-    while let Some(entry) = entries.try_next().await.map_err(failed)? {
-        let (version, expires_at_ms) = (entry.version.0, entry.expires_at_ms);
-        contents.insert(text(&entry.key), Stored { value: entry.value, version, expires_at_ms });
-    }
-    Ok(contents)
-}
+use crate::testbed::contents::{Contents, Stored, text};
 
 /// Opens the complete bases of a backup, oldest first.
 pub(super) async fn bases(

@@ -12,11 +12,10 @@ use coracle_client::Keyspace;
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::sleep;
 
-use super::ledger::{Allowed, Contents, disallowed, exactly};
 use super::load::{ORDERS, value};
-use super::reading::scan;
 use super::testbed::Testbed;
 use crate::cluster::operator::Running;
+use crate::testbed::contents::{Allowed, Contents, disallowed, exactly, scan};
 
 /// Keys that are deleted, and as many that are changed or added.
 const SPOILT: usize = 60;

@@ -13,16 +13,16 @@ use coracle_client::{Client, Consistency};
 use coracle_proto::reason::Reason;
 use tokio::time::{Instant, sleep};
 
-use super::ledger::{Contents, Ledger, Source};
+use super::ledger::{Ledger, Source};
 use super::load::{DEFAULT, KEYSPACES, Load, ORDERS, Request, SENSORS, fill, value};
-use super::reading::{self, scan};
 use super::retry::RawPut;
 use super::s3::{BUCKET, S3};
 use super::testbed::{self, KEY_FILE, POLL, Run, Testbed};
-use super::{faults, recovery, repairs};
+use super::{faults, reading, recovery, repairs};
 use crate::cluster::operator::{Operator, now_ms};
 use crate::cluster::process::Setup;
 use crate::testbed::Quantiles;
+use crate::testbed::contents::{Contents, scan};
 
 /// Size of the original cluster. With more nodes than replicas, merges also move replicas.
 const NODES: usize = 4;

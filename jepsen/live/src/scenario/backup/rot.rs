@@ -16,12 +16,13 @@ use coracle_client::ErrorKind;
 
 use super::damage::{self, Case, Data, Objects, Verdict};
 use super::forgery::forge;
-use super::ledger::{Allowed, Contents, Ledger, disallowed};
+use super::ledger::Ledger;
 use super::load::{DEFAULT, fill, value};
 use super::reading;
 use super::testbed::{self, KEY_FILE, Run, Testbed};
 use crate::cluster::operator::{Finished, Operator};
 use crate::cluster::process::Setup;
+use crate::testbed::contents::{Allowed, Contents, disallowed, scan};
 
 const SHARDS: u32 = 2;
 /// Enough data for two blocks in each data file.
@@ -189,7 +190,7 @@ impl Sample {
         let finished = testbed.operator.attempt(&arguments).await?;
         let client = testbed.cluster.client().clone();
         let data = if finished.code == Some(0) {
-            Some(self.classify(&reading::scan(&client, &name).await?))
+            Some(self.classify(&scan(&client, &name).await?))
         } else {
             let refusal = client.keyspace(&name).get("key0").await.err().map(|error| error.kind());
             if !matches!(refusal, Some(ErrorKind::KeyspaceClosed | ErrorKind::NotFound)) {

@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::scenario::exactly_once::{self, Acked, INCREMENT_TIMEOUT};
+use crate::testbed::counters::{self, Acked, INCREMENT_TIMEOUT};
 
 /// Number of counters, and of increments in flight.
 const COUNTERS: usize = 8;
@@ -109,9 +109,9 @@ impl Workloads {
 
     /// Checks the workloads after they have stopped. The Rust client reads the final counters.
     pub(super) async fn check(&self, admin: &Client) -> Result<[Violations; 3], String> {
-        let found = exactly_once::read_back(&admin.keyspace(self.name.as_str()), COUNTERS).await?;
+        let found = counters::read_back(&admin.keyspace(self.name.as_str()), COUNTERS).await?;
         let acked: Vec<Acked> = self.counters.iter().map(|acked| acked.lock().clone()).collect();
-        let mut miscounted = exactly_once::check(&acked, &found).wrong;
+        let mut miscounted = counters::check(&acked, &found).wrong;
         miscounted.extend(self.unknown_increments.lock().iter().cloned());
         let unexplained = search::check(&self.registers.history());
         Ok([
@@ -124,7 +124,7 @@ impl Workloads {
     async fn increment(&self, worker: usize, stop: &watch::Receiver<bool>) {
         let kv = self.writer.keyspace(&self.name);
         for counter in (0..COUNTERS).cycle().skip(worker).take_while(|_| !*stop.borrow()) {
-            let key = exactly_once::key(counter);
+            let key = counters::key(counter);
             match kv.increment(key.clone(), 1).keep_ttl().timeout(INCREMENT_TIMEOUT).await {
                 Ok(value) => {
                     self.counters[counter].lock().values.push(value);

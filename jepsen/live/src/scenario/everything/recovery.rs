@@ -7,8 +7,7 @@ use coracle_proto::feed_keys::SUBSCRIPTIONS;
 use super::mailer;
 use super::refusals::{Request, expect};
 use super::testbed::{APP, NODES, ORDERS, Testbed};
-use crate::scenario::backup::ledger::{Contents, disallowed, exactly};
-use crate::scenario::backup::reading::scan;
+use crate::testbed::contents::{Contents, disallowed, exactly, scan};
 
 /// Shards of the new cluster; the lost one has more.
 const SHARDS: u32 = 3;

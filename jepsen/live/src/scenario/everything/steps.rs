@@ -11,7 +11,7 @@ use super::refusals::expect;
 use super::testbed::{APP, NODES, ORDERS, Testbed};
 use super::{load, mailer};
 use crate::cluster::process::http_get;
-use crate::scenario::backup::reading::scan;
+use crate::testbed::contents::scan;
 use crate::testbed::until;
 
 /// The keyspace that is above its quota.

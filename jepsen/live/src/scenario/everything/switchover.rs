@@ -10,7 +10,7 @@ use super::load;
 use super::testbed::{NODES, Testbed};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{Cluster, Setup};
-use crate::scenario::standby::begin_standby;
+use crate::testbed::standby::begin_standby;
 use crate::testbed::until;
 
 /// Shards of the standby; the primary has fewer, so that no arcs match.
@@ -36,7 +36,7 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
     let mut operator = testbed.operator.clone();
     operator.endpoints = standby.addresses();
     let url = format!("{}/main", testbed.extras.bucket);
-    let (id, follower) = begin_standby(&operator, &url, SHARDS).await?;
+    let (id, follower) = begin_standby(&operator, &url, NODES, SHARDS).await?;
     wait_for_subscription(testbed).await?;
 
     let from = testbed.operator.endpoints.join(",");

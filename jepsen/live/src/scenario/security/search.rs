@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::scenario::reclaim_keys::noise;
+use crate::testbed::noise::noise;
 
 /// First byte of each piece.
 const MARK: u8 = 0xC7;

@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{sleep, timeout};
 
 use super::faults::{ALL, Testbed};
-use crate::scenario::reclaim_keys::noise;
+use crate::testbed::noise::noise;
 use crate::testbed::{moves, until};
 
 const SHARD: ShardId = ShardId(1);

@@ -1,6 +1,7 @@
 //! Tests that the comparisons accept the right data and nothing else.
 
 use super::*;
+use crate::testbed::contents::{disallowed, exactly};
 
 /// The base's version.
 const V: u64 = at(1_000);
