@@ -1,6 +1,6 @@
 //! Tests checkpoints of a running group at a fixed version: on a follower, and around a split.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -55,7 +55,7 @@ fn filled(is_inside: impl Fn(u64) -> bool) -> Vec<String> {
     inside.map(|n| format!("k{n}=v{n}")).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn followers_checkpoint_holds_exactly_the_writes_up_to_the_version() {
     let ring = Ring::new().await;
     ring.fill(0..9).await;
@@ -76,7 +76,7 @@ async fn followers_checkpoint_holds_exactly_the_writes_up_to_the_version() {
     assert_eq!(follower.wait_for_index(u64::MAX, Instant::now()).await, Err(GroupError::TooStale));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn checkpoint_after_a_split_supplies_only_the_parents_arc() {
     let ring = Ring::new().await;
     ring.fill(0..10).await;

@@ -13,10 +13,11 @@ use coracle_raft::group::Group;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::testing::VirtualExec;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::virtual_host::{InlineExec, put_request, start_replica};
+use crate::virtual_host::{put_request, start_replica};
 
 /// Upper bound of a request that waits for no interval.
 const AT_ONCE: Duration = Duration::from_millis(5);
@@ -40,7 +41,7 @@ struct Harness {
 impl Harness {
     /// Starts a leader. On an overloaded node, an interval has just begun when this returns.
     async fn start(is_overloaded: bool) -> Harness {
-        let exec = InlineExec { is_overloaded };
+        let exec = VirtualExec { is_overloaded, ..VirtualExec::default() };
         let (_host, group) = start_replica(NodeId(1), exec, Arc::new(NoPeers)).await;
         group.initialize(BTreeMap::from([(1, NodeId(1))])).await.expect("the only replica");
         let until = Instant::now() + LONG;

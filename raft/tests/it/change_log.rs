@@ -1,7 +1,7 @@
 //! Tests what apply writes to the change log, and that splits, merges, crashes and snapshots lose
 //! and double nothing.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::atomic::Ordering;
 
@@ -205,7 +205,7 @@ async fn expect_log(ring: &Ring, node: NodeId, shard: ShardId, from: u64, writte
     assert_eq!(found.expect("the replica runs"), expected, "{shard} on {node}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn split_and_merge_keep_each_change_once() {
     let (ring, mut written) = (described_ring().await, Vec::new());
     assert_eq!(read(&ring, SHARD, (0, 0), 0).await, Err(ChangesError::NotStarted));
@@ -232,7 +232,7 @@ async fn switch_log(ring: &Ring, shard: ShardId, revision: u64, change_log_off: 
     ring.leading(shard).await.update_settings(vec![settings]).await.expect("the replica leads");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn both_halves_of_a_split_keep_a_log_off_and_remember_its_gap() {
     let (ring, mut unlogged) = (described_ring().await, Vec::new());
     let from = start(&ring, SHARD).await;
@@ -250,7 +250,7 @@ async fn both_halves_of_a_split_keep_a_log_off_and_remember_its_gap() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn merge_with_a_shard_without_a_log_needs_a_new_start() {
     let ring = described_ring().await;
     ring.split().await;
@@ -263,7 +263,7 @@ async fn merge_with_a_shard_without_a_log_needs_a_new_start() {
     assert_eq!(read(&ring, SHARD, (0, 0), oldest).await.map(listed), Ok(Vec::new()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn child_prepared_before_the_start_has_the_log_even_after_a_crash() {
     let (mut ring, mut written) = (described_ring().await, Vec::new());
     ring.prepare_children().await;
@@ -288,7 +288,7 @@ async fn child_prepared_before_the_start_has_the_log_even_after_a_crash() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn merged_log_survives_a_crash_after_the_ingest_and_travels_in_a_snapshot() {
     let (mut ring, mut written) = (described_ring().await, Vec::new());
     let from = start(&ring, SHARD).await;
@@ -299,7 +299,7 @@ async fn merged_log_survives_a_crash_after_the_ingest_and_travels_in_a_snapshot(
     let led = ring.leading(SHARD).await.status().leader;
     let crashed = VOTERS.into_iter().find(|node| led != Some(*node)).expect("three nodes");
     let (failpoint, reached) = stop_at(Failpoint::NeighbourIngested);
-    ring.cluster.nodes[&crashed].exec.set_failpoint(failpoint);
+    ring.cluster.nodes[&crashed].set_failpoint(failpoint);
     tokio::select! {
         () = ring.merge() => panic!("the merge ended without {crashed}"),
         () = until("the neighbour is ingested", || reached.load(Ordering::SeqCst)) => {}

@@ -1,6 +1,6 @@
 //! Tests that a leader assigns timestamps only when it knows the clocks of a majority.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::cluster::TestCluster;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn restarted_leader_waits_for_a_majority_of_clocks() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "before").await;
@@ -41,7 +41,7 @@ async fn restarted_leader_waits_for_a_majority_of_clocks() {
     assert_eq!(cluster.get("k").await.as_deref(), Some(&b"after"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_without_peer_clocks_refuses_writes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "before").await;

@@ -1,6 +1,7 @@
-//! Provides a cluster of hosts with one group, an in-memory transport and faulty disks.
+//! Provides a cluster of hosts with one group, an in-memory transport and faulty disks. It
+//! runs in virtual time, unless a test asks for real threads.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 mod tests;
 
@@ -28,10 +29,11 @@ use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
-use coracle_storage_env::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
+use coracle_storage_env::exec::RealExec;
 use coracle_storage_env::failpoint::{FailAction, Failpoint};
 use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
+use coracle_storage_env::testing::{self, HookedExec, VirtualExec};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -184,6 +186,7 @@ impl Transport for TestTransport {
     }
 }
 
+/// The system's clock, which ignores virtual time.
 pub(crate) struct WallClock;
 
 impl Clock for WallClock {
@@ -197,7 +200,7 @@ impl Clock for WallClock {
     }
 }
 
-/// A node's clock, which a test can put out of bounds.
+/// A node's clock, which follows the runtime's and which a test can put out of bounds.
 struct NodeClock {
     node: NodeId,
     net: Arc<TestNet>,
@@ -205,7 +208,7 @@ struct NodeClock {
 
 impl Clock for NodeClock {
     fn now_ms(&self) -> u64 {
-        WallClock.now_ms()
+        testing::now_ms()
     }
 
     fn check(&self) -> Result<(), GroupError> {
@@ -245,61 +248,47 @@ impl Observer for NoopObserver {
 /// A hook called at every failpoint. Returning false halts the caller, as if the node had crashed.
 pub(crate) type FailpointHook = Arc<dyn Fn(Failpoint) -> bool + Send + Sync>;
 
-/// The real executor with a failpoint hook.
-pub(crate) struct HookedExec {
-    real: RealExec,
-    failpoint: Mutex<Option<FailpointHook>>,
+/// The way in which a cluster's nodes run their work.
+#[derive(Clone, Copy)]
+pub(crate) enum Env {
+    /// On the test's paused clock.
+    Virtual,
+    /// Like `Virtual`, and the hook of a disk may call [`testing::block_for`].
+    VirtualBlocking,
+    /// On threads and in real time, for races between threads.
+    Real,
 }
 
-impl HookedExec {
-    pub(crate) fn set_failpoint(&self, failpoint: FailpointHook) {
-        *self.failpoint.lock() = Some(failpoint);
-    }
-}
-
-impl Exec for HookedExec {
-    fn worker(&self, name: &str, step: WorkerStep) -> Wake {
-        self.real.worker(name, step)
-    }
-
-    fn blocking(&self, job: Job) {
-        self.real.blocking(job);
-    }
-
-    fn spawn(&self, name: &'static str, task: Task) {
-        self.real.spawn(name, task);
-    }
-
-    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
-        let failpoint = self.failpoint.lock().clone();
-        match failpoint.is_none_or(|goes_on| goes_on(point)) {
-            true => FailAction::GoOn,
-            false => FailAction::End,
+impl Env {
+    fn exec(self) -> HookedExec {
+        let fast = VirtualExec::with_fast_disk();
+        match self {
+            Env::Virtual => HookedExec::new(fast),
+            Env::VirtualBlocking => HookedExec::new(VirtualExec { may_block: true, ..fast }),
+            Env::Real => HookedExec::new(RealExec::new(tokio::runtime::Handle::current(), 8)),
         }
     }
 }
 
+fn set_failpoint(exec: &HookedExec, goes_on: FailpointHook) {
+    exec.set_hook(move |point| if goes_on(point) { FailAction::GoOn } else { FailAction::End });
+}
+
 pub(crate) struct Node {
     pub(crate) host: Arc<Host>,
-    pub(crate) exec: Arc<HookedExec>,
+    exec: Arc<HookedExec>,
     log: Log,
     stop: CancellationToken,
 }
 
-async fn start(id: NodeId, disk: &FaultyFs, net: &Arc<TestNet>, start: u64) -> Node {
-    start_with(id, disk, net, start, None).await
-}
-
-async fn start_with(
+async fn start(
     id: NodeId,
     disk: &FaultyFs,
     net: &Arc<TestNet>,
     start: u64,
-    failpoint: Option<FailpointHook>,
+    exec: HookedExec,
 ) -> Node {
-    let real = RealExec::new(tokio::runtime::Handle::current(), 8);
-    let watched = Arc::new(HookedExec { real, failpoint: Mutex::new(failpoint) });
-    let exec: Arc<dyn Exec> = watched.clone();
+    let exec = Arc::new(exec);
     let fs: Arc<dyn Fs> = Arc::new(disk.clone());
     let dir = PathBuf::from("/log");
     // A small cache makes lagging followers read from files. The cleaner's threshold stays at 1/64
@@ -319,7 +308,7 @@ async fn start_with(
         log: log.clone(),
         log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
         engines: Arc::new(MapEngines::new(fs)),
-        exec,
+        exec: exec.clone(),
         clock: Arc::new(NodeClock { node: id, net: net.clone() }),
         transport: Arc::new(TestTransport { from: id, net: net.clone() }),
         observer: net.clone(),
@@ -329,10 +318,14 @@ async fn start_with(
     });
     host.open_all(&recovery).await.expect("all replicas open");
     net.hosts.lock().insert(id, host.clone());
-    Node { host, exec: watched, log, stop }
+    Node { host, exec, log, stop }
 }
 
 impl Node {
+    pub(crate) fn set_failpoint(&self, failpoint: FailpointHook) {
+        set_failpoint(&self.exec, failpoint);
+    }
+
     async fn stop(self, id: NodeId, net: &TestNet) {
         net.hosts.lock().remove(&id);
         self.stop.cancel();
@@ -345,6 +338,7 @@ pub(crate) struct TestCluster {
     pub(crate) disks: BTreeMap<NodeId, FaultyFs>,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) net: Arc<TestNet>,
+    env: Env,
     sequence: u64,
 }
 
@@ -354,11 +348,19 @@ impl TestCluster {
     }
 
     pub(crate) async fn of(count: u64) -> Self {
+        Self::start(count, Env::Virtual).await
+    }
+
+    pub(crate) async fn on(env: Env) -> Self {
+        Self::start(3, env).await
+    }
+
+    async fn start(count: u64, env: Env) -> Self {
         let net = Arc::new(TestNet::default());
         let (mut disks, mut nodes) = (BTreeMap::new(), BTreeMap::new());
         for id in (1..=count).map(NodeId) {
             let disk = FaultyFs::new(id.0);
-            nodes.insert(id, start(id, &disk, &net, 1).await);
+            nodes.insert(id, start(id, &disk, &net, 1, env.exec()).await);
             disks.insert(id, disk);
         }
         let members: BTreeMap<u64, NodeId> = (1..=count).map(|n| (10 + n, NodeId(n))).collect();
@@ -370,7 +372,7 @@ impl TestCluster {
                 group.initialize(members.clone()).await.expect("a new group");
             }
         }
-        Self { disks, nodes, net, sequence: 0 }
+        Self { disks, nodes, net, env, sequence: 0 }
     }
 
     /// Stops a node and discards its unsynced writes.
@@ -382,20 +384,22 @@ impl TestCluster {
     }
 
     pub(crate) async fn restart(&mut self, id: NodeId, count: u64) {
-        let node = start(id, &self.disks[&id], &self.net, count).await;
+        let node = start(id, &self.disks[&id], &self.net, count, self.env.exec()).await;
         self.nodes.insert(id, node);
     }
 
     /// Like [`TestCluster::restart`], with a failpoint hook that is active while the replicas open.
     pub(crate) async fn restart_with(&mut self, id: NodeId, count: u64, failpoint: FailpointHook) {
-        let node = start_with(id, &self.disks[&id], &self.net, count, Some(failpoint)).await;
+        let exec = self.env.exec();
+        set_failpoint(&exec, failpoint);
+        let node = start(id, &self.disks[&id], &self.net, count, exec).await;
         self.nodes.insert(id, node);
     }
 
     /// Adds a node without replicas.
     pub(crate) async fn add(&mut self, id: NodeId) {
         let disk = FaultyFs::new(id.0);
-        self.nodes.insert(id, start(id, &disk, &self.net, 1).await);
+        self.nodes.insert(id, start(id, &disk, &self.net, 1, self.env.exec()).await);
         self.disks.insert(id, disk);
     }
 
@@ -420,7 +424,7 @@ impl TestCluster {
             id: RequestId {
                 client: 7,
                 sequence: self.sequence,
-                created_ms: WallClock.now_ms(),
+                created_ms: testing::now_ms(),
                 lowest_unanswered: self.sequence,
             },
             keyspace: 1,

@@ -1,20 +1,21 @@
 //! Tests that retention settings and pins survive failover, a full restart and a snapshot.
 //! `apply_retention` tests their meaning.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_raft::apply::history::{PinOutcome, REVISION_DELETED};
-use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Change, DeleteRange, NO_FENCE, Pin, Settings};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::testing;
 use tokio::time::Instant;
 
-use crate::cluster::{SHARD, TestCluster, WallClock};
+use crate::cluster::{SHARD, TestCluster};
 
 const KEYSPACE: u32 = 1;
 
@@ -64,19 +65,19 @@ impl TestCluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
     cluster.adopt(3_600_000, 1).await;
     cluster.adopt(6_000, 2).await;
-    let now_ms = WallClock.now_ms();
+    let now_ms = testing::now_ms();
     let version = HybridTime::at_ms(now_ms).0;
     let until_ms = now_ms + 500_000;
     assert_eq!(cluster.pin(version, until_ms).await, PinOutcome::Held { until_ms });
     // The pin keeps the version beyond the six-second retention.
     let until = Instant::now() + Duration::from_secs(30);
-    while WallClock.now_ms() < now_ms + 6_500 {
+    while testing::now_ms() < now_ms + 6_500 {
         assert!(Instant::now() < until, "the clock does not advance");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -123,7 +124,7 @@ async fn settings_and_pins_survive_failover_restart_and_snapshot() {
     cluster.all_have(2, version).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_write_for_a_deleted_keyspace_is_not_proposed() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
@@ -139,7 +140,7 @@ async fn a_write_for_a_deleted_keyspace_is_not_proposed() {
     assert_eq!(written.expect_err("the keyspace is deleted"), GroupError::TooStale);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_a_stepwise_delete_range_is_proposed_for_a_deleted_keyspace() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;

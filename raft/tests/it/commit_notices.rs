@@ -13,11 +13,12 @@ use coracle_raft::host::Host;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport};
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::testing::VirtualExec;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::learners::{soon, until};
-use crate::virtual_host::{InlineExec, put_request, start_replica};
+use crate::virtual_host::{put_request, start_replica};
 
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 /// A few round trips, and a sixth of the time for which a notice waits.
@@ -80,7 +81,7 @@ impl Harness {
         let (net, mut groups) = (Arc::<Net>::default(), Vec::new());
         for node in (1..=3).map(NodeId) {
             let transport = Arc::new(CountingTransport { from: node, net: net.clone() });
-            let (host, group) = start_replica(node, InlineExec::default(), transport).await;
+            let (host, group) = start_replica(node, VirtualExec::default(), transport).await;
             net.hosts.lock().insert(node, host);
             groups.push(group);
         }

@@ -1,7 +1,7 @@
 //! Tests replicas with full disks and slow followers: the others continue, and recovery is
 //! automatic. `storage` tests the log itself on a full disk.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -39,7 +39,7 @@ fn applied(cluster: &TestCluster, node: NodeId) -> u64 {
     group.status().applied.map_or(0, |position| position.index)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn full_follower_blocks_no_writes_and_recovers() {
     let mut cluster = TestCluster::new().await;
     write(&mut cluster, 0..20, 1_000).await;
@@ -66,7 +66,7 @@ async fn full_follower_blocks_no_writes_and_recovers() {
     write(&mut cluster, 420..430, 1_000).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn appends_to_a_full_follower_back_off() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -81,7 +81,7 @@ async fn appends_to_a_full_follower_back_off() {
     assert!(sent() - before < 6 << 20, "{} bytes", sent() - before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn full_leader_transfers_leadership() {
     let mut cluster = TestCluster::new().await;
     write(&mut cluster, 0..20, 1_000).await;
@@ -97,7 +97,7 @@ async fn full_leader_transfers_leadership() {
     assert_eq!(host.failed(), [] as [String; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn write_that_expires_on_a_full_disk_is_not_applied() {
     let mut cluster = TestCluster::of(1).await;
     cluster.put("k", "v").await;
@@ -116,7 +116,7 @@ async fn write_that_expires_on_a_full_disk_is_not_applied() {
     panic!("a full disk accepted all writes");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn slow_follower_does_not_block_log_purging() {
     let mut cluster = TestCluster::new().await;
     write(&mut cluster, 0..20, 1_000).await;
@@ -146,7 +146,7 @@ async fn slow_follower_does_not_block_log_purging() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn reads_work_after_a_restart_with_all_disks_full() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "old").await;
@@ -178,7 +178,7 @@ async fn reads_work_after_a_restart_with_all_disks_full() {
     assert_eq!(cluster.get("k").await.as_deref(), Some(&b"old"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn uncommitted_entries_do_not_block_reads_on_full_disks() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "old").await;

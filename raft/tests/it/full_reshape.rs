@@ -1,7 +1,7 @@
 //! Tests a split and a merge while one node's disk is full. Catches a replica that stops, misses
 //! data, or fills its memory instead.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ async fn full_from(ring: &Ring, step: Failpoint) -> (NodeId, FaultyFs) {
         }
         true
     });
-    ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
+    ring.cluster.nodes[&node].set_failpoint(failpoint);
     (node, disk)
 }
 
@@ -36,7 +36,7 @@ fn is_full(disk: &FaultyFs) -> bool {
     disk.capacity() < 1 << 30
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn split_waits_for_disk_space() {
     let ring = Ring::new().await;
     ring.fill(0..20).await;
@@ -53,7 +53,7 @@ async fn split_waits_for_disk_space() {
     ring.agree((1..=3).map(NodeId)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn merge_waits_for_disk_space() {
     let ring = halves(20).await;
     let (node, disk) = full_from(&ring, Failpoint::NeighbourFound).await;

@@ -1,7 +1,7 @@
 //! Tests adding and removing read replicas. Catches a learner that counts for a quorum, leads, or
 //! is stranded by a purged log; a change planned on a stale epoch; and a reused id.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ async fn value(group: &Group, index: u64, key: &'static str) -> Option<String> {
     found.map(|found| String::from_utf8_lossy(&found.value).into_owned())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn learner_catches_up_by_snapshot_and_survives_a_restart() {
     let mut cluster = TestCluster::new().await;
     let body = "x".repeat(200 << 10);
@@ -120,7 +120,7 @@ async fn learner_catches_up_by_snapshot_and_survives_a_restart() {
     assert_eq!(learner.status().state, RaftRole::Learner);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -158,7 +158,7 @@ async fn a_learner_counts_for_no_quorum_and_never_campaigns() {
     cluster.caught_up().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn stale_or_conflicting_change_is_refused() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -202,7 +202,7 @@ async fn stale_or_conflicting_change_is_refused() {
     assert!(matches!(elsewhere, Err(ChangeError::NotLeader { .. })), "{elsewhere:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_removed_learner_is_destroyed_and_its_id_never_comes_back() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;

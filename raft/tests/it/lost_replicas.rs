@@ -1,7 +1,7 @@
 //! Tests replicas of a rolled-back data directory. Catches one that keeps running or is recreated
 //! under its id, and an overlooked child of a split in progress.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use coracle_raft::types::NodeId;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::Failpoint;
 
-use crate::cluster::SHARD;
+use crate::cluster::{Env, SHARD};
 use crate::learners::until;
 use crate::ring_harness::{CHILD, Ring, child_of};
 use crate::split::stop_at;
@@ -25,7 +25,7 @@ async fn follower(ring: &Ring) -> (NodeId, ReplicaId) {
     (node, group.replica())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn lost_replica_stops_and_its_id_is_not_reused() {
     let ring = Ring::new().await;
     ring.fill(0..10).await;
@@ -41,7 +41,7 @@ async fn lost_replica_stops_and_its_id_is_not_reused() {
     ring.check(0..20).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn child_of_a_split_in_progress_is_listed() {
     let ring = Ring::new().await;
     ring.fill(0..10).await;
@@ -49,7 +49,7 @@ async fn child_of_a_split_in_progress_is_listed() {
     let host = &ring.cluster.nodes[&node].host;
     assert_eq!(host.stores().await, [parent]);
     let (failpoint, reached) = stop_at(Failpoint::SplitMade);
-    ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
+    ring.cluster.nodes[&node].set_failpoint(failpoint);
     ring.split().await;
     until("the child is being created", || reached.load(Ordering::SeqCst)).await;
     assert!(host.stores().await.contains(&ReplicaId(child_of(parent.0))));
@@ -68,13 +68,13 @@ async fn child_never_runs_if_its_parent_is_lost_mid_split() {
         (Failpoint::SplitCreated, ReplicaCondition::Damaged),
         (Failpoint::SplitApplied, ReplicaCondition::Damaged),
     ] {
-        let ring = Ring::new().await;
+        let ring = Ring::on(Env::Real).await;
         ring.fill(0..10).await;
         let (node, parent) = follower(&ring).await;
         let (host, child) = (&ring.cluster.nodes[&node].host, ReplicaId(child_of(parent.0)));
         let (reached, seen) = (Arc::new(AtomicBool::new(false)), Arc::downgrade(host));
         let signal = reached.clone();
-        ring.cluster.nodes[&node].exec.set_failpoint(Arc::new(move |at| {
+        ring.cluster.nodes[&node].set_failpoint(Arc::new(move |at| {
             let is_lost = || {
                 seen.upgrade().is_none_or(|it| it.condition(parent) != ReplicaCondition::Running)
             };

@@ -2,14 +2,13 @@
 //! resurrected out-of-range keys, and a crash or cancellation that leaves a key in no group or in
 //! two.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_raft::apply::{GroupState, Outcome};
-use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Settings, Write};
 use coracle_raft::error::ChangeError;
@@ -22,9 +21,10 @@ use coracle_storage::ReplicaId;
 use coracle_storage::state::{IndexedBatch, MapEngines, OpenState, ReplicaState};
 use coracle_storage_env::Failpoint;
 use coracle_storage_env::fs::Fs;
+use coracle_storage_env::testing;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::{SHARD, WallClock};
+use crate::cluster::{Env, SHARD};
 use crate::learners::{FOURTH, LEARNER, soon, until};
 use crate::ring_harness::{AT, CHILD, KEYSPACE, Ring, child_of, position, rules};
 use crate::split::stop_at;
@@ -83,7 +83,7 @@ impl Ring {
         let led = self.leading(SHARD).await.status().leader;
         let node = nodes().find(|node| led != Some(*node)).expect("three nodes");
         let (failpoint, reached) = stop_at(Failpoint::NeighbourFound);
-        self.cluster.nodes[&node].exec.set_failpoint(failpoint);
+        self.cluster.nodes[&node].set_failpoint(failpoint);
         tokio::select! {
             () = self.merge() => {}
             () = until("the neighbour is found", || reached.load(Ordering::SeqCst)) => {}
@@ -144,7 +144,9 @@ impl Ring {
             if let Some(group) = self.leader(CHILD) {
                 let _ = group.freeze(MERGE, self.epoch_of(CHILD), soon()).await;
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            // A freeze waits up to a second for the cleanup, and each attempt costs entries.
+            let is_clean = self.all(CHILD, |status| status.clean_epoch.is_some());
+            tokio::time::sleep(Duration::from_millis(if is_clean { 10 } else { 200 })).await;
         }
     }
 
@@ -201,16 +203,21 @@ impl Ring {
 }
 
 pub(crate) async fn halves(keys: u32) -> Ring {
-    let ring = Ring::new().await;
+    halves_on(Env::Virtual, keys).await
+}
+
+async fn halves_on(env: Env, keys: u32) -> Ring {
+    let ring = Ring::on(env).await;
     ring.fill(0..keys).await;
     ring.split().await;
     ring.leading(CHILD).await;
     ring
 }
 
+/// Runs on threads, so that the writes race with the jobs that freeze and absorb the neighbour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_during_a_merge_apply_once() {
-    let ring = halves(20).await;
+    let ring = halves_on(Env::Real, 20).await;
     let over = AtomicBool::new(false);
     let counting = async {
         let (mut count, mut more) = (0, 10);
@@ -236,7 +243,7 @@ async fn writes_during_a_merge_apply_once() {
 }
 
 /// A frozen group must not fix a version either: its next leader would not know that version.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn frozen_group_serves_nothing_until_thawed_even_after_a_crash() {
     let mut ring = halves(10).await;
     let key = upper();
@@ -255,7 +262,7 @@ async fn frozen_group_serves_nothing_until_thawed_even_after_a_crash() {
         let request = ring.request(&key, Change::Increment { by: 1 });
         let written = group.write(request, soon()).await.expect("a reply");
         assert!(matches!(written.reply.outcome, Outcome::StaleRoute { .. }), "{written:?}");
-        let ahead = (WallClock.now_ms() + 450) << 16;
+        let ahead = (testing::now_ms() + 450) << 16;
         let fixed = group.fix_version(Some(ahead)).await;
         assert!(fixed.is_err(), "{fixed:?} would be unknown to the next leader");
         if round == 0 {
@@ -280,7 +287,7 @@ async fn frozen_group_serves_nothing_until_thawed_even_after_a_crash() {
     ring.put(&key, "again").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn commands_after_a_cancel_fail() {
     let ring = halves(5).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
@@ -311,7 +318,7 @@ async fn commands_after_a_cancel_fail() {
     ring.check(0..10).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn merge_blocks_membership_changes_and_splits() {
     let mut ring = halves(5).await;
     drop(ring.cluster.make_learner().await);
@@ -330,7 +337,7 @@ async fn merge_blocks_membership_changes_and_splits() {
     into.add_learner(LEARNER, FOURTH, now, soon()).await.expect("no merge is in progress");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_key_that_was_deleted_in_the_neighbour_does_not_come_back() {
     let ring = Ring::new().await;
     let key = upper();
@@ -357,7 +364,7 @@ enum After {
     AllDie,
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn learner_added_after_a_merge_gets_all_data() {
     for after in [After::Nothing, After::AnotherLeads, After::AllDie] {
         let mut ring = halves(20).await;
@@ -391,14 +398,14 @@ async fn learner_added_after_a_merge_gets_all_data() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     let ring = halves(10).await;
     let tidy = || ring.all(CHILD, |it| it.clean_epoch.is_some());
     until("out-of-range keys are dropped", tidy).await;
     let (into, from) = (ring.leading(SHARD).await, ring.leading(CHILD).await);
     // Advance the neighbour's clock, as a leader or reader with a fast clock could.
-    let ahead = (WallClock.now_ms() + 450) << 16;
+    let ahead = (testing::now_ms() + 450) << 16;
     from.fix_version(Some(ahead)).await.expect("within the bound");
     let lower = (0..).map(|n| format!("l{n}")).find(|key| position(key) < AT).expect("half");
     let (_, written) = ring.put(&upper(), "ahead").await;
@@ -408,7 +415,7 @@ async fn no_version_is_fixed_below_what_the_neighbour_has_acknowledged() {
     // The followers absorb the neighbour, but the leader does not.
     let led = into.status().leader.expect("the replica leads");
     let (failpoint, reached) = stop_at(Failpoint::NeighbourFound);
-    ring.cluster.nodes[&led].exec.set_failpoint(failpoint);
+    ring.cluster.nodes[&led].set_failpoint(failpoint);
     ring.put(&lower, "v").await;
     let plan = ring.plan_to_absorb().expect("both groups have leaders");
     tokio::select! {
@@ -432,7 +439,7 @@ async fn crash_at_each_step(leads: bool) {
         let led = ring.leading(shard).await.status().leader;
         let node = nodes().find(|node| (led == Some(*node)) == leads).expect("three nodes");
         let (failpoint, reached) = stop_at(step);
-        ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
+        ring.cluster.nodes[&node].set_failpoint(failpoint);
         let name = format!("{step:?} is reached");
         tokio::select! {
             () = ring.merge() => {}
@@ -449,24 +456,24 @@ async fn crash_at_each_step(leads: bool) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn merge_survives_a_follower_crash_at_any_step() {
     crash_at_each_step(false).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn merge_survives_a_leader_crash_at_any_step() {
     crash_at_each_step(true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn cancelled_merge_leaves_both_shards_intact() {
     for step in [Failpoint::FreezeWritten, Failpoint::FreezeSealed] {
         let mut ring = halves(10).await;
         let led = ring.leading(CHILD).await.status().leader;
         let node = nodes().find(|node| led != Some(*node)).expect("three nodes");
         let (failpoint, reached) = stop_at(step);
-        ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
+        ring.cluster.nodes[&node].set_failpoint(failpoint);
         let name = format!("{step:?} is reached");
         tokio::select! {
             () = ring.freeze() => {}
@@ -489,7 +496,7 @@ async fn cancelled_merge_leaves_both_shards_intact() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn freeze_requires_dropped_out_of_range_keys() {
     let ring = Ring::new().await;
     // The first leader writes the descriptor before it accepts writes.
@@ -501,7 +508,7 @@ async fn freeze_requires_dropped_out_of_range_keys() {
     ring.put("k0", "v0").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn node_starts_during_an_absorb() {
     let mut ring = halves(20).await;
     let node = ring.crash_in_absorb().await;
@@ -521,7 +528,7 @@ async fn node_starts_during_an_absorb() {
     ring.agree_on(&[SHARD], nodes()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn recovery_completes_a_merge_that_the_survivor_has_only_logged() {
     let mut ring = halves(20).await;
     let node = ring.crash_in_absorb().await;
@@ -568,7 +575,7 @@ async fn recovery_completes_a_merge_that_the_survivor_has_only_logged() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn lost_neighbour_stops_the_replica_but_not_the_node() {
     let mut ring = halves(20).await;
     let node = ring.crash_in_absorb().await;

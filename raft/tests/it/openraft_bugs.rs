@@ -18,22 +18,22 @@
 //! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `check_degraded`, with a node that can send but not receive |
 //! | #1810 | an unresponsive follower freezes its leader | in simulation: disk stalls |
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::clock::Clock;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
 use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::{Loss, SeededRng};
+use coracle_storage_env::testing;
 use tokio::time::Instant;
 
-use crate::cluster::{SHARD, TestCluster, WallClock};
+use crate::cluster::{Env, SHARD, TestCluster};
 use crate::learners::{FOURTH, soon, until};
 
 /// Builds a write with the given id.
@@ -44,7 +44,7 @@ fn request(client: u64, sequence: u64) -> Write {
         id: RequestId {
             client,
             sequence,
-            created_ms: WallClock.now_ms(),
+            created_ms: testing::now_ms(),
             lowest_unanswered: sequence,
         },
         keyspace: 1,
@@ -62,7 +62,7 @@ async fn read(group: &Group, within: Duration) -> Option<u64> {
     String::from_utf8_lossy(&found.value).parse().ok()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn entries_that_two_of_five_have_are_not_committed() {
     let mut cluster = TestCluster::of(5).await;
     cluster.put("k0", "v0").await;
@@ -94,7 +94,7 @@ async fn entries_that_two_of_five_have_are_not_committed() {
     cluster.put("k1", "v1").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unreadable_leader_log_does_not_corrupt_followers() {
     let mut cluster = TestCluster::new().await;
     // More than one append in all: openraft reads the next append before it backs off, so that one
@@ -130,9 +130,10 @@ async fn unreadable_leader_log_does_not_corrupt_followers() {
     }
 }
 
+/// Runs on threads, so that the reads race with every step of a transfer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_writes_continue_during_transfers() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::Real).await;
     cluster.put("k0", "v0").await;
     for round in 1..=12 {
         let (_, leader) = cluster.leader().expect("a leader");
@@ -151,7 +152,7 @@ async fn reads_and_writes_continue_during_transfers() {
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"v12"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfer_to_a_dead_voter_or_learner_is_refused() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -171,7 +172,7 @@ async fn transfer_to_a_dead_voter_or_learner_is_refused() {
     assert_eq!((status.state, status.term), (RaftRole::Leader, term), "the leader is unchanged");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
     let mut elected = 0;
     for round in 0..3 {
@@ -209,7 +210,7 @@ async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
     assert!(elected > 0, "no new leader was elected");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn rolled_back_follower_does_not_stop_the_leader() {
     let mut cluster = TestCluster::new().await;
     for n in 0..5 {

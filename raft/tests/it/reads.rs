@@ -1,7 +1,7 @@
 //! Tests follower reads. Catches a read index older than its request, a read served before its
 //! index is applied, and a violated staleness bound. The server tests arcs and expiry.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_raft::apply::{Outcome, Reply};
-use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::clock::HybridTime;
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::testing;
 use tokio::time::Instant;
 
-use crate::cluster::{READ_INDEX, SHARD, TestCluster, WallClock};
+use crate::cluster::{READ_INDEX, SHARD, TestCluster};
 
 fn soon(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
@@ -53,7 +54,7 @@ async fn read(group: &Group, key: &'static str) -> Option<Bytes> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn follower_read_waits_for_acknowledged_writes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -84,7 +85,7 @@ async fn follower_read_waits_for_acknowledged_writes() {
     assert!(matches!(late, Err(GroupError::TooStale | GroupError::NotLeader { .. })), "{late:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn follower_notices_that_it_stays_behind() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
@@ -100,7 +101,7 @@ async fn follower_notices_that_it_stays_behind() {
     assert!(!follower.stays_behind(Duration::from_secs(20)).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn deposed_leader_returns_no_read_index() {
     let mut cluster = TestCluster::of(5).await;
     cluster.put("k0", "old").await;
@@ -135,7 +136,7 @@ async fn deposed_leader_returns_no_read_index() {
 }
 
 /// A hot key is served by cached reads, and never older than its last acknowledged write.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn cached_read_sees_acknowledged_writes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "first").await;
@@ -154,6 +155,7 @@ async fn cached_read_sees_acknowledged_writes() {
                 Ok(found) => break found.expect("a cache miss falls back to a view"),
                 Err(error) => assert!(Instant::now() < until, "{error}"),
             }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         };
         assert_eq!(found.as_deref(), Some(value.as_bytes()));
         from_memory += u32::from(cached);
@@ -161,7 +163,7 @@ async fn cached_read_sees_acknowledged_writes() {
     assert!(from_memory > 0, "no read was cached");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn bounded_read_reuses_a_recent_read_index() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
@@ -218,7 +220,7 @@ async fn bounded_read_reuses_a_recent_read_index() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
     let mut cluster = TestCluster::new().await;
     for n in 0..20 {
@@ -227,7 +229,7 @@ async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
         let fixed = follower.fix_version(None).await.expect("the leader is reachable");
         assert!(fixed.version >= version(&written), "covers acknowledged writes");
         // Some versions exceed the version ceiling, so an entry must commit first.
-        let ahead = HybridTime::at_ms(WallClock.now_ms() + (n % 4) * 100).0;
+        let ahead = HybridTime::at_ms(testing::now_ms() + (n % 4) * 100).0;
         let ahead = follower.fix_version(Some(fixed.version.max(ahead))).await;
         let fixed = ahead.expect("within the clock's bound");
         let later = cluster.put("k0", "later").await;
@@ -240,14 +242,14 @@ async fn a_version_that_a_follower_has_fixed_holds_for_every_later_write() {
     assert_eq!(far.expect_err("beyond every clock"), GroupError::ClockOutOfBound);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_fixes_the_proposed_version_unless_it_is_too_low() {
     let mut cluster = TestCluster::new().await;
     let written = cluster.put("k0", "old").await;
     let (_, leader) = cluster.leader().expect("a leader");
     let too_low = leader.fix_version_from(1).await.expect("the replica leads");
     assert!(too_low.version >= version(&written), "covers acknowledged writes");
-    let proposed = HybridTime::last_of_ms(WallClock.now_ms() + 5).0;
+    let proposed = HybridTime::last_of_ms(testing::now_ms() + 5).0;
     let fixed = leader.fix_version_from(proposed).await.expect("the replica leads");
     assert_eq!(fixed.version, proposed);
     let again = leader.fix_version_from(proposed - 1).await.expect("the replica leads");
@@ -263,7 +265,7 @@ async fn leader_fixes_the_proposed_version_unless_it_is_too_low() {
     assert!(matches!(elsewhere, Err(GroupError::NotLeader { .. })), "{elsewhere:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn reads_of_all_replicas_follow_the_writes_over_leader_changes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;

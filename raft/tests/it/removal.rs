@@ -28,7 +28,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, SHARD, TestCluster, WallClock};
+use crate::cluster::{Env, NoopObserver, SHARD, TestCluster, WallClock};
 
 /// Timeout that is ample for quick steps, yet ends a hung test soon.
 const SOON: Duration = Duration::from_secs(20);
@@ -307,7 +307,7 @@ async fn a_replica_is_not_removed_under_the_name_of_another_shard() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removal_waits_for_a_snapshot_installation() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::Real).await;
     let body = "x".repeat(200 << 10);
     for n in 0..120 {
         cluster.put(&format!("k{n}"), "v").await;

@@ -1,7 +1,7 @@
 //! Provides a test cluster whose group can split. Routes each key to its group, as clients do, and
 //! checks that acknowledged writes are applied exactly once.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::{Outcome, Reply};
-use coracle_raft::clock::Clock;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::error::ChangeError;
@@ -19,9 +18,10 @@ use coracle_raft::group::{Group, Split, SplitPlan};
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::ReplicaId;
+use coracle_storage_env::testing;
 use tokio::time::Instant;
 
-use crate::cluster::{SHARD, TestCluster, WallClock};
+use crate::cluster::{Env, SHARD, TestCluster};
 
 pub(crate) const KEYSPACE: u32 = 1;
 pub(crate) const CHILD: ShardId = ShardId(2);
@@ -48,7 +48,11 @@ pub(crate) struct Ring {
 
 impl Ring {
     pub(crate) async fn new() -> Ring {
-        Ring { cluster: TestCluster::new().await, sequence: AtomicU64::new(0) }
+        Ring::on(Env::Virtual).await
+    }
+
+    pub(crate) async fn on(env: Env) -> Ring {
+        Ring { cluster: TestCluster::on(env).await, sequence: AtomicU64::new(0) }
     }
 
     pub(crate) fn request(&self, key: &str, change: Change) -> Write {
@@ -58,7 +62,7 @@ impl Ring {
             id: RequestId {
                 client: 7,
                 sequence,
-                created_ms: WallClock.now_ms(),
+                created_ms: testing::now_ms(),
                 lowest_unanswered: 1,
             },
             keyspace: KEYSPACE,

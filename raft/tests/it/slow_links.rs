@@ -1,6 +1,6 @@
 //! Tests which leaders resign when the transport reports slow links.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +14,7 @@ fn has_resigned(cluster: &TestCluster, node: NodeId) -> bool {
     cluster.nodes[&node].host.has_resigned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_on_the_only_slow_uplink_resigns() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -25,7 +25,7 @@ async fn leader_on_the_only_slow_uplink_resigns() {
 }
 
 /// The next leader would have to send the same entries again, and no faster.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_waits_for_its_entry_when_all_uplinks_are_slow() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;

@@ -1,7 +1,7 @@
 //! Tests slow logs, stuck applies and pauses in virtual time: who leads, and what writes and their
 //! retries get.
 
-#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,60 +15,31 @@ use coracle_raft::group::Group;
 use coracle_raft::host::Host;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport};
 use coracle_raft::types::NodeId;
-use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
 use coracle_storage_env::failpoint::{FailAction, Failpoint};
+use coracle_storage_env::testing::{HookedExec, VirtualExec};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::learners::{soon, until};
 use crate::virtual_host::{put_request, start_replica};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// A sync is a series of such sleeps, so that a jump of the clock does not complete it.
-const SYNC_STEP_MS: u64 = 10;
 
-/// The milliseconds that a node needs for a sync, and for applying a batch.
+/// The time that a node needs for a sync, and for applying a batch.
 #[derive(Default)]
 struct Delays {
-    sync_ms: AtomicU64,
+    sync: Arc<Mutex<Duration>>,
     apply_ms: AtomicU64,
 }
 
-struct SlowExec(Arc<Delays>);
-
-impl Exec for SlowExec {
-    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
-        let ((sender, mut woken), delays) = (mpsc::channel::<()>(1), self.0.clone());
-        tokio::spawn(async move {
-            while woken.recv().await.is_some() {
-                // The log's writer asks for another step between a write and its sync.
-                while step() == NextStep::Immediately {
-                    for _ in 0..delays.sync_ms.load(Ordering::SeqCst) / SYNC_STEP_MS {
-                        sleep(Duration::from_millis(SYNC_STEP_MS)).await;
-                    }
-                }
-            }
-        });
-        Wake::new(move || {
-            let _ = sender.try_send(());
-        })
-    }
-
-    fn blocking(&self, job: Job) {
-        tokio::spawn(async move { job() });
-    }
-
-    fn spawn(&self, _: &'static str, task: Task) {
-        tokio::spawn(task);
-    }
-
-    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
-        match (point, self.0.apply_ms.load(Ordering::SeqCst)) {
-            (Failpoint::Apply, ms @ 1..) => FailAction::Wait(Duration::from_millis(ms)),
-            _ => FailAction::GoOn,
-        }
-    }
+fn slow_exec(delays: Arc<Delays>) -> HookedExec {
+    let sync_time = delays.sync.clone();
+    let exec = HookedExec::new(VirtualExec { sync_time, ..VirtualExec::default() });
+    exec.set_hook(move |point| match (point, delays.apply_ms.load(Ordering::SeqCst)) {
+        (Failpoint::Apply, ms @ 1..) => FailAction::Wait(Duration::from_millis(ms)),
+        _ => FailAction::GoOn,
+    });
+    exec
 }
 
 type Hosts = Arc<Mutex<BTreeMap<NodeId, Arc<Host>>>>;
@@ -98,7 +69,7 @@ async fn start(count: u64) -> Vec<Node> {
     for id in (1..=count).map(NodeId) {
         let delays = Arc::<Delays>::default();
         let transport = Arc::new(Direct { from: id, hosts: hosts.clone() });
-        let (host, group) = start_replica(id, SlowExec(delays.clone()), transport).await;
+        let (host, group) = start_replica(id, slow_exec(delays.clone()), transport).await;
         hosts.lock().insert(id, host.clone());
         nodes.push(Node { id, host, group, delays });
     }
@@ -135,7 +106,7 @@ async fn leader_that_cannot_apply_hands_over() {
 async fn leader_with_a_slow_log_hands_over() {
     for sync_ms in [300, 900] {
         let nodes = start(3).await;
-        nodes[0].delays.sync_ms.store(sync_ms, Ordering::SeqCst);
+        *nodes[0].delays.sync.lock() = Duration::from_millis(sync_ms);
         expect_takeover(&nodes, Instant::now()).await;
     }
 }
@@ -144,7 +115,7 @@ async fn leader_with_a_slow_log_hands_over() {
 async fn leader_among_equally_slow_nodes_stays() {
     let nodes = start(3).await;
     let term = nodes[0].group.status().term;
-    nodes.iter().for_each(|node| node.delays.sync_ms.store(300, Ordering::SeqCst));
+    nodes.iter().for_each(|node| *node.delays.sync.lock() = Duration::from_millis(300));
     sleep(20 * SECOND).await;
     assert!(nodes[0].group.leads());
     assert_eq!(nodes[0].group.status().term, term);
@@ -153,7 +124,7 @@ async fn leader_among_equally_slow_nodes_stays() {
 #[tokio::test(start_paused = true)]
 async fn late_write_is_acknowledged_to_its_retry() {
     let Node { host, group, delays, .. } = start(1).await.remove(0);
-    delays.sync_ms.store(900, Ordering::SeqCst);
+    *delays.sync.lock() = Duration::from_millis(900);
     for sequence in 1..=5 {
         let (request, end) = (put_request(sequence), soon());
         let last_index = group.status().last_index;
@@ -172,7 +143,7 @@ async fn late_write_is_acknowledged_to_its_retry() {
 #[tokio::test(start_paused = true)]
 async fn late_write_below_the_client_watermark_is_refused_as_by_apply() {
     let Node { group, delays, .. } = start(1).await.remove(0);
-    delays.sync_ms.store(500, Ordering::SeqCst);
+    *delays.sync.lock() = Duration::from_millis(500);
     let (first, mut second) = (put_request(1), put_request(2));
     group.write(first.clone(), Instant::now() + SECOND / 4).await.expect_err("it is late");
     second.id.lowest_unanswered = 2;
@@ -201,7 +172,7 @@ async fn writes_behind_an_overdue_entry_are_refused_at_once() {
 #[tokio::test(start_paused = true)]
 async fn pause_is_no_hung_disk() {
     let Node { host, delays, .. } = start(1).await.remove(0);
-    delays.sync_ms.store(600, Ordering::SeqCst);
+    *delays.sync.lock() = Duration::from_millis(600);
     for _ in 0..6 {
         sleep(Duration::from_millis(370)).await;
         tokio::time::advance(60 * SECOND).await;
@@ -209,6 +180,6 @@ async fn pause_is_no_hung_disk() {
         assert!(host.healthy());
     }
     // The watch would have ended if it had found the disk hung.
-    delays.sync_ms.store(5_000, Ordering::SeqCst);
+    *delays.sync.lock() = Duration::from_millis(5_000);
     until("a real stall is noticed", || !host.healthy()).await;
 }

@@ -1,9 +1,6 @@
 //! Tests snapshots that are slow to transfer or install. Catches needless resending.
 
-#![allow(
-    clippy::disallowed_methods,
-    reason = "these hosts use the real env, and a slow disk blocks"
-)]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,9 +8,10 @@ use std::time::Duration;
 
 use coracle_raft::types::NodeId;
 use coracle_storage_env::fs::faulty::FsOp;
+use coracle_storage_env::testing::block_for;
 use tokio::time::Instant;
 
-use crate::cluster::{SHARD, TestCluster};
+use crate::cluster::{Env, SHARD, TestCluster};
 use crate::learners::until;
 
 /// Timeout far above any step of these tests.
@@ -49,7 +47,7 @@ async fn restart_and_hold_snapshot(cluster: &mut TestCluster, id: NodeId) -> Arc
             // Bounded, so that a failed test ends.
             let deadline = Instant::now() + SOON;
             while is_held.load(Ordering::SeqCst) && Instant::now() < deadline {
-                std::thread::sleep(Duration::from_millis(5));
+                block_for(Duration::from_millis(5));
             }
         }
     })));
@@ -85,9 +83,9 @@ async fn catch_up(cluster: &TestCluster, id: NodeId) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::VirtualBlocking).await;
     let id = stop_follower_until_purge(&mut cluster).await;
     // The first writes take twice as long as the sender's timeout, and the swap ten times as long.
     let (wait, writes) = (Duration::from_millis(100), AtomicUsize::new(0));
@@ -97,9 +95,9 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
         let is_ready = path.extension().is_some_and(|extension| extension == "ready");
         match op {
             FsOp::Write if comes_in && writes.fetch_add(1, Ordering::SeqCst) < 10 => {
-                std::thread::sleep(2 * wait)
+                block_for(2 * wait)
             }
-            FsOp::Name if is_ready => std::thread::sleep(10 * wait),
+            FsOp::Name if is_ready => block_for(10 * wait),
             _ => {}
         }
     })));
@@ -108,7 +106,7 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
     assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn failing_snapshots_are_retried_with_backoff() {
     let mut cluster = TestCluster::new().await;
     let id = stop_follower_until_purge(&mut cluster).await;
@@ -122,7 +120,7 @@ async fn failing_snapshots_are_retried_with_backoff() {
     catch_up(&cluster, id).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn brief_disconnect_during_catch_up_needs_no_snapshot() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
@@ -147,9 +145,9 @@ async fn brief_disconnect_during_catch_up_needs_no_snapshot() {
 }
 
 /// Each election would restart the snapshot, so a large one would never arrive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_stays_while_its_majority_needs_a_snapshot() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::VirtualBlocking).await;
     let id = stop_follower_until_purge(&mut cluster).await;
     let holds = restart_and_hold_snapshot(&mut cluster, id).await;
     let release = async {
@@ -160,7 +158,7 @@ async fn leader_stays_while_its_majority_needs_a_snapshot() {
     tokio::join!(release, commit_with(&mut cluster, id));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_stays_while_its_majority_catches_up() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;
@@ -174,9 +172,9 @@ async fn leader_stays_while_its_majority_catches_up() {
     commit_with(&mut cluster, slow).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_that_cannot_send_entries_resigns_despite_a_snapshot() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::VirtualBlocking).await;
     let id = stop_follower_until_purge(&mut cluster).await;
     let holds = restart_and_hold_snapshot(&mut cluster, id).await;
     let (sick, _) = cluster.leader().expect("a leader");

@@ -2,7 +2,7 @@
 //! half; a missing or duplicate child after a crash; a resurrected child; and a replica that never
 //! gets its child.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use coracle_storage::ReplicaId;
 use coracle_storage_env::Failpoint;
 use tokio::time::Instant;
 
-use crate::cluster::{FailpointHook, SHARD};
+use crate::cluster::{Env, FailpointHook, SHARD};
 use crate::learners::{FOURTH, LEARNER, soon, until};
 use crate::ring_harness::{AT, CHILD, Ring, child_of, position};
 
@@ -30,9 +30,10 @@ fn sides(keys: std::ops::Range<u32>) -> (Vec<u32>, Vec<u32>) {
     keys.partition(|n| position(&format!("k{n}")) < AT)
 }
 
+/// Runs on threads, so that the writes race with the jobs that prepare and create the child.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_during_a_split_apply_once() {
-    let ring = Ring::new().await;
+    let ring = Ring::on(Env::Real).await;
     ring.fill(0..40).await;
     let over = AtomicBool::new(false);
     let counting = async {
@@ -117,7 +118,7 @@ async fn crash_at_each_step(leads: bool) {
         let nodes = (1..=3).map(NodeId);
         let node = nodes.clone().find(|node| (led == Some(*node)) == leads).expect("three nodes");
         let (failpoint, reached) = stop_at(step);
-        ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
+        ring.cluster.nodes[&node].set_failpoint(failpoint);
         // Prepared and unprepared children both pass all these steps.
         let ahead = leads || step == Failpoint::SplitExpected;
         let is_there = || reached.load(Ordering::SeqCst);
@@ -137,17 +138,17 @@ async fn crash_at_each_step(leads: bool) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn split_survives_a_follower_crash_at_any_step() {
     crash_at_each_step(false).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn split_survives_a_leader_crash_at_any_step() {
     crash_at_each_step(true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn split_survives_a_full_crash_at_any_step() {
     for (round, step) in Failpoint::SPLIT.into_iter().enumerate() {
         let mut ring = Ring::new().await;
@@ -155,7 +156,7 @@ async fn split_survives_a_full_crash_at_any_step() {
         let mut all = Vec::new();
         for node in ring.cluster.nodes.values() {
             let (failpoint, reached) = stop_at(step);
-            node.exec.set_failpoint(failpoint);
+            node.set_failpoint(failpoint);
             all.push(reached);
         }
         let reached = || all.iter().all(|reached| reached.load(Ordering::SeqCst));
@@ -173,7 +174,7 @@ async fn split_survives_a_full_crash_at_any_step() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unused_prepared_child_is_discarded() {
     let mut ring = Ring::new().await;
     ring.fill(0..10).await;
@@ -197,7 +198,7 @@ async fn unused_prepared_child_is_discarded() {
     ring.check(0..10).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn mismatched_split_plan_is_refused() {
     let ring = Ring::new().await;
     ring.fill(0..3).await;
@@ -236,7 +237,7 @@ async fn mismatched_split_plan_is_refused() {
     assert!(matches!(again, Err(ChangeError::StaleEpoch { .. })), "{again:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn retry_after_a_split_finds_its_result_in_the_child() {
     let ring = Ring::new().await;
     let upper = (0..).map(|n| format!("k{n}")).find(|key| position(key) >= AT).expect("half");
@@ -264,7 +265,7 @@ async fn retry_after_a_split_finds_its_result_in_the_child() {
     assert_eq!((shard, applied.duplicate), (CHILD, false));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn child_versions_exceed_all_served_versions() {
     let ring = Ring::new().await;
     ring.fill(0..5).await;
@@ -287,7 +288,7 @@ async fn child_versions_exceed_all_served_versions() {
     assert_ne!(read.as_deref(), Some(&b"new"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_read_replica_gets_its_child_as_the_voters_do() {
     let mut ring = Ring::new().await;
     ring.fill(0..10).await;
@@ -329,7 +330,7 @@ async fn left_behind(ring: &mut Ring) -> NodeId {
     node
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_takes_the_split_by_snapshot_gets_its_child_by_snapshot() {
     let mut ring = Ring::new().await;
     let node = left_behind(&mut ring).await;
@@ -347,7 +348,7 @@ async fn a_replica_that_takes_the_split_by_snapshot_gets_its_child_by_snapshot()
     ring.agree((1..=3).map(NodeId)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn late_split_creates_its_child_unless_destroyed() {
     for destroyed in [false, true] {
         let mut ring = Ring::new().await;
@@ -356,7 +357,7 @@ async fn late_split_creates_its_child_unless_destroyed() {
         let node = (1..=3).map(NodeId).find(|node| led != Some(*node)).expect("three nodes");
         let host = ring.cluster.nodes[&node].host.clone();
         let (failpoint, reached) = stop_at(Failpoint::SplitJudged);
-        ring.cluster.nodes[&node].exec.set_failpoint(failpoint);
+        ring.cluster.nodes[&node].set_failpoint(failpoint);
         ring.split().await;
         until("the node reaches the split", || reached.load(Ordering::SeqCst)).await;
         let parent = host.group(SHARD).expect("the replica runs").replica();
@@ -388,7 +389,7 @@ async fn late_split_creates_its_child_unless_destroyed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn views_are_whole_at_once_after_a_second_split() {
     let ring = Ring::new().await;
     ring.fill(0..20).await;
@@ -420,7 +421,7 @@ impl ShardDirs for coracle_storage_env::fs::faulty::FaultyFs {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn child_starts_with_a_purged_log() {
     let ring = Ring::new().await;
     ring.put("k0", "v0").await;

@@ -1,6 +1,6 @@
 //! Tests steps on a running group: their versions, and the writes that wait for them.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::cluster::TestCluster;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_write_waits_for_a_resolve_and_goes_before_the_next_prepare() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "before").await;

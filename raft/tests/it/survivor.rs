@@ -20,6 +20,7 @@ use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport,
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::ReplicaId;
 use coracle_storage_env::fs::faulty::{FaultyFs, FsOp, Loss};
+use coracle_storage_env::testing::VirtualExec;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -27,7 +28,7 @@ use crate::cluster::{SHARD, WallClock};
 use crate::commit_notices::Harness;
 use crate::learners::{soon, until};
 use crate::lock_waits::prepare;
-use crate::virtual_host::{InlineExec, new_host, put_request};
+use crate::virtual_host::{new_host, put_request};
 
 const REBUILT: ShardId = ShardId(1_000);
 
@@ -42,7 +43,7 @@ impl Transport for Alone {
 
 /// Starts a host as a node does, with these replicas stopped.
 pub(crate) async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
-    let (host, recovery) = new_host(disk.clone(), InlineExec::default(), Arc::new(Alone));
+    let (host, recovery) = new_host(disk.clone(), VirtualExec::default(), Arc::new(Alone));
     host.quarantine(stopped, "a recovery replaces its group").await;
     host.open_all(&recovery).await.expect("the host opens");
     host

@@ -1,17 +1,18 @@
 //! Tests leadership transfers. Catches a leader that stops serving for a successor that cannot be
 //! elected yet.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::atomic::Ordering;
 
 use coracle_raft::apply::Outcome;
-use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::clock::HybridTime;
 use coracle_raft::lease::Timing;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
+use coracle_storage_env::testing;
 
-use crate::cluster::{SHARD, TestCluster, WallClock};
+use crate::cluster::{SHARD, TestCluster};
 use crate::learners::{soon, until};
 
 /// Number of transfers. Each would advance the clock by 250 ms if the version ceiling were based on
@@ -21,7 +22,7 @@ const QUICK_CHANGES: u32 = 12;
 /// Maximum restarts to catch a replica under the embargo, which a slow machine may miss.
 const RESTARTS: u64 = 20;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfer_waits_for_the_targets_embargo() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -60,7 +61,7 @@ async fn transfer_waits_for_the_targets_embargo() {
 /// could not be read together with others.
 /// The ceiling must follow the clock, not the leader timestamp, or every leader change adds to the
 /// lead and scans wait after splits.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn rapid_transfers_keep_the_clock_within_bounds() {
     let mut cluster = TestCluster::new().await;
     let (mut changes, mut turns) = (0, 0);
@@ -75,11 +76,11 @@ async fn rapid_transfers_keep_the_clock_within_bounds() {
     let Outcome::Applied { version, .. } = cluster.put("k0", "v1").await.outcome else {
         panic!("a put is applied")
     };
-    let ahead = version.saturating_sub(HybridTime::at_ms(WallClock.now_ms()).0);
+    let ahead = version.saturating_sub(HybridTime::at_ms(testing::now_ms()).0);
     assert!(ahead <= HybridTime::BOUND, "{} ms ahead", ahead >> 16);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfer_avoids_a_stopping_node() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -93,7 +94,7 @@ async fn transfer_avoids_a_stopping_node() {
     assert_eq!(leader.transfer_leadership(None, soon()).await, Ok(stays));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_steps_down_after_a_lost_transfer() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -108,7 +109,7 @@ async fn leader_steps_down_after_a_lost_transfer() {
 }
 
 /// Its heartbeats would otherwise keep the healthy majority from electing another leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_that_cannot_send_entries_resigns() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -122,7 +123,7 @@ async fn leader_that_cannot_send_entries_resigns() {
 }
 
 /// Every write would otherwise take most of a lease, for as long as the link is saturated.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_on_a_saturated_link_resigns() {
     let mut cluster = TestCluster::new().await;
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
@@ -141,7 +142,7 @@ async fn leader_on_a_saturated_link_resigns() {
 }
 
 /// An election would not help: the next leader would wait for such disks too.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_whose_followers_sync_slowly_stays() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -163,7 +164,7 @@ fn resigned(cluster: &TestCluster) -> Option<NodeId> {
     cluster.nodes.iter().find(|(_, node)| node.host.has_resigned()).map(|(id, _)| *id)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfer_to_a_distant_voter_succeeds_under_steady_writes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -172,7 +173,7 @@ async fn transfer_to_a_distant_voter_succeeds_under_steady_writes() {
     transfer_under_steady_writes(&mut cluster, Some(to), to).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfer_passes_over_a_nearer_voter_that_declines() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -211,7 +212,7 @@ async fn transfer_under_steady_writes(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_an_unrequested_change_of_leader_counts_as_a_loss() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k", "v").await;

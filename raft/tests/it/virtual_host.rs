@@ -1,6 +1,5 @@
-//! Starts replicas on hosts whose work takes no virtual time, for tests on a paused clock.
-
-#![allow(clippy::disallowed_methods, reason = "this implements the env")]
+//! Starts replicas on single hosts, for tests on a paused clock. Their wall clock is the
+//! system's, so a wait in virtual time passes no deadline of a lock.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,49 +16,12 @@ use coracle_raft::types::NodeId;
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
-use coracle_storage_env::exec::{Exec, Job, NextStep, Task, Wake, WorkerStep};
+use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::FaultyFs;
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{NoopObserver, SHARD, WallClock};
-
-/// An executor whose work takes no virtual time.
-#[derive(Default)]
-pub(crate) struct InlineExec {
-    /// Whether the host acts as if its CPUs were saturated.
-    pub(crate) is_overloaded: bool,
-}
-
-impl Exec for InlineExec {
-    fn worker(&self, _: &str, mut step: WorkerStep) -> Wake {
-        let (sender, mut woken) = mpsc::channel::<()>(1);
-        tokio::spawn(async move {
-            let mut next = NextStep::AfterWake;
-            while next == NextStep::Immediately
-                || (next == NextStep::AfterWake && woken.recv().await.is_some())
-            {
-                next = step();
-            }
-        });
-        Wake::new(move || {
-            let _ = sender.try_send(());
-        })
-    }
-
-    fn blocking(&self, job: Job) {
-        tokio::spawn(async move { job() });
-    }
-
-    fn spawn(&self, _: &'static str, task: Task) {
-        tokio::spawn(task);
-    }
-
-    fn simulates_overload(&self) -> bool {
-        self.is_overloaded
-    }
-}
 
 /// Starts a host with an uninitialized replica of [`SHARD`], which has the same id as its node.
 pub(crate) async fn start_replica(

@@ -1,7 +1,7 @@
 //! Tests replacing voters. Catches an acknowledged write lost with the removed voter, a change that
 //! stalls the group, and a joint configuration that never ends.
 
-#![allow(clippy::disallowed_methods, reason = "these hosts use the real env")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ impl TestCluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn replacing_a_voter_loses_no_write() {
     let mut cluster = TestCluster::new().await;
     for n in 0..20 {
@@ -84,7 +84,7 @@ async fn replacing_a_voter_loses_no_write() {
     cluster.put("k23", "v23").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_gains_a_voter() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -109,7 +109,7 @@ async fn a_group_gains_a_voter() {
     cluster.put("k2", "v2").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn learner_with_a_wrong_clock_is_not_promoted() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -122,7 +122,7 @@ async fn learner_with_a_wrong_clock_is_not_promoted() {
     leader.change_voters(Some(LEARNER), None, epoch, soon()).await.expect("the clock is correct");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unsafe_voter_change_is_refused() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;
@@ -172,7 +172,7 @@ async fn unsafe_voter_change_is_refused() {
     cluster.put("k1", "v1").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_finishes_an_abandoned_joint_configuration() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;

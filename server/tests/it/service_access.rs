@@ -52,7 +52,7 @@ fn grant(role: Role) -> v1::Grant {
 
 impl Setup {
     async fn start() -> Setup {
-        let (nodes, fs) = (Nodes::start().await, Arc::new(FaultyFs::new(1)));
+        let (nodes, fs) = (Nodes::start_real().await, Arc::new(FaultyFs::new(1)));
         let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
         let file = Destination::File(AUDIT_FILE.into());
         let audit = Audit::new(file, fs.clone(), exec.clone(), Arc::new(RealClock)).unwrap();

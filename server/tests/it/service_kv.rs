@@ -112,7 +112,7 @@ fn with_header<T>(message: T, name: &'static str, value: &str) -> Request<T> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unary_calls_return_results_and_error_details() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel);
     for shard in [1, 4] {
@@ -138,7 +138,7 @@ async fn unary_calls_return_results_and_error_details() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_of_another_cluster_is_refused_by_every_method() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let (mut kv, mut facts) =
         (KvServiceClient::new(channel.clone()), ClusterServiceClient::new(channel));
@@ -166,7 +166,7 @@ async fn client_of_another_cluster_is_refused_by_every_method() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_deadline_is_not_reported_as_cancelled() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel);
     nodes.net.cut.store(true, std::sync::atomic::Ordering::SeqCst);
@@ -180,7 +180,7 @@ async fn expired_deadline_is_not_reported_as_cancelled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pipeline_answers_every_operation_and_ends_when_the_node_drains() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel);
     let operation = |id: u64| {
@@ -220,7 +220,7 @@ async fn pipeline_answers_every_operation_and_ends_when_the_node_drains() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scan_streams_pages_and_one_that_is_dropped_holds_nothing() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel);
     for number in 0..100 {
@@ -241,7 +241,7 @@ async fn scan_streams_pages_and_one_that_is_dropped_holds_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn map_is_watched_with_its_leaders() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut cluster = ClusterServiceClient::new(channel);
     let map = cluster.get_map(v1::GetMapRequest {}).await.unwrap().into_inner().map.unwrap();
@@ -273,7 +273,7 @@ async fn map_is_watched_with_its_leaders() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn caller_that_names_its_epoch_gets_deltas() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut cluster = ClusterServiceClient::new(channel);
     let watch = with_header(v1::WatchMapRequest { from_epoch: 0 }, HAVE_EPOCH, "0");
@@ -301,7 +301,7 @@ async fn caller_that_names_its_epoch_gets_deltas() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_reflects_the_node_condition() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, health) = serve(&nodes).await;
     let mut client = HealthClient::new(channel);
     let mut ask = async |service: &str| {
@@ -327,7 +327,7 @@ async fn health_reflects_the_node_condition() {
 
 #[tokio::test]
 async fn scan_whose_reader_stops_holds_one_page_that_is_counted_until_it_is_sent_or_dropped() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let value = "v".repeat(64 << 10);
@@ -389,7 +389,7 @@ async fn scan_whose_reader_stops_holds_one_page_that_is_counted_until_it_is_sent
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_pipeline_completes_requests_and_counts_responses() {
     const COUNT: u64 = 120;
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let mut kv = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let key = key_on(1);
@@ -421,7 +421,7 @@ async fn unread_pipeline_completes_requests_and_counts_responses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reflection_resolves_the_type_of_error_details() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let symbol = MessageRequest::FileContainingSymbol("google.rpc.ErrorInfo".to_owned());
     let request = ServerReflectionRequest { host: String::new(), message_request: Some(symbol) };

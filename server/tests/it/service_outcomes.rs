@@ -134,7 +134,7 @@ fn many(on: bool) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retryable_status_implies_not_applied() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let (channel, _) = serve(&nodes).await;
     let kv = KvServiceClient::new(channel);
     type Fail = fn(&Nodes, bool);

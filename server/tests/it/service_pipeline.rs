@@ -58,7 +58,7 @@ fn request_stream(
 #[tokio::test]
 async fn stalled_caller_loses_its_stream_and_memory_is_released() {
     for ends in [true, false] {
-        let nodes = Nodes::start().await;
+        let nodes = Nodes::start_real().await;
         let mut kv = client(&nodes).await;
         let (count, value) = (120, 100 << 10);
         let messages = vec![batch(1, reads(&nodes, count, value).await)];
@@ -92,7 +92,7 @@ async fn stalled_caller_loses_its_stream_and_memory_is_released() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_operations_count_against_the_budget() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let mut kv = client(&nodes).await;
     let written = "w".repeat(3 << 10);
     let write = Operation::Put(put(&key_on(2), &written));
@@ -123,7 +123,7 @@ async fn queued_operations_count_against_the_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_over_the_byte_budget_are_refused_on_arrival() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let mut kv = client(&nodes).await;
     let write = Operation::Put(put(&key_on(2), &"w".repeat(3 << 10)));
     let first = batch(0, reads(&nodes, PIPELINE_IN_FLIGHT_MAX, 1 << 10).await);
@@ -162,7 +162,7 @@ async fn operations_over_the_byte_budget_are_refused_on_arrival() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_message_ends_the_stream_after_earlier_responses() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let mut kv = client(&nodes).await;
     let few = batch(0, reads(&nodes, 3, 1).await);
     let many = batch(3, reads(&nodes, PIPELINE_IN_FLIGHT_MAX + 1, 1).await);
@@ -183,7 +183,7 @@ async fn oversized_message_ends_the_stream_after_earlier_responses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batched_gets_match_single_gets() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let mut kv = client(&nodes).await;
     let keys: Vec<String> = (0..90).map(|number| format!("key-{number}")).collect();
     for key in keys.iter().step_by(2) {
@@ -234,7 +234,7 @@ async fn batched_gets_match_single_gets() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batched_puts_keep_their_own_id_and_response() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let mut kv = client(&nodes).await;
     let keys = (0..).map(|number| format!("key-{number}")).filter(|key| shard_of("", key) == 1);
     let (birth, route) = (nodes.one.router.now_ms(), v1::Route { shard: 1, shard_epoch: 1 });
@@ -282,7 +282,7 @@ async fn batched_puts_keep_their_own_id_and_response() {
 async fn batched_puts_keep_their_own_deadline() {
     const SHORT_MS: u64 = 50;
     const TIMEOUTS_MS: [u64; 4] = [SHORT_MS, 20_000, SHORT_MS, 20_000];
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::start_real().await;
     let mut kv = client(&nodes).await;
     let keys = (0..).map(|number| format!("key-{number}")).filter(|key| shard_of("", key) == 1);
     let keys: Vec<String> = keys.take(TIMEOUTS_MS.len()).collect();

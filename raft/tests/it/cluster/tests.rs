@@ -10,9 +10,10 @@ use coracle_raft::apply::Outcome;
 use coracle_raft::error::GroupError;
 use coracle_raft::types::NodeId;
 use coracle_storage_env::fs::faulty::FsOp;
+use coracle_storage_env::testing::block_for;
 use tokio::time::Instant;
 
-use super::{SHARD, TestCluster};
+use super::{Env, SHARD, TestCluster};
 
 async fn check(cluster: &TestCluster, count: u64) {
     for n in 0..count {
@@ -21,7 +22,7 @@ async fn check(cluster: &TestCluster, count: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_the_loss_of_leaders_and_a_restart_of_all() {
     let mut cluster = TestCluster::new().await;
     let mut version = 0;
@@ -53,7 +54,7 @@ async fn acknowledged_writes_survive_the_loss_of_leaders_and_a_restart_of_all() 
     check(&cluster, 40).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_serves_no_read_after_another_was_elected() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
@@ -70,7 +71,7 @@ async fn a_leader_that_is_cut_off_serves_no_read_after_another_was_elected() {
 
 /// Writers should retry at the next leader instead of waiting.
 /// Such waits add up over the shards that the isolated node leads.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn isolated_leader_fails_its_in_flight_writes() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
@@ -89,16 +90,16 @@ async fn isolated_leader_fails_its_in_flight_writes() {
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"newer"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_with_a_stalled_disk_steps_down() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::VirtualBlocking).await;
     cluster.put("k0", "old").await;
     let (id, old) = cluster.leader().expect("a leader");
     let stalled = Arc::new(AtomicBool::new(true));
     let stall = stalled.clone();
     cluster.disks[&id].set_hook(Some(Arc::new(move |op, _| {
         while op != FsOp::Read && stall.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(5));
+            block_for(Duration::from_millis(5));
         }
     })));
     let until = Instant::now() + Duration::from_secs(20);
@@ -123,7 +124,7 @@ async fn leader_with_a_stalled_disk_steps_down() {
 
 /// Such a leader refuses every write, so its shard would be unwritable until the clock is
 /// corrected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_with_a_wrong_clock_transfers_leadership() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "old").await;
@@ -141,7 +142,7 @@ async fn leader_with_a_wrong_clock_transfers_leadership() {
     assert_eq!(cluster.get("k0").await.as_deref(), Some(&b"new"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_behind_the_purged_log_takes_a_snapshot() {
     let mut cluster = TestCluster::new().await;
     cluster.put("k0", "v0").await;

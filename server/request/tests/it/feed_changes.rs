@@ -59,7 +59,7 @@ async fn poll(from: &Node, request: PollRequest) -> Result<Vec<PolledShard>, Fau
     polled.expect("the poll ends before its wait does").map(|response| response.shards)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn any_node_reads_the_same_changes_despite_lost_responses() {
     let nodes = Nodes::start().await;
     let start = snapshot(&nodes.one).await;
@@ -81,7 +81,7 @@ async fn any_node_reads_the_same_changes_despite_lost_responses() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_quiet_shard_reaches_a_snapshot_and_later_writes_lie_above_it() {
     let nodes = Nodes::start().await;
     let old = write(&nodes.one, 3, "a").await;
@@ -99,7 +99,7 @@ async fn a_quiet_shard_reaches_a_snapshot_and_later_writes_lie_above_it() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn requests_that_cannot_be_served_name_their_reason() {
     let nodes = Nodes::start().await;
     let start = write(&nodes.one, 3, "a").await;
@@ -125,7 +125,7 @@ async fn requests_that_cannot_be_served_name_their_reason() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_poll_waits_for_a_key_of_its_keyspaces_and_ends_at_shutdown() {
     let nodes = Nodes::start().await;
     let start = snapshot(&nodes.one).await;
@@ -150,7 +150,7 @@ async fn a_poll_waits_for_a_key_of_its_keyspaces_and_ends_at_shutdown() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_small_answer_brings_the_pages_that_reads_would_return() {
     let nodes = Nodes::start().await;
     let start = snapshot(&nodes.one).await;
@@ -177,7 +177,7 @@ async fn a_small_answer_brings_the_pages_that_reads_would_return() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_poll_fixes_quiet_shards_and_answers_each_arc_by_itself() {
     let nodes = Nodes::start().await;
     let start = snapshot(&nodes.one).await;
@@ -197,7 +197,7 @@ async fn a_poll_fixes_quiet_shards_and_answers_each_arc_by_itself() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn logs_start_only_at_their_active_version() {
     let nodes = Nodes::start_at(COUNTER_TTL).await;
     let started = |node: &Node| {

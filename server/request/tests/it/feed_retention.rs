@@ -89,7 +89,7 @@ fn retention(node: &Node, is_short_of_space: bool) -> Arc<Retention> {
     Retention::new(node.feed.peers.clone(), Arc::new(move |_| is_short_of_space))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lack_of_space_is_reported_before_it_costs_changes() {
     let (nodes, _) = subscribed().await;
     let both = [retention(&nodes.one, true), retention(&nodes.two, true)];
@@ -106,7 +106,7 @@ async fn a_lack_of_space_is_reported_before_it_costs_changes() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn history_waits_for_a_subscription_until_its_keep_ends() {
     let (nodes, cursor) = subscribed().await;
     let both = [retention(&nodes.one, false), retention(&nodes.two, false)];
@@ -136,7 +136,7 @@ async fn history_waits_for_a_subscription_until_its_keep_ends() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn cursors_read_before_a_seek_do_not_undo_it() {
     let (nodes, old) = subscribed().await;
     let (retention, group) =
@@ -154,7 +154,7 @@ async fn cursors_read_before_a_seek_do_not_undo_it() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_gives_up_the_oldest_history_and_removal_all_of_it() {
     let (nodes, cursor) = subscribed().await;
     let (roomy, full) = (retention(&nodes.one, false), retention(&nodes.one, true));
@@ -187,7 +187,7 @@ async fn has_gap(nodes: &Nodes) -> bool {
     lags[0].has_gap
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_cursor_from_before_the_change_logs_is_a_gap() {
     let nodes = Nodes::start_at(COUNTER_TTL).await;
     install(&nodes, "rows", v1::ShardMap { active_version: COUNTER_TTL, ..shard_map(2) });
@@ -205,7 +205,7 @@ async fn a_cursor_from_before_the_change_logs_is_a_gap() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_change_log_that_is_or_was_off_is_a_gap() {
     let (nodes, _) = subscribed().await;
     let switch_in_map = |revision: u64, is_off: bool| {
@@ -243,7 +243,7 @@ async fn unheld(nodes: &Nodes) -> Vec<String> {
     unheld
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_lies_below_one_name_costs_no_other_its_hold() {
     let (nodes, cursor) = subscribed().await;
     let mut keys: Vec<String> = (0..34).map(|number| format!("a/notes/{number}")).collect();
@@ -258,7 +258,7 @@ async fn what_lies_below_one_name_costs_no_other_its_hold() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_subscription_needs_both_the_name_and_the_id_of_its_keyspace() {
     let (nodes, _) = subscribed().await;
     assert!(unheld(&nodes).await.is_empty());
@@ -271,7 +271,7 @@ async fn a_subscription_needs_both_the_name_and_the_id_of_its_keyspace() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn settings_are_guarded_before_the_first_hold() {
     let (nodes, _) = subscribed().await;
     let check = async |name: &str, history_ms: u64, change_log_off: Option<bool>| {
@@ -290,7 +290,7 @@ async fn settings_are_guarded_before_the_first_hold() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn failing_rounds_are_reported_and_keep_the_changes_of_an_unseen_subscription() {
     let (nodes, cursor) = subscribed().await;
     let (retention, admission) = (retention(&nodes.one, false), nodes.one.router.admission());
@@ -311,7 +311,7 @@ async fn failing_rounds_are_reported_and_keep_the_changes_of_an_unseen_subscript
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn imported_changes_stay_until_a_promoted_standby_has_read_its_cursors() {
     let nodes = Nodes::start().await;
     let now = nodes.one.feed.snapshots.fix(Instant::now() + MINUTE).await.unwrap();
@@ -343,7 +343,7 @@ async fn imported_changes_stay_until_a_promoted_standby_has_read_its_cursors() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_leader_of_a_queue_counts_its_tasks() {
     let nodes = with_keyspace_like("rows").await;
     let both = [&nodes.one, &nodes.two].map(|node| Queues::new(node.feed.peers.clone()));
@@ -369,7 +369,7 @@ async fn the_leader_of_a_queue_counts_its_tasks() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rounds_write_nothing_until_there_is_a_subscription() {
     for (model, holds) in [("rows", 1), ("default", 0)] {
         let nodes = with_keyspace_like(model).await;
@@ -394,7 +394,7 @@ async fn rounds_write_nothing_until_there_is_a_subscription() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn history_waits_for_a_backup_although_a_previous_leader_scanned_later() {
     let nodes = with_keyspace_like("rows").await;
     let (retention, group) =

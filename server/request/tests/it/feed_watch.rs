@@ -22,7 +22,7 @@ use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 
-use crate::service_harness::{Node, Nodes, advance_time, key_on, put, shard_map, shard_of, until};
+use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, until};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The length of a shard's arc.
@@ -186,7 +186,7 @@ async fn merge(node: &Node) -> v1::ShardMap {
     map
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn each_change_of_the_range_arrives_once_and_in_order_before_it_is_resolved() {
     let nodes = Nodes::start().await;
     write(&nodes.one, "k10", "before the watch").await;
@@ -215,7 +215,7 @@ async fn each_change_of_the_range_arrives_once_and_in_order_before_it_is_resolve
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_watch_resumes_on_another_node_after_a_version_or_after_those_of_its_arcs() {
     let nodes = Nodes::start().await;
     let (start, older) = (snapshot(&nodes.one).await, write_keys(&nodes.one).await);
@@ -238,7 +238,7 @@ async fn a_watch_resumes_on_another_node_after_a_version_or_after_those_of_its_a
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_split_or_a_merge_breaks_no_watch() {
     for splits in [true, false] {
         let nodes = Nodes::start().await;
@@ -258,7 +258,7 @@ async fn a_split_or_a_merge_breaks_no_watch() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_unreachable_shard_holds_back_only_the_resolved_version_and_its_own_checks() {
     let nodes = Nodes::start().await;
     let start = snapshot(&nodes.one).await;
@@ -279,7 +279,7 @@ async fn an_unreachable_shard_holds_back_only_the_resolved_version_and_its_own_c
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_check_is_answered_after_the_changes_that_were_acknowledged_before_it() {
     let nodes = Nodes::start().await;
     let mut reader = Reader::open(&nodes.one, prefix("k")).await;
@@ -297,7 +297,7 @@ async fn a_check_is_answered_after_the_changes_that_were_acknowledged_before_it(
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_version_beyond_the_history_is_an_error_and_no_gap() {
     let nodes = Nodes::start().await;
     let (start, key) = (snapshot(&nodes.one).await, key_on(3));
@@ -314,7 +314,7 @@ async fn a_version_beyond_the_history_is_an_error_and_no_gap() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_outage_longer_than_the_history_costs_an_open_watch_nothing() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     let retention = Retention::new(nodes.one.feed.peers.clone(), Arc::new(|_| false));
@@ -340,7 +340,7 @@ async fn an_outage_longer_than_the_history_costs_an_open_watch_nothing() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_reaches_no_leader_ends_its_watches_and_refuses_new_ones() {
     let nodes = Nodes::start().await;
     let mut reader = Reader::open(&nodes.one, prefix("k")).await;
@@ -349,7 +349,7 @@ async fn a_node_that_reaches_no_leader_ends_its_watches_and_refuses_new_ones() {
     nodes.one.host.shutdown().await;
     for _ in 0..60 {
         if nodes.one.feed.watches.count() > 0 {
-            advance_time(Duration::from_millis(500)).await;
+            nodes.advance_timers(Duration::from_millis(500)).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -359,7 +359,7 @@ async fn a_node_that_reaches_no_leader_ends_its_watches_and_refuses_new_ones() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn only_a_cursor_that_cannot_have_seen_lost_writes_passes_a_recovery() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     let passing = |version| v1::WatchRequest { passes_loss: true, ..after(version) };
@@ -395,7 +395,7 @@ async fn switch_log(nodes: &Nodes, revision: u64, off_in_map: bool, change_log_o
     group.update_settings(vec![settings]).await.expect("the replica leads");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_log_that_is_switched_off_ends_watches_and_leaves_no_gap() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     let mut reader = Reader::open(&nodes.two, after(0)).await;
@@ -423,7 +423,7 @@ async fn a_log_that_is_switched_off_ends_watches_and_leaves_no_gap() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_delete_range_is_one_deletion_per_key_and_expiry_is_no_change() {
     let nodes = Nodes::start().await;
     write_keys(&nodes.one).await;
@@ -454,7 +454,7 @@ async fn a_delete_range_is_one_deletion_per_key_and_expiry_is_no_change() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_backlog_arrives_in_bounded_responses_although_calls_are_cancelled() {
     let nodes = Nodes::start().await;
     let mut reader = Reader::open(&nodes.one, prefix("k")).await;
@@ -473,18 +473,18 @@ async fn a_backlog_arrives_in_bounded_responses_although_calls_are_cancelled() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_that_nobody_reads_ends_and_frees_its_place() {
     let nodes = Nodes::start().await;
     let mut reader = Reader::open(&nodes.one, prefix("k")).await;
-    advance_time(UNREAD_MAX).await;
+    nodes.advance_timers(UNREAD_MAX).await;
     until(|| nodes.one.feed.watches.count() == 0).await;
     assert_eq!(reader.next().await.unwrap_err().reason, Reason::Overloaded);
     assert_eq!(nodes.one.feed.watches.lag(), Duration::ZERO);
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_watch_ends_with_its_keyspace_or_its_node() {
     let nodes = Nodes::start().await;
     let rows = || v1::WatchRequest { keyspace: "rows".to_owned(), ..Default::default() };

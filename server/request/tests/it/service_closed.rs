@@ -79,7 +79,7 @@ async fn delete_call(
     Ok(last.expect("every call responds"))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_the_current_fence_is_served() {
     let nodes = Nodes::start().await;
     install(&nodes, &fenced(2, 7));
@@ -109,7 +109,7 @@ async fn only_the_current_fence_is_served() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_that_is_no_primary_sends_its_clients_on() {
     let nodes = Nodes::start().await;
     let assert_sent_on = |fault: Fault| {
@@ -133,7 +133,7 @@ async fn a_cluster_that_is_no_primary_sends_its_clients_on() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_serving_node_checks_a_forwarded_request() {
     let nodes = Nodes::start().await;
     nodes.two.map.update_from_proto(&fenced(2, 7)).unwrap();
@@ -144,7 +144,7 @@ async fn the_serving_node_checks_a_forwarded_request() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_that_knows_a_newer_fence_refuses_the_old_one() {
     let nodes = Nodes::start().await;
     install(&nodes, &fenced(2, 7));
@@ -158,7 +158,7 @@ async fn a_group_that_knows_a_newer_fence_refuses_the_old_one() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refusal_follows_a_refresh_which_many_requests_share() {
     let nodes = Nodes::start().await;
     install(&nodes, &fenced(2, 7));
@@ -178,7 +178,7 @@ async fn a_refusal_follows_a_refresh_which_many_requests_share() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn closing_ends_scans_and_delete_ranges_and_refuses_their_tokens() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 12).await;
@@ -201,7 +201,7 @@ async fn closing_ends_scans_and_delete_ranges_and_refuses_their_tokens() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pins_and_the_cleanup_need_no_fence() {
     let nodes = Nodes::start().await;
     let version = nodes.one.put(put(&key_on(3), "v")).await.unwrap().version;
@@ -223,7 +223,7 @@ async fn pins_and_the_cleanup_need_no_fence() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refused_retry_leaves_the_outcome_unknown() {
     let nodes = Nodes::start().await;
     nodes.net.lose.store(1, Ordering::SeqCst);
@@ -240,7 +240,7 @@ async fn a_refused_retry_leaves_the_outcome_unknown() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn awaiting_older_requests_covers_a_write_whose_caller_has_gone() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     let before = nodes.one.put(put(&key, "first")).await.unwrap().version;
@@ -251,7 +251,7 @@ async fn awaiting_older_requests_covers_a_write_whose_caller_has_gone() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn awaiting_older_requests_waits_for_writes_but_not_for_streams() {
     let nodes = Nodes::start().await;
     {
@@ -275,7 +275,7 @@ fn restored(from_ms: u64) -> v1::ShardMap {
     map
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restored_keyspace_refuses_ids_that_its_backup_may_hold() {
     let nodes = Nodes::start().await;
     let from_ms = nodes.one.router.now_ms();
@@ -299,7 +299,7 @@ async fn a_restored_keyspace_refuses_ids_that_its_backup_may_hold() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_without_an_id_waits_until_new_ids_are_accepted() {
     let nodes = Nodes::start().await;
     let (began, from_ms) = (Instant::now(), nodes.one.router.now_ms() + 300);
@@ -332,7 +332,7 @@ fn assert_gone<T: std::fmt::Debug>(result: Result<T, Fault>, oldest: u64) {
     assert_eq!(fault.number(metadata::OLDEST_VERSION), Some(oldest));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restored_keyspace_refuses_versions_and_tokens_from_before_its_opening() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 12).await;
@@ -357,7 +357,7 @@ async fn a_restored_keyspace_refuses_versions_and_tokens_from_before_its_opening
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn new_scans_and_delete_ranges_pass_while_the_opening_is_ahead_of_the_clocks() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 12).await;
@@ -370,7 +370,7 @@ async fn new_scans_and_delete_ranges_pass_while_the_opening_is_ahead_of_the_cloc
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replica_serves_no_stale_read_until_it_has_passed_the_opening() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     nodes.one.put(put(&key, "v")).await.unwrap();
@@ -386,7 +386,7 @@ async fn a_replica_serves_no_stale_read_until_it_has_passed_the_opening() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_of_another_cluster_is_refused_even_if_its_index_is_reached() {
     let (nodes, key) = (Nodes::start().await, key_on(1));
     nodes.one.put(put(&key, "v")).await.unwrap();

@@ -82,7 +82,7 @@ async fn balances(nodes: &Nodes) -> [Option<i64>; 2] {
     values.map(|value| value.map(|text| text.parse().unwrap()))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_transfer_is_applied_once_although_a_response_is_lost() {
     let nodes = Nodes::start().await;
     let request = with_id(&nodes, transfer());
@@ -101,7 +101,7 @@ async fn a_transfer_is_applied_once_although_a_response_is_lost() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_false_condition_or_range_check_changes_nothing() {
     let nodes = Nodes::start().await;
     let row = v1::PutRequest { keyspace: "rows".to_owned(), ..put("a/1", "x") };
@@ -126,7 +126,7 @@ async fn a_false_condition_or_range_check_changes_nothing() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_restore_that_only_a_participant_knows_leaves_the_outcome_unknown() {
     let nodes = Nodes::start().await;
     let mut request = with_id(&nodes, transfer());
@@ -145,7 +145,7 @@ async fn a_restore_that_only_a_participant_knows_leaves_the_outcome_unknown() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_home_that_has_missed_a_restore_decides_nothing_until_it_has_the_map() {
     let nodes = Nodes::start().await;
     let route = Some(v1::Route { shard: 1, shard_epoch: 0 });
@@ -167,7 +167,7 @@ async fn a_home_that_has_missed_a_restore_decides_nothing_until_it_has_the_map()
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn locks_end_wherever_the_coordinator_stops() {
     for (point, applies) in [
         (Failpoint::BatchBegun, false),
@@ -187,7 +187,7 @@ async fn locks_end_wherever_the_coordinator_stops() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lock_aborts_batches_delays_writes_and_is_reported_when_old() {
     let nodes = Nodes::start().await;
     stop_at(&nodes, Failpoint::BatchPrepared, transfer()).await;
@@ -211,7 +211,7 @@ async fn a_lock_aborts_batches_delays_writes_and_is_reported_when_old() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn locks_and_records_are_found_after_a_split() {
     let nodes = Nodes::start().await;
     // So many that both halves of shard 2 have some.
@@ -252,7 +252,7 @@ async fn merge(node: &Node) {
     left.absorb(plan, deadline).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn locks_and_records_are_found_after_a_merge() {
     let nodes = Nodes::start().await;
     let keys = (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) == 2);
@@ -268,7 +268,7 @@ async fn locks_and_records_are_found_after_a_merge() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_or_a_closed_keyspace_at_any_entity_refuses_the_batch() {
     let nodes = Nodes::start().await;
     for node in [&nodes.one, &nodes.two] {
@@ -285,7 +285,7 @@ async fn a_full_disk_or_a_closed_keyspace_at_any_entity_refuses_the_batch() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn requests_that_must_not_reach_a_log_are_refused() {
     let nodes = Nodes::start().await;
     let many = (0..=COMMIT_ENTITIES_MAX).map(|n| add(&format!("k{n}"), 1)).collect();

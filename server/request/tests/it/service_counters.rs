@@ -21,7 +21,7 @@ fn map_at(epoch: u64, active_version: u32) -> v1::ShardMap {
     v1::ShardMap { active_version, ..shard_map(epoch) }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn node_that_proposes_needs_the_active_version() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -42,7 +42,7 @@ async fn node_that_proposes_needs_the_active_version() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn small_operations_need_the_active_version() {
     use v1::operation::Kind;
     let nodes = Nodes::start().await;
@@ -67,7 +67,7 @@ async fn small_operations_need_the_active_version() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn counter_keeps_its_expiry_and_needs_disk_space() {
     let nodes = Nodes::start().await;
     let (node, key) = (&nodes.one, key_on(1));

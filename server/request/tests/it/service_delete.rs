@@ -14,7 +14,7 @@ use coracle_proto::{entity, v1};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::delete_range::{self, DeleteRange};
 use coracle_server_request::scan::Scan;
-use coracle_storage_env::exec::RealExec;
+use coracle_storage_env::testing::VirtualExec;
 use tokio::time::Instant;
 
 use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, until};
@@ -102,7 +102,7 @@ fn numbered(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("k{number:04}"))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deletes_exactly_the_range_on_all_shards() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(200)).await;
@@ -128,7 +128,7 @@ async fn deletes_exactly_the_range_on_all_shards() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_entity_is_deleted_atomically() {
     let nodes = Nodes::start().await;
     let rows = (0..30).map(|number| format!("a/{number:02}"));
@@ -165,7 +165,7 @@ async fn one_entity_is_deleted_atomically() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn oversized_atomic_delete_names_its_limit() {
     let nodes = Nodes::start().await;
     let most = DELETE_RANGE_KEYS_MAX;
@@ -192,7 +192,7 @@ async fn oversized_atomic_delete_names_its_limit() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn token_resumes_at_any_node() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(120)).await;
@@ -233,7 +233,7 @@ async fn token_resumes_at_any_node() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_shard_alone_and_step_by_step() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(60)).await;
@@ -271,7 +271,7 @@ async fn one_shard_alone_and_step_by_step() {
 }
 
 /// A step's response is lost, and one of its keys is rewritten before the retry.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn retried_step_deletes_nothing_that_was_written_since() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -313,7 +313,7 @@ async fn retried_step_deletes_nothing_that_was_written_since() {
 }
 
 /// Shards on an unreachable node wait while the others proceed; the token records which remain.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unreachable_shards_stay_in_the_token() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(80)).await;
@@ -344,7 +344,7 @@ async fn unreachable_shards_stay_in_the_token() {
 }
 
 /// A long run of tombstones ends a step before it blocks the shard; later steps get past it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn long_runs_of_deleted_keys_are_passed_in_several_steps() {
     let nodes = Nodes::start().await;
     for chunk in 0..36 {
@@ -368,7 +368,7 @@ async fn long_runs_of_deleted_keys_are_passed_in_several_steps() {
 }
 
 /// The map shows two shards as one; the group's descriptor takes precedence.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn token_arc_spanning_two_shards_is_fully_deleted() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(80)).await;
@@ -393,7 +393,7 @@ async fn token_arc_spanning_two_shards_is_fully_deleted() {
 
 /// One coordinator is presumed dead. Another finishes, and later acknowledged writes must survive
 /// the first.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(40)).await;
@@ -425,7 +425,7 @@ async fn coordinator_that_comes_late_deletes_nothing_that_was_written_since() {
 }
 
 /// Readers have fixed a future version on one shard, so its clock is ahead of the others.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn version_is_fixed_on_all_shards_before_it_is_returned() {
     let nodes = Nodes::start().await;
     let ahead = (nodes.one.router.now_ms() + 450) << 16;
@@ -443,7 +443,7 @@ async fn version_is_fixed_on_all_shards_before_it_is_returned() {
 }
 
 /// The range has outgrown the limit of an atomic delete-range, but the retry gets the first result.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn retried_atomic_delete_gets_its_first_result() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "rows", ["a/1".to_owned(), "a/2".to_owned()]).await;
@@ -478,13 +478,13 @@ async fn retried_atomic_delete_gets_its_first_result() {
 }
 
 /// A stalled reader holds no admission permit and no request id.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unread_stream_holds_no_resources() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, "", numbered(40)).await;
     let request = v1::DeleteRangeRequest { step_keys: 1, ..range("", "") };
     let request = begun(&nodes.one, request).await.unwrap();
-    let exec = RealExec::new(tokio::runtime::Handle::current(), 1);
+    let exec = VirtualExec::default();
     let call = RequestContext::client(Some(Duration::from_secs(2)));
     let deleting = DeleteRange::begin(nodes.one.router.clone(), request, call).await.unwrap();
     let mut stream = delete_range::open(deleting, &exec);
@@ -502,6 +502,7 @@ async fn unread_stream_holds_no_resources() {
     let (held, deadline) = (mark().await, Instant::now() + Duration::from_secs(20));
     while mark().await == held {
         assert!(Instant::now() < deadline, "the ids of pending steps are released");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let rest = v1::DeleteRangeRequest { resume_token: round.resume_token, ..range("", "") };
     assert_eq!(last(&nodes.two, rest).await.unwrap().deleted, 38);
@@ -509,6 +510,5 @@ async fn unread_stream_holds_no_resources() {
     let fault = stream.next().await.unwrap_err();
     assert_eq!((fault.reason, fault.outcome), (Reason::DeadlineNotApplied, Outcome::Unknown));
     assert_eq!(stream.next().await.unwrap(), None);
-    exec.shutdown().await;
     nodes.stop().await;
 }

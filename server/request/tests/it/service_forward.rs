@@ -14,7 +14,7 @@ use coracle_storage::ReplicaId;
 use crate::service_harness::{Nodes, get, key_on, put, shard_map};
 use crate::service_scan::pages;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn forward_timeout_is_retried_until_the_callers_deadline() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -29,7 +29,7 @@ async fn forward_timeout_is_retried_until_the_callers_deadline() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn delete_range_that_fails_on_one_shard_has_an_unknown_outcome() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
@@ -48,7 +48,7 @@ async fn delete_range_that_fails_on_one_shard_has_an_unknown_outcome() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_whose_replica_is_still_empty_forwards_reads() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -71,7 +71,7 @@ fn map_with_new_rows() -> v1::ShardMap {
     map
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_token_of_a_keyspace_that_is_newer_than_the_map_is_a_stale_route() {
     let nodes = Nodes::start().await;
     let mut scan = v1::ScanRequest { keyspace: "rows".to_owned(), ..Default::default() };
@@ -91,7 +91,7 @@ async fn a_token_of_a_keyspace_that_is_newer_than_the_map_is_a_stale_route() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_scan_on_a_node_with_an_old_keyspace_id_is_a_stale_route() {
     let nodes = Nodes::start().await;
     nodes.two.map.update_from_proto(&map_with_new_rows()).unwrap();

@@ -1,10 +1,11 @@
 //! Provides two in-process nodes for request path tests. Each holds two of four single-replica
-//! shards, and the link between them can lose responses.
+//! shards, and the link between them can lose responses. They run in virtual time, unless a test
+//! asks for real threads.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,12 +39,16 @@ use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::Mutant;
-use coracle_storage_env::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
+use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::failpoint::{FailAction, Failpoint};
+use coracle_storage_env::fs::faulty::FaultyFs;
 use coracle_storage_env::fs::{Fs, RealFs};
+use coracle_storage_env::testing::{self, HookedExec, VirtualExec};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
+use tempfile::TempDir;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -53,19 +58,25 @@ pub(crate) const MUTANT: &str = "CORACLE_MODEL_MUTANT";
 pub(crate) const SEED: u64 = 7;
 
 /// The wall clock of all nodes, which a test can advance.
-#[derive(Default)]
-pub(crate) struct TestClock(AtomicU64);
+pub(crate) struct TestClock {
+    base_ms: fn() -> u64,
+    ahead_ms: AtomicI64,
+}
 
 impl TestClock {
     pub(crate) fn advance(&self, by: Duration) {
-        self.0.fetch_add(by.as_millis() as u64, Ordering::SeqCst);
+        self.ahead_ms.fetch_add(by.as_millis() as i64, Ordering::SeqCst);
     }
+}
+
+fn system_ms() -> u64 {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    now.expect("after 1970").as_millis() as u64
 }
 
 impl Clock for TestClock {
     fn now_ms(&self) -> u64 {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        now.expect("after 1970").as_millis() as u64 + self.0.load(Ordering::SeqCst)
+        (self.base_ms)().saturating_add_signed(self.ahead_ms.load(Ordering::SeqCst))
     }
 
     fn check(&self) -> Result<(), GroupError> {
@@ -200,6 +211,7 @@ pub(crate) struct Source {
     pub(crate) newer: Mutex<Option<v1::ShardMap>>,
     pub(crate) asked: AtomicUsize,
     cache: Arc<MapCache>,
+    is_virtual: bool,
 }
 
 impl MapSource for Source {
@@ -207,6 +219,10 @@ impl MapSource for Source {
         self.asked.fetch_add(1, Ordering::SeqCst);
         if let Some(map) = self.newer.lock().take() {
             self.cache.update_from_proto(&map).expect("a valid map");
+        }
+        if self.is_virtual {
+            // Otherwise the next request would arrive at the instant of this refresh, and share it.
+            return Box::pin(tokio::time::sleep(Duration::from_millis(1)));
         }
         Box::pin(std::future::ready(()))
     }
@@ -225,40 +241,19 @@ impl WriteGate for Gate {
     }
 }
 
-/// The production executor, with a delay before each apply on demand.
-struct TestExec {
-    real: RealExec,
-    apply_delay_ms: Arc<AtomicU64>,
-    net: std::sync::Weak<TestNet>,
-}
-
-impl Exec for TestExec {
-    fn worker(&self, name: &str, step: WorkerStep) -> Wake {
-        self.real.worker(name, step)
-    }
-
-    fn blocking(&self, job: Job) {
-        self.real.blocking(job);
-    }
-
-    fn background(&self, job: Job) {
-        self.real.background(job);
-    }
-
-    fn spawn(&self, name: &'static str, task: Task) {
-        self.real.spawn(name, task);
-    }
-
-    fn failpoint_action(&self, point: Failpoint, _: u64) -> FailAction {
+/// Makes an executor follow `net.stop_at`, and delay each apply on demand.
+fn set_hook(exec: &HookedExec, net: &Arc<TestNet>, apply_delay_ms: Arc<AtomicU64>) {
+    let net = Arc::downgrade(net);
+    exec.set_hook(move |point| {
         let takes = |net: Arc<TestNet>| net.stop_at.lock().take_if(|it| *it == point).is_some();
-        if self.net.upgrade().is_some_and(takes) {
+        if net.upgrade().is_some_and(takes) {
             return FailAction::End;
         }
-        match (point, self.apply_delay_ms.load(Ordering::SeqCst)) {
+        match (point, apply_delay_ms.load(Ordering::SeqCst)) {
             (Failpoint::Apply, delay_ms @ 1..) => FailAction::Wait(Duration::from_millis(delay_ms)),
             _ => FailAction::GoOn,
         }
-    }
+    });
 }
 
 /// A node's change feed.
@@ -299,7 +294,8 @@ pub(crate) struct Nodes {
     pub(crate) two: Node,
     pub(crate) net: Arc<TestNet>,
     pub(crate) clock: Arc<TestClock>,
-    _dir: tempfile::TempDir,
+    /// The files of nodes in real time.
+    _dir: Option<TempDir>,
 }
 
 /// Returns a map with four shards and the keyspaces `system`, `default` (whole keys) and `rows`
@@ -353,21 +349,38 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
 }
 
 impl Nodes {
-    /// Starts both nodes and waits for all leaders and change logs.
+    /// Starts both nodes on a paused clock, and waits for all leaders and change logs.
     pub(crate) async fn start() -> Nodes {
         Nodes::start_at(NEWEST).await
     }
 
     /// Starts both nodes at an active version.
     pub(crate) async fn start_at(active_version: u32) -> Nodes {
+        Nodes::start_in(None, active_version).await
+    }
+
+    /// Starts both nodes on real threads and files, for tests that run in real time.
+    pub(crate) async fn start_real() -> Nodes {
+        Nodes::start_in(Some(tempfile::tempdir().expect("a scratch directory")), NEWEST).await
+    }
+
+    async fn start_in(dir: Option<TempDir>, active_version: u32) -> Nodes {
         if let Ok(name) = std::env::var(MUTANT) {
             Mutant::from_name(&name).expect("a known mutant").enable();
         }
-        let dir = tempfile::tempdir().expect("a scratch directory");
-        let (net, clock) = (Arc::new(TestNet::default()), Arc::new(TestClock::default()));
-        let one = start(1, active_version, dir.path(), &net, &clock).await;
-        let two = start(2, active_version, dir.path(), &net, &clock).await;
+        let real_dir = dir.as_ref().map(TempDir::path);
+        let base_ms = if real_dir.is_some() { system_ms } else { testing::now_ms };
+        let clock = Arc::new(TestClock { base_ms, ahead_ms: AtomicI64::new(0) });
+        let net = Arc::new(TestNet::default());
+        let one = start(1, active_version, real_dir, &net, &clock).await;
+        let two = start(2, active_version, real_dir, &net, &clock).await;
         Nodes { one, two, net, clock, _dir: dir }
+    }
+
+    /// Advances all timers of a paused clock, but not the nodes' wall clock.
+    pub(crate) async fn advance_timers(&self, time: Duration) {
+        self.clock.ahead_ms.fetch_sub(time.as_millis() as i64, Ordering::SeqCst);
+        tokio::time::advance(time).await;
     }
 
     pub(crate) async fn stop(self) {
@@ -379,22 +392,25 @@ impl Nodes {
     }
 }
 
+/// Returns a node's executor and disk: real ones if it has a real directory.
+fn env(id: u64, real_dir: Option<&Path>) -> (HookedExec, Arc<dyn Fs>) {
+    match real_dir {
+        Some(_) => (HookedExec::new(RealExec::new(Handle::current(), 8)), Arc::new(RealFs)),
+        None => (HookedExec::new(VirtualExec::with_fast_disk()), Arc::new(FaultyFs::new(id))),
+    }
+}
+
 async fn start(
     id: u64,
     active_version: u32,
-    dir: &Path,
+    real_dir: Option<&Path>,
     net: &Arc<TestNet>,
     clock: &Arc<TestClock>,
 ) -> Node {
-    let dir = dir.join(id.to_string());
-    let real = RealExec::new(tokio::runtime::Handle::current(), 8);
-    let apply_delay_ms = Arc::<AtomicU64>::default();
-    let exec: Arc<dyn Exec> = Arc::new(TestExec {
-        real,
-        apply_delay_ms: apply_delay_ms.clone(),
-        net: Arc::downgrade(net),
-    });
-    let fs: Arc<dyn Fs> = Arc::new(RealFs);
+    let dir = real_dir.unwrap_or(Path::new("/")).join(id.to_string());
+    let ((exec, fs), apply_delay_ms) = (env(id, real_dir), Arc::<AtomicU64>::default());
+    set_hook(&exec, net, apply_delay_ms.clone());
+    let exec: Arc<dyn Exec> = Arc::new(exec);
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (log, recovery) =
         Log::open(fs.clone(), exec.clone(), &dir.join("log"), options).expect("the log opens");
@@ -421,7 +437,8 @@ async fn start(
     create_groups(&host, &map, node).await;
     let cache = MapCache::new();
     cache.update(map).expect("the first map");
-    let source = Arc::new(Source { cache: cache.clone(), ..Source::default() });
+    let is_virtual = real_dir.is_none();
+    let source = Arc::new(Source { cache: cache.clone(), is_virtual, ..Source::default() });
     let (gate, draining) = (Arc::new(Gate::default()), stop.child_token());
     let metrics = Metrics::new(&Build::default());
     let router = Router::new(RouterParts {
@@ -474,7 +491,7 @@ pub(crate) fn until(mut holds: impl FnMut() -> bool) -> impl Future<Output = ()>
     }
 }
 
-/// Advances all timers. Requires a single-threaded runtime.
+/// Advances all timers of a test in real time. Requires a single-threaded runtime.
 pub(crate) async fn advance_time(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;

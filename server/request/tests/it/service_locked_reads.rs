@@ -76,7 +76,7 @@ fn since(unchanged_since: u64) -> v1::ReadOptions {
     v1::ReadOptions { unchanged_since, ..Default::default() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn gets_wait_for_a_lock_unless_they_accept_any_state_or_an_earlier_one() {
     let (nodes, key) = (Nodes::start().await, key_on(3));
     let old = write(&nodes.two, 3, "old").await;
@@ -100,7 +100,7 @@ async fn gets_wait_for_a_lock_unless_they_accept_any_state_or_an_earlier_one() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn scans_and_snapshots_include_a_batch_from_a_faster_clock() {
     let nodes = Nodes::start().await;
     let pending = Pending::prepare(&nodes).await;
@@ -120,7 +120,7 @@ async fn scans_and_snapshots_include_a_batch_from_a_faster_clock() {
 }
 
 /// Erasures and the cleanup of deleted keyspaces are such delete-ranges.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_delete_range_waits_for_a_batch_and_deletes_its_key() {
     let nodes = Nodes::start().await;
     let pending = Pending::prepare(&nodes).await;
@@ -144,7 +144,7 @@ async fn a_delete_range_waits_for_a_batch_and_deletes_its_key() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_poll_does_not_confirm_a_locked_shard() {
     let nodes = Nodes::start().await;
     let after = write(&nodes.two, 3, "old").await;
@@ -160,7 +160,7 @@ async fn a_poll_does_not_confirm_a_locked_shard() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unchanged_since_sees_an_expiry_and_a_key_that_came_and_went() {
     let nodes = Nodes::start().await;
     let lasting = v1::PutRequest { ttl_ms: 10_000, ..put("k", "v") };
@@ -190,7 +190,7 @@ async fn unchanged_since_sees_an_expiry_and_a_key_that_came_and_went() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_outwaits_a_lock_that_a_get_gives_up_on() {
     let nodes = Nodes::start().await;
     let pending = Pending::prepare(&nodes).await;

@@ -1,7 +1,7 @@
 //! Tests request routing: local, forwarded, lost and refused requests.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_proto::reason::{Outcome, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId};
@@ -15,6 +15,7 @@ use coracle_server_request::context::RequestContext;
 use coracle_server_request::scan::Scan;
 use futures_util::FutureExt;
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::service_harness::{Nodes, get, key_on, put, shard_map, shard_of, until};
 
@@ -35,7 +36,7 @@ fn add_a_voter_on_node_9(nodes: &Nodes) {
     nodes.one.map.update_from_proto(&map).expect("a valid map");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn any_node_serves_any_key() {
     let nodes = Nodes::start().await;
     for shard in 1..=4 {
@@ -59,7 +60,7 @@ async fn any_node_serves_any_key() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn lost_response_is_retried_and_applied_once() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -75,7 +76,7 @@ async fn lost_response_is_retried_and_applied_once() {
 }
 
 /// The silent node was partitioned, and the new leader knows the write's outcome.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn silent_node_is_abandoned_for_a_new_leader() {
     let nodes = Nodes::start().await;
     let (key, shard) = (key_on(3), ShardId(3));
@@ -95,7 +96,7 @@ async fn silent_node_is_abandoned_for_a_new_leader() {
 
 /// A node that started after the election knows only the previous leader, which may be slow to open
 /// its replicas, or hang.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn node_without_a_leader_hint_is_not_retried() {
     let nodes = Nodes::start().await;
     let (key, shard) = (key_on(3), ShardId(3));
@@ -112,7 +113,7 @@ async fn node_without_a_leader_hint_is_not_retried() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn forwarded_read_avoids_a_stale_replica() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -125,7 +126,7 @@ async fn forwarded_read_avoids_a_stale_replica() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn clients_retry_gets_the_first_result_at_any_node() {
     let nodes = Nodes::start().await;
     let key = key_on(2);
@@ -141,7 +142,7 @@ async fn clients_retry_gets_the_first_result_at_any_node() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn lost_link_makes_writes_unknown_and_reads_unavailable() {
     let nodes = Nodes::start().await;
     let key = key_on(4);
@@ -165,7 +166,7 @@ impl CodeName for coracle_proto::reason::Fault {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn requests_are_forwarded_once_and_only_if_allowed() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -197,7 +198,7 @@ async fn requests_are_forwarded_once_and_only_if_allowed() {
 }
 
 /// A forwarding node drops fields that it does not know.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn every_hop_checks_required_features() {
     let nodes = Nodes::start().await;
     let newer = RequestContext::client(None).with_features(1 << 40);
@@ -219,7 +220,7 @@ async fn every_hop_checks_required_features() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn stale_routes_are_refused_and_valid_ones_served() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
@@ -248,7 +249,7 @@ async fn stale_routes_are_refused_and_valid_ones_served() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn membership_change_refuses_no_read() {
     let nodes = Nodes::start().await;
     let route = |key: &str| Some(v1::Route { shard: shard_of("", key), shard_epoch: 1 });
@@ -275,7 +276,7 @@ async fn membership_change_refuses_no_read() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn invalid_requests_get_a_reason() {
     let nodes = Nodes::start().await;
     let refused = async |operation| {
@@ -316,7 +317,7 @@ async fn invalid_requests_get_a_reason() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unknown_keyspace_refreshes_the_map() {
     let nodes = Nodes::start().await;
     let mut newer = shard_map(2);
@@ -338,7 +339,7 @@ async fn unknown_keyspace_refreshes_the_map() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn batch_is_answered_in_the_callers_order() {
     let nodes = Nodes::start().await;
     for shard in 1..=4 {
@@ -366,7 +367,7 @@ async fn batch_is_answered_in_the_callers_order() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn failed_condition_returns_the_current_state() {
     let nodes = Nodes::start().await;
     let first = nodes.one.put(put("k", "old")).await.unwrap();
@@ -385,7 +386,7 @@ async fn failed_condition_returns_the_current_state() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn entry_expires_after_its_ttl() {
     let nodes = Nodes::start().await;
     let written = nodes.one.put(v1::PutRequest { ttl_ms: 60_000, ..put("k", "v") }).await.unwrap();
@@ -401,7 +402,7 @@ async fn entry_expires_after_its_ttl() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn older_versions_are_read_until_the_history_ends() {
     let nodes = Nodes::start().await;
     let old = nodes.one.put(put("k", "old")).await.unwrap();
@@ -430,7 +431,7 @@ async fn older_versions_are_read_until_the_history_ends() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -477,7 +478,7 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn full_disk_takes_only_deletes() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -492,7 +493,7 @@ async fn full_disk_takes_only_deletes() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn any_consistency_is_served_locally_and_reports_staleness() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
@@ -506,7 +507,7 @@ async fn any_consistency_is_served_locally_and_reports_staleness() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn session_reads_respect_the_session_mark() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
@@ -540,7 +541,7 @@ async fn session_reads_respect_the_session_mark() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn state_dependent_error_reports_its_log_position() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
@@ -552,7 +553,7 @@ async fn state_dependent_error_reports_its_log_position() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn overload_is_refused_and_draining_node_serves() {
     let nodes = Nodes::start().await;
     let ask = || {
@@ -587,7 +588,7 @@ async fn apply_deletion(nodes: &Nodes, name: &str) {
 }
 
 /// The group has applied the deletion under an earlier leader, and this node's map lacks it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_with_an_old_map_does_not_serve_a_deleted_keyspace() {
     let nodes = Nodes::start().await;
     let key = key_on(1);
@@ -599,7 +600,7 @@ async fn a_leader_with_an_old_map_does_not_serve_a_deleted_keyspace() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_leader_with_an_old_map_does_not_scan_a_deleted_keyspace() {
     let nodes = Nodes::start().await;
     apply_deletion(&nodes, "rows").await;
@@ -609,7 +610,7 @@ async fn a_leader_with_an_old_map_does_not_scan_a_deleted_keyspace() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_read_is_refused_if_its_replica_applies_the_deletion_meanwhile() {
     let nodes = Nodes::start().await;
     let mut read = Box::pin(nodes.one.get(get(&key_on(1))));

@@ -48,7 +48,7 @@ pub(crate) fn scan() -> v1::ScanRequest {
     v1::ScanRequest { page_bytes: 16 << 10, ..Default::default() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn keys_of_all_shards_come_in_order_whole_and_within_bounds() {
     let nodes = Nodes::start().await;
     let all = fill(&nodes.one, 400).await;
@@ -99,7 +99,7 @@ async fn keys_of_all_shards_come_in_order_whole_and_within_bounds() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn consecutive_keys_of_one_shard_are_all_returned() {
     let nodes = Nodes::start().await;
     let together = (0..).map(|n| format!("k{n:04}")).filter(|key| shard_of("", key) == 2);
@@ -120,7 +120,7 @@ async fn consecutive_keys_of_one_shard_are_all_returned() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
     let nodes = Nodes::start().await;
     let all = fill(&nodes.one, 200).await;
@@ -166,7 +166,7 @@ async fn scan_resumes_anywhere_at_its_version_with_nothing_missing_or_twice() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn scan_with_nothing_left_ends_with_a_last_page() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 3).await;
@@ -195,7 +195,7 @@ async fn scan_with_nothing_left_ends_with_a_last_page() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn read_ahead_returns_each_key_once() {
     let nodes = Nodes::start().await;
     let all: Vec<_> = fill(&nodes.one, 200).await.into_keys().collect();
@@ -224,7 +224,7 @@ async fn read_ahead_returns_each_key_once() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn scan_holds_every_write_acknowledged_before_it() {
     let nodes = Nodes::start().await;
     for round in 0..20 {
@@ -241,7 +241,7 @@ async fn scan_holds_every_write_acknowledged_before_it() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn short_scan_sends_one_request_per_shard() {
     let nodes = Nodes::start().await;
     let all = fill(&nodes.one, 40).await;
@@ -258,7 +258,7 @@ async fn short_scan_sends_one_request_per_shard() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn entity_scan_reads_one_shard_and_pages_through_tombstones() {
     let nodes = Nodes::start().await;
     let row = |number: usize| Bytes::from(format!("r/{number:06}"));
@@ -300,7 +300,7 @@ async fn write_rows(node: &Node, first: usize, kind: fn() -> v1::operation::Kind
     node.execute(Operation::Write(write)).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn tombstones_are_skipped_in_resumable_time_limited_pages() {
     let nodes = Nodes::start().await;
     // More than three shard pages of tombstones.
@@ -343,7 +343,7 @@ async fn tombstones_are_skipped_in_resumable_time_limited_pages() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn page_needs_a_shard_and_fixed_version_reports_the_arc() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 40).await;
@@ -371,7 +371,7 @@ async fn page_needs_a_shard_and_fixed_version_reports_the_arc() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn token_of_another_scan_is_refused() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 200).await;

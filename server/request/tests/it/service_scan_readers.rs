@@ -12,11 +12,12 @@ use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::router::Router;
 use coracle_server_request::scan::{IDLE_MAX, Pins, PinsFactory, Scan, ScanStream, pins};
-use coracle_storage_env::exec::{Exec, Job, RealExec, Task, Wake, WorkerStep};
+use coracle_storage_env::exec::{Exec, Job, Task, Wake, WorkerStep};
+use coracle_storage_env::testing::VirtualExec;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 
-use crate::service_harness::{Node, Nodes, advance_time, key_on, put, until};
+use crate::service_harness::{Node, Nodes, key_on, put, until};
 use crate::service_scan::{fill, keys, pages, scan};
 
 /// Opens a scan as a client stream does.
@@ -31,7 +32,7 @@ async fn open(
 }
 
 fn exec() -> Arc<dyn Exec> {
-    Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1))
+    Arc::new(VirtualExec::default())
 }
 
 /// Executor that counts the background fetches that have ended.
@@ -56,7 +57,7 @@ impl Exec for CountedFetches {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn long_scan_fetches_in_the_background_and_releases_it_when_the_reader_stops() {
     let (nodes, ended) = (Nodes::start().await, Arc::new(AtomicUsize::new(0)));
     let exec: Arc<dyn Exec> = Arc::new(CountedFetches(exec(), ended.clone()));
@@ -98,7 +99,7 @@ async fn long_scan_fetches_in_the_background_and_releases_it_when_the_reader_sto
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reader_that_stops_holds_nothing_and_then_gets_exactly_the_rest() {
     let (nodes, exec) = (Nodes::start().await, exec());
     let all = fill(&nodes.one, 400).await;
@@ -134,7 +135,7 @@ async fn reader_that_stops_holds_nothing_and_then_gets_exactly_the_rest() {
     nodes.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_scan_releases_its_slot_and_resumes_by_token() {
     let (nodes, exec) = (Nodes::start().await, exec());
     let all = fill(&nodes.one, 400).await;
@@ -142,11 +143,11 @@ async fn idle_scan_releases_its_slot_and_resumes_by_token() {
     let mut reader = open(&nodes.two, &exec, scan(), Some(pins())).await.unwrap();
     let mut found = vec![reader.next().await.unwrap().unwrap()];
     for away in [Duration::from_secs(90), IDLE_MAX - Duration::from_secs(5)] {
-        advance_time(away).await;
+        nodes.advance_timers(away).await;
         found.push(reader.next().await.unwrap().unwrap());
         assert_eq!(admission.scans_open(), 1, "a reader may be idle for {away:?}");
     }
-    advance_time(IDLE_MAX).await;
+    nodes.advance_timers(IDLE_MAX).await;
     until(|| admission.scans_open() == 0).await;
     assert_eq!(admission.in_flight(), (0, 0));
     let left_alone = reader.next().await.unwrap_err();
@@ -161,7 +162,7 @@ async fn idle_scan_releases_its_slot_and_resumes_by_token() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn open_scans_are_bounded_and_released_on_drop() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 40).await;
@@ -183,7 +184,7 @@ async fn open_scans_are_bounded_and_released_on_drop() {
     nodes.assert_drain_ends_scans(&exec).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_has_just_started_sends_scans_elsewhere_at_once() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 4).await;
@@ -237,7 +238,7 @@ impl Pins for LoggedPins {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn version_stays_pinned_until_the_reader_is_dropped() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 200).await;
@@ -277,7 +278,7 @@ async fn read_ahead(nodes: &Nodes) -> u64 {
     ahead
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn leaders_read_again_where_one_shard_has_raised_the_version() {
     let nodes = Nodes::start().await;
     fill(&nodes.one, 40).await;
@@ -291,7 +292,7 @@ async fn leaders_read_again_where_one_shard_has_raised_the_version() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn version_is_pinned_before_the_first_page() {
     let (nodes, exec) = (Nodes::start().await, exec());
     fill(&nodes.one, 40).await;
@@ -350,7 +351,7 @@ async fn expire_retention(nodes: &Nodes, checks: Option<&AtomicUsize>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn scan_over_several_shards_outlives_the_history() {
     let (nodes, exec) = (Nodes::start().await, exec());
     // More than the scan reads ahead at once.

@@ -75,7 +75,7 @@ fn keys_of_child(split: &Split) -> impl Iterator<Item = String> {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
     let nodes = Nodes::start().await;
     for n in 0..200 {
@@ -114,7 +114,7 @@ async fn requests_find_the_child_as_soon_as_the_map_knows_it() {
     nodes.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn scan_across_a_split_returns_each_key_once() {
     for reverse in [false, true] {
         let nodes = Nodes::start().await;
@@ -151,7 +151,7 @@ async fn scan_across_a_split_returns_each_key_once() {
 }
 
 /// A replica that has not applied a split must not serve a session that has written to the child.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn session_read_is_local_only_if_the_replica_covers_its_mark() {
     let nodes = Nodes::start().await;
     let first = key_on(PARENT);
