@@ -9,10 +9,18 @@ use coracle_raft::apply::history::PinOutcome;
 use coracle_raft::apply::{Outcome, Reply};
 use coracle_storage::state::{Key, Kind};
 use proptest::prelude::*;
+use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 
 use crate::apply_generator::{LogBuilder, steps};
 use crate::apply_model::{BOUNDS, Cell, KEYSPACES, Model, number, watermark};
 use crate::apply_store::{Entry, Raw, Store};
+
+/// The random number generator. Unoptimized, the default one costs more than the checks.
+const RNG: RngAlgorithm = RngAlgorithm::XorShift;
+
+fn config(cases: u32) -> ProptestConfig {
+    ProptestConfig { cases, rng_algorithm: RNG, ..ProptestConfig::default() }
+}
 
 /// Checks the invariants of the records after a batch.
 fn check_records(store: &Store, model: &Model, floor_before: u64) -> u64 {
@@ -87,7 +95,7 @@ fn check_reads(store: &Store, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(config(400))]
 
     #[test]
     fn histories_follow_the_model(steps in prop::collection::vec(steps(), 1..120)) {
@@ -187,7 +195,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(config(200))]
 
     /// Compaction by the flushed GC thresholds drops nothing that is still needed: by reads at or
     /// above the threshold, conditions, retries, or replay after a crash.
@@ -245,9 +253,9 @@ proptest! {
 #[test]
 fn histories_cover_every_outcome() {
     use proptest::strategy::ValueTree;
-    use proptest::test_runner::TestRunner;
 
-    let mut runner = TestRunner::deterministic();
+    let mut runner =
+        TestRunner::new_with_rng(ProptestConfig::default(), TestRng::deterministic_rng(RNG));
     let mut met = BTreeMap::<&str, u32>::new();
     let mut evicted = 0;
     for _ in 0..150 {
