@@ -107,23 +107,6 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-#[test]
-fn initially_wrong_clock_does_not_stop_the_cluster() {
-    for wrong_ms in [2_000, -2_000, DAY_MS, -DAY_MS] {
-        for at in 0..3 {
-            run(3, async |cluster| {
-                cluster.clock(at).jump(wrong_ms);
-                cluster.bootstrap().await.unwrap_or_else(|why| panic!("{wrong_ms} ms: {why}"));
-                assert_writable(cluster).await;
-                until("the node leads no group", || led_by(cluster, at) == 0).await;
-                assert!(ahead_ms(cluster, (at + 1) % 3) < 1_000, "no group clock ran ahead");
-                cluster.clock(at).correct();
-                assert_ttl_is_exact(&new_client(cluster, "after").await).await.expect("served");
-            });
-        }
-    }
-}
-
 async fn move_leaders_to_first(cluster: &SimCluster) {
     let first = host(cluster, 0).groups().remove(0);
     let own = first.status().members[&first.replica().0].node;
@@ -252,26 +235,6 @@ fn time_advances_when_the_only_clock_is_set_back() {
 }
 
 #[test]
-fn idle_time_survives_a_restart() {
-    run(1, async |cluster| {
-        cluster.clock(0).jump(2 * HOUR_MS);
-        cluster.bootstrap().await.expect("a cluster");
-        cluster.clock(0).correct();
-        let client = new_client(cluster, "before").await;
-        client.put("k", "v").ttl(Duration::from_secs(600)).await.expect("a put");
-        client.close().await;
-        sleep(Duration::from_secs(540)).await;
-        cluster.crash(0, Down::Process, Loss::All);
-        cluster.boot(0).await.expect("the node starts");
-        let client = new_client(cluster, "after").await;
-        assert!(client.get("k").await.expect("served").is_some(), "a minute is left");
-        sleep(Duration::from_secs(180)).await;
-        assert!(client.get("k").await.expect("served").is_none(), "the key has expired");
-        client.close().await;
-    });
-}
-
-#[test]
 fn time_advances_when_all_clocks_are_set_back() {
     run(5, async |cluster| {
         (0..5).for_each(|at| cluster.clock(at).jump(HOUR_MS));
@@ -311,4 +274,45 @@ async fn assert_time_works(cluster: &SimCluster, version: coracle_client::Versio
     let old = client.get("a").at(written.version).await.expect("kept").expect("the key existed");
     assert_eq!(&old.value[..], b"3");
     client.close().await;
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn initially_wrong_clock_does_not_stop_the_cluster() {
+        for wrong_ms in [2_000, -2_000, DAY_MS, -DAY_MS] {
+            for at in 0..3 {
+                run(3, async |cluster| {
+                    cluster.clock(at).jump(wrong_ms);
+                    cluster.bootstrap().await.unwrap_or_else(|why| panic!("{wrong_ms} ms: {why}"));
+                    assert_writable(cluster).await;
+                    until("the node leads no group", || led_by(cluster, at) == 0).await;
+                    assert!(ahead_ms(cluster, (at + 1) % 3) < 1_000, "no group clock ran ahead");
+                    cluster.clock(at).correct();
+                    assert_ttl_is_exact(&new_client(cluster, "after").await).await.expect("served");
+                });
+            }
+        }
+    }
+
+    #[test]
+    fn idle_time_survives_a_restart() {
+        run(1, async |cluster| {
+            cluster.clock(0).jump(2 * HOUR_MS);
+            cluster.bootstrap().await.expect("a cluster");
+            cluster.clock(0).correct();
+            let client = new_client(cluster, "before").await;
+            client.put("k", "v").ttl(Duration::from_secs(600)).await.expect("a put");
+            client.close().await;
+            sleep(Duration::from_secs(540)).await;
+            cluster.crash(0, Down::Process, Loss::All);
+            cluster.boot(0).await.expect("the node starts");
+            let client = new_client(cluster, "after").await;
+            assert!(client.get("k").await.expect("served").is_some(), "a minute is left");
+            sleep(Duration::from_secs(180)).await;
+            assert!(client.get("k").await.expect("served").is_none(), "the key has expired");
+            client.close().await;
+        });
+    }
 }

@@ -46,47 +46,6 @@ async fn is_unknown(client: &Client) -> bool {
 }
 
 #[test]
-fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
-    run(3, async |cluster| {
-        cluster.bootstrap().await.expect("a cluster");
-        let client = new_client(cluster, "operator").await;
-        let admin = client.admin();
-        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
-        for n in 0..KEYS {
-            client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
-        }
-        // Followers apply the last puts once their commit notices arrive.
-        sleep(Duration::from_millis(100)).await;
-        assert_eq!(held(cluster, 0, old.id).await, KEYS);
-
-        admin.delete_keyspace(&old, true).await.expect("the dry run succeeds");
-        assert!(client.keyspace("orders").get("k1").await.expect("a read").is_some());
-        admin.delete_keyspace(&old, false).await.expect("deleted");
-        assert!(is_unknown(&new_client(cluster, "reader").await).await);
-        let new = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("recreated");
-        assert!(new.id > old.id, "{new:?}, {old:?}");
-        admin.delete_keyspace(&old, false).await.expect("deletion is idempotent");
-        assert_eq!(client.keyspace("orders").get("k1").await.expect("a read"), None);
-        client.keyspace("orders").put("k1", "new").await.expect("a put");
-        assert!(admin.keyspaces().await.expect("a list").iter().all(|there| there.id != old.id));
-
-        // Crash the node that does most of the deletion.
-        let busiest = (0..3).max_by_key(|at| led_by(cluster, *at)).expect("three nodes");
-        sleep(Duration::from_secs(61)).await;
-        cluster.crash(busiest, Down::Power, Loss::All);
-        cluster.boot(busiest).await.expect("the node starts");
-        sleep(Duration::from_secs(150)).await;
-        for at in 0..3 {
-            assert_eq!(held(cluster, at, old.id).await, 0, "n{}", at + 1);
-        }
-        let read = client.keyspace("orders").get("k1").await.expect("a read");
-        assert_eq!(read.expect("the new keyspace is intact").value, "new");
-        let map = admin.cached_map();
-        assert!(map.keyspaces.iter().any(|there| there.id == new.id));
-    });
-}
-
-#[test]
 fn a_keyspace_created_again_refuses_the_versions_of_its_predecessor() {
     run(3, async |cluster| {
         cluster.bootstrap().await.expect("a cluster");
@@ -166,35 +125,83 @@ async fn ended(client: &Client, begun: Option<ClusterOperation>) -> ClusterOpera
     }
 }
 
-#[test]
-fn shards_merge_with_tombstones_of_a_deleted_keyspace() {
-    run(3, async |cluster| {
-        cluster.bootstrap().await.expect("a cluster");
-        let client = new_client(cluster, "operator").await;
-        let admin = client.admin();
-        let map = admin.map().await.expect("a map");
-        let whole = map.shard(ShardId(1)).expect("the shard exists");
-        let at = whole.start + (whole.end.wrapping_sub(whole.start)) / 2;
-        let split = admin.split_shard(ShardId(1), SplitAt::Position(at), false).await;
-        let split = ended(&client, split.expect("the split starts").operation).await;
-        let child = split.split.and_then(|split| split.child).expect("the child exists");
-        // Let both halves drop their out-of-range keys, so that the merge does not compact them
-        // again.
-        sleep(Duration::from_secs(60)).await;
+mod long {
+    use super::*;
 
-        let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
-        for n in 0..KEYS {
-            client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
-        }
-        admin.delete_keyspace(&old, false).await.expect("deleted");
-        sleep(Duration::from_secs(90)).await;
-        assert_eq!(held(cluster, 0, old.id).await, 0);
-        let right = host(cluster, 0).group(child).expect("the replica exists");
-        assert!(count(&right, old.id, true).await > 0, "the merge must encounter tombstones");
+    #[test]
+    fn a_deleted_keyspace_leaves_nothing_behind_and_its_name_is_free() {
+        run(3, async |cluster| {
+            cluster.bootstrap().await.expect("a cluster");
+            let client = new_client(cluster, "operator").await;
+            let admin = client.admin();
+            let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
+            for n in 0..KEYS {
+                client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
+            }
+            // Followers apply the last puts once their commit notices arrive.
+            sleep(Duration::from_millis(100)).await;
+            assert_eq!(held(cluster, 0, old.id).await, KEYS);
 
-        let merge = admin.merge_shards(ShardId(1), child, false).await.expect("the merge starts");
-        let merge = ended(&client, merge.operation).await;
-        assert_eq!(merge.state, OperationState::Done, "{merge:?}");
-        assert_writable(cluster).await;
-    });
+            admin.delete_keyspace(&old, true).await.expect("the dry run succeeds");
+            assert!(client.keyspace("orders").get("k1").await.expect("a read").is_some());
+            admin.delete_keyspace(&old, false).await.expect("deleted");
+            assert!(is_unknown(&new_client(cluster, "reader").await).await);
+            let new = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("recreated");
+            assert!(new.id > old.id, "{new:?}, {old:?}");
+            admin.delete_keyspace(&old, false).await.expect("deletion is idempotent");
+            assert_eq!(client.keyspace("orders").get("k1").await.expect("a read"), None);
+            client.keyspace("orders").put("k1", "new").await.expect("a put");
+            assert!(
+                admin.keyspaces().await.expect("a list").iter().all(|there| there.id != old.id)
+            );
+
+            // Crash the node that does most of the deletion.
+            let busiest = (0..3).max_by_key(|at| led_by(cluster, *at)).expect("three nodes");
+            sleep(Duration::from_secs(61)).await;
+            cluster.crash(busiest, Down::Power, Loss::All);
+            cluster.boot(busiest).await.expect("the node starts");
+            sleep(Duration::from_secs(150)).await;
+            for at in 0..3 {
+                assert_eq!(held(cluster, at, old.id).await, 0, "n{}", at + 1);
+            }
+            let read = client.keyspace("orders").get("k1").await.expect("a read");
+            assert_eq!(read.expect("the new keyspace is intact").value, "new");
+            let map = admin.cached_map();
+            assert!(map.keyspaces.iter().any(|there| there.id == new.id));
+        });
+    }
+
+    #[test]
+    fn shards_merge_with_tombstones_of_a_deleted_keyspace() {
+        run(3, async |cluster| {
+            cluster.bootstrap().await.expect("a cluster");
+            let client = new_client(cluster, "operator").await;
+            let admin = client.admin();
+            let map = admin.map().await.expect("a map");
+            let whole = map.shard(ShardId(1)).expect("the shard exists");
+            let at = whole.start + (whole.end.wrapping_sub(whole.start)) / 2;
+            let split = admin.split_shard(ShardId(1), SplitAt::Position(at), false).await;
+            let split = ended(&client, split.expect("the split starts").operation).await;
+            let child = split.split.and_then(|split| split.child).expect("the child exists");
+            // Let both halves drop their out-of-range keys, so that the merge does not compact them
+            // again.
+            sleep(Duration::from_secs(60)).await;
+
+            let old = admin.create_keyspace(NewKeyspace::new("orders")).await.expect("created");
+            for n in 0..KEYS {
+                client.keyspace("orders").put(format!("k{n}"), "v").await.expect("a put");
+            }
+            admin.delete_keyspace(&old, false).await.expect("deleted");
+            sleep(Duration::from_secs(90)).await;
+            assert_eq!(held(cluster, 0, old.id).await, 0);
+            let right = host(cluster, 0).group(child).expect("the replica exists");
+            assert!(count(&right, old.id, true).await > 0, "the merge must encounter tombstones");
+
+            let merge =
+                admin.merge_shards(ShardId(1), child, false).await.expect("the merge starts");
+            let merge = ended(&client, merge.operation).await;
+            assert_eq!(merge.state, OperationState::Done, "{merge:?}");
+            assert_writable(cluster).await;
+        });
+    }
 }

@@ -1,4 +1,7 @@
 //! Tests simulated clusters.
+//!
+//! Pinned seeds, and tests that take more than half a minute without optimization, are in modules
+//! named `long`. `./x test long` runs them, and CI does not.
 
 mod clocks;
 mod compare;

@@ -39,28 +39,6 @@ fn held_by(cluster: &SimCluster, at: usize) -> usize {
 }
 
 #[test]
-fn new_node_below_its_reserve_gets_no_replica() {
-    run(4, async |cluster| {
-        for at in 0..3 {
-            cluster.boot(at).await.expect("the node starts");
-        }
-        let client = cluster.client("operator").connect_lazy().expect("a client");
-        let made = client.admin().init(Init { shards: 8, replicas: 3, nodes: 3 }).await;
-        made.expect("a cluster of three");
-        cluster.files(3).set_capacity(BELOW_RESERVE);
-        cluster.boot(3).await.expect("the node starts");
-        until("the node joins", || cluster.node(3).is_some_and(|node| node.host().is_some())).await;
-        sleep(60 * SECOND).await;
-        assert_eq!(held_by(cluster, 3), 0, "the node has no free space");
-        assert_writable(cluster).await;
-        cluster.files(3).set_capacity(AMPLE);
-        // It shares its zone with one node; together they hold one replica of each of nine shards.
-        until("the node gets its share", || held_by(cluster, 3) >= 4).await;
-        assert_writable(cluster).await;
-    });
-}
-
-#[test]
 fn full_node_sheds_leaderships_and_replicas() {
     run(4, async |cluster| {
         cluster.bootstrap().await.expect("a cluster");
@@ -94,29 +72,6 @@ fn crash_during_init_blocks_no_shard() {
         };
         let (made, ()) = tokio::join!(init, dies);
         made.expect("the others are a majority of every shard");
-        assert_writable(cluster).await;
-    });
-}
-
-#[test]
-fn lost_replica_is_rebuilt_despite_a_nearly_full_peer() {
-    run(3, async |cluster| {
-        cluster.bootstrap().await.expect("a cluster");
-        let files = cluster.files(0);
-        files.set_capacity(files.used_bytes() + NEARLY_FULL);
-        until("the node leads no group", || led_by(cluster, 0) == 0).await;
-        // The node refuses entries for one second in ten, and lags from then on.
-        for _ in 0..12 {
-            assert_writable(cluster).await;
-            sleep(SECOND).await;
-        }
-        let lost: Vec<_> = host(cluster, 2).groups().iter().map(|it| it.replica()).collect();
-        host(cluster, 2).quarantine(&lost, "dropped by a test").await;
-        // Writes need free space on a majority of the voters.
-        let votes = |group: &&Arc<Group>| group.status().state != RaftRole::Learner;
-        let voting = || host(cluster, 2).groups().iter().filter(votes).count();
-        until("the replicas are rebuilt", || voting() == lost.len()).await;
-        sleep(5 * SECOND).await;
         assert_writable(cluster).await;
     });
 }
@@ -158,4 +113,54 @@ fn retried_split_happens_once() {
         let splits = known.iter().filter(|known| known.kind == OperationKind::Split);
         assert_eq!(splits.count(), 6, "each split runs once: {known:?}");
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn new_node_below_its_reserve_gets_no_replica() {
+        run(4, async |cluster| {
+            for at in 0..3 {
+                cluster.boot(at).await.expect("the node starts");
+            }
+            let client = cluster.client("operator").connect_lazy().expect("a client");
+            let made = client.admin().init(Init { shards: 8, replicas: 3, nodes: 3 }).await;
+            made.expect("a cluster of three");
+            cluster.files(3).set_capacity(BELOW_RESERVE);
+            cluster.boot(3).await.expect("the node starts");
+            until("the node joins", || cluster.node(3).is_some_and(|node| node.host().is_some()))
+                .await;
+            sleep(60 * SECOND).await;
+            assert_eq!(held_by(cluster, 3), 0, "the node has no free space");
+            assert_writable(cluster).await;
+            cluster.files(3).set_capacity(AMPLE);
+            // It shares its zone with one node; together they hold one replica of each of nine shards.
+            until("the node gets its share", || held_by(cluster, 3) >= 4).await;
+            assert_writable(cluster).await;
+        });
+    }
+
+    #[test]
+    fn lost_replica_is_rebuilt_despite_a_nearly_full_peer() {
+        run(3, async |cluster| {
+            cluster.bootstrap().await.expect("a cluster");
+            let files = cluster.files(0);
+            files.set_capacity(files.used_bytes() + NEARLY_FULL);
+            until("the node leads no group", || led_by(cluster, 0) == 0).await;
+            // The node refuses entries for one second in ten, and lags from then on.
+            for _ in 0..12 {
+                assert_writable(cluster).await;
+                sleep(SECOND).await;
+            }
+            let lost: Vec<_> = host(cluster, 2).groups().iter().map(|it| it.replica()).collect();
+            host(cluster, 2).quarantine(&lost, "dropped by a test").await;
+            // Writes need free space on a majority of the voters.
+            let votes = |group: &&Arc<Group>| group.status().state != RaftRole::Learner;
+            let voting = || host(cluster, 2).groups().iter().filter(votes).count();
+            until("the replicas are rebuilt", || voting() == lost.len()).await;
+            sleep(5 * SECOND).await;
+            assert_writable(cluster).await;
+        });
+    }
 }

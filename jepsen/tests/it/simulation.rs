@@ -1,6 +1,8 @@
 //! Tests the simulation command: seeds that must pass, a fault that must be detected, and
 //! determinism. Each run is a separate process.
 
+mod long;
+
 use std::process::{Command, Output};
 
 /// Number of seeds; `CORACLE_SIM_SEEDS` overrides it.
@@ -18,7 +20,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn fifty_seeds_pass() {
+fn many_seeds_pass() {
     let seeds = std::env::var("CORACLE_SIM_SEEDS").unwrap_or_else(|_| SEEDS_DEFAULT.to_owned());
     let output = sim(&["--seeds", &seeds, "--nodes", "3"]);
     println!("{}", text(&output));
@@ -105,30 +107,4 @@ fn recovery_that_skips_the_tail_of_a_log_is_found() {
     let mutant = "skips-survivor-tail";
     let more = ["--nodes", "3", "--seconds", "1", "--without", BREAKING, "--mutant", mutant];
     expect_of_disaster("majority", &more, 1, "every write in a survivor's log remains: ");
-}
-
-/// In this seed, a node has less than a round trip left to forward a write.
-#[test]
-fn request_is_not_forwarded_if_its_response_would_be_late() {
-    let output = sim(&["--regions", "--seed", "17"]);
-    assert!(output.status.success(), "{}", text(&output));
-}
-
-/// In this seed, a node's first forwarded request has too little time for a handshake.
-#[test]
-fn first_forwarded_request_finds_a_connection() {
-    let output = sim(&["--regions", "--seed", "97"]);
-    assert!(output.status.success(), "{}", text(&output));
-}
-
-/// In seed 12 a merge waits for a destroyed region, and the layout that replaces it for the merge.
-/// In seed 706 the two voters that remain campaign within one round trip.
-#[test]
-fn region_that_is_lost_during_a_merge_blocks_neither_layout_nor_election() {
-    for seed in ["12", "706"] {
-        let output = sim(&["--regions", "--seed", seed]);
-        let text = text(&output);
-        assert!(output.status.success(), "{text}");
-        assert!(text.contains("loss after a merge"), "the seed's faults have changed:\n{text}");
-    }
 }

@@ -18,7 +18,7 @@ use coracle_raft::types::NodeId;
 use coracle_storage_env::testing;
 use tokio::time::Instant;
 
-use crate::cluster::{READ_INDEX, SHARD, TestCluster};
+use crate::cluster::{Env, READ_INDEX, SHARD, TestCluster};
 
 fn soon(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
@@ -135,10 +135,11 @@ async fn deposed_leader_returns_no_read_index() {
     assert_eq!(read(&follower, "k0").await.as_deref(), Some(&b"new"[..]));
 }
 
-/// A hot key is served by cached reads, and never older than its last acknowledged write.
-#[tokio::test(start_paused = true)]
+/// A hot key is served by cached reads, and never older than its last acknowledged write. The reads
+/// race with apply, so the test uses threads.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cached_read_sees_acknowledged_writes() {
-    let mut cluster = TestCluster::new().await;
+    let mut cluster = TestCluster::on(Env::Real).await;
     cluster.put("k0", "first").await;
     let (_, follower) = cluster.follower().await;
     let lookup = |state: &ReadView| {

@@ -1,0 +1,29 @@
+//! Repeats seeds that once found a bug.
+
+use super::{sim, text};
+
+/// In this seed, a node has less than a round trip left to forward a write.
+#[test]
+fn request_is_not_forwarded_if_its_response_would_be_late() {
+    let output = sim(&["--regions", "--seed", "17"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+/// In this seed, a node's first forwarded request has too little time for a handshake.
+#[test]
+fn first_forwarded_request_finds_a_connection() {
+    let output = sim(&["--regions", "--seed", "97"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+/// In seed 12 a merge waits for a destroyed region, and the layout that replaces it for the merge.
+/// In seed 706 the two voters that remain campaign within one round trip.
+#[test]
+fn region_that_is_lost_during_a_merge_blocks_neither_layout_nor_election() {
+    for seed in ["12", "706"] {
+        let output = sim(&["--regions", "--seed", seed]);
+        let text = text(&output);
+        assert!(output.status.success(), "{text}");
+        assert!(text.contains("loss after a merge"), "the seed's faults have changed:\n{text}");
+    }
+}
