@@ -2,12 +2,11 @@
 # Builds, tests and runs Coracle. `./x help` lists the commands.
 #
 # Build output is cached per user in $CORACLE_CACHE (default ~/.cache/coracle), so that a second
-# clone reuses it.
+# clone reuses it. Each command selects one of the profiles at the end of Cargo.toml.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 cache="${CORACLE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/coracle}"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
-export RUSTC_WORKSPACE_WRAPPER="$CARGO_TARGET_DIR/source/.cargo/unoptimized-tests"
 
 say() { printf '\033[1m%s\033[0m\n' "x: $*" >&2; }
 die() { printf 'x: %s\n' "$*" >&2; exit 1; }
@@ -25,10 +24,8 @@ esac
 
 # libclang: bindgen reads RocksDB's header. g++, make: RocksDB, lz4. python3-venv: the Python
 # example runs as a test. debian-archive-keyring: client/go/check verifies Go, also on Ubuntu.
-packages=(libclang-dev g++ make python3-venv debian-archive-keyring)
-
-# Needed only by tests. openssl: an independent TLS client. deploy/tool needs the others.
-test_tools=(openssl ca-certificates curl zstd)
+# openssl: an independent TLS client. deploy/tool needs the others.
+packages=(libclang-dev g++ make python3-venv debian-archive-keyring openssl ca-certificates curl zstd)
 
 # Needed by the npm package, unless Node.js is there already.
 node_tools=(nodejs npm)
@@ -88,15 +85,6 @@ install_packages() {
   "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 install -q -y --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Builds the optimized RocksDB, and points the binding at it.
-build_rocksdb() {
-  local built dir faults wanted
-  built=$(PHASE=faults storage/build-rocksdb "$cache")
-  dir=${built%$'\n'*} faults=${built#*$'\n'}
-  wanted=$(printf '# Written by ./x setup.\n[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\nROCKSDB_INCLUDE_DIR = "%s"\nCORACLE_FAULT_ENV_DIR = "%s"\n' "$dir" "$dir/include" "$faults")
-  [[ -f .cargo/local.toml && $(<.cargo/local.toml) == "$wanted" ]] || printf '%s\n' "$wanted" >.cargo/local.toml
-}
-
 # Runs a cargo command on this checkout, under the path that all checkouts share.
 cargo() { command cargo "$1" --manifest-path "$CARGO_TARGET_DIR/source/Cargo.toml" "${@:2}"; }
 
@@ -107,27 +95,50 @@ fetch() {
   cargo fetch --locked --quiet
 }
 
-setup() {
+# --- builds ------------------------------------------------------------------------------------
+
+# use_profile PROFILE: prepares its RocksDB, and sets `profile` and `out`, the folder of its programs.
+# `dev` downloads a RocksDB that is a little older than the one we ship. The others build that one.
+use_profile() {
+  local library dir
+  profile=$1 out=$CARGO_TARGET_DIR/${1/#dev/debug}
+  [[ $profile =~ ^(dev|sim|experiment|release)$ ]] ||
+    die "CORACLE_PROFILE is \"$profile\": set it to dev, sim, experiment or release"
   fetch
-  build_rocksdb
+  if [[ $profile == dev && $(uname -m) == x86_64 ]] && library=$(deploy/tool librocksdb.so); then
+    dir=$(dirname "$library")
+    unset ROCKSDB_STATIC
+  else
+    dir=$(storage/build-rocksdb "$cache")
+    export ROCKSDB_STATIC=1
+  fi
+  export ROCKSDB_LIB_DIR=$dir ROCKSDB_INCLUDE_DIR=$dir/source/include CORACLE_ROCKSDB_SOURCE=$dir/source
+  # The server that the tests of the Python, Node.js and Go packages start.
+  export CORACLE_PROGRAM=${chosen_program:-$out/coracle}
+}
+chosen_program=${CORACLE_PROGRAM:-}
+
+# Spares plain `cargo` the binding's own slow build of RocksDB.
+configure_cargo() {
+  local dir
+  dir=$(storage/build-rocksdb "$cache")
+  {
+    printf '# Written by ./x setup.\n[env]\nROCKSDB_LIB_DIR = "%s"\n' "$dir"
+    printf 'ROCKSDB_INCLUDE_DIR = "%s"\nCORACLE_ROCKSDB_SOURCE = "%s"\n' "$dir/include" "$dir/source"
+    # Only GNU ld needs this. On x86-64, it would keep `use_profile` from linking the download.
+    [[ $(uname -m) == x86_64 ]] || printf 'ROCKSDB_STATIC = "1"\n'
+  } >.cargo/rocksdb.toml
 }
 
-# Builds the program without optimization, RocksDB included. The last crates compile one after the
-# other, so RocksDB compiles beside them: the binding gets an empty archive, the linker the real one.
-build_demo() {
-  local dir rocksdb
-  dir=$(PHASE=headers storage/build-rocksdb "$cache" 0)
-  mkdir -p "$dir/empty"
-  [[ -f $dir/empty/librocksdb.a ]] || ar crs "$dir/empty/librocksdb.a"
-  local -x ROCKSDB_LIB_DIR="$dir/empty" ROCKSDB_INCLUDE_DIR="$dir/include" ROCKSDB_STATIC=1 CORACLE_FAULT_ENV_DIR=
-  local flags=(--locked --profile demo -p coracle-cli)
-  # A job started with & would ignore Ctrl-C.
-  exec {rocksdb}< <(nice -n 3 storage/build-rocksdb "$cache" 0)
-  cargo build "${flags[@]}" --lib
-  read -r dir <&"$rocksdb" || exit 1
-  # GNU ld reads libraries in order, so it must know in advance that RocksDB needs lz4.
-  cargo rustc "${flags[@]}" --quiet --bin coracle -- \
-    -Clink-arg={"$dir/librocksdb.a",-lstdc++,-lm,-lc,-uLZ4_compress_default,-uLZ4_compress_HC}
+# Builds targets of the workspace. Every command selects the package coracle-features, so that all
+# of them share the same builds of the dependencies.
+build() { cargo build --locked --profile "$profile" --workspace "$@"; }
+
+# Builds `coracle` and `coracle-bench` with the features of a release; with --lib, also the clients'
+# native modules. Selecting fewer packages could change the features of a dependency.
+build_for_speed() {
+  cargo build --locked --profile "$profile" --package=coracle-{cli,benches,python,node} \
+    --features coracle-cli/jemalloc,coracle-cli/otlp --bins "$@"
 }
 
 # Prepares the Python and Node.js packages in the checkout; with a profile's directory, also their
@@ -135,17 +146,6 @@ build_demo() {
 develop() {
   command -v npm >/dev/null || install_packages "${node_tools[@]}"
   client/develop "$cache" "$@"
-}
-
-# Builds targets of the workspace. Every command selects the package coracle-features, so that all
-# of them share the same builds of the dependencies.
-build() { cargo build --locked --workspace "$@"; }
-
-# Builds the optimized `coracle` and `coracle-bench`; with --lib, also the clients' native modules.
-# Selecting fewer packages could change the features of a dependency, and so build everything again.
-build_release() {
-  cargo build --locked --release --package=coracle-{cli,benches,python,node} \
-    --features coracle-cli/jemalloc,coracle-cli/otlp --bins "$@"
 }
 
 # Builds the previous release once, without optimization, and prints the path of its program.
@@ -159,7 +159,7 @@ build_previous() {
     rocksdb=$(storage/build-rocksdb "$cache") || exit 1
     mkdir -p "$dir/source"
     git archive "$commit" | tar -xC "$dir/source" || exit 1
-    (cd "$dir/source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 \
+    (cd "$dir/source" && env CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 \
       ROCKSDB_LIB_DIR="$rocksdb" ROCKSDB_INCLUDE_DIR="$rocksdb/include" ROCKSDB_STATIC=1 \
       cargo build --locked --quiet -p coracle-cli --config profile.dev.debug=false \
       --config profile.dev.opt-level=0 --config 'profile.dev.package."*".opt-level=0') || exit 1
@@ -168,14 +168,45 @@ build_previous() {
   printf '%s\n' "$dir/coracle"
 }
 
-# Runs `soak` with what its parts need. A part whose need cannot be met says so in the table.
-soak() {
-  local harness=$CARGO_TARGET_DIR/debug/coracle-jepsen parts path needs=()
-  [[ " $* " =~ \ (--list|--help|-h)\  ]] && exec "$harness" soak "$@"
-  parts=$("$harness" soak --list "$@")
-  if [[ $parts == *OLD* && "$*" != *--old* ]] && path=$(build_previous); then needs+=(--old "$path"); fi
-  if [[ $parts == *WEED* && "$*" != *--weed* ]] && path=$(deploy/tool weed); then needs+=(--weed "$path"); fi
-  exec "$harness" soak "${needs[@]}" "$@"
+# --- tests -------------------------------------------------------------------------------------
+
+# The end-to-end tests of `./x test`. `./x test more` runs the others.
+first_e2e=(e2e::{contract,faults,lock,demo,kill_all}::)
+
+# The sizes of the first two tiers. `./x test long` and plain `cargo test` use the tests' own.
+use_small_sizes() {
+  export CORACLE_SIM_SEEDS=${CORACLE_SIM_SEEDS:-8} CORACLE_LOG_HISTORIES=${CORACLE_LOG_HISTORIES:-100}
+  export CORACLE_KILL_ROUNDS=${CORACLE_KILL_ROUNDS:-3}
+}
+
+# Makes the script end with a table of its suites, and with exit code 1 if one has failed.
+report_suites() {
+  results=$(mktemp -d)
+  touch "$results/table"
+  trap print_suites EXIT
+}
+
+print_suites() {
+  local code=0
+  printf '\n%-24s %7s\n' suite seconds
+  cat "$results/table"
+  printf '%-24s %7d\n' "in all" "$SECONDS"
+  if grep -q FAILED "$results/table"; then code=1; fi
+  rm -r "$results"
+  ((code == 0)) || exit 1
+}
+
+# suite NAME COMMAND…: runs the command for that table, and goes on after a failure.
+suite() {
+  local start=$SECONDS verdict=passed
+  "${@:2}" || verdict=FAILED
+  printf '%-24s %7d  %s\n' "$1" $((SECONDS - start)) "$verdict" >>"$results/table"
+}
+
+# Builds the targets that the suites need. None can run if that fails.
+build_suites() {
+  suite build build "$@"
+  ! grep -q '^build .*FAILED' "$results/table"
 }
 
 # Prints the package in a folder, such as server/planner or just planner. Fails if there is none.
@@ -187,26 +218,90 @@ package_in() {
   return 1
 }
 
-# Runs the Rust tests. The end-to-end tests mostly wait, so they run beside the others.
-test_rust() {
-  local test=(test --locked --workspace) log=$CARGO_TARGET_DIR/e2e.log e2e code failed=0
+# test_crate FOLDER ARGUMENT…: runs `cargo test` on the crate in a folder.
+test_crate() {
+  cargo test --locked --profile "$profile" --no-fail-fast -p "$(package_in "$1")" -p coracle-features "${@:2}"
+}
+
+# The first tier has two lanes. These tests use real time, and so mostly wait.
+test_waiting() {
+  suite end-to-end test_crate cli --test it -- "${first_e2e[@]}"
+  suite cli test_crate cli -- --skip e2e::
+  suite server test_crate server
+  suite benches test_crate benches
+}
+
+# Tests the other crates. Of `jepsen`, whose simulations are slow in this build, it runs only seeds.
+test_computing() {
+  local manifest folder
+  suite seeds test_crate jepsen --test it -- many_seeds_pass
+  for manifest in */Cargo.toml */*/Cargo.toml; do
+    folder=${manifest%/*}
+    case $folder in
+      cli | server | benches | jepsen) ;;
+      # These have no Rust tests, or are not in the workspace.
+      cli/features | client/python | client/node | jepsen/porcupine | */source) ;;
+      *) suite "$folder" test_crate "$folder" ;;
+    esac
+  done
+}
+
+# The second tier has two lanes too.
+test_processes() {
+  suite end-to-end test_crate cli --test it -- e2e:: "${first_e2e[@]/#/--skip=}"
+  test_clients
+  suite console check_console test
+}
+
+test_simulations() { suite jepsen test_crate jepsen -- --skip many_seeds_pass --skip ::long::; }
+
+# beside COMPUTING WAITING: runs two functions at once. The first has a lower priority, because real
+# clusters have deadlines, and its output comes last.
+beside() {
+  local computing ended
   # A job started with & would ignore Ctrl-C.
-  exec {e2e}< <(cargo "${test[@]}" --tests -- e2e:: &>"$log" && echo 0 || echo 1)
-  cargo "${test[@]}" --no-fail-fast -- --skip e2e:: || failed=1
-  say "waiting for the end-to-end tests, which write to $log"
-  read -r code <&"$e2e"
-  cat "$log"
-  ((!failed && !code))
+  exec {computing}< <(
+    # This fails if the priority is lower already.
+    renice -n 5 -p "$BASHPID" &>/dev/null || true
+    "$1" &>"$results/log" && echo ended
+  )
+  "$2"
+  say "waiting for the other tests, which write to $results/log"
+  read -r ended <&"$computing" || true
+  cat "$results/log"
+  [[ $ended ]] || die "$1 was interrupted"
 }
 
 # Runs the tests of the Python, Node.js and Go packages.
 test_clients() {
-  develop "$CARGO_TARGET_DIR/debug"
-  (cd client/python && .venv/bin/python -B -m pytest -q -p no:cacheprovider)
-  (cd client/node && npm test --silent)
-  client/go/check test
-  client/go/check driver
-  "$CARGO_TARGET_DIR/debug/coracle-jepsen" clients --quick
+  suite "clients' setup" develop "$out"
+  suite client/python env -C client/python .venv/bin/python -B -m pytest -q -p no:cacheprovider
+  suite client/node env -C client/node npm test --silent
+  suite client/go client/go/check test
+  suite "client/go's driver" client/go/check driver
+  suite "clients under faults" "$out/coracle-jepsen" clients --quick
+}
+
+# Runs the Rust tests that the first two tiers shorten or skip, and those of RocksDB.
+test_long() {
+  suite storage test_crate storage
+  suite jepsen test_crate jepsen --test it
+  suite kill_all test_crate cli --test it -- e2e::kill_all::
+}
+
+# Runs `test_long` unless parts are named, and then the harness's `soak` with what its parts need.
+# A part whose need cannot be met says so in the harness's table.
+soak() {
+  local harness=$out/coracle-jepsen parts path needs=()
+  [[ " $* " =~ \ (--list|--help|-h)\  ]] && exec "$harness" soak "$@"
+  parts=$("$harness" soak --list "$@")
+  if [[ $parts == *OLD* && "$*" != *--old* ]] && path=$(build_previous); then needs+=(--old "$path"); fi
+  if [[ $parts == *WEED* && "$*" != *--weed* ]] && path=$(deploy/tool weed); then needs+=(--weed "$path"); fi
+  if [[ $parts != "$("$harness" soak --list)" ]] || (report_suites && test_long); then
+    exec "$harness" soak "${needs[@]}" "$@"
+  fi
+  "$harness" soak "${needs[@]}" "$@" || true
+  die "a suite of the first table has failed. Again: ./x test long"
 }
 
 # Runs one of the checks of the console's page.
@@ -236,77 +331,78 @@ verify_scripts() {
   (cd client/node && npm run --silent lint)
   client/node/node_modules/.bin/eslint -c client/node/eslint.config.js client/frameworks benches/clients
   client/go/check lint
-  shellcheck x .cargo/unoptimized-tests .ci/run client/develop client/go/check cli/console/check \
+  shellcheck x .ci/run client/develop client/go/check cli/console/check \
     deploy/tool storage/build-rocksdb
   check_console lint
 }
 
 # --- commands ----------------------------------------------------------------------------------
 
-# The server that the tests of the Python, Node.js and Go packages start.
-export CORACLE_PROGRAM="${CORACLE_PROGRAM:-$CARGO_TARGET_DIR/debug/coracle}"
-
 command="${1:-help}"
 [[ $# -gt 0 ]] && shift
 case "$command" in
   setup)
-    setup
-    install_packages "${test_tools[@]}"
+    use_profile dev
+    configure_cargo
     say "ready: cargo build, ./x demo, ./x test"
     ;;
   demo)
-    fetch
-    build_demo
+    use_profile dev
+    build --bin coracle
     # Without a terminal the tour runs unattended and ends with a verdict and an exit code.
     if [[ ! -t 0 || ! -t 1 ]] && [[ $# -eq 0 ]]; then set -- --script tour; fi
     # This build serves about 600 operations a second on two cores. The tour saturates it.
     [[ "$*" == *--load* ]] || set -- "$@" --load 100
     say "the demo's build is not optimized; docs/performance.md has the real rates and latencies"
-    exec "$CARGO_TARGET_DIR/demo/coracle" demo "$@"
+    exec "$out/coracle" demo "$@"
     ;;
   test)
-    setup
-    install_packages "${test_tools[@]}"
+    if [[ $* == long ]]; then use_profile sim; else use_profile dev && use_small_sizes; fi
     case "$*" in
       '')
-        build --lib --bins --tests --examples
-        test_rust
-        test_clients
-        check_console test
+        report_suites
+        build_suites --lib --bins --tests --examples
+        beside test_computing test_waiting
+        ;;
+      more)
+        report_suites
+        build_suites --lib --bins --tests --examples
+        beside test_simulations test_processes
+        ;;
+      long)
+        report_suites
+        test_long
         ;;
       console)
-        cargo test --locked -p coracle-cli-console -p coracle-features
+        test_crate cli/console
         build --bin coracle
         check_console test
         ;;
       clients)
-        build --lib --bins
+        report_suites
+        build_suites --lib --bins
         test_clients
         ;;
       *)
-        if package=$(package_in "$1"); then
-          cargo test --locked -p "$package" -p coracle-features "${@:2}"
-        else
-          cargo test --locked --workspace "$@"
-        fi
+        if package_in "$1" >/dev/null; then test_crate "$@"; else cargo test --locked --workspace "$@"; fi
         ;;
     esac
     ;;
   clients)
-    setup
+    use_profile dev
     build --quiet --lib --bins
-    develop "$CARGO_TARGET_DIR/debug"
+    develop "$out"
     CORACLE_CACHE=$cache exec python3 -B client/frameworks "$@"
     ;;
   verify)
-    setup
+    use_profile dev
     cargo fmt --all --check
     verify_scripts
     cargo clippy --locked --workspace --all-targets -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
     ;;
   fix)
-    setup
+    use_profile dev
     CORACLE_REGENERATE=1 cargo test --locked --quiet -p coracle-proto -p coracle-features generated
     CORACLE_REGENERATE=1 cargo test --locked --quiet --workspace --tests -- \
       config_display the_generated_page third_party help:: generated_rules
@@ -316,82 +412,80 @@ case "$command" in
     cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
     ;;
   sim)
-    setup
+    use_profile "${CORACLE_PROFILE:-sim}"
     build --bin coracle-jepsen
-    exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" sim "$@"
+    exec "$out/coracle-jepsen" sim "$@"
     ;;
   jepsen)
-    setup
+    use_profile "${CORACLE_PROFILE:-sim}"
     build --bin coracle --bin coracle-jepsen
     if [[ ${1:-} =~ ^(clients|transactions)$ ]]; then client/go/check driver; fi
     if [[ ${1:-} =~ ^(clients|standby|traces|transactions)$ ]]; then
       build --quiet --lib
-      develop "$CARGO_TARGET_DIR/debug"
+      develop "$out"
     fi
     if [[ ${1:-} =~ ^(elastic|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
       say "building release servers, because this test checks latency or deadlines (20 minutes the first time)"
-      build_release
+      (use_profile release && build_for_speed)
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi
     if [[ ${1:-} == restore && ! "$*" =~ --bucket[\ =]folder|--weed|--help ]]; then
-      install_packages "${test_tools[@]}"
       weed=$(deploy/tool weed)
       set -- "$@" --weed "$weed"
     fi
-    exec "$CARGO_TARGET_DIR/debug/coracle-jepsen" "$@"
+    exec "$out/coracle-jepsen" "$@"
     ;;
   soak)
-    setup
-    install_packages "${test_tools[@]}"
+    use_profile "${CORACLE_PROFILE:-sim}"
     build --lib --bins
-    develop "$CARGO_TARGET_DIR/debug"
+    develop "$out"
     client/go/check driver
     soak "$@"
     ;;
   package)
     fetch
-    install_packages "${test_tools[@]}"
-    # It builds copies of the sources, which must not depend on a script in this checkout.
-    unset RUSTC_WORKSPACE_WRAPPER
     exec python3 -B deploy/package "$@"
     ;;
   bench)
-    setup
+    use_profile "${CORACLE_PROFILE:-release}"
     case "${1:-}" in
       # The benchmark gets etcd and Valkey from deploy/tool. valgrind counts instructions.
-      setup | report | compare | watch | transactions | observe) install_packages "${test_tools[@]}" valgrind ;;
+      setup | report | compare | watch | transactions | observe) install_packages valgrind ;;
       clients)
-        install_packages "${test_tools[@]}"
-        build_release --lib
-        develop "$CARGO_TARGET_DIR/release"
+        build_for_speed --lib
+        develop "$out"
         client/go/check driver
         ;;
     esac
-    # Only a release build gives meaningful figures.
-    build_release
+    build_for_speed
     [[ ${1:-} == setup ]] && set -- peers
     if [[ ${1:-} == observe ]]; then
-      exec python3 -B benches/observe.py --programs "$CARGO_TARGET_DIR/release" "${@:2}"
+      exec python3 -B benches/observe.py --programs "$out" "${@:2}"
     fi
-    exec "$CARGO_TARGET_DIR/release/coracle-bench" "$@"
+    exec "$out/coracle-bench" "$@"
     ;;
   *)
     cat <<'HELP'
-./x setup     install build dependencies, build RocksDB once per user
 ./x demo      run five local nodes; without a terminal, run the unattended tour
-./x test      run all tests
+./x test      run the tests of the crates, some simulation seeds, and the main end-to-end tests
+./x test more           run the other end-to-end tests and simulations, and test the clients and the page
+./x test long           run more seeds, crashes and kills, on the RocksDB that we ship
 ./x test CRATE [NAME]   run the tests of one crate, such as raft or planner
 ./x test console        test the console, also in a browser
+./x setup     prepare plain `cargo`: install packages, build the RocksDB that we ship
 ./x clients   run Python and Node.js frameworks against a real cluster
 ./x verify    check formatting, lints and docs (read-only)
 ./x fix       format, regenerate files, apply lints
 ./x package   build and test the .deb, .rpm, tarball, image, chart, wheel and npm package
 ./x sim       run simulated clusters
 ./x jepsen    run the fault harness
-./x soak [PART…]   run a quick form of every test of the fault harness, as root
+./x soak [PART…]   run `test long` and a quick form of every test of the fault harness, as root
 ./x bench     run the load generator
 ./x bench report [--quick]   compare with etcd, Valkey and RocksDB; write the performance pages
 ./x bench large   measure a large shard, and data ten times the memory budget, as root
+
+CORACLE_PROFILE chooses another build for sim, jepsen, soak and bench: `dev` shares that of the
+tests, and `experiment` is optimized and quick to build again after an edit.
 HELP
     [[ $command == help || $command == --help || $command == -h ]] || exit 2
     ;;

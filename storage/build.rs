@@ -1,12 +1,45 @@
-//! Detects whether `./x setup` has compiled RocksDB's fault-injection environment. The RocksDB
-//! power-loss tests are built only if it has.
+//! Adapts the crate to the RocksDB that `./x` has chosen: it reads the library's version, and
+//! compiles the fault injection of the power cut tests, which are left out without it.
+#![allow(clippy::disallowed_methods, reason = "a build script is not part of a node")]
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+const FAULT_ENV: &str = "tests/fault_env.cc";
 
 fn main() {
-    println!("cargo:rustc-check-cfg=cfg(fault_env)");
-    println!("cargo:rerun-if-env-changed=CORACLE_FAULT_ENV_DIR");
-    let dir = std::env::var_os("CORACLE_FAULT_ENV_DIR").filter(|dir| !dir.is_empty());
-    let Some(dir) = dir else { return };
-    println!("cargo:rustc-cfg=fault_env");
-    println!("cargo:rustc-link-search=native={}", dir.display());
-    println!("cargo:rustc-link-lib=static=coracle_fault_env");
+    println!("cargo::rustc-check-cfg=cfg(fault_env)");
+    if let Some(version) = folder("ROCKSDB_INCLUDE_DIR").and_then(|include| version(&include)) {
+        println!("cargo::rustc-env=CORACLE_ROCKSDB_VERSION={version}");
+    }
+    if let Some(source) = folder("CORACLE_ROCKSDB_SOURCE") {
+        compile_fault_env(&source);
+    }
+}
+
+fn folder(variable: &str) -> Option<PathBuf> {
+    println!("cargo::rerun-if-env-changed={variable}");
+    env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn version(include: &Path) -> Option<String> {
+    let header = fs::read_to_string(include.join("rocksdb/version.h")).ok()?;
+    let part = |name| {
+        let prefix = format!("#define ROCKSDB_{name} ");
+        header.lines().find_map(|line| line.strip_prefix(&prefix))
+    };
+    Some([part("MAJOR")?, part("MINOR")?, part("PATCH")?].join("."))
+}
+
+/// `source` must be of the library's version, because its private headers lay out shared classes.
+fn compile_fault_env(source: &Path) {
+    println!("cargo::rerun-if-changed={FAULT_ENV}");
+    println!("cargo::rustc-cfg=fault_env");
+    let mut build = cc::Build::new();
+    for name in ["NDEBUG", "OS_LINUX", "ROCKSDB_PLATFORM_POSIX", "ROCKSDB_LIB_IO_POSIX"] {
+        build.define(name, None);
+    }
+    build.cpp(true).std("c++20").warnings(false).flags(["-include", "cstdint"]);
+    build.include(source).include(source.join("include"));
+    build.file(FAULT_ENV).compile("coracle_fault_env");
 }

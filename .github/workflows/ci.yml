@@ -17,14 +17,14 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      # Caches the RocksDB library and crate sources. Restoring the target directory would take
+      # Caches the downloaded tools and crate sources. Restoring the target directory would take
       # as long as building it.
       - uses: actions/cache@v4
         with:
           path: |
-            ~/.cache/coracle/rocksdb
+            ~/.cache/coracle/tools
             ~/.cargo/registry/index
             ~/.cargo/registry/cache
-          key: ${{ runner.os }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'storage/build-rocksdb') }}
+          key: ${{ runner.os }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'deploy/tool') }}
           restore-keys: ${{ runner.os }}-${{ runner.arch }}-
       - run: .ci/run

@@ -10,7 +10,7 @@ jobs:
   soak:
     runs-on: ubuntu-24.04
     # It builds this release and the one before first.
-    timeout-minutes: 180
+    timeout-minutes: 210
     steps:
       - uses: actions/checkout@v4
         with:

@@ -103,8 +103,11 @@ pub fn write_json(path: &Path, value: &Value) -> Result<(), Failure> {
 pub fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
     let memory = coracle_server_base::config::machine_memory_bytes().unwrap_or(0) >> 30;
-    // Only the release profile disables debug assertions.
-    let profile = if cfg!(debug_assertions) { "not a release build" } else { "release build" };
+    // Only its folder distinguishes the profile `experiment` from `release`.
+    let program = std::env::current_exe().unwrap_or_default();
+    let is_experiment = program.parent().is_some_and(|folder| folder.ends_with("experiment"));
+    let is_release = !cfg!(debug_assertions) && !is_experiment;
+    let profile = if is_release { "release build" } else { "not a release build" };
     let loads = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = loads.split_whitespace().next().unwrap_or("unknown");
     format!("{cores} cores, load average {load}, {memory} GiB, {profile}")

@@ -19,7 +19,7 @@ TOOLS = ("libclang-dev", "make", "binutils")
 # These would replace the flags of .cargo/config.toml, or bring in the machine's own libraries.
 OVERRIDES = (
     *("RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "CARGO_BUILD_TARGET"),
-    *("CFLAGS", "CXXFLAGS", "LDFLAGS", "LIBRARY_PATH", "CORACLE_FAULT_ENV_DIR"),
+    *("CFLAGS", "CXXFLAGS", "LDFLAGS", "LIBRARY_PATH", "CORACLE_ROCKSDB_SOURCE"),
 )
 
 

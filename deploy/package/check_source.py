@@ -37,17 +37,14 @@ async fn main() -> Result<(), coracle_client::Error> {
 }
 """
 
-# Overrides the workspace's profile, which optimizes dependencies even in debug builds.
-UNOPTIMIZED = ("opt-level=0", "debug=false", "incremental=false", 'package."*".opt-level=0')
-
 
 def program() -> None:
-    """Runs `cargo install --git`, with the RocksDB of $ROCKSDB_LIB_DIR or of `./x setup`."""
+    """Runs `cargo install --git`, with the RocksDB of $ROCKSDB_LIB_DIR or the one we ship."""
     install("g++", *build.TOOLS)
     built = os.environ.get("ROCKSDB_LIB_DIR")
     built = built or run(CHECKOUT / "storage/build-rocksdb", CACHE.parent, live=True).strip()
     env = _environment() | build.rocksdb_variables(built)
-    profile = ["--debug", *(f"--config=profile.dev.{setting}" for setting in UNOPTIMIZED)]
+    profile = ["--debug", "--config=profile.dev.incremental=false"]
     origin = ["--git", _url(), "--rev", source.git("rev-parse", "HEAD"), "coracle-cli"]
     options = ["--locked", "--features", ",".join(build.FEATURES), *profile]
     with scratch_directory() as root:

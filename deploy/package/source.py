@@ -1,6 +1,6 @@
 """Copies of the sources at fixed paths in the cache.
 
-A copy has no `.cargo/local.toml`, does not change during a build, and lets every checkout reuse
+A copy has no `.cargo/rocksdb.toml`, does not change during a build, and lets every checkout reuse
 the same build output.
 """
 

@@ -1,6 +1,6 @@
 // Exposes RocksDB's fault-injecting file system to Rust tests. It simulates a power loss at any
-// write, sync or rename, which drops all unsynced data. `./x setup` compiles it
-// beside the RocksDB library; only tests use it.
+// write, sync or rename, which drops all unsynced data. `build.rs` compiles it; only tests
+// use it.
 
 #include <atomic>
 #include <memory>

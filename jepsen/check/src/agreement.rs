@@ -27,7 +27,7 @@ pub fn run(count: u64, mut scratch: File) -> Result<bool, String> {
     written.map_err(|error| format!("write the histories: {error}"))?;
     let mut cargo = Command::new("cargo");
     cargo.args(["run", "--locked", "--quiet", "--manifest-path", MANIFEST]);
-    cargo.env_remove("RUSTC_WORKSPACE_WRAPPER").stdin(scratch).stderr(Stdio::inherit());
+    cargo.stdin(scratch).stderr(Stdio::inherit());
     let output = cargo.output().map_err(|error| format!("{cargo:?}: {error}"))?;
     let verdicts = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() || verdicts.lines().count() != lines.len() {

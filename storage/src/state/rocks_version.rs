@@ -1,7 +1,13 @@
 //! Names the RocksDB version that this program is built with.
 
 /// The version as RocksDB writes it into its files.
-pub const ROCKSDB_VERSION: &str = "11.12.0";
+pub const ROCKSDB_VERSION: &str = match option_env!("CORACLE_ROCKSDB_VERSION") {
+    Some(version) => version,
+    None => BUNDLED_VERSION,
+};
+
+/// The version whose source comes with the binding, and which we ship.
+const BUNDLED_VERSION: &str = "11.12.0";
 
 #[cfg(test)]
 mod tests {

@@ -140,8 +140,8 @@ fn openraft_and_rocksdb_stay_in_one_crate() {
     );
 }
 
-/// The crates with a build script. That of `storage` checks whether
-/// `./x setup` compiled RocksDB's fault-injection environment, which the power-loss tests need.
+/// The crates with a build script. That of `storage` reads RocksDB's version, and
+/// compiles its fault-injection environment, which the power-loss tests need.
 /// That of `node` passes linker flags, and that of `cli-console` lists the page's files.
 const BUILD_SCRIPT_CRATES: &[&str] = &["storage", "node", "cli-console"];
 
