@@ -2,6 +2,7 @@
 //! works; `cli/README.md` lists the modules.
 
 pub mod quote;
+pub mod world;
 pub mod options;
 pub mod failure;
 pub mod output;

@@ -29,7 +29,7 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     target.check_one_cluster(&client).await?;
     let admin = client.admin();
     let lost: BTreeSet<u64> = args.lost.iter().map(|node| node.0).collect();
-    let id = rand::random::<u64>().max(1);
+    let id = crate::world::random_id().max(1);
 
     let survey = Survey::take(&admin, &target, &lost, global).await?;
     let shown = choose(&survey, &lost, id)?;

@@ -225,6 +225,12 @@ mutants! {
     LeavesLocks = "leaves-locks",
     /// A continuous backup records its cursor before it has put the delta.
     RecordsCursorEarly = "records-cursor-early",
+    /// A recovered cluster goes on in the series of its backup that holds the lost writes.
+    RecoveryKeepsSeries = "recovery-keeps-series",
+    /// A primary that starts serves before it has looked for a successor.
+    ServesBeforeLooking = "serves-before-looking",
+    /// The checks before a promotion always pass.
+    PromotesUnchecked = "promotes-unchecked",
     /// Shards do not hold the changes that a continuous backup still needs.
     DropsBackupHold = "drops-backup-hold",
     /// The replacement of a lost node ignores the regions of the layout.

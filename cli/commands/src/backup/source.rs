@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName, Choice};
-use coracle_backup::{Bucket, BucketUrl, Buckets, Error, Key, Keys, RealBuckets, layout};
+use coracle_backup::{Bucket, BucketUrl, Error, Key, Keys, layout};
 
 use crate::args::{At, LocationArgs, SourceArgs};
 use crate::context::read_file;
@@ -125,7 +125,7 @@ impl Location {
     /// Lists the bases at a URL. Fails if there is none.
     pub async fn list(url: &BucketUrl, keys: Keys) -> Result<Location, Failure> {
         let failed = |error: Error| failure("list the backup", &error);
-        let bucket = RealBuckets::new().open(url).map_err(failed)?;
+        let bucket = crate::world::open_bucket(url).map_err(failed)?;
         let bases = catalog::list(&*bucket).await.map_err(failed)?;
         if bases.is_empty() {
             let failure = Failure::failed(printable(&format!("there is no backup at {url}")));

@@ -216,7 +216,7 @@ impl Plan {
             keyspaces: self.keyspaces.iter().map(|selected| selected.target.clone()).collect(),
             in_place: self.options.mode != Mode::Closed,
             // 0 means open, and `init --closed` uses 1.
-            fence: rand::random::<u64>().max(2),
+            fence: crate::world::random_id().max(2),
             bytes_all: self.bytes_all(),
             stored_bytes,
             parts_all: self.arcs().iter().map(|arc| arc.files).sum::<u64>()

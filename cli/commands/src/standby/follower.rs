@@ -127,7 +127,7 @@ impl<'a> Follower<'a> {
         standby: &v1::StandbyState,
         attempt: u64,
     ) -> Result<Follower<'a>, Stop> {
-        let fence = rand::random::<u64>().max(2);
+        let fence = crate::world::random_id().max(2);
         // Each base's own seed is compared before it is imported.
         let step = Step::Follow(v1::FollowStep {
             url: origin.bucket.url().to_string(),

@@ -103,7 +103,8 @@ pub(super) async fn run(
         prompt::confirm_cluster(&target, &standby.cluster_id, what, confirmed, output).await?;
     }
 
-    let attempt = if record.attempt == 0 { rand::random::<u64>().max(2) } else { record.attempt };
+    let attempt =
+        if record.attempt == 0 { crate::world::random_id().max(2) } else { record.attempt };
     let activity = Activity::new(output);
     let follower = Follower::begin(&client, &origin, &activity, &standby, attempt).await?;
     let expects_obstacle = plan.obstacle.is_some();
@@ -207,7 +208,8 @@ impl Promotion<'_> {
         if !has_marker(origin, &self.follower.standby).await? {
             let series = origin.newest_series().await?;
             let marker = Successor { cluster_id: self.follower.standby.cluster_id.clone() };
-            fetch(|| marker.put(&*origin.bucket, &series, &origin.keys, rand::random())).await?;
+            fetch(|| marker.put(&*origin.bucket, &series, &origin.keys, crate::world::salt()))
+                .await?;
             // Of two standbys that put theirs at the same time, the later one wins.
             has_marker(origin, &self.follower.standby).await?;
         }
