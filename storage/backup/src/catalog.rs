@@ -36,6 +36,17 @@ impl BaseName {
     pub fn time_ms(&self) -> u64 {
         self.version >> COUNTER_BITS
     }
+
+    /// Returns whether one of `bases` had begun a later series of its cluster by its version. Only
+    /// nodes that a recovery took for lost write such a base.
+    pub fn is_stray(&self, bases: &[BaseName]) -> bool {
+        bases.iter().any(|other| {
+            other.version <= self.version
+                && other.complete
+                && other.series > self.series
+                && other.cluster_id == self.cluster_id
+        })
+    }
 }
 
 /// Formats the time of a version.
@@ -46,11 +57,11 @@ pub(crate) fn time_of(version: u64) -> String {
 /// A way to select a base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
-    /// The newest complete one.
+    /// The newest complete one that is not [stray](BaseName::is_stray).
     Newest,
     /// The one with this version.
     Version(u64),
-    /// The newest complete one up to this time, in milliseconds since 1970.
+    /// The same among those up to this time, in milliseconds since 1970.
     AtOrBefore(u64),
 }
 
@@ -146,13 +157,13 @@ async fn refuse_parent(bucket: &dyn Bucket, folders: Vec<String>) -> Result<(), 
     )))
 }
 
-/// Selects a complete base. If only incomplete ones match, the error is [`Error::Missing`] and
-/// names the manifest of the newest.
+/// Selects a complete base. Within a cluster, a later series goes before a later version. If only
+/// incomplete bases match, the error is [`Error::Missing`] and names the manifest of the newest.
 pub fn choose(bases: &[BaseName], choice: Choice) -> Result<Chosen, Error> {
     let matches = |base: &&BaseName| match choice {
-        Choice::Newest => true,
+        Choice::Newest => !base.is_stray(bases),
         Choice::Version(version) => base.version == version,
-        Choice::AtOrBefore(ms) => base.time_ms() <= ms,
+        Choice::AtOrBefore(ms) => base.time_ms() <= ms && !base.is_stray(bases),
     };
     let mut matching: Vec<_> = bases.iter().filter(matches).cloned().collect();
     matching.sort_by_key(|base| base.version);
@@ -189,7 +200,7 @@ pub(crate) struct Verification {
 }
 
 /// Lists the series of one cluster, oldest first.
-pub(crate) async fn series_of(bucket: &dyn Bucket, cluster_id: &str) -> Result<Vec<String>, Error> {
+pub async fn series_of(bucket: &dyn Bucket, cluster_id: &str) -> Result<Vec<String>, Error> {
     let mut folders = bucket.list("").await?.folders;
     folders.retain(|folder| layout::parse_series(folder) == Some(cluster_id));
     Ok(folders)

@@ -1,31 +1,75 @@
-//! Writes and reads the marker that names the standby which takes over from a series' cluster.
+//! Writes and reads the marker that says who has taken over from the writer of a series: a standby,
+//! or the same cluster after a recovery.
 //!
-//! It is the only way to reach a primary that the standby takes for lost: a primary that finds the
-//! marker in its series retires.
+//! It is the only way to reach nodes that are taken for lost: a primary that finds the marker in
+//! its series retires.
 
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::keys::Keys;
-use crate::manifest::{read_json, to_json};
+use crate::layout;
+use crate::manifest::{json, read_json, to_json};
 use crate::object::{Kind, Reader, seal};
 
 /// The marker's name within a series' folder.
 const NAME: &str = "successor.crb";
 
-/// Maximum stored size of a marker, which holds one id. Beyond: it is damaged.
+/// Maximum stored size of a marker, which holds two names. Beyond: it is damaged.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// The standby that takes over.
+/// The cluster that takes over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Successor {
-    /// The standby's cluster.
+    /// The standby's cluster, or after a recovery the series' own.
     pub cluster_id: String,
+    /// The recovery that ended the series; `None` if a standby took over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
+}
+
+/// A recovery, as the series that it ended sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The series in which the recovered cluster goes on. It sorts after the ended one, and may
+    /// have no base yet.
+    pub series: String,
+    /// The version up to which the recovered cluster has every write.
+    #[serde(with = "json::decimal")]
+    pub kept_upto: u64,
+    /// A version above all writes before the recovery. Only lost nodes write later versions to the
+    /// ended series. It equals `kept_upto` if the recovery rebuilt only the meta group.
+    #[serde(with = "json::decimal")]
+    pub lost_before: u64,
 }
 
 impl Successor {
-    /// Reads the marker of `series`, a name from [`crate::layout::series`]. Without a marker it
+    /// Creates the marker of a standby that takes over.
+    pub fn standby(cluster_id: &str) -> Successor {
+        Successor { cluster_id: cluster_id.to_owned(), recovery: None }
+    }
+
+    /// Reads the marker of `series`, and those of the series to which recoveries lead from it.
+    /// Returns them in that order, so only the last can be a standby's.
+    pub async fn read_all(
+        bucket: &dyn Bucket,
+        series: &str,
+        keys: &Keys,
+    ) -> Result<Vec<Successor>, Error> {
+        let (mut markers, mut next) = (Vec::new(), Some(series.to_owned()));
+        while let Some(series) = next {
+            let Some(marker) = Successor::read(bucket, &series, keys).await? else { break };
+            let is_later = |name: &String| {
+                *name > series && layout::parse_series(name) == layout::parse_series(&series)
+            };
+            next = marker.recovery.as_ref().map(|it| it.series.clone()).filter(is_later);
+            markers.push(marker);
+        }
+        Ok(markers)
+    }
+
+    /// Reads the marker of `series`, a name from [`layout::series`]. Without a marker it
     /// costs one listing, since some buckets deny reading an object that is missing.
     pub async fn read(
         bucket: &dyn Bucket,
@@ -66,7 +110,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let url = BucketUrl::parse(folder.path().to_str().unwrap()).unwrap();
         let (bucket, keys) = (RealBuckets::new().open(&url).unwrap(), Keys::new(Vec::new()));
-        let successor = Successor { cluster_id: "west".to_owned() };
+        let successor = Successor::standby("west");
         successor.put(&*bucket, "a", &keys, [1; 32]).await.unwrap();
         assert_eq!(Successor::read(&*bucket, "a", &keys).await, Ok(Some(successor)));
         assert_eq!(Successor::read(&*bucket, "b", &keys).await, Ok(None));

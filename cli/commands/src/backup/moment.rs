@@ -191,7 +191,7 @@ impl Moment {
     /// version, and one that cannot be read must not prevent a restore.
     pub(crate) async fn warn_if_superseded(&self, backup: &Location, output: &Output) {
         let marker = Successor::read(&*backup.bucket, self.series.folder(), &backup.keys).await;
-        if let Ok(Some(Successor { cluster_id })) = marker {
+        if let Ok(Some(Successor { cluster_id, recovery: None })) = marker {
             output.note(&printable(&format!(
                 "warning: cluster {cluster_id} has taken over from the cluster that wrote this \
                  moment, and its own backup has the later writes. After a failover, this backup \

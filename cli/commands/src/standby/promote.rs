@@ -207,7 +207,7 @@ impl Promotion<'_> {
         let origin = self.follower.origin;
         if !has_marker(origin, &self.follower.standby).await? {
             let series = origin.newest_series().await?;
-            let marker = Successor { cluster_id: self.follower.standby.cluster_id.clone() };
+            let marker = Successor::standby(&self.follower.standby.cluster_id);
             fetch(|| marker.put(&*origin.bucket, &series, &origin.keys, crate::world::salt()))
                 .await?;
             // Of two standbys that put theirs at the same time, the later one wins.
@@ -280,7 +280,7 @@ impl Promotion<'_> {
 async fn has_marker(origin: &Origin, standby: &v1::StandbyState) -> Result<bool, Stop> {
     let series = origin.newest_series().await?;
     match fetch(|| Successor::read(&*origin.bucket, &series, &origin.keys)).await? {
-        Some(Successor { cluster_id }) if cluster_id != standby.cluster_id => {
+        Some(Successor { cluster_id, .. }) if cluster_id != standby.cluster_id => {
             let what = printable(&format!("another standby has taken over: cluster {cluster_id}"));
             let next = "wipe this standby's nodes, and make it a standby of that cluster";
             Err(Failure::new(Exit::Precondition, what).next(next).into())
