@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::limits::{KEYSPACES_MAX, LEARNERS_MAX, NODES_MAX, REPLICAS_MAX, SHARDS_MAX};
-use crate::reason::Fault;
+use crate::reason::{Fault, Outcome, Reason};
 use crate::ring::{self, Arc, Position};
 use crate::{cluster, formats, layout, v1};
 
@@ -84,6 +84,9 @@ pub struct ShardMap {
     round_trip_ms: u32,
     /// The name and layout of each ring that has one.
     rings: Vec<(String, Vec<v1::RegionReplicas>)>,
+    has_deltas: bool,
+    /// See [`ShardMap::set_held`].
+    is_held: bool,
 }
 
 impl ShardMap {
@@ -158,6 +161,8 @@ impl ShardMap {
             standby_of: map.standby_of.clone(),
             round_trip_ms: map.round_trip_ms,
             rings: map.rings.iter().map(|ring| (ring.name.clone(), ring.regions.clone())).collect(),
+            has_deltas: map.has_deltas,
+            is_held: false,
         };
         Ok((checked, unsupported))
     }
@@ -191,6 +196,7 @@ impl ShardMap {
             role: self.role,
             standby_of: self.standby_of.clone(),
             round_trip_ms: self.round_trip_ms,
+            has_deltas: self.has_deltas,
             rings: self
                 .rings
                 .iter()
@@ -215,9 +221,25 @@ impl ShardMap {
         v1::ClusterRole::try_from(self.role).unwrap_or(v1::ClusterRole::Retired)
     }
 
-    /// Fails with `NO_QUORUM` unless the cluster is a primary.
+    /// Fails with `NO_QUORUM` unless the cluster is a primary, and this copy is not held.
     pub fn check_primary(&self) -> Result<(), Fault> {
-        cluster::check_primary(self.role(), &self.cluster_id)
+        cluster::check_primary(self.role(), &self.cluster_id)?;
+        if self.is_held {
+            let message = "this node first checks whether another cluster has taken over: try \
+                           again in a few seconds";
+            return Err(Fault::new(Reason::NoQuorum, message).with_outcome(Outcome::NotApplied));
+        }
+        Ok(())
+    }
+
+    /// Sets whether the node that has this copy doubts the cluster's role. It is never sent.
+    pub fn set_held(&mut self, is_held: bool) {
+        self.is_held = is_held;
+    }
+
+    /// Returns whether the cluster has a continuous backup.
+    pub fn has_deltas(&self) -> bool {
+        self.has_deltas
     }
 
     /// Returns whether the cluster began closed, and has since been neither opened nor restored to.

@@ -630,6 +630,7 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         role: 0,
         standby_of: String::new(),
         round_trip_ms: 0,
+        has_deltas: false,
         rings: Vec::new(),
     }
 }

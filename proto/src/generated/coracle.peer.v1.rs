@@ -379,7 +379,7 @@ pub struct BackupCall {
     /// When the sender received the request, in milliseconds since 1970; 0 if its clock is wrong.
     #[prost(uint64, tag = "9")]
     pub received_ms: u64,
-    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6, 10, 11, 12, 13")]
+    #[prost(oneof = "backup_call::Kind", tags = "1, 2, 3, 4, 5, 6, 10, 11, 12, 13, 14")]
     pub kind: ::core::option::Option<backup_call::Kind>,
 }
 /// Nested message and enum types in `BackupCall`.
@@ -417,6 +417,10 @@ pub mod backup_call {
         /// coracle.v1.ChangeStandbyRequest.
         #[prost(bytes, tag = "13")]
         ChangeStandby(::prost::bytes::Bytes),
+        /// Asks whether a node may serve, and fails until the controller has looked for a successor. The
+        /// response is empty if it may, or else a coracle.v1.ShardMap.
+        #[prost(bool, tag = "14")]
+        Look(bool),
     }
 }
 /// Succeeds once the receiver has stored this map or a newer one, and every write that it
@@ -581,6 +585,29 @@ pub struct BackupRecord {
     /// Absent unless the backup is continuous.
     #[prost(message, optional, tag = "9")]
     pub chain: ::core::option::Option<DeltaChain>,
+    /// The marker that the controller has yet to put; absent if there is none.
+    #[prost(message, optional, tag = "10")]
+    pub marker: ::core::option::Option<DueMarker>,
+    /// The cluster that has taken over, after which the backup stops; empty if none has. After a
+    /// recovery without these nodes, it is their own.
+    #[prost(string, tag = "11")]
+    pub superseded_by: ::prost::alloc::string::String,
+}
+/// A successor.crb that a backup owes: that of its superseded_by, or else that of a recovery.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DueMarker {
+    /// The series that have ended, oldest first.
+    #[prost(string, repeated, tag = "1")]
+    pub series: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The version up to which the recoveries have kept every write.
+    #[prost(uint64, tag = "2")]
+    pub kept_upto: u64,
+    /// A version above all writes before the latest recovery.
+    #[prost(uint64, tag = "3")]
+    pub lost_before: u64,
+    /// Whether any of the series had a complete base, so that the bucket cannot be empty.
+    #[prost(bool, tag = "4")]
+    pub has_base: bool,
 }
 /// How far the deltas of a continuous backup have come. Empty until its first base begins.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -603,7 +630,8 @@ pub struct DeltaChain {
     /// Size of the deltas since a base was last completed.
     #[prost(uint64, tag = "6")]
     pub bytes: u64,
-    /// The coracle.v1.Losses.lost_before that the gaps account for.
+    /// The coracle.v1.Losses.lost_before that the gaps account for. Only release 0.3.0 sets it, whose
+    /// chains outlast a recovery.
     #[prost(uint64, tag = "7")]
     pub lost_before: u64,
 }

@@ -2769,6 +2769,10 @@ pub struct ShardMap {
     /// The rings that have a layout. Every shard is in the ring `default`. Needs active version 4.
     #[prost(message, repeated, tag = "17")]
     pub rings: ::prost::alloc::vec::Vec<Ring>,
+    /// Whether the cluster has a continuous backup. A node that starts then serves only once the
+    /// controller has looked there for a cluster that has taken over.
+    #[prost(bool, tag = "18")]
+    pub has_deltas: bool,
 }
 /// A set of shards whose arcs cover all positions, and the regions of their replicas.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -9296,13 +9300,13 @@ pub struct Backup {
     /// Its settings.
     #[prost(message, optional, tag = "1")]
     pub settings: ::core::option::Option<BackupSettings>,
-    /// Time of its creation in milliseconds since 1970.
+    /// When its series began, in milliseconds since 1970: at its creation or the latest recovery.
     #[prost(uint64, tag = "2")]
     pub created_ms: u64,
     /// The running base, or else the latest one.
     #[prost(message, optional, tag = "3")]
     pub latest: ::core::option::Option<Job>,
-    /// The latest complete base; absent if there is none.
+    /// The latest complete base of that series; absent if there is none.
     #[prost(message, optional, tag = "4")]
     pub complete: ::core::option::Option<Job>,
     /// When the next base is due; 0 if none is.
@@ -11909,6 +11913,10 @@ pub struct SurveyNodeResponse {
     /// The plan that it has stored and not finished, if any.
     #[prost(message, optional, tag = "7")]
     pub unfinished: ::core::option::Option<RecoveryPlan>,
+    /// The URLs, with their names, of the backups in its replica of the meta group, which may be
+    /// stale. Empty without such a replica, and from release 0.3.0.
+    #[prost(string, repeated, tag = "8")]
+    pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One intact replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

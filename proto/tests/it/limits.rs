@@ -348,6 +348,7 @@ fn the_largest_map_fits_into_a_message() {
         role: 2,
         standby_of: "c".repeat(64),
         round_trip_ms: u32::MAX,
+        has_deltas: true,
         rings: Vec::new(),
     };
     assert_fits("map", &v1::WatchMapResponse { map: Some(map), delta: None });

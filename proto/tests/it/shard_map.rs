@@ -44,6 +44,7 @@ fn map(shards: u32) -> v1::ShardMap {
     v1::ShardMap {
         rings: Vec::new(),
         round_trip_ms: 0,
+        has_deltas: false,
         cluster_id: "c1".into(),
         hash_seed: 12_626_974,
         epoch: 5,

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -40,6 +41,8 @@ pub struct MapCache {
     marked: ArcSwapOption<MarkedMap>,
     /// Serializes updates.
     update_lock: Mutex<()>,
+    /// See [`MapCache::set_held`]. It changes only under `update_lock`.
+    is_held: AtomicBool,
     changes: watch::Sender<u64>,
     /// Recent leader changes, newest first.
     recent: Mutex<VecDeque<(Instant, Elected)>>,
@@ -63,8 +66,9 @@ impl MapCache {
 
     /// Merges a map into the cache: the higher epoch wins, and per shard the leader with the higher
     /// term. Returns whether anything changed.
-    pub fn update(&self, map: ShardMap) -> Result<bool, ShardMapError> {
+    pub fn update(&self, mut map: ShardMap) -> Result<bool, ShardMapError> {
         let _guard = self.update_lock.lock();
+        map.set_held(self.is_held());
         let Some(current) = self.map.load_full() else {
             self.publish(map);
             return Ok(true);
@@ -75,6 +79,24 @@ impl MapCache {
             self.publish(merged);
         }
         Ok(changed)
+    }
+
+    /// Sets whether this and all later maps fail [`ShardMap::check_primary`], so that the node
+    /// refuses requests as a standby does.
+    pub fn set_held(&self, is_held: bool) {
+        let _guard = self.update_lock.lock();
+        if self.is_held.swap(is_held, Ordering::AcqRel) != is_held
+            && let Some(current) = self.map.load_full()
+        {
+            let mut map = ShardMap::clone(&current);
+            map.set_held(is_held);
+            self.publish(map);
+        }
+    }
+
+    /// Returns what [`MapCache::set_held`] has set.
+    pub fn is_held(&self) -> bool {
+        self.is_held.load(Ordering::Acquire)
     }
 
     /// Validates a map in wire format and passes it to [`MapCache::update`].

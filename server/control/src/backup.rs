@@ -10,9 +10,12 @@
 //! A continuous backup also has a `chain` of deltas. `deltas` writes them, each from a `piece` of
 //! the change `feed`, and `holds` makes the shards keep the changes until then.
 //!
-//! `settings`, `jobs`, `plan`, `attempt`, `chain` and `health` decide in pure functions. Every
-//! write names its attempt and has no effect once that has ended, so the next controller continues
-//! from the records alone.
+//! A recovery moves each backup to a new `series`. `successor` marks the old one, and stops the
+//! backups of a cluster that finds a marker in its own.
+//!
+//! `settings`, `jobs`, `series`, `plan`, `attempt`, `chain` and `health` decide in pure functions.
+//! Every write names its attempt and has no effect once that has ended, so the next controller
+//! continues from the records alone.
 
 mod chain;
 mod feed;
@@ -21,6 +24,7 @@ mod record;
 mod state;
 mod settings;
 mod jobs;
+mod series;
 mod plan;
 mod attempt;
 mod health;
@@ -42,4 +46,7 @@ mod testing;
 mod tests;
 
 pub use feed::{ChangeFeed, FeedPlace, KeyspaceArc};
+pub(crate) use series::Loss;
 pub use state::BackupControl;
+pub(crate) use store::begin_all_series;
+pub(crate) use successor::MARKER_WAIT;

@@ -501,6 +501,7 @@ fn first_map(
         hash_seed,
         rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
         round_trip_ms: 0,
+        has_deltas: false,
         role: role.into(),
         standby_of,
         epoch: 1,

@@ -11,7 +11,7 @@ use coracle_proto::v1::{self, NodeState};
 use coracle_proto::{formats, peer};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
-use coracle_raft::command::Condition;
+use coracle_raft::command::{Condition, Operation};
 use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::operations_record::{Operations, is_active};
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
@@ -19,6 +19,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::backup::{Loss, begin_all_series};
 use super::records::{self, ACCESS, Records, put, puts, unavailable, unreadable};
 
 /// Time after the survey up to which versions and request ids may belong to lost writes: twice the
@@ -127,6 +128,48 @@ impl Plan {
         new.any(|it| it.id != META_SHARD.0 && (it.start..=it.end.wrapping_sub(1)).contains(&start))
     }
 
+    /// Returns the map after the recovery, and the batch that records it, which is empty if that is
+    /// done. The backups change in it too, so that no controller continues their old series.
+    fn writes(
+        &self,
+        state: &ReadView,
+        now_ms: u64,
+    ) -> Result<(v1::ShardMap, Vec<Operation>), RecordsError> {
+        let (mut records, revision, condition) = match read_with_policy_revision(state) {
+            Err(RecordsError::NoMap) if self.replaces(META_SHARD.0) => {
+                (first_records(self), 0, Condition::IfAbsent)
+            }
+            read => read.map(|(records, revision)| {
+                let condition = Condition::IfVersion(records.version);
+                (records, revision, condition)
+            })?,
+        };
+        if records.map.epoch >= self.first_epoch() {
+            return Ok((records.map, Vec::new()));
+        }
+        self.edit(&mut records)?;
+        let recovery = (self.map.cluster_id.as_str(), self.loss());
+        let backups = begin_all_series(state, recovery, &mut records.operations.last_id, now_ms)?;
+        let mut writes = puts(&records, condition);
+        writes.extend(backups);
+        // A stale policy would bring back revoked grants.
+        let policy = self.proto.policy.as_ref().filter(|policy| policy.revision > revision);
+        let policy = policy.filter(|_| self.replaces(META_SHARD.0));
+        writes.extend(policy.map(|policy| put(Bytes::from_static(ACCESS), policy, None)));
+        Ok((records.map, writes))
+    }
+
+    /// Returns the versions between which writes may be lost.
+    fn loss(&self) -> Loss {
+        let lost_before = HybridTime::at_ms(self.lost_until_ms()).0;
+        let kept_upto = if self.keeps_all_data() { lost_before } else { self.proto.kept_upto };
+        Loss { kept_upto, lost_before }
+    }
+
+    fn keeps_all_data(&self) -> bool {
+        self.groups.iter().all(|group| group.shard.id == META_SHARD.0)
+    }
+
     /// Puts the new groups into the records, and marks the lost nodes as gone.
     fn edit(&self, records: &mut RecordSet) -> Result<(), RecordsError> {
         if records.map.epoch < self.map.epoch {
@@ -159,10 +202,10 @@ impl Plan {
             // Shards may have revisions that the map has lost, and would take it for outdated.
             keyspaces.iter_mut().for_each(|it| it.revision += lead(&self.proto));
         }
-        if self.groups.iter().all(|group| group.shard.id == META_SHARD.0) {
+        if self.keeps_all_data() {
             return;
         }
-        let lost_before = HybridTime::at_ms(self.lost_until_ms()).0;
+        let lost_before = self.loss().lost_before;
         // Older releases ignore `lost_before`. It describes one loss, so no reader passes an
         // earlier one.
         let readable_from = if formats::from_wire(map.active_version) >= formats::FULLER_RECORDS {
@@ -265,27 +308,14 @@ impl Records {
             return Err(RecordsError::NotLeader);
         }
         let deadline = Instant::now() + group.timing().stretch(READ_TIMEOUT, 2);
-        let read = group.read(deadline, read_with_policy_revision).await;
-        let (mut records, revision, condition) = match read.map_err(unavailable)? {
-            Err(RecordsError::NoMap) if plan.replaces(META_SHARD.0) => {
-                (first_records(plan), 0, Condition::IfAbsent)
-            }
-            read => read.map(|(records, revision)| {
-                let condition = Condition::IfVersion(records.version);
-                (records, revision, condition)
-            })?,
-        };
-        if records.map.epoch >= plan.first_epoch() {
-            return Ok(records.map);
+        let (owned, now_ms) = (plan.clone(), self.now_ms());
+        let read = group.read(deadline, move |state: &ReadView| owned.writes(state, now_ms)).await;
+        let (map, writes) = read.map_err(unavailable)??;
+        if writes.is_empty() {
+            return Ok(map);
         }
-        plan.edit(&mut records)?;
-        let mut writes = puts(&records, condition);
-        // A stale policy would bring back revoked grants.
-        let policy = plan.proto.policy.as_ref().filter(|policy| policy.revision > revision);
-        let policy = policy.filter(|_| plan.replaces(META_SHARD.0));
-        writes.extend(policy.map(|policy| put(Bytes::from_static(ACCESS), policy, None)));
         match self.commit(writes).await? {
-            true => Ok(records.map),
+            true => Ok(map),
             false => Err(RecordsError::Unavailable("the records changed meanwhile".to_owned())),
         }
     }

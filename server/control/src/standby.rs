@@ -3,7 +3,8 @@
 //!
 //! `follow` and `roles` decide in pure functions, and `record` writes the map and the standby's
 //! record in one batch. `handlers` makes each change effective on the nodes, as restores do.
-//! `watch` reports a standby that is behind, and retires a primary that has a successor.
+//! `watch` reports a standby that is behind, and retires a primary that has a successor. `gate`
+//! keeps a starting node from serving until then.
 //!
 //! Two clusters never both accept writes in a switchover: the standby opens only after a decision,
 //! which needs the primary's final version, and the primary reopens only for an attempt that the
@@ -14,6 +15,7 @@ mod follow;
 mod roles;
 mod handlers;
 mod watch;
+mod gate;
 #[cfg(test)]
 mod tests;
 

@@ -120,6 +120,7 @@ impl Member {
             uploader,
             metrics: ctx.metrics.clone(),
         }));
+        controller.hold_requests();
         super::scale::report_slot(ctx, &controller);
         let router = new_router(ctx, identity.node, &controller, clock);
         controller.set_data_plane(new_data_plane(ctx, &router));

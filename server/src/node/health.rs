@@ -135,7 +135,11 @@ impl Probe for NodeHealth {
     fn ready(&self) -> Vec<Check> {
         let member = self.0.member();
         let remaining = member.as_ref().map_or(0, |member| member.catch_up.remaining());
-        let stopping = self.0.draining.is_cancelled();
+        let obstacle = match (self.0.draining.is_cancelled(), self.0.map.is_held()) {
+            (true, _) => Some("stopping"),
+            (false, true) => Some("checking whether another cluster has taken over"),
+            (false, false) => None,
+        };
         let gone = Check { name: "given up", ok: false, detail: GONE_MESSAGE.to_owned() };
         let gone = self.is_gone().then_some(gone);
         let checks = [
@@ -163,8 +167,8 @@ impl Probe for NodeHealth {
             },
             Check {
                 name: "serving",
-                ok: !stopping,
-                detail: if stopping { "stopping" } else { "yes" }.to_owned(),
+                ok: obstacle.is_none(),
+                detail: obstacle.unwrap_or("yes").to_owned(),
             },
         ];
         checks.into_iter().chain(gone).collect()

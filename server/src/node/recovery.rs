@@ -262,6 +262,7 @@ impl Recoverable for NodeRecovery {
     async fn survey(&self, lost: &[u64]) -> Result<v1::SurveyNodeResponse, Fault> {
         let member = self.ctx.member().ok_or_else(still_starting)?;
         let replicas = self.replicas(&member, lost).await?;
+        let backups = member.controller.records.local_backup_urls().await;
         let peers = self.ctx.transport.peers().into_iter().map(|peer| peer.node);
         Ok(v1::SurveyNodeResponse {
             node: member.identity.node.0,
@@ -271,6 +272,7 @@ impl Recoverable for NodeRecovery {
             hears: peers.filter(|node| self.hears(*node)).collect(),
             replicas,
             unfinished: self.ctx.unfinished_recovery(),
+            backups,
         })
     }
 

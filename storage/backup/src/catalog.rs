@@ -160,10 +160,11 @@ async fn refuse_parent(bucket: &dyn Bucket, folders: Vec<String>) -> Result<(), 
 /// Selects a complete base. Within a cluster, a later series goes before a later version. If only
 /// incomplete bases match, the error is [`Error::Missing`] and names the manifest of the newest.
 pub fn choose(bases: &[BaseName], choice: Choice) -> Result<Chosen, Error> {
+    let firsts = first_of_each_series(bases);
     let matches = |base: &&BaseName| match choice {
-        Choice::Newest => !base.is_stray(bases),
+        Choice::Newest => !base.is_stray(&firsts),
         Choice::Version(version) => base.version == version,
-        Choice::AtOrBefore(ms) => base.time_ms() <= ms && !base.is_stray(bases),
+        Choice::AtOrBefore(ms) => base.time_ms() <= ms && !base.is_stray(&firsts),
     };
     let mut matching: Vec<_> = bases.iter().filter(matches).cloned().collect();
     matching.sort_by_key(|base| base.version);
@@ -182,6 +183,14 @@ pub fn choose(bases: &[BaseName], choice: Choice) -> Result<Chosen, Error> {
         }
         _ => "there is no complete base".to_owned(),
     }))
+}
+
+/// Returns the oldest complete base of each series. These alone decide which bases are stray.
+pub(crate) fn first_of_each_series(bases: &[BaseName]) -> Vec<BaseName> {
+    let mut firsts: Vec<&BaseName> = bases.iter().filter(|base| base.complete).collect();
+    firsts.sort_by(|a, b| (&a.series, a.version).cmp(&(&b.series, b.version)));
+    firsts.dedup_by(|later, first| later.series == first.series);
+    firsts.into_iter().cloned().collect()
 }
 
 /// Returns when a base of this cluster last passed a verification.

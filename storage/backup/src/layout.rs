@@ -1,9 +1,10 @@
 //! Builds and parses the names of objects, which are relative to the backup's URL.
 //!
-//! A *series* is the folder of one backup of one cluster. A `tag` is random for each uploading
-//! process, so that two processes never write different bytes under one name.
+//! A *series* is the folder of one backup of one cluster, from its creation or a recovery on. A
+//! `tag` is random for each uploading process, so that two processes never write different bytes
+//! under one name.
 
-use coracle_proto::utc::timestamp;
+use coracle_proto::utc::{day_start_ms, timestamp};
 
 use crate::catalog::COUNTER_BITS;
 
@@ -16,7 +17,7 @@ const VERSION_DIGITS: usize = 20;
 /// The end of the year 9999. Later times would not sort by their names.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Returns the folder of a backup that a cluster created at `created_ms`.
+/// Returns the folder of a series that a cluster began at `created_ms`.
 pub fn series(created_ms: u64, cluster_id: &str) -> String {
     format!("{}-{cluster_id}", timestamp(created_ms).replace(['-', ':'], ""))
 }
@@ -131,6 +132,14 @@ pub fn parse_series(series: &str) -> Option<&str> {
     (is_time && !cluster_id.is_empty()).then_some(cluster_id)
 }
 
+/// Returns the time in the name of a series, in milliseconds since 1970.
+pub fn begun_ms(series: &str) -> Option<u64> {
+    parse_series(series)?;
+    let number = |from: usize, to: usize| series.get(from..to)?.parse::<u64>().ok();
+    let seconds = (number(9, 11)? * 60 + number(11, 13)?) * 60 + number(13, 15)?;
+    Some(day_start_ms(number(0, 4)?, number(4, 6)?, number(6, 8)?)? + seconds * 1_000)
+}
+
 /// Returns the version that a base's folder, or its last part, names.
 pub fn parse_version(folder: &str) -> Option<u64> {
     parse_digits(folder.rsplit('/').next()?, VERSION_DIGITS)
@@ -165,6 +174,7 @@ mod tests {
     fn names_are_pinned() {
         let series = series(1_798_248_600_999, "c-1");
         assert_eq!(series, "20261226T013000Z-c-1");
+        assert_eq!(begun_ms(&series), Some(1_798_248_600_000));
         assert_eq!(base("s", 42), "s/base/00000000000000000042");
         assert_eq!(manifest("f"), "f/manifest.crb");
         assert_eq!(data_file("f", 7, 0xab, 3), "f/7-00000000000000ab-000003.crb");

@@ -1,7 +1,8 @@
 //! Decides which bases and deltas a retention no longer needs, and removes them.
 //!
 //! Each cluster's bases are judged separately, so a new cluster that writes to the same URL never
-//! displaces the bases from which it was restored.
+//! displaces the bases from which it was restored. The series of one cluster count as one history,
+//! so a recovery changes no base's lifetime. A stray base displaces no other.
 
 #[cfg(test)]
 mod tests;
@@ -49,22 +50,29 @@ pub trait Restores: Sync {
 /// Periods and months count back from a cluster's newest complete base, or from `now_ms` if that is
 /// earlier. So neither a clock that is far ahead nor backups that have stopped shorten the history.
 /// An incomplete base goes once a newer one is complete, since until then it may be running.
+/// A stray base goes once it precedes the period.
 pub fn plan(bases: &[BaseName], retention: Retention, now_ms: u64) -> Vec<BaseName> {
-    let clusters = by_cluster(bases, now_ms).into_values();
-    let mut expired: Vec<_> =
-        clusters.flat_map(|bases| expired(&bases, retention, now_ms)).cloned().collect();
-    expired.sort_by_key(|base| base.version);
-    expired
+    let (firsts, mut all) = (catalog::first_of_each_series(bases), Vec::new());
+    for (cluster_id, mut own) in by_cluster(bases, now_ms) {
+        all.extend(expired(&own, retention, now_ms).into_iter().cloned());
+        own.retain(|base| base.complete);
+        let Some(oldest) = own.get(kept_from(&own, retention, now_ms)) else { continue };
+        let older = bases.iter().filter(|base| base.version < oldest.version);
+        all.extend(older.filter(|it| it.cluster_id == cluster_id && it.is_stray(&firsts)).cloned());
+    }
+    all.sort_by_key(|base| base.version);
+    all
 }
 
 fn is_ahead(ms: u64, now_ms: u64) -> bool {
     ms > now_ms.saturating_add(AHEAD_MAX_MS)
 }
 
-/// Groups the bases that are not dated in the future, oldest first.
+/// Groups the bases that are neither stray nor dated in the future, oldest first.
 fn by_cluster(bases: &[BaseName], now_ms: u64) -> BTreeMap<&str, Vec<&BaseName>> {
     let mut clusters = BTreeMap::<&str, Vec<&BaseName>>::new();
-    for base in bases.iter().filter(|base| !is_ahead(base.time_ms(), now_ms)) {
+    let firsts = catalog::first_of_each_series(bases);
+    for base in bases.iter().filter(|it| !is_ahead(it.time_ms(), now_ms) && !it.is_stray(&firsts)) {
         clusters.entry(base.cluster_id.as_str()).or_default().push(base);
     }
     clusters.values_mut().for_each(|bases| bases.sort_by_key(|base| base.version));
@@ -106,10 +114,13 @@ fn month(ms: u64) -> u64 {
     year * 12 + month
 }
 
-/// Removes the bases of [`plan`], for one cluster or all, and returns them. Also removes the
-/// deltas before the period's oldest base, and outdated probes and records of verification. The
-/// bases that `restores` need stay whatever their age, with all later deltas. A dry run checks only
-/// the bucket, and removes nothing.
+/// Removes the bases of [`plan`], and returns them. Also removes the deltas before the period's
+/// oldest base, and outdated probes and records of verification. The bases that `restores` need
+/// stay whatever their age, with all later deltas. A dry run checks only the bucket, and removes
+/// nothing.
+///
+/// A cluster passes the series that it writes as `writer`, and so prunes only that and its earlier
+/// ones. A later one belongs to a recovery that has taken its nodes for lost.
 ///
 /// Fails before removing anything if an object of an affected cluster's newest complete base is
 /// missing or has the wrong size; the error names it. After an interruption, call it again.
@@ -117,13 +128,13 @@ pub async fn prune(
     bucket: Arc<dyn Bucket>,
     keys: &Keys,
     retention: Retention,
-    cluster_id: Option<&str>,
+    writer: Option<&str>,
     restores: Option<&dyn Restores>,
     now_ms: u64,
     dry_run: bool,
 ) -> Result<Vec<BaseName>, Error> {
     let mut bases = catalog::list(&*bucket).await?;
-    bases.retain(|base| cluster_id.is_none_or(|id| base.cluster_id == id));
+    bases.retain(|base| may_prune(writer, &base.series));
     let expired = plan(&bases, retention, now_ms);
     let newest = newest_complete(&bases, now_ms);
     for base in &newest {
@@ -146,7 +157,7 @@ pub async fn prune(
         removed.push(base);
     }
     bases.retain(|base| !removed.contains(base));
-    remove_deltas(&bucket, &bases, retention, restores, now_ms).await?;
+    remove_deltas(&bucket, &bases, retention, (writer, restores), now_ms).await?;
     for base in &newest {
         // The caller must still learn which bases are gone. The next run tries again.
         if let Err(error) = remove_markers(&*bucket, base, &bases, &removed, now_ms).await {
@@ -156,12 +167,18 @@ pub async fn prune(
     Ok(removed)
 }
 
+fn may_prune(writer: Option<&str>, series: &str) -> bool {
+    writer.is_none_or(|own| {
+        series <= own && layout::parse_series(series) == layout::parse_series(own)
+    })
+}
+
 /// Removes the deltas of each cluster that precede its period and the bases that restores need.
 async fn remove_deltas(
     bucket: &Arc<dyn Bucket>,
     bases: &[BaseName],
     retention: Retention,
-    restores: Option<&dyn Restores>,
+    (writer, restores): (Option<&str>, Option<&dyn Restores>),
     now_ms: u64,
 ) -> Result<(), Error> {
     let clusters = by_cluster(bases, now_ms);
@@ -169,7 +186,10 @@ async fn remove_deltas(
         let own = layout::parse_series(series.folder()).and_then(|id| clusters.get(id));
         let mut complete = own.cloned().unwrap_or_default();
         complete.retain(|base| base.complete);
-        if complete.is_empty() || !series.has_deltas().await? {
+        if complete.is_empty()
+            || !may_prune(writer, series.folder())
+            || !series.has_deltas().await?
+        {
             continue;
         }
         let first = kept_from(&complete, retention, now_ms);
@@ -268,7 +288,8 @@ async fn remove_markers(
     removed: &[BaseName],
     now_ms: u64,
 ) -> Result<(), Error> {
-    let all_series = catalog::series_of(bucket, &newest.cluster_id).await?;
+    let mut all_series = catalog::series_of(bucket, &newest.cluster_id).await?;
+    all_series.retain(|it| *it <= newest.series || removed.iter().any(|base| base.series == *it));
     for series in &all_series {
         // Probes carry no time, and those of a new series may be in use.
         if *series < newest.series || removed.iter().any(|base| base.series == *series) {

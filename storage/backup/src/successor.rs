@@ -103,7 +103,22 @@ impl Successor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{BucketUrl, Buckets, RealBuckets};
+    use crate::{BucketUrl, Buckets, MemoryBuckets, RealBuckets};
+
+    #[tokio::test]
+    async fn recoveries_lead_to_the_last_marker_and_their_json_is_pinned() {
+        let url = BucketUrl::parse("s3://b/main").unwrap();
+        let (bucket, keys) = (MemoryBuckets::default().open(&url).unwrap(), Keys::default());
+        let [first, second] = [0, 1_000].map(|ms| layout::series(ms, "c"));
+        let recovery = Some(Recovery { series: second.clone(), kept_upto: 5, lost_before: 9 });
+        let markers = [Successor { cluster_id: "c".to_owned(), recovery }, Successor::standby("w")];
+        markers[0].put(&*bucket, &first, &keys, [1; 32]).await.unwrap();
+        markers[1].put(&*bucket, &second, &keys, [1; 32]).await.unwrap();
+        assert_eq!(Successor::read_all(&*bucket, &first, &keys).await.unwrap(), markers);
+        let recovery = r#"{"series":"19700101T000001Z-c","kept_upto":"5","lost_before":"9"}"#;
+        let json = format!(r#"[{{"cluster_id":"c","recovery":{recovery}}},{{"cluster_id":"w"}}]"#);
+        assert_eq!(serde_json::to_string(&markers).unwrap(), json);
+    }
 
     #[tokio::test]
     async fn a_marker_belongs_to_one_series_and_damage_is_named() {

@@ -84,6 +84,7 @@ impl Controller {
             Call::UpdateRestore(body) => {
                 self.restore.update_restore(decode(body)?, &call).await?.encode_to_vec()
             }
+            Call::Look(_) => self.answer_look()?,
             Call::GetStandby(_) => self.get_standby().await?.encode_to_vec(),
             Call::ChangeStandby(body) => {
                 Box::pin(self.change_standby(decode(body)?)).await?.encode_to_vec()

@@ -135,7 +135,12 @@ fn is_mutation(kind: &Kind) -> bool {
             matches!(call.kind, Some(Call::ChangePolicy(_) | Call::RecordErasure(_)))
         }
         Kind::BackupCall(call) => match &call.kind {
-            Some(BackupCall::List(_) | BackupCall::Cursor(_) | BackupCall::GetStandby(_)) => false,
+            Some(
+                BackupCall::List(_)
+                | BackupCall::Cursor(_)
+                | BackupCall::GetStandby(_)
+                | BackupCall::Look(_),
+            ) => false,
             Some(BackupCall::BeginRestore(body)) => {
                 !v1::BeginRestoreRequest::decode(body.clone()).is_ok_and(|it| it.validate_only)
             }

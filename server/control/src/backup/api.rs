@@ -1,12 +1,19 @@
 //! Answers operators' requests about backups. The node that a request entered has authorized it.
 
+use std::time::Duration;
+
+use coracle_backup::catalog;
 use coracle_proto::reason::Fault;
 use coracle_proto::{formats, v1};
+use tokio::time::timeout;
 
 use super::jobs::{self, Creation};
 use super::record::{Backups, Entry};
 use super::state::BackupControl;
-use super::{health, settings};
+use super::{health, series, settings};
+
+/// Wait for the earlier series at a new backup's URL. Beyond it, the clock alone names the series.
+const LIST_WAIT: Duration = Duration::from_millis(500);
 
 impl BackupControl {
     /// Checks the bucket on all reachable nodes, records the backup, and starts a base.
@@ -34,12 +41,22 @@ impl BackupControl {
         added.retain(|name| existing.is_none_or(|entry| !entry.settings.without.contains(name)));
         settings::check_without(&added, &keyspaces)?;
         let created_ms = existing.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
-        let created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
+        let mut created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
+        if existing.is_none() {
+            let listed = timeout(LIST_WAIT, self.list_own_series(&valid.url.to_string())).await;
+            created_ms =
+                series::creation_ms(created_ms, &listed.ok().flatten().unwrap_or_default());
+        }
         let id = self.records.next_operation_id().await?;
         let (creation, now_ms) =
             (Creation { valid: &valid, request, created_ms }, self.records.now_ms());
         let created = self.change_backups(|backups| jobs::create(backups, &creation, id, now_ms));
         Ok(v1::CreateBackupResponse { backup: Some(created.await??) })
+    }
+
+    async fn list_own_series(&self, url: &str) -> Option<Vec<String>> {
+        let (bucket, map) = (self.uploader.open(url).ok()?, self.map.current()?);
+        catalog::series_of(&*bucket, map.cluster_id()).await.ok()
     }
 
     /// Lists the backups. It also makes the controller look for new verifications, which a later

@@ -93,7 +93,7 @@ pub(super) struct Attempt {
 
 /// Returns the folder of a backup's running base.
 pub(super) fn base_folder(entry: &Entry, cluster_id: &str) -> String {
-    layout::base(&layout::series(entry.created_ms, cluster_id), entry.job.version)
+    layout::base(&entry.series(cluster_id), entry.job.version)
 }
 
 /// Describes a key id for messages.

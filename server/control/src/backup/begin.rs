@@ -19,6 +19,7 @@ use super::plan::{self, Selection};
 use super::record::{Backups, Entry};
 use super::state::BackupControl;
 use super::store::put_plan;
+use super::successor::lost_before;
 use crate::interfaces::CommandTarget;
 use crate::publisher::PUBLISH_TIMEOUT;
 
@@ -74,9 +75,10 @@ impl BackupControl {
         if let Err(failure) = self.recheck_if_in_doubt(entry).await {
             return Ok(Err(failure));
         }
-        let mut from = entry.chain.base_needed.max(entry.last_version + 1);
+        let after_loss = self.map.current().map_or(0, |map| lost_before(&map));
+        let mut from = entry.chain.base_needed.max(entry.last_version + 1).max(after_loss);
         if entry.settings.continuous && entry.chain.cursor == 0 {
-            match self.begin_chain(entry).await? {
+            match self.begin_chain(entry, after_loss).await? {
                 Ok(began) => from = from.max(began),
                 Err(failure) => return Ok(Err(failure)),
             }
@@ -103,10 +105,13 @@ impl BackupControl {
         Ok(plan.map(|plan| (ring.version, plan)))
     }
 
-    /// Sets the holds, then records the version above which deltas have every change.
-    async fn begin_chain(&self, entry: &Entry) -> Result<Result<u64, Failure>, Fault> {
+    /// Sets the holds, then records the version above which deltas have every change. It is at
+    /// least `from`.
+    async fn begin_chain(&self, entry: &Entry, from: u64) -> Result<Result<u64, Failure>, Fault> {
+        // Before a standby can exist. The nodes get the map with the holds.
+        self.record_has_deltas().await?;
         self.renew_holds_on_nodes().await?;
-        let version = match self.started_data_plane()?.fix_version(Vec::new(), 0).await {
+        let version = match self.started_data_plane()?.fix_version(Vec::new(), from).await {
             Ok(ring) => ring.version,
             Err(fault) => {
                 let why = format!("not all shards fixed a version: {}", fault.message);

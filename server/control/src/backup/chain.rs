@@ -78,24 +78,6 @@ pub(super) fn follow(
     next
 }
 
-/// Accounts for a recovery. `written` is the highest version of any base or delta. If these may
-/// hold lost writes, which no later delta takes back, every keyspace gets a gap.
-pub(super) fn pass_loss(
-    chain: &mut DeltaChain,
-    losses: &v1::Losses,
-    written: u64,
-    (fixed, base): (u64, u64),
-) {
-    chain.lost_before = losses.lost_before;
-    if chain.began >= losses.lost_before || written.max(chain.cursor) <= losses.kept_upto {
-        return;
-    }
-    let logged: Vec<u32> = read_after(chain).into_keys().collect();
-    for id in logged {
-        open_gap(chain, id, fixed.max(losses.lost_before), base);
-    }
-}
-
 /// Returns the deleted keyspaces that may have existed during the next delta.
 fn deleted_in_backlog(chain: &DeltaChain, all: &[v1::Keyspace], fixed: u64) -> Vec<ChainKeyspace> {
     let live: BTreeSet<u32> = all.iter().filter(|it| holds_user_data(it)).map(|it| it.id).collect();
@@ -194,22 +176,6 @@ mod tests {
     fn running() -> DeltaChain {
         let all = [keyspace(1, "users"), keyspace(2, "cache")];
         DeltaChain { cursor: at(20), ..begin(at(10), &all[..1], &all) }
-    }
-
-    #[test]
-    fn a_recovery_opens_a_gap_only_if_the_backup_may_hold_lost_writes() {
-        let pass = |written_ms, kept_ms, lost_ms| {
-            let (kept_upto, lost_before) = (at(kept_ms), at(lost_ms));
-            let losses = v1::Losses { nodes: Vec::new(), lost_before, kept_upto };
-            let mut chain = running();
-            pass_loss(&mut chain, &losses, at(written_ms), (at(30), at(10)));
-            assert_eq!(chain.lost_before, lost_before);
-            (chain.keyspaces[0].since, needs_base(&chain, Some(&base(10))))
-        };
-        assert_eq!(pass(20, 20, 28), (at(10), false));
-        assert_eq!(pass(0, 19, 28), (at(30), true), "the cursor is above the survivor");
-        assert_eq!(pass(22, 21, 28), (at(30), true), "an unrecorded delta is");
-        assert_eq!(pass(20, 5, 9), (at(10), false), "the chain began afterwards");
     }
 
     /// Returns the `since` of a keyspace that a round finds at 30 ms, and whether it starts a base.

@@ -76,7 +76,7 @@ impl BackupControl {
         let map = self.map.current().ok_or(RecordsError::NoMap)?;
         let bucket = self.open_bucket(entry).inspect_err(|why| self.note_delta_error(entry, why));
         let bucket = bucket.map_err(|why| Fault::new(Reason::BucketUnusable, why))?;
-        let series = layout::series(entry.created_ms, map.cluster_id());
+        let series = entry.series(map.cluster_id());
         let writer = DeltaWriter::new(Series::new(bucket.clone(), &series, self.uploader.keys()));
         let mut to = Destination { bucket, series, writer, state: None };
         let mut idle_until = Instant::now();
@@ -119,19 +119,24 @@ impl BackupControl {
         let Some(entry) = entry.filter(|it| it.chain.began == started.chain.began) else {
             return Ok(Round::Skipped);
         };
-        if may_skip && !self.owes_last_delta(entry).await? && self.is_unchanged(entry, to).await? {
+        if !self.owes_last_delta(entry).await?
+            && (entry.is_superseded() || (may_skip && self.is_unchanged(entry, to).await?))
+        {
             return Ok(Round::Skipped);
         }
         self.check_destination(entry, to).await?;
         let (from, feed) = (entry.chain.cursor, self.started_feed()?);
         let fixed = self.started_data_plane()?.fix_version(Vec::new(), from + 1).await?.version;
         let (mut next, selection, all) = self.follow_keyspaces(entry, fixed).await?;
-        self.follow_losses(entry, to, &mut next, fixed).await?;
         let after = chain::read_after(&next);
         let arcs = feed.changed(after.keys().copied().collect(), from).await?;
         // The end is random, so that a repeated round rarely writes a name a second time.
         let span = HybridTime::at_ms(SPAN_MS_MAX).0 - u64::from(self.uploader.salt()[0]);
         let piece = Piece::read(&**feed, arcs, &after, fixed.min(from + span)).await?;
+        // Only now, since a recovery may have replaced a shard while it was read.
+        if !Mutant::RecoveryKeepsSeries.enabled() && self.leave_series_after_loss(entry).await? {
+            return Ok(Round::Skipped);
+        }
         for id in &piece.gone {
             tracing::warn!(backup = entry.settings.name, keyspace = id, "deltas have a gap");
             chain::open_gap(&mut next, *id, fixed, entry.base_version());
@@ -188,42 +193,22 @@ impl BackupControl {
         Ok((next, selection, all))
     }
 
-    /// Accounts for a recovery that the chain does not know. The map has it once `fixed` is fixed.
-    async fn follow_losses(
-        &self,
-        entry: &Entry,
-        to: &Destination,
-        next: &mut DeltaChain,
-        fixed: u64,
-    ) -> Result<(), Fault> {
-        let losses = self.map.current().and_then(|map| map.losses().cloned());
-        let Some(losses) = losses.filter(|it| it.lost_before > next.lost_before) else {
-            return Ok(());
-        };
-        // The records may be stale, or the controller may have failed to record its last put.
-        let unusable = |error: Error| {
-            let why = format!("the controller cannot list the backup: {error}");
-            Fault::new(Reason::BucketUnusable, why)
-        };
-        let series = Series::new(to.bucket.clone(), &to.series, self.uploader.keys());
-        let delta = series.newest().await.map_err(unusable)?.map_or(0, |name| name.to);
-        let bases = coracle_backup::catalog::list(&*to.bucket).await.map_err(unusable)?;
-        let written = bases.iter().map(|it| it.version).fold(delta, u64::max);
-        let written = written.max(entry.last_version);
-        chain::pass_loss(next, &losses, written, (fixed, entry.base_version()));
+    /// Refuses to write in plain text to a backup that is encrypted.
+    pub(super) fn check_key(&self, entry: &Entry) -> Result<(), String> {
+        if entry.encrypted && self.uploader.keys().is_empty() {
+            return Err(
+                "the backup is encrypted, but the controller has no key: give backup.keys \
+                        the same first key on every node"
+                    .to_owned(),
+            );
+        }
         Ok(())
     }
 
     /// Refuses what would succeed and yet do harm: to write in plain text, or to this node's disk.
     async fn check_destination(&self, entry: &Entry, to: &Destination) -> Result<(), Fault> {
         let unusable = |why: String| Fault::new(Reason::BucketUnusable, why);
-        if entry.encrypted && self.uploader.keys().is_empty() {
-            return Err(unusable(
-                "the backup is encrypted, but the controller has no key: give backup.keys the same \
-                 first key on every node"
-                    .to_owned(),
-            ));
-        }
+        self.check_key(entry).map_err(unusable)?;
         if entry.complete.is_none() || !to.bucket.url().is_folder() {
             return Ok(());
         }
@@ -331,7 +316,8 @@ impl BackupControl {
         }
     }
 
-    fn note_delta_error(&self, entry: &Entry, why: &str) {
+    /// Shows why the deltas stand still, and logs it once.
+    pub(super) fn note_delta_error(&self, entry: &Entry, why: &str) {
         let name = &entry.settings.name;
         if self.delta_errors.lock().insert(name.clone(), shortened(why.to_owned())).is_none() {
             tracing::warn!(backup = name, why, "failed to write a delta; trying again");

@@ -38,6 +38,9 @@ impl BackupControl {
     /// Writes the manifest of a base whose arcs are all recorded, and records the outcome.
     pub(super) async fn finish_base(&self, entry: &Entry) -> Result<(), Fault> {
         let id = entry.attempt();
+        if let Err(why) = self.check_series(entry).await {
+            return self.fail_attempt(id, &Failure::new(why)).await;
+        }
         let stored = self.records.load_attempt(id).await?;
         let plan = stored.plan.clone();
         let manifest = self.build_manifest(entry, stored).await?;
@@ -196,10 +199,12 @@ impl BackupControl {
         if now_ms == 0 {
             return Err("the controller's clock is out of bounds: coracle doctor".to_owned());
         }
+        self.check_series(entry).await?;
         let (bucket, keys) = (self.open_bucket(entry)?, self.uploader.keys());
+        let series = entry.series(cluster_id);
         // A mere retry could remove the files of an attempt whose manifest may still arrive.
         if entry.prune_due {
-            let removed = remove_abandoned(&*bucket, entry, cluster_id).await;
+            let removed = remove_abandoned(&*bucket, entry, &series).await;
             removed.map_err(|error| error.to_string())?;
         }
         let (keep_ms, keep_monthly) = (entry.settings.keep_ms, entry.settings.keep_monthly);
@@ -207,7 +212,8 @@ impl BackupControl {
         let since_ms = entry.complete.as_ref().map_or(0, |job| job.began_ms);
         let used =
             RecordedRestores { records: self.records.clone(), bucket: bucket.clone(), since_ms };
-        let pruning = prune(bucket, &keys, retention, Some(cluster_id), Some(&used), now_ms, false);
+        let pruning =
+            prune(bucket, &keys, retention, Some(series.as_str()), Some(&used), now_ms, false);
         let count = pruning.await.map_err(|error| error.to_string())?.len();
         if count > 0 {
             tracing::info!(backup = entry.settings.name, count, "pruned bases");
@@ -299,11 +305,7 @@ async fn check_shared(bucket: &dyn Bucket, lists: &[String]) -> Result<(), Error
 
 /// Removes the files of attempts that have ended since the last complete base. [`prune`] keeps them
 /// until the next one, because the bucket does not show which attempt runs.
-async fn remove_abandoned(
-    bucket: &dyn Bucket,
-    entry: &Entry,
-    cluster_id: &str,
-) -> Result<(), Error> {
+async fn remove_abandoned(bucket: &dyn Bucket, entry: &Entry, series: &str) -> Result<(), Error> {
     let complete = entry.complete.as_ref().map_or(0, |job| job.version);
     let is_fixed = entry.is_running() && entry.job.version != 0;
     let ended = complete + 1..entry.last_version + u64::from(!is_fixed);
@@ -311,7 +313,7 @@ async fn remove_abandoned(
         return Ok(());
     }
     for base in catalog::list(bucket).await? {
-        if !base.complete && base.cluster_id == cluster_id && ended.contains(&base.version) {
+        if !base.complete && base.series == series && ended.contains(&base.version) {
             remove(bucket, &base).await?;
         }
     }

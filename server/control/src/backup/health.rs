@@ -28,12 +28,13 @@ pub(super) fn warnings(
     now_ms: u64,
 ) -> Vec<v1::NodeProblem> {
     let mut warnings = Vec::new();
-    for (name, entry) in backups.entries.iter().filter(|(_, it)| it.settings.every_ms > 0) {
+    let live = || backups.entries.iter().filter(|(_, it)| !it.is_superseded());
+    for (name, entry) in live().filter(|(_, it)| it.settings.every_ms > 0) {
         warnings.extend(late(entry, now_ms));
         warnings.extend(partial(entry));
         warnings.extend(unverified(entry, unreadable.get(name), now_ms));
     }
-    for entry in backups.entries.values().filter(|it| it.settings.continuous) {
+    for (_, entry) in live().filter(|(_, it)| it.settings.continuous) {
         warnings.extend(behind(entry, now_ms));
         warnings.extend(gap(entry));
     }

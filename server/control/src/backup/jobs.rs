@@ -96,6 +96,9 @@ pub(super) fn admit(
         let latest = job.unwrap_or_else(|| entry.job.clone());
         return Ok(Some(v1::Backup { latest: Some(latest), ..entry.to_backup() }));
     }
+    if entry.is_superseded() {
+        return conflict(entry.superseded_message());
+    }
     if entry.settings.url != settings.url {
         return conflict(format!(
             "backup {name} exists and writes to {}: choose another name, or first: coracle backup \
@@ -146,13 +149,15 @@ pub(super) fn create(
 
 /// Starts the next base as job `id`, unless job `after` is no longer the backup's latest.
 pub(super) fn start_next(backups: &mut Backups, after: u64, id: u64, now_ms: u64) {
-    let is_next = |entry: &&mut Entry| entry.job.id == after && !entry.is_running();
+    let is_next =
+        |entry: &&mut Entry| entry.job.id == after && !entry.is_running() && !entry.is_superseded();
     if let Some(entry) = backups.entries.values_mut().find(is_next) {
         start(entry, id, now_ms);
     }
 }
 
-fn start(entry: &mut Entry, id: u64, now_ms: u64) {
+/// Starts a base as job `id`.
+pub(super) fn start(entry: &mut Entry, id: u64, now_ms: u64) {
     entry.job = running_job(id, std::mem::take(&mut entry.job.url), now_ms, 1);
     (entry.has_checkpoints, entry.not_before_ms) = (false, 0);
     let every_ms = entry.settings.every_ms;
@@ -264,12 +269,16 @@ pub(super) fn cancel(backups: &mut Backups, id: u64, now_ms: u64) -> Option<v1::
 /// Removes a backup and cancels its running base. Returns the backup.
 pub(super) fn end(backups: &mut Backups, name: &str, now_ms: u64) -> Option<v1::Backup> {
     let mut entry = backups.entries.remove(name)?;
-    if entry.is_running() {
-        let message = format!("backup {name} was ended");
-        end_job(&mut entry, &mut backups.ended, OperationState::Cancelled, message, now_ms);
-    }
+    interrupt(&mut entry, &mut backups.ended, &format!("backup {name} was ended"), now_ms);
     entry.next_ms = 0;
     Some(entry.to_backup())
+}
+
+/// Cancels a backup's base if one runs.
+pub(super) fn interrupt(entry: &mut Entry, ended: &mut Vec<v1::Job>, why: &str, now_ms: u64) {
+    if entry.is_running() {
+        end_job(entry, ended, OperationState::Cancelled, why.to_owned(), now_ms);
+    }
 }
 
 /// Records the result of pruning that began while job `after` was the complete base.
@@ -295,7 +304,7 @@ pub(super) fn add_progress(job: &mut v1::Job, progress: &Progress) {
     }
 }
 
-/// Finds a backup in a later record, unless it was ended meanwhile.
+/// Finds a backup in a later record, unless it was ended or has left its series meanwhile.
 pub(super) fn same_backup<'a>(backups: &'a mut Backups, earlier: &Entry) -> Option<&'a mut Entry> {
     let entry = backups.entries.get_mut(&earlier.settings.name);
     entry.filter(|entry| entry.created_ms == earlier.created_ms)

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_backup::layout;
 use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use prost::Message;
@@ -46,6 +47,8 @@ pub(crate) struct Entry {
     pub prune_due: bool,
     /// Empty until the first base of a continuous backup begins.
     pub chain: peer::DeltaChain,
+    pub marker: Option<peer::DueMarker>,
+    pub superseded_by: String,
     /// Why the latest delta failed. It is not recorded.
     pub delta_error: String,
 }
@@ -105,6 +108,25 @@ impl Entry {
         self.job.state() == v1::OperationState::Running
     }
 
+    /// Returns the folder to which the backup writes.
+    pub(crate) fn series(&self, cluster_id: &str) -> String {
+        layout::series(self.created_ms, cluster_id)
+    }
+
+    /// Returns whether the backup has stopped, because another cluster has taken over.
+    pub(crate) fn is_superseded(&self) -> bool {
+        !self.superseded_by.is_empty()
+    }
+
+    /// Explains why a superseded cluster writes no base.
+    pub(crate) fn superseded_message(&self) -> String {
+        format!(
+            "backup {} has stopped, because a standby or a recovery has taken over from these \
+             nodes: see coracle standby status, or write a single base under another name",
+            self.settings.name
+        )
+    }
+
     /// Returns the running or latest attempt.
     pub(crate) fn attempt(&self) -> AttemptId {
         AttemptId { job: self.job.id, attempt: self.job.attempts }
@@ -127,7 +149,11 @@ impl Entry {
 
     /// Returns how far the deltas reach; `None` unless the backup is continuous.
     pub(crate) fn deltas(&self) -> Option<v1::DeltaStatus> {
-        let status = || chain::status(&self.chain, self.base_version(), &self.delta_error);
+        let error = match self.is_superseded() && self.delta_error.is_empty() {
+            true => self.superseded_message(),
+            false => self.delta_error.clone(),
+        };
+        let status = || chain::status(&self.chain, self.base_version(), &error);
         self.settings.continuous.then(status)
     }
 
@@ -135,7 +161,8 @@ impl Entry {
     pub(crate) fn late_after_ms(&self) -> Option<u64> {
         let (since_ms, every_ms) =
             (self.base_ms().unwrap_or(self.created_ms), self.settings.every_ms);
-        (every_ms > 0).then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS)
+        (every_ms > 0 && !self.is_superseded())
+            .then(|| since_ms + every_ms + every_ms / 2 + LATE_GRACE_MS)
     }
 
     /// Returns the backup as operators see it.
@@ -166,6 +193,8 @@ impl Entry {
             last_version: self.last_version,
             prune_due: self.prune_due,
             chain: self.settings.continuous.then(|| self.chain.clone()),
+            marker: self.marker.clone(),
+            superseded_by: self.superseded_by.clone(),
         }
     }
 
@@ -189,6 +218,8 @@ impl Entry {
             last_version: record.last_version,
             prune_due: record.prune_due,
             chain: record.chain.unwrap_or_default(),
+            marker: record.marker,
+            superseded_by: record.superseded_by,
             delta_error: String::new(),
         })
     }

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_backup::manifest::ArcEntry;
@@ -22,14 +23,19 @@ use coracle_raft::command::{Change, Condition, Operation};
 use coracle_raft::state_machine::ReadView;
 use coracle_server_planner::record_set::RecordsError;
 use coracle_storage::state::KeyRange;
+use futures_util::future::BoxFuture;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::record::{AttemptId, Backups};
+use super::series::{self, Loss};
 use super::state::BackupControl;
 use crate::records::{self, CONFLICTS_MAX, RESTORES, Records, put, unreadable};
 
 const BACKUPS: &[u8] = b"backups";
 const BASE_PREFIX: &[u8] = b"base/";
+/// Timeout of a read without a quorum. Beyond it, a recovery is planned without the backups.
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The records of an attempt whose version is fixed.
 pub(super) struct StoredAttempt {
@@ -109,6 +115,17 @@ impl BackupControl {
 }
 
 impl Records {
+    /// Returns the URLs of the backups in the local meta replica, which needs no quorum and may be
+    /// stale. It is empty if there is no replica, or if that does not answer.
+    pub fn local_backup_urls(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            let Ok(group) = self.meta_group() else { return Vec::new() };
+            let read = group.read_local(0, Instant::now() + LOCAL_READ_TIMEOUT, read_backups).await;
+            let backups = read.ok().and_then(Result::ok).unwrap_or_default();
+            backups.entries.into_values().map(|entry| entry.job.url).collect()
+        })
+    }
+
     /// Reads an attempt's plan and arcs. Fails if the attempt has none, as after its end.
     pub(super) async fn load_attempt(&self, id: AttemptId) -> Result<StoredAttempt, RecordsError> {
         let read = move |state: &ReadView| {
@@ -159,6 +176,24 @@ impl Records {
         };
         self.read_as_leader(read).await
     }
+}
+
+/// Builds the write that moves the backups in `state` to new series, for the batch that records a
+/// recovery. Their bases take ids after `last_id`. Returns `None` if nothing changes.
+pub(crate) fn begin_all_series(
+    state: &ReadView,
+    (cluster_id, loss): (&str, Loss),
+    last_id: &mut u64,
+    now_ms: u64,
+) -> Result<Option<Operation>, RecordsError> {
+    let before = read_backups(state)?;
+    let mut after = before.clone();
+    for name in before.entries.keys() {
+        *last_id += 1;
+        series::begin(&mut after, name, (cluster_id, loss), (*last_id, now_ms));
+    }
+    let condition = Some(Condition::IfVersion(before.version));
+    Ok((after != before).then(|| put(Bytes::from_static(BACKUPS), &after.to_proto(), condition)))
 }
 
 /// Decodes the keyspaces of a plan.

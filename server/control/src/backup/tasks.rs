@@ -15,7 +15,8 @@ use super::state::BackupControl;
 
 /// Pause before a task runs again, if the record still calls for it.
 const REPEAT_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum of that pause for a failed pruning. It doubles, because each try reads many objects.
+/// Maximum of that pause for a failed pruning, or a marker that nothing waits for. It doubles,
+/// because a pruning reads many objects, and the nodes may lack the right to list for good.
 const PRUNE_PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Work for one backup. A change of any field restarts it.
@@ -38,6 +39,11 @@ enum Work {
         is_retry: bool,
     },
     FollowVerifications,
+    /// Puts the marker that is due.
+    Mark {
+        /// Whether a continuous backup waits for it.
+        is_urgent: bool,
+    },
     /// Continues the chain of deltas that began at this version.
     WriteDeltas {
         began: u64,
@@ -61,7 +67,10 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
     let mut tasks = BTreeSet::new();
     for (name, entry) in &backups.entries {
         let (job, settings) = (&entry.job, &entry.settings);
+        let mark = entry.marker.as_ref().map(|_| Work::Mark { is_urgent: settings.continuous });
         let next = match entry.is_running() {
+            // A follower must learn of a recovery before it can import the next base.
+            _ if entry.is_superseded() || (mark.is_some() && settings.continuous) => None,
             true if job.version == 0 => Some(Work::Begin(entry.attempt())),
             true => (job.parts_done == job.parts_all).then_some(Work::Finish(entry.attempt())),
             false if entry.needs_base() => Some(Work::Renew { after: job.id }),
@@ -70,12 +79,12 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
         let (keep_ms, keep_monthly) = (settings.keep_ms, settings.keep_monthly);
         let prune = Work::Prune { keep_ms, keep_monthly, is_retry: !entry.prune_due };
         let is_due = entry.prune_due || !entry.prune_error.is_empty();
-        let prune = (is_due && keep_ms > 0).then_some(prune);
+        let prune = (is_due && keep_ms > 0 && !entry.is_superseded()).then_some(prune);
         let follow = entry.complete.is_some().then_some(Work::FollowVerifications);
         let began = entry.chain.began;
         let deltas = (began != 0).then_some(Work::WriteDeltas { began });
         let task = |work| Task::Backup { name: name.clone(), created_ms: entry.created_ms, work };
-        tasks.extend([next, prune, follow, deltas].into_iter().flatten().map(task));
+        tasks.extend([next, prune, follow, mark, deltas].into_iter().flatten().map(task));
     }
     if backups.version != 0 {
         let running = backups.running().map(|entry| entry.attempt()).collect();
@@ -123,7 +132,12 @@ impl BackupControl {
                 tracing::info!(?task, %fault, "a step of a backup failed, and is repeated");
             }
             sleep(pause).await;
-            if matches!(task, Task::Backup { work: Work::Prune { is_retry: true, .. }, .. }) {
+            if let Task::Backup { work, .. } = &task
+                && matches!(
+                    work,
+                    Work::Prune { is_retry: true, .. } | Work::Mark { is_urgent: false }
+                )
+            {
                 pause = (pause * 2).min(PRUNE_PAUSE_MAX);
             }
         }
@@ -145,6 +159,7 @@ impl BackupControl {
             Work::Begin(_) => self.begin_attempt(entry).await,
             Work::Finish(_) => self.finish_base(entry).await,
             Work::Prune { .. } => self.prune_bases(entry).await,
+            Work::Mark { .. } => self.put_due_marker(entry).await,
             Work::FollowVerifications => self.follow_verifications(entry).await,
         }
     }

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod continuous;
+mod series;
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;

@@ -1,18 +1,23 @@
 //! Runs on the controller: reports how far a standby has come, and retires a primary whose bucket
 //! names a successor.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::Fault;
 use coracle_proto::v1::{self, ClusterRole, StandbyRecord};
 use coracle_raft::clock::HybridTime;
 use coracle_server_base::metrics::Metrics;
+use futures_util::future::join;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::roles;
+use crate::backup::MARKER_WAIT;
 use crate::controller::Controller;
 
 /// Interval between rounds. It bounds how long a primary serves after a failover has begun.
@@ -20,15 +25,30 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Age of the applied version after which a standby is behind: three deltas of an idle primary.
 const BEHIND_AFTER_MS: u64 = 60_000;
 
-/// What the controller of a standby reports.
+/// What the controller of a standby reports, and what that of a primary has found.
 pub(crate) struct StandbyWatch {
     metrics: Arc<Metrics>,
     warning: Mutex<Option<v1::NodeProblem>>,
+    /// Whether this node is the controller, and its latest round has found no successor or has
+    /// waited long enough for the bucket.
+    is_clear: AtomicBool,
+    /// Starts the next round early.
+    asked: Notify,
 }
 
 impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
-        StandbyWatch { metrics, warning: Mutex::default() }
+        let (is_clear, asked) = (AtomicBool::new(false), Notify::new());
+        StandbyWatch { metrics, warning: Mutex::default(), is_clear, asked }
+    }
+
+    /// Returns whether nodes may serve. If that is not known, it starts a round.
+    pub(super) fn is_clear_or_look(&self) -> bool {
+        let is_clear = self.is_clear.load(Ordering::Acquire);
+        if !is_clear {
+            self.asked.notify_one();
+        }
+        is_clear
     }
 
     /// Sets the gauge and the warning for the standby of a primary, or clears them.
@@ -48,12 +68,12 @@ impl Controller {
         self.standby.warning.lock().clone()
     }
 
-    /// Runs the rounds until `stop`. They act only while this node is the controller.
+    /// Runs the gate and the rounds until `stop`. The rounds act only on the controller.
     pub(crate) async fn watch_role(&self, stop: &CancellationToken) {
         let rounds = async {
             let mut has_failed = false;
             loop {
-                sleep(INTERVAL).await;
+                let _ = timeout(INTERVAL, self.standby.asked.notified()).await;
                 self.report_standby().await;
                 let result = self.look_for_successor().await;
                 self.rounds.record("check whether a standby has taken over", &result);
@@ -63,7 +83,7 @@ impl Controller {
                 has_failed = result.is_err();
             }
         };
-        stop.run_until_cancelled(Box::pin(rounds)).await;
+        stop.run_until_cancelled(Box::pin(join(rounds, self.run_gate()))).await;
     }
 
     fn cached_role(&self) -> Option<ClusterRole> {
@@ -79,23 +99,50 @@ impl Controller {
     }
 
     async fn look_for_successor(&self) -> Result<(), Fault> {
-        let Some(role) = self.cached_role().filter(|_| self.leads_meta()) else { return Ok(()) };
-        let recorded = match role {
-            ClusterRole::Standby => return Ok(()),
-            ClusterRole::Primary => None,
-            ClusterRole::Retired => self.records.load_standby().await?.1.retirement,
+        self.standby.is_clear.store(false, Ordering::Release);
+        if !self.leads_meta() || self.cached_role().is_none_or(|it| it == ClusterRole::Standby) {
+            return Ok(());
+        }
+        self.backup.record_has_deltas().await?;
+        let recorded = match self.cached_role() {
+            Some(ClusterRole::Retired) => self.records.load_standby().await?.1.retirement,
+            _ => None,
         };
         let successor = match recorded.filter(|it| it.superseded) {
-            Some(retirement) if retirement.final_version != 0 => return Ok(()),
             Some(retirement) => Some(retirement.successor),
-            None => self.backup.find_successor().await?,
+            None => self.search_buckets().await?,
         };
-        let Some(successor) = successor else { return Ok(()) };
+        match successor {
+            Some(successor) => self.retire_for_good(&successor).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Searches for a marker. Lets the nodes serve unless it finds one in time.
+    async fn search_buckets(&self) -> Result<Option<String>, Fault> {
+        let (is_clear, mut search) = (&self.standby.is_clear, pin!(self.backup.find_successor()));
+        let found = match timeout(MARKER_WAIT, &mut search).await {
+            Ok(found) => found,
+            Err(_) => {
+                is_clear.store(true, Ordering::Release);
+                search.await
+            }
+        };
+        is_clear.store(!matches!(found, Ok(Some(_))), Ordering::Release);
+        found
+    }
+
+    /// Retires the cluster, stops its backups, and fixes its final version. It is idempotent.
+    async fn retire_for_good(&self, successor: &str) -> Result<(), Fault> {
         let changing = self.records.change_standby(|all, record| {
-            roles::supersede(&mut all.map, record, &successor);
+            roles::supersede(&mut all.map, record, successor);
             Ok(())
         });
         let (map, record) = changing.await?;
+        if self.cached_role() != Some(ClusterRole::Retired) {
+            self.publisher.publish(&map).await;
+        }
+        self.backup.supersede(&map.cluster_id, successor).await?;
         let Some(retirement) = record.retirement.filter(|it| it.final_version == 0) else {
             return Ok(());
         };

@@ -344,6 +344,7 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         role: 0,
         standby_of: String::new(),
         round_trip_ms: 0,
+        has_deltas: false,
         rings: Vec::new(),
     }
 }

@@ -60,7 +60,8 @@ impl Series {
     }
 
     /// Lists the deltas that end above `after`, at least until one begins at or above `up_to`. Both
-    /// their beginnings and their ends ascend: one that lies within another is left out.
+    /// their beginnings and their ends ascend: one that lies within another is left out, unless
+    /// `up_to` can be reached without the other. So no later delta changes what a version holds.
     pub(super) async fn list(&self, after: u64, up_to: u64) -> Result<Vec<DeltaName>, Error> {
         let first_hour = layout::delta_hour(&self.folder, after);
         let first_minute = layout::delta_minute(&self.folder, after);
@@ -74,7 +75,12 @@ impl Series {
                 let mut names = try_join_all(listings).await?.concat();
                 names.retain(|name| name.to > after);
                 names.sort_unstable();
-                names.into_iter().for_each(|name| link(&mut links, name));
+                for name in names {
+                    // A longer delta may have a gap that the shorter ones lack.
+                    if name.from >= up_to || !covers(&links, after, up_to) {
+                        link(&mut links, name);
+                    }
+                }
                 if is_enough(&links, after, up_to) {
                     return Ok(links);
                 }
@@ -122,8 +128,13 @@ impl Series {
 /// Returns whether later deltas are of no use for the versions from `after` to `up_to`.
 fn is_enough(links: &[DeltaName], after: u64, up_to: u64) -> bool {
     let Some(last) = links.last().filter(|last| last.from >= up_to) else { return false };
+    last.from - up_to >= LOOKAHEAD || covers(links, after, up_to)
+}
+
+/// Returns whether the deltas lead from `after` to `up_to` without a hole.
+fn covers(links: &[DeltaName], after: u64, up_to: u64) -> bool {
     let extend = |end: u64, name: &DeltaName| if name.from <= end { name.to } else { end };
-    last.from - up_to >= LOOKAHEAD || links.iter().fold(after, extend) >= up_to
+    links.last().is_some_and(|last| last.to >= up_to) && links.iter().fold(after, extend) >= up_to
 }
 
 /// Adds a delta that sorts after all others, and drops those that lie within another.

@@ -117,6 +117,36 @@ async fn each_change_is_read_once_despite_overlaps() {
 }
 
 #[tokio::test]
+async fn a_later_delta_with_a_gap_hides_no_earlier_version() {
+    let mut backup = Fixture::new(Keys::default());
+    for from in [0, 10, 20] {
+        backup.write(from, from + 10).await;
+    }
+    // Release 0.3.0 writes this after a recovery, from the cursor of a survivor that lagged.
+    backup.state.logged[0].since = at(40);
+    backup.write(10, 40).await;
+    assert_eq!(backup.read(0, 25).await.unwrap(), expected(0, 25));
+    assert!(matches!(backup.read(0, 31).await, Err(Error::Invalid(_))));
+}
+
+#[tokio::test]
+async fn lost_nodes_prune_nothing_of_a_later_series() {
+    let mut backup = Fixture::new(Keys::default());
+    let old = backup.series.folder().to_owned();
+    for second in [100, 200, 300] {
+        backup.base(second);
+    }
+    let (bucket, keys) = (Arc::clone(&backup.series.bucket), Keys::default());
+    backup.series = Series::new(Arc::clone(&bucket), &layout::series(5_000, "c"), keys.clone());
+    backup.writer = DeltaWriter::new(backup.series.clone());
+    backup.base(5);
+    backup.write(0, 10).await;
+    let removed = prune(bucket, &keys, Retention::default(), Some(&old), None, 300_000, false);
+    assert_eq!(removed.await.unwrap().iter().map(|it| it.version).collect::<Vec<_>>(), [at(100)]);
+    assert_eq!(backup.read(5, 10).await.unwrap(), expected(5, 10));
+}
+
+#[tokio::test]
 async fn every_missing_or_damaged_object_is_named() {
     let mut backup = Fixture::new(Keys::default());
     backup.write(0, 10).await;

@@ -53,6 +53,28 @@ fn a_running_base_stays_and_an_abandoned_one_goes() {
     assert_eq!(plan(&bases, keep(30, 0), ms(3)), [base("a", 1, false)]);
 }
 
+#[test]
+fn an_old_series_lasts_for_the_period_and_a_stray_base_displaces_nothing() {
+    let recovered = |day| {
+        let (base, series) = (base("a", day, true), layout::series(ms(3), "a"));
+        BaseName { folder: layout::base(&series, base.version), series, ..base }
+    };
+    // Lost nodes have written the bases from day 4 on.
+    let mut bases = complete([1, 2, 4, 5, 20]);
+    bases.push(recovered(3));
+    assert_eq!(plan(&bases, keep(0, 0), ms(20)), complete([1]));
+    let newest = |choice| catalog::choose(&bases, choice).unwrap().base;
+    assert_eq!(newest(catalog::Choice::Newest), recovered(3));
+    assert_eq!(newest(catalog::Choice::AtOrBefore(ms(4))), recovered(3));
+    assert_eq!(newest(catalog::Choice::AtOrBefore(ms(3) - 1)), bases[1]);
+    assert_eq!(newest(catalog::Choice::Version(bases[2].version)), bases[2]);
+
+    bases.extend([6, 9].map(recovered));
+    assert_eq!(plan(&bases, keep(6, 0), ms(20)), complete([1]));
+    let expired = [complete([1, 2]), vec![recovered(3)], complete([4, 5])].concat();
+    assert_eq!(plan(&bases, keep(2, 0), ms(20)), expired);
+}
+
 fn histories() -> impl Strategy<Value = Vec<BaseName>> {
     let names = (prop::sample::select(vec!["a", "b"]), 0..200_u64);
     prop::collection::btree_map(names, prop::bool::weighted(0.8), 0..40)

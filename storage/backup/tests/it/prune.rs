@@ -16,8 +16,9 @@ const NOW_MS: u64 = 1000;
 /// Keeps only the newest two bases of cluster `a`.
 async fn run(backup: &Backup, dry_run: bool) -> Result<Vec<BaseName>, Error> {
     let (bucket, keys) = (Arc::clone(&backup.bucket), Keys::default());
-    let retention = Retention::default();
-    sendable(prune::prune(bucket, &keys, retention, Some("a"), None, NOW_MS, dry_run)).await
+    let (retention, series) = (Retention::default(), layout::series(0, "a"));
+    sendable(prune::prune(bucket, &keys, retention, Some(series.as_str()), None, NOW_MS, dry_run))
+        .await
 }
 
 #[tokio::test]

@@ -82,6 +82,8 @@ impl Readers {
             let listed = listed.map_err(|error| error.to_string())?;
             let deltas = listed.first().and_then(|backup| backup.deltas.as_ref());
             let is_done = deltas.is_some_and(|it| it.cursor >= last && it.gaps.is_empty());
+            // The recovery has begun a new series, whose deltas need its first base.
+            let is_done = is_done && listed.first().is_some_and(|it| it.complete.is_some());
             if is_done { Ok(()) } else { Err(format!("{deltas:?}")) }
         })
         .await?;

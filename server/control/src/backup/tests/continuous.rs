@@ -33,7 +33,7 @@ const RING: KeyspaceArc = KeyspaceArc { keyspace: USERS, start: 0, end: 0 };
 
 /// The change log of the keyspace [`USERS`]. A page has one change.
 #[derive(Default)]
-struct Feed {
+pub(super) struct Feed {
     /// By ascending version.
     log: Mutex<Vec<v1::Change>>,
     /// The GC threshold.
@@ -42,7 +42,7 @@ struct Feed {
 }
 
 impl Feed {
-    fn write(&self, version: u64, value: Option<Bytes>) {
+    pub(super) fn write(&self, version: u64, value: Option<Bytes>) {
         let mut log = self.log.lock();
         let (key, position) = (format!("k{}", log.len() % 3), (log.len() as u64 % 2) * SPLIT);
         let entry = value.map(|value| v1::Entry { value, version, expires_at_ms: 7 });
@@ -86,7 +86,7 @@ impl ChangeFeed for Feed {
     }
 }
 
-fn continuous(name: &str) -> v1::BackupSettings {
+pub(super) fn continuous(name: &str) -> v1::BackupSettings {
     v1::BackupSettings { name: name.to_owned(), continuous: true, ..single() }
 }
 
@@ -103,7 +103,7 @@ async fn finalize(controller: &Controller) {
 }
 
 /// Starts a controller whose continuous backup has a complete base.
-async fn backed_up() -> (Controller, Arc<Nodes>, Arc<Feed>) {
+pub(super) async fn backed_up() -> (Controller, Arc<Nodes>, Arc<Feed>) {
     let ((controller, nodes), feed) = (start().await, Arc::new(Feed::default()));
     controller.backup.set_change_feed(feed.clone());
     finalize(&controller).await;
@@ -113,12 +113,12 @@ async fn backed_up() -> (Controller, Arc<Nodes>, Arc<Feed>) {
     (controller, nodes, feed)
 }
 
-async fn chain(controller: &Controller) -> peer::DeltaChain {
+pub(super) async fn chain(controller: &Controller) -> peer::DeltaChain {
     controller.backup.load_backups().await.unwrap().entries["main"].chain.clone()
 }
 
 /// Returns a version above all that were fixed so far.
-fn soon(nodes: &Nodes) -> u64 {
+pub(super) fn soon(nodes: &Nodes) -> u64 {
     HybridTime::at_ms(Clock::now_ms(nodes) + 5).0
 }
 

@@ -1,0 +1,171 @@
+//! Decides when a backup leaves its series, and which markers it then owes to the bucket.
+//!
+//! Readers take all deltas of a series as one history, so a recovered cluster goes on in a new one.
+//! The old series keeps the lost writes, and lost nodes that return know no other. A cluster that
+//! is superseded, by a standby or by a recovery, gets no new series: its backups stop.
+
+use coracle_backup::layout;
+use coracle_backup::successor::{Recovery, Successor};
+use coracle_proto::{peer, v1};
+use coracle_raft::clock::HybridTime;
+use coracle_storage_env::Mutant;
+
+use super::jobs;
+use super::record::{Backups, Entry};
+
+/// Resolution of the time in the name of a series.
+pub(super) const NAME_STEP_MS: u64 = 1_000;
+/// Series that wait for one marker. Each takes a recovery while the bucket is away. Beyond: a
+/// further one gets the marker only if the bucket lists it.
+const UNMARKED_MAX: usize = 8;
+
+/// What a recovery has given up. See [`Recovery`] for the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Loss {
+    pub kept_upto: u64,
+    pub lost_before: u64,
+}
+
+/// Moves a backup to a new series, and starts a base as job `id`. A single base that has ended
+/// stays the newest of its backup, since nobody has asked for another.
+pub(super) fn begin(
+    backups: &mut Backups,
+    name: &str,
+    (cluster_id, loss): (&str, Loss),
+    (id, now_ms): (u64, u64),
+) {
+    let Some(entry) = backups.entries.get_mut(name) else { return };
+    let writes = entry.settings.continuous || entry.settings.every_ms > 0 || entry.is_running();
+    if !writes || entry.is_superseded() || Mutant::RecoveryKeepsSeries.enabled() {
+        return;
+    }
+    jobs::interrupt(entry, &mut backups.ended, "a recovery began a new series", now_ms);
+    let mut marker = also_mark_own(entry, cluster_id);
+    let is_first = marker.lost_before == 0;
+    marker.kept_upto = if is_first { loss.kept_upto } else { marker.kept_upto.min(loss.kept_upto) };
+    marker.lost_before = loss.lost_before;
+    *entry = Entry {
+        settings: entry.settings.clone(),
+        // The record may be stale, so the time of the loss passes the series that it lacks.
+        created_ms: HybridTime(loss.lost_before).ms().max(entry.created_ms + NAME_STEP_MS),
+        job: entry.job.clone(),
+        verified_ms: entry.verified_ms,
+        pruned_ms: entry.pruned_ms,
+        encrypted: entry.encrypted,
+        requests: entry.requests.clone(),
+        last_version: entry.last_version,
+        marker: Some(marker),
+        ..Entry::default()
+    };
+    jobs::start(entry, id, now_ms);
+}
+
+/// Stops the backups that would write or prune by themselves. A single base remains possible, as
+/// a way to save the lost writes of a keyspace without a change log.
+pub(super) fn supersede(backups: &mut Backups, cluster_id: &str, successor: &str, now_ms: u64) {
+    for entry in backups.entries.values_mut().filter(|it| !it.is_superseded()) {
+        let v1::BackupSettings { continuous, every_ms, keep_ms, .. } = entry.settings;
+        if !continuous && every_ms == 0 && keep_ms == 0 {
+            continue;
+        }
+        jobs::interrupt(entry, &mut backups.ended, "the cluster is superseded", now_ms);
+        // A recovered cluster marks the series itself, since only it knows where each goes on.
+        entry.marker = (successor != cluster_id).then(|| also_mark_own(entry, cluster_id));
+        (entry.superseded_by, entry.next_ms) = (successor.to_owned(), 0);
+        entry.prune_error.clear();
+    }
+}
+
+/// Returns the backup's due marker, with its present series added.
+fn also_mark_own(entry: &Entry, cluster_id: &str) -> peer::DueMarker {
+    let mut marker = entry.marker.clone().unwrap_or_default();
+    if marker.series.len() < UNMARKED_MAX {
+        marker.series.push(entry.series(cluster_id));
+    }
+    marker.has_base |= entry.complete.is_some();
+    marker
+}
+
+/// Returns the marker that a backup owes.
+pub(super) fn successor(entry: &Entry, due: &peer::DueMarker, cluster_id: &str) -> Successor {
+    if entry.is_superseded() {
+        return Successor::standby(&entry.superseded_by);
+    }
+    let (series, kept_upto, lost_before) =
+        (entry.series(cluster_id), due.kept_upto, due.lost_before);
+    let recovery = Some(Recovery { series, kept_upto, lost_before });
+    Successor { cluster_id: cluster_id.to_owned(), recovery }
+}
+
+/// Returns the series that need a marker: the recorded ones, and the `listed` ones between them and
+/// `own`, which a stale record lacks.
+pub(super) fn unmarked(due: &peer::DueMarker, mut listed: Vec<String>, own: &str) -> Vec<String> {
+    listed.retain(|it| due.series.first().is_some_and(|first| first < it) && it.as_str() < own);
+    listed.extend(due.series.iter().cloned());
+    listed.sort_unstable();
+    listed.dedup();
+    listed
+}
+
+/// Returns whether a marker ends the cluster that writes the series `own`. That of a recovery does
+/// not if the cluster has come from it, as its series or its map's `lost_before` shows.
+pub(super) fn supersedes(marker: &Successor, own: &str, lost_before: u64) -> bool {
+    let is_unknown = |it: &Recovery| it.series.as_str() > own && it.lost_before > lost_before;
+    marker.recovery.as_ref().is_none_or(is_unknown)
+}
+
+/// Returns the creation time of a new backup, so that its series sorts after the `listed` ones of
+/// its cluster even if a clock has gone back.
+pub(super) fn creation_ms(now_ms: u64, listed: &[String]) -> u64 {
+    let newest_ms = listed.iter().filter_map(|series| layout::begun_ms(series)).max();
+    newest_ms.filter(|ms| *ms > now_ms).map_or(now_ms, |ms| ms + NAME_STEP_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::testing::{FIRST, NOW, created, plan};
+
+    fn recover(backups: &mut Backups, kept_upto: u64, lost_ms: u64) {
+        let loss = Loss { kept_upto, lost_before: HybridTime::at_ms(lost_ms).0 };
+        begin(backups, "main", ("c", loss), (lost_ms, NOW));
+    }
+
+    fn series(ms: u64) -> String {
+        layout::series(ms, "c")
+    }
+
+    #[test]
+    fn series_ascend_whatever_the_clock_and_one_marker_covers_all_recoveries() {
+        let mut backups = created(1_000);
+        recover(&mut backups, 5, NOW - 60_000);
+        assert_eq!(backups.ended[0].state(), v1::OperationState::Cancelled);
+        recover(&mut backups, 9, NOW + 60_000);
+        let entry = &backups.entries["main"];
+        assert!(entry.is_running() && entry.job.id == NOW + 60_000);
+        let (due, own) = (entry.marker.as_ref().unwrap(), entry.series("c"));
+        let listed = [NOW - 9_000, NOW, NOW + 9_000, NOW + 60_000].map(series).to_vec();
+        assert_eq!(unmarked(due, listed, &own), [NOW, NOW + 1_000, NOW + 9_000].map(series));
+
+        let marker = successor(entry, due, "c");
+        assert_eq!(marker.recovery.as_ref().map(|it| it.kept_upto), Some(5));
+        assert!(supersedes(&marker, &series(NOW), 0));
+        assert!(!supersedes(&marker, &own, 0));
+        assert!(!supersedes(&marker, &series(NOW), due.lost_before));
+        assert_eq!(creation_ms(NOW, std::slice::from_ref(&own)), NOW + 61_000);
+        assert_eq!(creation_ms(NOW + 60_500, &[own]), NOW + 60_500);
+    }
+
+    #[test]
+    fn a_single_base_and_a_superseded_backup_get_no_new_series() {
+        let mut single = created(0);
+        jobs::complete(&mut single, FIRST, &plan(), NOW);
+        let mut superseded = created(1_000);
+        supersede(&mut superseded, "c", "west", NOW);
+        for before in [single, superseded] {
+            let mut after = before.clone();
+            recover(&mut after, 5, NOW + 60_000);
+            assert_eq!(after, before);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Tests what a recovery and a marker do to the backups and to the gate.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_backup::successor::{Recovery, Successor};
+use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, catalog, layout};
+use coracle_proto::reason::Reason;
+use coracle_proto::v1::{self, ClusterRole};
+use coracle_raft::clock::{Clock, HybridTime};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::cluster::{ALLOWED, Nodes, next_controller};
+use super::continuous::{backed_up, chain, continuous, soon};
+use super::{backup, complete, create, run_until, single};
+use crate::backup::record::Entry;
+use crate::controller::Controller;
+use crate::recovery::Plan;
+
+fn bucket(nodes: &Nodes, name: &str) -> Arc<dyn Bucket> {
+    nodes.buckets.open(&BucketUrl::parse(ALLOWED).unwrap().join(name)).unwrap()
+}
+
+async fn entry(controller: &Controller, name: &str) -> Entry {
+    controller.backup.load_backups().await.unwrap().entries[name].clone()
+}
+
+async fn series_of(controller: &Controller, name: &str) -> String {
+    entry(controller, name).await.series(controller.map.current().unwrap().cluster_id())
+}
+
+async fn marker(nodes: &Nodes, name: &str, series: &str) -> Option<Successor> {
+    Successor::read(&*bucket(nodes, name), series, &Keys::default()).await.unwrap()
+}
+
+async fn put_marker(nodes: &Nodes, series: &str, marker: &Successor) {
+    marker.put(&*bucket(nodes, "main"), series, &Keys::default(), [0; 32]).await.unwrap();
+}
+
+/// Returns the bases and deltas of a series.
+fn contents(nodes: &Nodes, series: &str) -> BTreeMap<String, Bytes> {
+    let mut objects = nodes.buckets.objects();
+    objects.retain(|url, _| url.contains(series) && !url.ends_with("successor.crb"));
+    objects
+}
+
+/// Like [`run_until`], with the search for markers and the gate.
+async fn watch_until(controller: &Controller, reached: impl AsyncFn() -> bool) {
+    let stop = CancellationToken::new();
+    tokio::select! {
+        () = controller.watch_role(&stop) => panic!("the loop never ends"),
+        () = run_until(controller, reached) => {}
+    }
+}
+
+fn role(controller: &Controller) -> ClusterRole {
+    controller.map.current().unwrap().role()
+}
+
+/// Records that n2 is lost, and that n3 has the writes up to version 7.
+async fn recover(controller: &Controller, nodes: &Nodes) -> u64 {
+    let survivor =
+        |shard| v1::Survivor { shard, node: 3, replica: shard * 10 + 3, start: 0, end: 0 };
+    let plan = Plan::new(v1::RecoveryPlan {
+        id: 1,
+        lost: vec![2],
+        map: Some(controller.records.load().await.unwrap().map),
+        time_ms: Clock::now_ms(nodes),
+        kept_upto: 7,
+        survivors: vec![survivor(1), survivor(2)],
+        ..Default::default()
+    });
+    let plan = plan.unwrap();
+    let map = controller.records.record_recovery(&plan).await.unwrap();
+    controller.map.update_from_proto(&map).unwrap();
+    HybridTime::at_ms(plan.lost_until_ms()).0
+}
+
+#[tokio::test]
+async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next_base() {
+    let (controller, nodes, feed) = backed_up().await;
+    let (old, lost) = (series_of(&controller, "main").await, soon(&nodes));
+    feed.write(lost, Some("lost".into()));
+    run_until(&controller, async || chain(&controller).await.cursor >= lost).await;
+    let before = contents(&nodes, &old);
+
+    nodes.buckets.set_unavailable(true);
+    let lost_before = recover(&controller, &nodes).await;
+    let has_failed = async || !backup(&controller).await.deltas.unwrap().error.is_empty();
+    run_until(&controller, has_failed).await;
+    let waiting = entry(&controller, "main").await;
+    assert!(waiting.is_running() && waiting.job.version == 0 && waiting.complete.is_none());
+
+    let controller = next_controller(&controller, &nodes);
+    controller.backup.set_change_feed(feed.clone());
+    nodes.buckets.set_unavailable(false);
+    assert!(complete(&controller).await.version >= lost_before);
+    let new = series_of(&controller, "main").await;
+    let recovery = Some(Recovery { series: new.clone(), kept_upto: 7, lost_before });
+    assert_eq!(marker(&nodes, "main", &old).await.unwrap().recovery, recovery);
+    assert_eq!(contents(&nodes, &old), before);
+    let bases = catalog::list(&*bucket(&nodes, "main")).await.unwrap();
+    assert_eq!(bases.into_iter().map(|it| it.series).collect::<Vec<_>>(), [old, new]);
+    assert_eq!(controller.backup.find_successor().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_loss_that_an_older_release_has_recorded_begins_a_series_too() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let (old, lost_before) = (series_of(&controller, "main").await, soon(&nodes));
+    let changed = controller.records.change(|map, _| {
+        map.losses = Some(v1::Losses { nodes: Vec::new(), lost_before, kept_upto: 7 });
+        Ok(true)
+    });
+    controller.map.update_from_proto(&changed.await.unwrap().map).unwrap();
+    let before = contents(&nodes, &old);
+    run_until(&controller, async || marker(&nodes, "main", &old).await.is_some()).await;
+    assert_eq!(contents(&nodes, &old), before);
+}
+
+#[tokio::test]
+async fn a_recovery_does_not_hide_that_a_standby_has_taken_over() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let (old, west) = (series_of(&controller, "main").await, Successor::standby("west"));
+    put_marker(&nodes, &old, &west).await;
+    recover(&controller, &nodes).await;
+    watch_until(&controller, async || entry(&controller, "main").await.is_superseded()).await;
+    assert_eq!(role(&controller), ClusterRole::Retired);
+    assert_eq!(marker(&nodes, "main", &old).await, Some(west));
+    assert_eq!(catalog::list(&*bucket(&nodes, "main")).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_superseded_cluster_marks_each_series_and_stops_after_its_last_delta() {
+    let (controller, nodes, feed) = backed_up().await;
+    nodes.stuck_shard.store(1, SeqCst);
+    create(&controller, continuous("north")).await.unwrap();
+    let (north, west) = (series_of(&controller, "north").await, Successor::standby("west"));
+    put_marker(&nodes, &series_of(&controller, "main").await, &west).await;
+    let has_stopped = async || {
+        let retirement = controller.records.load_standby().await.unwrap().1.retirement;
+        let last = retirement.map_or(0, |it| it.final_version);
+        last != 0
+            && chain(&controller).await.cursor >= last
+            && marker(&nodes, "north", &north).await.as_ref() == Some(&west)
+    };
+    watch_until(&controller, has_stopped).await;
+
+    nodes.stuck_shard.store(0, SeqCst);
+    feed.write(soon(&nodes), None);
+    let (before, began) = (contents(&nodes, "/main/"), Instant::now());
+    // The loops begin with a round, so this outlasts the next delta.
+    watch_until(&controller, async || began.elapsed() > Duration::from_secs(1)).await;
+    assert_eq!(contents(&nodes, "/main/"), before);
+    assert_eq!(entry(&controller, "north").await.job.state(), v1::OperationState::Cancelled);
+    assert!(backup(&controller).await.deltas.unwrap().error.contains("has taken over"));
+    assert_eq!(create(&controller, single()).await.unwrap_err().reason, Reason::Conflict);
+}
+
+#[tokio::test]
+async fn lost_nodes_that_start_serve_nothing_before_they_retire() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let cluster_id = controller.map.current().unwrap().cluster_id().to_owned();
+    let series = layout::series(Clock::now_ms(&*nodes) + 60_000, &cluster_id);
+    let recovery = Some(Recovery { series, kept_upto: 7, lost_before: soon(&nodes) });
+    let own = series_of(&controller, "main").await;
+    put_marker(&nodes, &own, &Successor { cluster_id, recovery }).await;
+    nodes.buckets.set_delay(Duration::from_millis(200));
+    controller.hold_requests();
+    let is_released = async || {
+        assert!(controller.map.current().unwrap().check_primary().is_err());
+        !controller.map.is_held()
+    };
+    watch_until(&controller, is_released).await;
+    assert_eq!(role(&controller), ClusterRole::Retired);
+}
+
+#[tokio::test]
+async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_briefly() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let serves = async || controller.map.current().unwrap().check_primary().is_ok();
+    nodes.buckets.set_delay(Duration::from_secs(3_600));
+    controller.hold_requests();
+    assert!(!serves().await);
+    let has_answered = async || serves().await && controller.answer_look().is_ok();
+    watch_until(&controller, has_answered).await;
+
+    controller.backup.end_backup(v1::EndBackupRequest { name: "main".to_owned() }).await.unwrap();
+    watch_until(&controller, async || !controller.map.current().unwrap().has_deltas()).await;
+    controller.hold_requests();
+    assert!(serves().await);
+}

@@ -1,0 +1,112 @@
+//! Keeps a node from serving until the controller has looked for a successor.
+//!
+//! A standby or a recovery may have taken over while the nodes were down, and only a marker in a
+//! continuous backup tells them. So a node asks the controller when it starts, and when it reaches
+//! a majority of the meta group again. A controller that was running answers at once.
+
+use std::future::pending;
+use std::time::Duration;
+
+use coracle_proto::peer::backup_call::Kind as Call;
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1::ClusterRole;
+use coracle_proto::{peer, v1};
+use coracle_storage_env::Mutant;
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::controller::Controller;
+
+/// Longest time for which a node refuses requests: an election, and the controller's wait for the
+/// bucket. Beyond it the node serves, since shards must work without the meta group.
+const HOLD_MAX: Duration = Duration::from_secs(6);
+/// Timeout of one question, after which the node asks another voter.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between checks of which voters the node reaches. It is shorter than an election.
+const REACH_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Controller {
+    /// Makes this node refuse requests if its cluster has a continuous backup. Call it before the
+    /// node serves. [`Controller::run_control_loops`] ends the refusal.
+    pub fn hold_requests(&self) {
+        if self.watches_marker() && !Mutant::ServesBeforeLooking.enabled() {
+            self.map.set_held(true);
+        }
+    }
+
+    /// Holds requests until the controller answers, now and whenever a majority returns.
+    pub(super) async fn run_gate(&self) {
+        loop {
+            let ask = async {
+                let limit = self.host.timing().stretch(HOLD_MAX, 12);
+                if self.map.is_held() && timeout(limit, self.await_answer()).await.is_err() {
+                    tracing::warn!(
+                        "serving without knowing whether another cluster has taken over"
+                    );
+                }
+                self.map.set_held(false);
+                pending::<()>().await;
+            };
+            let majority_returns = async {
+                for has_majority in [false, true] {
+                    while self.reaches_majority() != has_majority {
+                        sleep(REACH_INTERVAL).await;
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = ask => {}
+                () = majority_returns => self.hold_requests(),
+            }
+        }
+    }
+
+    /// Asks until the controller has looked, and applies its map if that is no primary's.
+    async fn await_answer(&self) {
+        loop {
+            let call = peer::BackupCall { kind: Some(Call::Look(true)), ..Default::default() };
+            let deadline = Instant::now() + self.host.timing().stretch(ASK_TIMEOUT, 3);
+            match self.backup_call(call, deadline).await {
+                Ok(body) if body.is_empty() => return,
+                Ok(body) => {
+                    let map = v1::ShardMap::decode(body);
+                    if map.is_ok_and(|map| self.map.update_from_proto(&map).is_ok()) {
+                        return;
+                    }
+                }
+                // A controller of release 0.3.0 looks only by its timer.
+                Err(fault) if fault.reason == Reason::Unsupported => return,
+                Err(_) => {}
+            }
+            sleep(REACH_INTERVAL).await;
+        }
+    }
+
+    /// Answers a node's question on the controller: with nothing if the node may serve, or else
+    /// with the encoded map. The error is retryable.
+    pub(crate) fn answer_look(&self) -> Result<Vec<u8>, Fault> {
+        if let Some(map) = self.map.current().filter(|map| map.role() != ClusterRole::Primary) {
+            return Ok(map.to_proto().encode_to_vec());
+        }
+        match self.standby.is_clear_or_look() {
+            true => Ok(Vec::new()),
+            false => Err(Fault::new(Reason::NoQuorum, "the controller looks for a successor")),
+        }
+    }
+
+    fn watches_marker(&self) -> bool {
+        self.map.current().is_some_and(|map| map.has_deltas() && map.role() == ClusterRole::Primary)
+    }
+
+    fn reaches_majority(&self) -> bool {
+        let Some(map) = self.map.current() else { return true };
+        let (mut voters, mut reached) = (0, 0);
+        for voter in map.meta().voters() {
+            let is_local = self.identity_store.is_local(voter.node);
+            voters += 1;
+            reached += usize::from(is_local || self.commands.has_contact_with(voter.node));
+        }
+        2 * reached > voters
+    }
+}
