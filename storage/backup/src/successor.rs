@@ -42,6 +42,9 @@ pub struct Recovery {
     /// ended series. It equals `kept_upto` if the recovery rebuilt only the meta group.
     #[serde(with = "json::decimal")]
     pub lost_before: u64,
+    /// The nodes that this and all earlier recoveries took for lost.
+    #[serde(default)]
+    pub lost: Vec<u64>,
 }
 
 impl Successor {
@@ -110,12 +113,14 @@ mod tests {
         let url = BucketUrl::parse("s3://b/main").unwrap();
         let (bucket, keys) = (MemoryBuckets::default().open(&url).unwrap(), Keys::default());
         let [first, second] = [0, 1_000].map(|ms| layout::series(ms, "c"));
-        let recovery = Some(Recovery { series: second.clone(), kept_upto: 5, lost_before: 9 });
+        let (series, lost) = (second.clone(), vec![2]);
+        let recovery = Some(Recovery { series, kept_upto: 5, lost_before: 9, lost });
         let markers = [Successor { cluster_id: "c".to_owned(), recovery }, Successor::standby("w")];
         markers[0].put(&*bucket, &first, &keys, [1; 32]).await.unwrap();
         markers[1].put(&*bucket, &second, &keys, [1; 32]).await.unwrap();
         assert_eq!(Successor::read_all(&*bucket, &first, &keys).await.unwrap(), markers);
-        let recovery = r#"{"series":"19700101T000001Z-c","kept_upto":"5","lost_before":"9"}"#;
+        let recovery =
+            r#"{"series":"19700101T000001Z-c","kept_upto":"5","lost_before":"9","lost":[2]}"#;
         let json = format!(r#"[{{"cluster_id":"c","recovery":{recovery}}},{{"cluster_id":"w"}}]"#);
         assert_eq!(serde_json::to_string(&markers).unwrap(), json);
     }

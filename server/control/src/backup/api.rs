@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_backup::catalog;
-use coracle_proto::reason::Fault;
+use coracle_backup::{catalog, layout};
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{formats, v1};
 use tokio::time::timeout;
 
@@ -13,7 +13,7 @@ use super::state::BackupControl;
 use super::{health, series, settings};
 
 /// Wait for the earlier series at a new backup's URL. Beyond it, the clock alone names the series.
-const LIST_WAIT: Duration = Duration::from_millis(500);
+const LIST_WAIT: Duration = Duration::from_millis(1_500);
 
 impl BackupControl {
     /// Checks the bucket on all reachable nodes, records the backup, and starts a base.
@@ -32,7 +32,7 @@ impl BackupControl {
         if let Some(retried) = jobs::admit(&backups, &valid.settings, request)? {
             return Ok(v1::CreateBackupResponse { backup: Some(retried) });
         }
-        let v1::ShardMap { keyspaces, active_version, .. } = self.records.load().await?.map;
+        let v1::ShardMap { keyspaces, active_version, losses, .. } = self.records.load().await?.map;
         if valid.settings.continuous {
             formats::require(active_version, formats::FULLER_RECORDS, "a continuous backup")?;
         }
@@ -43,20 +43,38 @@ impl BackupControl {
         let created_ms = existing.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
         let mut created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
         if existing.is_none() {
-            let listed = timeout(LIST_WAIT, self.list_own_series(&valid.url.to_string())).await;
-            created_ms =
-                series::creation_ms(created_ms, &listed.ok().flatten().unwrap_or_default());
+            created_ms = self.next_series_ms(&valid.url.to_string(), created_ms).await?;
         }
         let id = self.records.next_operation_id().await?;
         let (creation, now_ms) =
             (Creation { valid: &valid, request, created_ms }, self.records.now_ms());
-        let created = self.change_backups(|backups| jobs::create(backups, &creation, id, now_ms));
+        let created = self.change_backups(|backups| {
+            let is_new = !backups.entries.contains_key(&valid.settings.name);
+            let created = jobs::create(backups, &creation, id, now_ms);
+            if let Some(entry) = backups.entries.get_mut(&valid.settings.name).filter(|_| is_new) {
+                entry.marker = series::owed_by_new(losses.as_ref());
+            }
+            created
+        });
         Ok(v1::CreateBackupResponse { backup: Some(created.await??) })
     }
 
-    async fn list_own_series(&self, url: &str) -> Option<Vec<String>> {
-        let (bucket, map) = (self.uploader.open(url).ok()?, self.map.current()?);
-        catalog::series_of(&*bucket, map.cluster_id()).await.ok()
+    /// Returns when the series of a new backup begins. A retired cluster gets none beside earlier
+    /// ones, since readers would prefer it to that of a recovery.
+    async fn next_series_ms(&self, url: &str, now_ms: u64) -> Result<u64, Fault> {
+        let (Ok(bucket), Some(map)) = (self.uploader.open(url), self.map.current()) else {
+            return Ok(now_ms);
+        };
+        let listed = timeout(LIST_WAIT, catalog::series_of(&*bucket, map.cluster_id())).await;
+        let listed = listed.ok().and_then(Result::ok).unwrap_or_default();
+        let probed = layout::series(now_ms, map.cluster_id());
+        if map.role() == v1::ClusterRole::Retired && listed.iter().any(|it| *it != probed) {
+            let why = format!(
+                "the cluster is retired, and has written to {url} before: choose another name"
+            );
+            return Err(Fault::new(Reason::Conflict, why));
+        }
+        Ok(series::creation_ms(now_ms, &listed))
     }
 
     /// Lists the backups. It also makes the controller look for new verifications, which a later

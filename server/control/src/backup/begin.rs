@@ -75,6 +75,9 @@ impl BackupControl {
         if let Err(failure) = self.recheck_if_in_doubt(entry).await {
             return Ok(Err(failure));
         }
+        if let Err(why) = self.check_series(entry).await {
+            return Ok(Err(Failure::new(why)));
+        }
         let after_loss = self.map.current().map_or(0, |map| lost_before(&map));
         let mut from = entry.chain.base_needed.max(entry.last_version + 1).max(after_loss);
         if entry.settings.continuous && entry.chain.cursor == 0 {

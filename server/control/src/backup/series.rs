@@ -4,6 +4,7 @@
 //! The old series keeps the lost writes, and lost nodes that return know no other. A cluster that
 //! is superseded, by a standby or by a recovery, gets no new series: its backups stop.
 
+use coracle_backup::catalog::BaseName;
 use coracle_backup::layout;
 use coracle_backup::successor::{Recovery, Successor};
 use coracle_proto::{peer, v1};
@@ -35,10 +36,10 @@ pub(super) fn begin(
     (id, now_ms): (u64, u64),
 ) {
     let Some(entry) = backups.entries.get_mut(name) else { return };
-    let writes = entry.settings.continuous || entry.settings.every_ms > 0 || entry.is_running();
-    if !writes || entry.is_superseded() || Mutant::RecoveryKeepsSeries.enabled() {
+    if entry.is_superseded() || Mutant::RecoveryKeepsSeries.enabled() {
         return;
     }
+    let writes = entry.settings.continuous || entry.settings.every_ms > 0 || entry.is_running();
     jobs::interrupt(entry, &mut backups.ended, "a recovery began a new series", now_ms);
     let mut marker = also_mark_own(entry, cluster_id);
     let is_first = marker.lost_before == 0;
@@ -49,6 +50,7 @@ pub(super) fn begin(
         // The record may be stale, so the time of the loss passes the series that it lacks.
         created_ms: HybridTime(loss.lost_before).ms().max(entry.created_ms + NAME_STEP_MS),
         job: entry.job.clone(),
+        complete: entry.complete.clone().filter(|_| !writes),
         verified_ms: entry.verified_ms,
         pruned_ms: entry.pruned_ms,
         encrypted: entry.encrypted,
@@ -57,7 +59,17 @@ pub(super) fn begin(
         marker: Some(marker),
         ..Entry::default()
     };
-    jobs::start(entry, id, now_ms);
+    if writes {
+        jobs::start(entry, id, now_ms);
+    }
+}
+
+/// Returns the marker that a new backup owes if its cluster has lost writes. The recovery may not
+/// have known an earlier backup at the same URL, so the marker names no series.
+pub(super) fn owed_by_new(losses: Option<&v1::Losses>) -> Option<peer::DueMarker> {
+    let losses = losses.filter(|it| it.lost_before != 0 && !it.nodes.is_empty())?;
+    let (kept_upto, lost_before) = (losses.kept_upto, losses.lost_before);
+    Some(peer::DueMarker { kept_upto, lost_before, ..Default::default() })
 }
 
 /// Stops the backups that would write or prune by themselves. A single base remains possible, as
@@ -86,14 +98,19 @@ fn also_mark_own(entry: &Entry, cluster_id: &str) -> peer::DueMarker {
     marker
 }
 
-/// Returns the marker that a backup owes.
-pub(super) fn successor(entry: &Entry, due: &peer::DueMarker, cluster_id: &str) -> Successor {
+/// Returns the marker that a backup owes, in a cluster whose recoveries have `lost` these nodes.
+pub(super) fn successor(
+    entry: &Entry,
+    due: &peer::DueMarker,
+    cluster_id: &str,
+    lost: Vec<u64>,
+) -> Successor {
     if entry.is_superseded() {
         return Successor::standby(&entry.superseded_by);
     }
     let (series, kept_upto, lost_before) =
         (entry.series(cluster_id), due.kept_upto, due.lost_before);
-    let recovery = Some(Recovery { series, kept_upto, lost_before });
+    let recovery = Some(Recovery { series, kept_upto, lost_before, lost });
     Successor { cluster_id: cluster_id.to_owned(), recovery }
 }
 
@@ -107,11 +124,35 @@ pub(super) fn unmarked(due: &peer::DueMarker, mut listed: Vec<String>, own: &str
     listed
 }
 
-/// Returns whether a marker ends the cluster that writes the series `own`. That of a recovery does
-/// not if the cluster has come from it, as its series or its map's `lost_before` shows.
-pub(super) fn supersedes(marker: &Successor, own: &str, lost_before: u64) -> bool {
-    let is_unknown = |it: &Recovery| it.series.as_str() > own && it.lost_before > lost_before;
-    marker.recovery.as_ref().is_none_or(is_unknown)
+/// Returns the `listed` series that a new backup marks: those from before the loss. One with a
+/// later base has outlasted the recovery, as series did in release 0.3.0.
+pub(super) fn forgotten(
+    lost_before: u64,
+    mut listed: Vec<String>,
+    bases: &[BaseName],
+    own: &str,
+) -> Vec<String> {
+    let lost_ms = HybridTime(lost_before).ms() / NAME_STEP_MS * NAME_STEP_MS;
+    let later = || bases.iter().filter(|base| base.complete && base.version >= lost_before);
+    listed.retain(|it| {
+        it.as_str() < own
+            && layout::begun_ms(it).is_some_and(|ms| ms < lost_ms)
+            && later().all(|base| base.series != *it)
+    });
+    listed
+}
+
+/// Returns whether a marker ends a cluster whose recoveries have `lost` these nodes. That of a
+/// recovery does unless the cluster has come from it, which no clock could tell.
+pub(super) fn supersedes(marker: &Successor, entry: &Entry, lost: &[u64]) -> bool {
+    match &marker.recovery {
+        Some(recovery) => recovery.lost.iter().any(|node| !lost.contains(node)),
+        // In any other series, the promotion may have been a drill.
+        None => {
+            entry.settings.continuous
+                && entry.marker.as_ref().is_none_or(|it| !it.series.is_empty())
+        }
+    }
 }
 
 /// Returns the creation time of a new backup, so that its series sorts after the `listed` ones of
@@ -147,25 +188,27 @@ mod tests {
         let listed = [NOW - 9_000, NOW, NOW + 9_000, NOW + 60_000].map(series).to_vec();
         assert_eq!(unmarked(due, listed, &own), [NOW, NOW + 1_000, NOW + 9_000].map(series));
 
-        let marker = successor(entry, due, "c");
+        let marker = successor(entry, due, "c", vec![2, 3]);
         assert_eq!(marker.recovery.as_ref().map(|it| it.kept_upto), Some(5));
-        assert!(supersedes(&marker, &series(NOW), 0));
-        assert!(!supersedes(&marker, &own, 0));
-        assert!(!supersedes(&marker, &series(NOW), due.lost_before));
+        assert!(supersedes(&marker, entry, &[]) && supersedes(&marker, entry, &[1, 3]));
+        assert!(!supersedes(&marker, entry, &[2, 3, 4]));
         assert_eq!(creation_ms(NOW, std::slice::from_ref(&own)), NOW + 61_000);
         assert_eq!(creation_ms(NOW + 60_500, &[own]), NOW + 60_500);
     }
 
     #[test]
-    fn a_single_base_and_a_superseded_backup_get_no_new_series() {
+    fn a_single_base_is_not_repeated_and_a_superseded_backup_gets_no_new_series() {
         let mut single = created(0);
         jobs::complete(&mut single, FIRST, &plan(), NOW);
+        recover(&mut single, 5, NOW + 60_000);
+        let entry = &single.entries["main"];
+        assert!(!entry.is_running() && entry.complete.is_some() && entry.marker.is_some());
+        assert_eq!(entry.series("c"), series(NOW + 60_000));
+
         let mut superseded = created(1_000);
         supersede(&mut superseded, "c", "west", NOW);
-        for before in [single, superseded] {
-            let mut after = before.clone();
-            recover(&mut after, 5, NOW + 60_000);
-            assert_eq!(after, before);
-        }
+        let before = superseded.clone();
+        recover(&mut superseded, 5, NOW + 60_000);
+        assert_eq!(superseded, before);
     }
 }

@@ -40,6 +40,8 @@ pub struct BackupControl {
     pub(super) feed: OnceLock<Arc<dyn ChangeFeed>>,
     /// Why the latest delta failed, by the backup's name.
     pub(super) delta_errors: Mutex<BTreeMap<String, String>>,
+    /// The cluster that has taken over, once a backup's work has met its marker.
+    pub(super) met_successor: OnceLock<String>,
     /// The newest record that this controller has read.
     pub(super) record: watch::Sender<Arc<Backups>>,
     /// Held while the record changes, so that this node's changes do not conflict with each other.
@@ -74,6 +76,7 @@ impl BackupControl {
             data_plane: OnceLock::new(),
             feed: OnceLock::new(),
             delta_errors: Mutex::default(),
+            met_successor: OnceLock::new(),
             record: watch::Sender::new(Arc::default()),
             writing: tokio::sync::Mutex::new(()),
             progress: Mutex::default(),

@@ -12,7 +12,7 @@ use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::jobs::same_backup;
 use super::record::{Backups, Entry};
@@ -22,35 +22,58 @@ use super::state::BackupControl;
 /// Time for which work waits for the search for a marker: a connection, credentials and two calls.
 /// Beyond it, the bucket counts as away, and the work goes on.
 pub(crate) const MARKER_WAIT: Duration = Duration::from_secs(3);
+/// Pause before a backup is searched again while another's bucket hangs.
+const REPEAT_PAUSE: Duration = Duration::from_secs(2);
+/// Stands for the cluster in a marker that cannot be read.
+const UNKNOWN: &str = "unknown";
 
 impl BackupControl {
-    /// Returns the cluster that a marker in any continuous backup names. Without such a backup it
-    /// reads nothing.
+    /// Returns the cluster that a marker in any continuous backup names, or that another backup's
+    /// work has met. Without a continuous backup it reads nothing.
     pub(crate) async fn find_successor(&self) -> Result<Option<String>, Fault> {
-        let backups = self.cached();
-        // Concurrently, so that a bucket that hangs hides no other's marker.
-        let mut searches = FuturesUnordered::new();
-        for entry in backups.entries.values().filter(|it| it.settings.continuous) {
-            searches.push(self.read_successor(entry));
+        if let Some(successor) = self.met_successor.get() {
+            return Ok(Some(successor.clone()));
         }
-        let mut result = Ok(None);
-        while let Some(found) = searches.next().await {
+        let backups = self.cached();
+        let watched: Vec<&Entry> =
+            backups.entries.values().filter(|it| it.settings.continuous).collect();
+        let search = |at: usize, is_repeat: bool| {
+            let entry = watched[at];
+            async move {
+                if is_repeat {
+                    sleep(REPEAT_PAUSE).await;
+                }
+                (at, is_repeat, self.read_successor(entry).await)
+            }
+        };
+        let mut searches = FuturesUnordered::new();
+        for at in 0..watched.len() {
+            searches.push(search(at, false));
+        }
+        let (mut unanswered, mut result) = (watched.len(), Ok(None));
+        while unanswered > 0
+            && let Some((at, is_repeat, found)) = searches.next().await
+        {
             match found {
                 Ok(Some(successor)) => return Ok(Some(successor)),
                 Ok(None) => {}
                 Err(why) => result = Err(Fault::new(Reason::BucketUnusable, why)),
             }
+            unanswered -= usize::from(!is_repeat);
+            // A bucket that hangs must not hide a marker that arrives in another.
+            searches.push(search(at, true));
         }
         result
     }
 
-    /// Refuses to change a backup whose series has ended. The controller may not have noticed yet,
-    /// and watches only continuous backups.
+    /// Refuses to change a backup whose series has ended, and makes the controller retire the
+    /// cluster. It may not have noticed yet, and watches only continuous backups.
     pub(super) async fn check_series(&self, entry: &Entry) -> Result<(), String> {
-        match timeout(MARKER_WAIT, self.read_successor(entry)).await {
-            Ok(Ok(Some(_))) => Err(entry.superseded_message()),
-            _ => Ok(()),
-        }
+        let Ok(Ok(Some(successor))) = timeout(MARKER_WAIT, self.read_successor(entry)).await else {
+            return Ok(());
+        };
+        self.met_successor.get_or_init(|| successor);
+        Err(entry.superseded_message())
     }
 
     /// Looks in a backup's series, and in those that it has left without marking them yet.
@@ -60,18 +83,33 @@ impl BackupControl {
         let own = entry.series(map.cluster_id());
         let mut all = vec![own.clone()];
         if let Some(due) = &entry.marker {
-            let listed = catalog::series_of(&*bucket, map.cluster_id()).await;
-            all.extend(series::unmarked(due, listed.map_err(|it| it.to_string())?, &own));
+            all.extend(ended_series(&*bucket, entry, due, map.cluster_id()).await?);
         }
         for folder in all {
-            let marker = Successor::read(&*bucket, &folder, &keys).await;
-            if let Some(marker) = marker.map_err(|error| error.to_string())?
-                && series::supersedes(&marker, &own, lost_before(&map))
-            {
-                return Ok(Some(marker.cluster_id));
+            match Successor::read(&*bucket, &folder, &keys).await {
+                Ok(None) => {}
+                Ok(Some(marker)) => {
+                    let lost = self.lost_nodes().await?;
+                    if series::supersedes(&marker, entry, &lost) {
+                        return Ok(Some(marker.cluster_id));
+                    }
+                }
+                // A cluster never marks the series that it writes.
+                Err(Error::NoKey { .. } | Error::Damaged { .. }) => {
+                    if folder == own && entry.settings.continuous {
+                        return Ok(Some(UNKNOWN.to_owned()));
+                    }
+                }
+                Err(error) => return Err(error.to_string()),
             }
         }
         Ok(None)
+    }
+
+    /// Reads the nodes that recoveries took for lost. The cached map may lack the latest.
+    async fn lost_nodes(&self) -> Result<Vec<u64>, String> {
+        let records = self.records.load().await.map_err(|error| error.to_string())?;
+        Ok(records.map.losses.unwrap_or_default().nodes)
     }
 
     /// Puts the marker that a backup owes, and records that.
@@ -101,43 +139,28 @@ impl BackupControl {
     ) -> Result<(), String> {
         self.check_key(entry)?;
         let (bucket, cluster_id) = (self.open_bucket(entry)?, map.cluster_id());
-        let listed = catalog::series_of(&*bucket, cluster_id).await.map_err(|it| it.to_string())?;
-        // Without its mount, the folder would be created on this node's disk.
-        if listed.is_empty() && due.has_base && bucket.url().is_folder() {
-            return Err(format!(
-                "it does not see the backup in {}: mount one shared file system there on all \
-                 nodes, or if the backup was removed, create it again after: coracle backup end {}",
-                entry.job.url, entry.settings.name
-            ));
-        }
-        let (own, marker) = (entry.series(cluster_id), series::successor(entry, due, cluster_id));
-        let is_watched = entry.settings.continuous && !entry.is_superseded();
-        for folder in series::unmarked(due, listed, &own) {
-            let found = self.mark(&*bucket, &folder, &marker).await.map_err(|it| it.to_string())?;
-            // The marker stays due, so that the controller's search finds the other one.
-            if is_watched && found.is_some_and(|it| series::supersedes(&it, &own, lost_before(map)))
-            {
-                return Err(entry.superseded_message());
+        let (keys, lost) = (self.uploader.keys(), self.lost_nodes().await?);
+        let marker = series::successor(entry, due, cluster_id, lost.clone());
+        // Oldest first: nodes that an earlier recovery took for lost must not mark its series.
+        for folder in ended_series(&*bucket, entry, due, cluster_id).await? {
+            match Successor::read(&*bucket, &folder, &keys).await {
+                Ok(Some(found))
+                    if !entry.is_superseded() && series::supersedes(&found, entry, &lost) =>
+                {
+                    self.met_successor.get_or_init(|| found.cluster_id);
+                    return Err(entry.superseded_message());
+                }
+                Ok(Some(_))
+                | Err(Error::NoKey { .. } | Error::Damaged { .. } | Error::Invalid(_)) => {}
+                // Nodes may have only the right to create objects.
+                Ok(None) | Err(Error::Denied { .. } | Error::Missing { .. }) => {
+                    let put = marker.put(&*bucket, &folder, &keys, self.uploader.salt()).await;
+                    put.map_err(|error| error.to_string())?;
+                }
+                Err(error) => return Err(error.to_string()),
             }
         }
         Ok(())
-    }
-
-    /// Puts a marker into a series, unless that has one. Returns the earlier one if it is readable.
-    async fn mark(
-        &self,
-        bucket: &dyn Bucket,
-        folder: &str,
-        marker: &Successor,
-    ) -> Result<Option<Successor>, Error> {
-        let keys = self.uploader.keys();
-        match Successor::read(bucket, folder, &keys).await {
-            Ok(None) | Err(Error::Missing { .. } | Error::Damaged { .. }) => {
-                marker.put(bucket, folder, &keys, self.uploader.salt()).await.map(|()| None)
-            }
-            Err(Error::NoKey { .. } | Error::Invalid(_)) => Ok(None),
-            found => found,
-        }
     }
 
     /// Begins a new series if the map has a recovery that the chain of deltas began before. Returns
@@ -161,8 +184,8 @@ impl BackupControl {
     /// Reads the record, and makes the map say whether there is a continuous backup. Afterwards the
     /// cached map is current, if there is or was one.
     pub(crate) async fn record_has_deltas(&self) -> Result<(), Fault> {
-        let backups = self.load_backups().await?;
-        let has_deltas = backups.entries.values().any(|entry| entry.settings.continuous);
+        self.load_backups().await?;
+        let has_deltas = self.writes_deltas();
         if !has_deltas && !self.map.current().is_some_and(|map| map.has_deltas()) {
             return Ok(());
         }
@@ -188,6 +211,34 @@ impl BackupControl {
         let (_, record) = self.records.load_standby().await?;
         Ok(record.retirement.is_some_and(|it| it.final_version > entry.chain.cursor))
     }
+}
+
+/// Returns the series that need a backup's due marker, oldest first.
+async fn ended_series(
+    bucket: &dyn Bucket,
+    entry: &Entry,
+    due: &peer::DueMarker,
+    cluster_id: &str,
+) -> Result<Vec<String>, String> {
+    let listed = match catalog::series_of(bucket, cluster_id).await {
+        Ok(listed) => listed,
+        Err(Error::Denied { .. }) => return Ok(due.series.clone()),
+        Err(error) => return Err(error.to_string()),
+    };
+    // Without its mount, the folder would be created on this node's disk.
+    if listed.is_empty() && due.has_base && bucket.url().is_folder() {
+        return Err(format!(
+            "it does not see the backup in {}: mount one shared file system there on all nodes, or \
+             if the backup was removed, create it again after: coracle backup end {}",
+            entry.job.url, entry.settings.name
+        ));
+    }
+    let own = entry.series(cluster_id);
+    if !due.series.is_empty() || listed.is_empty() {
+        return Ok(series::unmarked(due, listed, &own));
+    }
+    let bases = catalog::list(bucket).await.map_err(|error| error.to_string())?;
+    Ok(series::forgotten(due.lost_before, listed, &bases, &own))
 }
 
 /// Returns a version above all writes that the cluster has lost; 0 if it has lost none.

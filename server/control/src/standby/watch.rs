@@ -3,7 +3,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_proto::reason::Fault;
@@ -13,7 +12,7 @@ use coracle_server_base::metrics::Metrics;
 use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::roles;
@@ -22,6 +21,9 @@ use crate::controller::Controller;
 
 /// Interval between rounds. It bounds how long a primary serves after a failover has begun.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which a search lets nodes serve: the interval, and the next one's wait for the bucket.
+/// Beyond it, the controller has lacked a quorum, and they wait for a new search.
+const CLEAR_MAX: Duration = INTERVAL.saturating_add(MARKER_WAIT);
 /// Age of the applied version after which a standby is behind: three deltas of an idle primary.
 const BEHIND_AFTER_MS: u64 = 60_000;
 
@@ -29,22 +31,22 @@ const BEHIND_AFTER_MS: u64 = 60_000;
 pub(crate) struct StandbyWatch {
     metrics: Arc<Metrics>,
     warning: Mutex<Option<v1::NodeProblem>>,
-    /// Whether this node is the controller, and its latest round has found no successor or has
-    /// waited long enough for the bucket.
-    is_clear: AtomicBool,
+    /// When this node, as the controller, last found no successor or had waited long enough for the
+    /// bucket. `None` once it has found one.
+    cleared_at: Mutex<Option<Instant>>,
     /// Starts the next round early.
     asked: Notify,
 }
 
 impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
-        let (is_clear, asked) = (AtomicBool::new(false), Notify::new());
-        StandbyWatch { metrics, warning: Mutex::default(), is_clear, asked }
+        let (cleared_at, asked) = (Mutex::default(), Notify::new());
+        StandbyWatch { metrics, warning: Mutex::default(), cleared_at, asked }
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
     pub(super) fn is_clear_or_look(&self) -> bool {
-        let is_clear = self.is_clear.load(Ordering::Acquire);
+        let is_clear = self.cleared_at.lock().is_some_and(|at| at.elapsed() < CLEAR_MAX);
         if !is_clear {
             self.asked.notify_one();
         }
@@ -99,7 +101,6 @@ impl Controller {
     }
 
     async fn look_for_successor(&self) -> Result<(), Fault> {
-        self.standby.is_clear.store(false, Ordering::Release);
         if !self.leads_meta() || self.cached_role().is_none_or(|it| it == ClusterRole::Standby) {
             return Ok(());
         }
@@ -120,15 +121,15 @@ impl Controller {
 
     /// Searches for a marker. Lets the nodes serve unless it finds one in time.
     async fn search_buckets(&self) -> Result<Option<String>, Fault> {
-        let (is_clear, mut search) = (&self.standby.is_clear, pin!(self.backup.find_successor()));
-        let found = match timeout(MARKER_WAIT, &mut search).await {
-            Ok(found) => found,
-            Err(_) => {
-                is_clear.store(true, Ordering::Release);
-                search.await
+        let (cleared_at, mut search) =
+            (&self.standby.cleared_at, pin!(self.backup.find_successor()));
+        let found = loop {
+            match timeout(MARKER_WAIT, &mut search).await {
+                Ok(found) => break found,
+                Err(_) => *cleared_at.lock() = Some(Instant::now()),
             }
         };
-        is_clear.store(!matches!(found, Ok(Some(_))), Ordering::Release);
+        *cleared_at.lock() = (!matches!(found, Ok(Some(_)))).then(Instant::now);
         found
     }
 

@@ -14,10 +14,10 @@ use coracle_raft::clock::{Clock, HybridTime};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::{ALLOWED, Nodes, next_controller};
+use super::cluster::{ALLOWED, Nodes, next_controller, start};
 use super::continuous::{backed_up, chain, continuous, soon};
 use super::{backup, complete, create, run_until, single};
-use crate::backup::record::Entry;
+use crate::backup::record::{Backups, Entry};
 use crate::controller::Controller;
 use crate::recovery::Plan;
 
@@ -80,6 +80,69 @@ async fn recover(controller: &Controller, nodes: &Nodes) -> u64 {
     HybridTime::at_ms(plan.lost_until_ms()).0
 }
 
+/// Ends the series of `main` as a recovery without n1 does. Returns the series of that recovery.
+async fn recover_elsewhere(controller: &Controller, nodes: &Nodes) -> String {
+    let cluster_id = controller.map.current().unwrap().cluster_id().to_owned();
+    let series = layout::series(entry(controller, "main").await.created_ms + 1_000, &cluster_id);
+    let recovery = Some(Recovery { series: series.clone(), lost: vec![1], ..Recovery::default() });
+    let own = series_of(controller, "main").await;
+    put_marker(nodes, &own, &Successor { cluster_id, recovery }).await;
+    series
+}
+
+#[tokio::test]
+async fn a_recovery_of_lost_nodes_retires_them_and_not_the_recovered_cluster() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let recovered = recover_elsewhere(&controller, &nodes).await;
+    bucket(&nodes, "main").put(&layout::probe(&recovered, 1, 1), Bytes::new()).await.unwrap();
+    recover(&controller, &nodes).await;
+    let later =
+        |backups: &mut Backups| backups.entries.get_mut("main").unwrap().created_ms += 9_000;
+    controller.backup.change_backups(later).await.unwrap();
+    watch_until(&controller, async || role(&controller) == ClusterRole::Retired).await;
+    assert_eq!(marker(&nodes, "main", &recovered).await, None);
+}
+
+#[tokio::test]
+async fn lost_nodes_with_only_bases_retire_instead_of_writing_the_next() {
+    let (controller, nodes) = start().await;
+    let scheduled = v1::BackupSettings { every_ms: 3_600_000, keep_ms: 86_400_000, ..single() };
+    create(&controller, scheduled).await.unwrap();
+    recover_elsewhere(&controller, &nodes).await;
+    watch_until(&controller, async || entry(&controller, "main").await.is_superseded()).await;
+    assert_eq!(catalog::list(&*bucket(&nodes, "main")).await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn a_backup_that_the_recovery_did_not_know_is_marked_when_it_is_created_again() {
+    let (controller, nodes) = start().await;
+    let old = layout::series(1_000, controller.map.current().unwrap().cluster_id());
+    let manifest = layout::manifest(&layout::base(&old, 5));
+    bucket(&nodes, "main").put(&manifest, Bytes::new()).await.unwrap();
+    recover(&controller, &nodes).await;
+    create(&controller, single()).await.unwrap();
+    run_until(&controller, async || marker(&nodes, "main", &old).await.is_some()).await;
+}
+
+#[tokio::test]
+async fn nodes_that_may_only_create_objects_mark_the_old_series_and_go_on() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let old = series_of(&controller, "main").await;
+    nodes.buckets.deny_reads(true);
+    recover(&controller, &nodes).await;
+    complete(&controller).await;
+    nodes.buckets.deny_reads(false);
+    assert!(marker(&nodes, "main", &old).await.is_some());
+}
+
+#[tokio::test]
+async fn a_marker_that_cannot_be_read_ends_the_series_too() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let name = format!("{}/successor.crb", series_of(&controller, "main").await);
+    bucket(&nodes, "main").put(&name, "damaged".into()).await.unwrap();
+    assert!(controller.backup.find_successor().await.unwrap().is_some());
+}
+
 #[tokio::test]
 async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next_base() {
     let (controller, nodes, feed) = backed_up().await;
@@ -100,7 +163,7 @@ async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next
     nodes.buckets.set_unavailable(false);
     assert!(complete(&controller).await.version >= lost_before);
     let new = series_of(&controller, "main").await;
-    let recovery = Some(Recovery { series: new.clone(), kept_upto: 7, lost_before });
+    let recovery = Some(Recovery { series: new.clone(), kept_upto: 7, lost_before, lost: vec![2] });
     assert_eq!(marker(&nodes, "main", &old).await.unwrap().recovery, recovery);
     assert_eq!(contents(&nodes, &old), before);
     let bases = catalog::list(&*bucket(&nodes, "main")).await.unwrap();
@@ -164,11 +227,7 @@ async fn a_superseded_cluster_marks_each_series_and_stops_after_its_last_delta()
 #[tokio::test]
 async fn lost_nodes_that_start_serve_nothing_before_they_retire() {
     let (controller, nodes, _feed) = backed_up().await;
-    let cluster_id = controller.map.current().unwrap().cluster_id().to_owned();
-    let series = layout::series(Clock::now_ms(&*nodes) + 60_000, &cluster_id);
-    let recovery = Some(Recovery { series, kept_upto: 7, lost_before: soon(&nodes) });
-    let own = series_of(&controller, "main").await;
-    put_marker(&nodes, &own, &Successor { cluster_id, recovery }).await;
+    recover_elsewhere(&controller, &nodes).await;
     nodes.buckets.set_delay(Duration::from_millis(200));
     controller.hold_requests();
     let is_released = async || {
@@ -183,11 +242,14 @@ async fn lost_nodes_that_start_serve_nothing_before_they_retire() {
 async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_briefly() {
     let (controller, nodes, _feed) = backed_up().await;
     let serves = async || controller.map.current().unwrap().check_primary().is_ok();
-    nodes.buckets.set_delay(Duration::from_secs(3_600));
-    controller.hold_requests();
-    assert!(!serves().await);
-    let has_answered = async || serves().await && controller.answer_look().is_ok();
-    watch_until(&controller, has_answered).await;
+    for delay_ms in [300, 3_600_000] {
+        nodes.buckets.set_delay(Duration::from_millis(delay_ms));
+        let controller = next_controller(&controller, &nodes);
+        controller.hold_requests();
+        assert!(!serves().await);
+        watch_until(&controller, async || serves().await).await;
+        assert!(controller.answer_look().is_ok(), "a node that restarts now would wait");
+    }
 
     controller.backup.end_backup(v1::EndBackupRequest { name: "main".to_owned() }).await.unwrap();
     watch_until(&controller, async || !controller.map.current().unwrap().has_deltas()).await;
