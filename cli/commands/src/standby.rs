@@ -1,8 +1,10 @@
 //! Implements `coracle standby`, a client that fills a standby from a bucket and changes the roles
 //! of clusters. `standby.proto` gives the order of its calls.
 //!
-//! A `follower` imports `base`s and `deltas`, and `sweep` deletes what a base lacks. `follow` runs
-//! one as a service, and `promote` runs the last one. `decide` has their decisions.
+//! A `follower` imports the `base`s and `deltas` of its `origin`, as far as the `markers` allow.
+//! `sweep` deletes what a base lacks, and `stored` keeps in the standby what a promotion needs
+//! without the bucket. `follow` runs a follower as a service. `promote` runs its `checks`, the last
+//! follower, and its `own_backup`. `decide` has their decisions.
 //!
 //! - An import reads nothing, so repeating it is harmless.
 //! - The position names a delta or base before its first write, so a torn state never opens.
@@ -10,7 +12,10 @@
 
 mod stop;
 mod decide;
+mod origin;
+mod markers;
 mod follower;
+mod stored;
 mod sweep;
 mod erase;
 mod base;
@@ -18,6 +23,8 @@ mod deltas;
 mod status;
 mod follow;
 mod plan;
+mod own_backup;
+mod checks;
 mod promote;
 mod abort;
 

@@ -94,19 +94,37 @@ impl Admin {
     /// be repeated. Not a stable API.
     #[doc(hidden)]
     pub async fn change_standby(&self, fence: u64, step: Step) -> Result<v1::StandbyState, Error> {
+        Ok(self.send_standby_step(fence, step).await?.state.unwrap_or_default())
+    }
+
+    /// Returns the state that a follower has stored in the standby. Not a stable API.
+    #[doc(hidden)]
+    pub async fn stored_standby_state(&self) -> Result<Option<v1::StoredState>, Error> {
+        Ok(self.send_standby_step(0, Step::Load(true)).await?.stored)
+    }
+
+    async fn send_standby_step(
+        &self,
+        fence: u64,
+        step: Step,
+    ) -> Result<v1::ChangeStandbyResponse, Error> {
         let is_quick = matches!(step, Step::Progress(_));
+        let effect = match step {
+            Step::CheckOpen(_) | Step::CheckBackup(_) | Step::CheckRetire(_) | Step::Load(_) => {
+                Effect::Read
+            }
+            _ => Effect::IdempotentChange,
+        };
         let request = v1::ChangeStandbyRequest { fence, step: Some(step) };
         let call = |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().standby().change_standby(request).await }
         };
-        let response = if is_quick {
-            self.call_any_idempotent(call).await?
-        } else {
-            let (nodes, effect) = (self.responsive_first().await, Effect::IdempotentChange);
-            let timeout = self.timeout().max(STEP_TIMEOUT_MIN);
-            self.call_in_turn(&nodes, timeout, timeout, effect, call).await?
-        };
-        Ok(response.state.unwrap_or_default())
+        if is_quick {
+            return self.call_any_idempotent(call).await;
+        }
+        let (nodes, timeout) =
+            (self.responsive_first().await, self.timeout().max(STEP_TIMEOUT_MIN));
+        self.call_in_turn(&nodes, timeout, timeout, effect, call).await
     }
 }

@@ -10283,6 +10283,9 @@ pub struct StandbyRecord {
     /// Absent unless the cluster is retired.
     #[prost(message, optional, tag = "15")]
     pub retirement: ::core::option::Option<Retirement>,
+    /// Why a follower has stopped for good at `position`; empty if none has.
+    #[prost(string, tag = "16")]
+    pub outdated: ::prost::alloc::string::String,
 }
 /// Why a primary has stopped serving.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10341,11 +10344,14 @@ pub struct GetStandbyResponse {
 /// See StandbyService.ChangeStandby.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangeStandbyRequest {
-    /// The follower's fence: random, above 1, and the same on every retry. `abort`, `retire` and
-    /// `reopen` ignore it.
+    /// The follower's fence: random, above 1, and the same on every retry. `abort`, `retire`,
+    /// `reopen`, `load` and the checks ignore it.
     #[prost(uint64, tag = "1")]
     pub fence: u64,
-    #[prost(oneof = "change_standby_request::Step", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "change_standby_request::Step",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
+    )]
     pub step: ::core::option::Option<change_standby_request::Step>,
 }
 /// Nested message and enum types in `ChangeStandbyRequest`.
@@ -10381,6 +10387,22 @@ pub mod change_standby_request {
         /// then fails.
         #[prost(uint64, tag = "10")]
         Reopen(u64),
+        /// On a standby. Changes nothing.
+        #[prost(message, tag = "11")]
+        CheckOpen(super::CheckOpenStep),
+        /// On a standby, also after its promotion. Changes nothing.
+        #[prost(message, tag = "12")]
+        CheckBackup(super::CheckBackupStep),
+        /// On a primary: fails if `retire` would, or if the deltas of the backup with this name are not
+        /// current. Changes nothing.
+        #[prost(string, tag = "13")]
+        CheckRetire(::prost::alloc::string::String),
+        /// On a standby: replaces the stored state, unless that has a higher version.
+        #[prost(message, tag = "14")]
+        Store(super::StoredState),
+        /// On a standby: returns the stored state. Changes nothing.
+        #[prost(bool, tag = "15")]
+        Load(bool),
     }
 }
 /// See StandbyService.ChangeStandby.
@@ -10389,6 +10411,9 @@ pub struct ChangeStandbyResponse {
     /// The state after the step.
     #[prost(message, optional, tag = "1")]
     pub state: ::core::option::Option<StandbyState>,
+    /// The result of `load`; absent if nothing is stored.
+    #[prost(message, optional, tag = "2")]
+    pub stored: ::core::option::Option<StoredState>,
 }
 /// Gives all keyspaces the fence. Returns once no earlier follower can write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10432,6 +10457,43 @@ pub struct ProgressStep {
     /// See StandbyRecord.message. At most 1 KiB.
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
+    /// See StandbyRecord.outdated. At most 1 KiB. It is recorded only together with `position`.
+    #[prost(string, tag = "5")]
+    pub outdated: ::prost::alloc::string::String,
+}
+/// What a promotion needs from the bucket besides keys and erasures, in case the bucket is lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredState {
+    /// The version from which it holds.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The primary's keyspaces and access policy, in the follower's encoding. At most 1 MiB.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub state: ::prost::bytes::Bytes,
+}
+/// Fails if `open` would: a shard has no majority, the clock is behind, or the policy revokes the
+/// key of a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckOpenStep {
+    /// See OpenStep.policy.
+    #[prost(message, optional, tag = "1")]
+    pub policy: ::core::option::Option<Policy>,
+    /// The version that `applied` will have.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+/// Fails if the nodes could not start a continuous backup. Passes if the cluster has one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckBackupStep {
+    /// See BackupSettings.name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// See BackupSettings.url.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// Whether the nodes must have a key.
+    #[prost(bool, tag = "3")]
+    pub encrypted: bool,
 }
 /// Makes the attempt final. The first decision stays.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10453,7 +10515,8 @@ pub struct ErasuresStep {
 /// Makes a decided standby the primary, with the state at `applied`. Every shard needs a quorum.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OpenStep {
-    /// The primary's access policy, which replaces the standby's. If absent, the standby's stays.
+    /// The primary's access policy, which replaces the standby's. If absent, the standby's stays. It
+    /// must not revoke the key of a node.
     #[prost(message, optional, tag = "1")]
     pub policy: ::core::option::Option<Policy>,
 }
@@ -10489,7 +10552,12 @@ pub mod standby_service_client {
     ///
     /// 1. `follow` with a new fence. Continue from the record's position.
     /// 1. `mirror` before the first import, and whenever the backup's keyspaces differ.
-    /// 1. Import into NAME@FENCE, and report `progress`. Repeat from 2.
+    /// 1. Import into NAME@FENCE. Send `erasures` and `store` if they differ.
+    /// 1. Report `progress`. Repeat from 2.
+    ///
+    /// Before a promotion, send `check_open` and `check_backup` to the standby, and for a switchover
+    /// `check_retire` to the primary. Repeat `check_open` just before `decide`. Nodes of 0.3.0 answer
+    /// these, `store` and `load` with INVALID_ARGUMENT.
     ///
     /// To switch over:
     ///
@@ -10681,7 +10749,12 @@ pub mod standby_service_server {
     ///
     /// 1. `follow` with a new fence. Continue from the record's position.
     /// 1. `mirror` before the first import, and whenever the backup's keyspaces differ.
-    /// 1. Import into NAME@FENCE, and report `progress`. Repeat from 2.
+    /// 1. Import into NAME@FENCE. Send `erasures` and `store` if they differ.
+    /// 1. Report `progress`. Repeat from 2.
+    ///
+    /// Before a promotion, send `check_open` and `check_backup` to the standby, and for a switchover
+    /// `check_retire` to the primary. Repeat `check_open` just before `decide`. Nodes of 0.3.0 answer
+    /// these, `store` and `load` with INVALID_ARGUMENT.
     ///
     /// To switch over:
     ///

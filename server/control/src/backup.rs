@@ -38,6 +38,7 @@ mod begin;
 mod finish;
 mod deltas;
 mod successor;
+mod promotion;
 mod tasks;
 mod run;
 #[cfg(test)]

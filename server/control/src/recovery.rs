@@ -286,7 +286,7 @@ fn check_parts(shard: &v1::Shard, groups: &[NewGroup], lost: &[u64]) -> Result<(
 
 /// Returns whether a shard can have a majority without the `lost` nodes. The map learns late of a
 /// promotion, so a replica that is about to vote counts.
-fn may_have_majority(shard: &v1::Shard, lost: &[u64]) -> bool {
+pub(crate) fn may_have_majority(shard: &v1::Shard, lost: &[u64]) -> bool {
     let voters = shard.replicas.iter().filter(|replica| is_voter(replica)).count();
     let remaining = shard.replicas.iter().filter(|replica| !lost.contains(&replica.node));
     2 * remaining.filter(|replica| is_voter(replica) || replica.becomes_voter).count() > voters

@@ -5,6 +5,7 @@
 //! record in one batch. `handlers` makes each change effective on the nodes, as restores do.
 //! `watch` reports a standby that is behind, and retires a primary that has a successor. `gate`
 //! keeps a starting node from serving until then.
+//! `checks` finds out beforehand what would stop a promotion half way.
 //!
 //! Two clusters never both accept writes in a switchover: the standby opens only after a decision,
 //! which needs the primary's final version, and the primary reopens only for an attempt that the
@@ -13,6 +14,7 @@
 mod record;
 mod follow;
 mod roles;
+mod checks;
 mod handlers;
 mod watch;
 mod gate;

@@ -54,6 +54,11 @@ fn audit_detail(step: Option<&Step>) -> Option<String> {
         Some(Step::Abort(attempt)) => format!("abort attempt {attempt}"),
         Some(Step::Retire(step)) => format!("retire for attempt {}", step.attempt),
         Some(Step::Reopen(attempt)) => format!("reopen after attempt {attempt}"),
+        Some(Step::CheckOpen(_)) => "check the opening".to_owned(),
+        Some(Step::CheckBackup(_)) => "check the new backup".to_owned(),
+        Some(Step::CheckRetire(_)) => "check the retirement".to_owned(),
+        Some(Step::Store(step)) => format!("store the state of version {}", step.version),
+        Some(Step::Load(_)) => "load the stored state".to_owned(),
         None => "no step".to_owned(),
     })
 }

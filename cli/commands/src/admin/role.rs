@@ -2,19 +2,22 @@
 
 use std::path::PathBuf;
 
+use coracle_backup::successor::Successor;
 use coracle_client::Client;
 use coracle_proto::v1::ClusterRole;
 
 use super::cluster_state::STATUS_TIMEOUT;
 use crate::args::{LocationArgs, SourceArgs};
 use crate::backup::source;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::Output;
+use crate::quote::printable;
 
 /// The name of a role in which a cluster is of no use to clients.
 pub(super) const RETIRED: &str = "retired";
 
-/// Returns the id and the hash seed of the cluster that wrote the newest base at `url`.
+/// Returns the id and the hash seed of the cluster that wrote the newest base at `url`. Refuses a
+/// cluster from which a standby has taken over, because it writes nothing more.
 pub(super) async fn read_primary(
     url: String,
     key_files: Vec<PathBuf>,
@@ -23,6 +26,20 @@ pub(super) async fn read_primary(
     let location = LocationArgs { url, key_files, allow_unencrypted: false };
     let source = source::open(&SourceArgs { location, ..Default::default() }, output).await?;
     let manifest = source.base.manifest();
+    let markers = Successor::read_all(&*source.bucket, &source.name.series, &source.keys).await;
+    let markers = markers.map_err(|error| source::failure("look for a successor", &error))?;
+    if let Some(Successor { cluster_id, recovery: None }) = markers.last() {
+        let what = format!(
+            "cluster {cluster_id} has taken over from cluster {}, which wrote the newest base \
+             at {}",
+            manifest.cluster_id,
+            source.url()
+        );
+        return Err(Failure::new(Exit::Precondition, printable(&what)).next(
+            "give the URL that coracle backup status shows on the present primary, once its first \
+             base is complete",
+        ));
+    }
     Ok((manifest.cluster_id.clone(), manifest.hash_seed))
 }
 

@@ -58,12 +58,21 @@ pub struct PromoteArgs {
     #[arg(long, conflicts_with = "from")]
     pub lost: bool,
     /// Bucket or folder for the new primary's continuous backup, without the backup's name
-    #[arg(long, value_name = "URL")]
-    pub to: String,
+    #[arg(long, value_name = "URL", required_unless_present = "no_backup")]
+    pub to: Option<String>,
+    /// Start no backup, and leave the new primary unprotected
+    #[arg(long, conflicts_with = "to")]
+    pub no_backup: bool,
+    /// Fail over even if the bucket is gone. The old primary then does not learn of it
+    #[arg(long, conflicts_with = "from")]
+    pub without_bucket: bool,
+    /// Fail over even if another standby or a recovery has taken over, and lose their writes
+    #[arg(long, conflicts_with = "from")]
+    pub accept_outdated: bool,
     /// Accept that this keyspace loses its keys; can be repeated
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
     pub without: Vec<String>,
-    /// Show the plan, without changing anything
+    /// Run the checks and show the plan, without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// Confirm with the standby's name instead of prompting

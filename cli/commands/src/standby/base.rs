@@ -37,7 +37,7 @@ impl Follower<'_> {
                 .into());
         }
         let mut position = self.position.clone();
-        let importing = position.begin_base(version);
+        let importing = position.begin_base(name);
         self.record(position).await?;
         let state = decide::state_of_base(manifest);
         self.mirror(decide::mirror_step(&state, &self.standby, false)).await?;
@@ -60,16 +60,17 @@ impl Follower<'_> {
             self.activity.set("deleting the keys that the base lacks");
             self.sweep(&base, &keyspaces).await?;
         }
+        let is_stored = self.store(&state, version).await?;
         self.activity.set(&format!("following: at {}", decide::time_of(version)));
         self.record(Position {
-            series: name.series.clone(),
             base: version,
             base_completed_ms: manifest.completed_at_ms,
             applied: version,
             delta: None,
-            reach: version,
             importing: None,
             kept: Kept::of_base(version),
+            is_stored,
+            ..self.position.clone()
         })
         .await
     }

@@ -7,6 +7,7 @@ use coracle_backup::delta::{Logged, State};
 use coracle_backup::manifest::Manifest;
 use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1::{self, ClusterRole};
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::erasures::version_ms;
@@ -25,7 +26,7 @@ pub(super) const LEAD_MAX_MS: u64 = 300_000;
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Position {
-    /// The series of `base`, and of the deltas after it.
+    /// The series of the latest base whose import has begun, and of the deltas after it.
     pub(super) series: String,
     /// The version of the latest base that was imported whole; 0 if there is none.
     pub(super) base: u64,
@@ -37,10 +38,18 @@ pub(super) struct Position {
     pub(super) delta: Option<(u64, u64)>,
     /// The highest version that may have been written.
     pub(super) reach: u64,
+    /// The version of the latest change or base that may have been written. Unlike `reach`, it
+    /// stays behind empty deltas. `None` after a follower of 0.3.0.
+    pub(super) changed: Option<u64>,
     /// The base whose import has begun.
     pub(super) importing: Option<Importing>,
     /// The history that the shards must keep. It changes only together with `applied`.
     pub(super) kept: Kept,
+    /// Whether the standby stores the keyspaces, policy and erasures of `applied`. A follower of
+    /// 0.3.0 drops the field, so a state that it has left behind is not used.
+    pub(super) is_stored: bool,
+    /// Whether the follower has a key.
+    pub(super) is_encrypted: bool,
 }
 
 /// Time that the nodes get to find an imported subscription and hold its changes: three of their
@@ -118,6 +127,16 @@ impl Position {
         self.base != 0 && self.importing.is_none() && self.reach <= self.applied
     }
 
+    /// Returns the version after which no import has changed the standby.
+    pub(super) fn last_change(&self) -> u64 {
+        self.changed.unwrap_or(self.reach)
+    }
+
+    /// Notes that a delta is about to change the standby at versions up to `version`.
+    pub(super) fn change(&mut self, version: u64) {
+        self.changed = Some(self.last_change().max(version));
+    }
+
     /// Selects the base to import from those of the primary, oldest first: an unfinished one unless
     /// it `is_broken`, or else the newest. No import can take back a write, so it must cover all.
     pub(super) fn next_base<'a>(
@@ -133,10 +152,12 @@ impl Position {
     }
 
     /// Begins or continues the import of a base.
-    pub(super) fn begin_base(&mut self, version: u64) -> Importing {
+    pub(super) fn begin_base(&mut self, base: &BaseName) -> Importing {
+        let version = base.version;
         let new = Importing { version, arcs: 0, sweeps: self.reach != 0 };
         let importing = self.importing.filter(|it| it.version == version).unwrap_or(new);
-        (self.importing, self.reach) = (Some(importing), version);
+        (self.importing, self.reach, self.changed) = (Some(importing), version, Some(version));
+        self.series.clone_from(&base.series);
         importing
     }
 }
@@ -220,6 +241,23 @@ pub(super) fn mirror_step(
     v1::MirrorStep { keyspaces, without }
 }
 
+/// Returns whether a step deletes one of the standby's keyspaces.
+pub(super) fn deletes_keyspace(step: &v1::MirrorStep, standby: &v1::StandbyState) -> bool {
+    let stays = |own: &v1::Keyspace| {
+        step.keyspaces.iter().any(|it| it.id == own.id)
+            || (step.without.contains(&own.name)
+                && step.keyspaces.iter().all(|it| it.name != own.name))
+    };
+    !standby.keyspaces.iter().all(stays)
+}
+
+/// Decodes the access policy of a state; `None` if it has none.
+pub(super) fn policy_of(state: &State) -> Result<Option<v1::Policy>, Failure> {
+    let policy = v1::Policy::decode(&state.policy[..])
+        .map_err(|error| Failure::failed(format!("the backup's policy is invalid: {error}")))?;
+    Ok(Some(policy).filter(|_| !state.policy.is_empty()))
+}
+
 /// Returns the names of the keyspaces whose keys a promotion loses.
 pub(super) fn lossy(state: &State) -> Vec<String> {
     let unlogged = state.keyspaces.iter().filter(|it| state.since(it.id).is_none());
@@ -253,6 +291,8 @@ pub(super) fn check_pair(
             "--from names cluster {}, but the standby follows {}",
             primary.cluster_id, standby.standby_of
         )
+    } else if successor.as_ref() == Some(&primary.cluster_id) {
+        "--from names nodes that a recovery has replaced".to_owned()
     } else if let Some(other) = successor.filter(|it| *it != standby.cluster_id) {
         format!("the primary has retired for another standby, cluster {other}")
     } else {
@@ -260,6 +300,18 @@ pub(super) fn check_pair(
     };
     let failure = Failure::new(Exit::Precondition, printable(&what));
     Err(failure.next("coracle standby status shows each cluster's id and role"))
+}
+
+/// Refuses a primary that has retired for an attempt that the standby has ended.
+pub(super) fn check_attempt(
+    standby: &v1::StandbyState,
+    primary: &v1::StandbyState,
+) -> Result<(), Failure> {
+    if record_of(primary).retirement.is_none_or(|it| it.attempt == record_of(standby).attempt) {
+        return Ok(());
+    }
+    let what = "the primary has retired for a promotion that was aborted";
+    Err(Failure::new(Exit::Precondition, what).next("first: coracle standby abort --from PRIMARY"))
 }
 
 /// Returns the attempts that an abort ends on both clusters.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_backup::Error;
-use coracle_backup::delta::{Change, Changes, DeltaName};
+use coracle_backup::delta::{Change, Changes, DeltaName, State};
 use coracle_proto::v1;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
@@ -14,6 +14,7 @@ use crate::quote::printable;
 use super::base::RECORD_BYTES;
 use super::decide::{self, Position, time_of};
 use super::follower::Follower;
+use super::markers::Route;
 use super::stop::{Stop, fetch};
 
 /// Memory for the changes of one delta, several times what writers put into one. A delta is read
@@ -35,10 +36,9 @@ type Pending = BTreeMap<u32, Vec<v1::ImportRecord>>;
 
 impl Follower<'_> {
     /// Imports deltas up to the newest. Fails with [`Stop::Blocked`] if only a base leads further.
-    pub(super) async fn import_deltas(&mut self) -> Result<(), Stop> {
+    pub(super) async fn import_deltas(&mut self, route: &Route) -> Result<(), Stop> {
         let series = self.origin.series(&self.position.series);
-        let applied = self.position.applied;
-        let chain = fetch(|| series.chain(applied, u64::MAX)).await?;
+        let chain = route.chain(self.origin, &self.position).await?;
         let mut changes = series.changes(&chain, None);
         for name in &chain.links {
             self.import_delta(*name, &mut changes).await?;
@@ -46,15 +46,15 @@ impl Follower<'_> {
         match chain.hole {
             Some(Error::Invalid(why)) => Err(Stop::gap(printable(&why))),
             Some(error) => Err(error.into()),
-            None if self.origin.newest_series().await? > self.position.series => {
-                Err(Stop::gap("the primary has begun its backup anew"))
-            }
-            None => self.check_not_outrun().await,
+            None => match route.end_of(&self.position.series) {
+                Some(why) => Err(Stop::gap(why)),
+                None => self.check_not_outrun(route).await,
+            },
         }
     }
 
     /// Fails if the deltas have ended long before a base. It reads nothing while they are recent.
-    async fn check_not_outrun(&self) -> Result<(), Stop> {
+    async fn check_not_outrun(&self, route: &Route) -> Result<(), Stop> {
         let applied = self.position.applied;
         if now_ms() <= version_ms(applied) + decide::LEAD_MAX_MS {
             return Ok(());
@@ -62,7 +62,7 @@ impl Follower<'_> {
         // More deltas may have come during a long import.
         let series = self.origin.series(&self.position.series);
         let has_more = fetch(|| series.newest()).await?.is_some_and(|it| it.to > applied);
-        if has_more || !decide::is_outrun(applied, &self.origin.bases().await?) {
+        if has_more || !decide::is_outrun(applied, &route.select(self.origin.bases().await?)) {
             return Ok(());
         }
         Err(Stop::gap(format!("the backup has no deltas after {}", time_of(applied))))
@@ -94,27 +94,48 @@ impl Follower<'_> {
                 self.activity.set(&format!("following: at {}", time_of(name.to)));
                 let may_be_older = version_ms(name.to) <= self.position.base_completed_ms;
                 let step = decide::mirror_step(&batch.state, &self.standby, may_be_older);
-                if !pending.is_empty() && self.position.reach < name.to {
-                    self.record(Position { reach: name.to, ..self.position.clone() }).await?;
+                let mut position = self.position.clone();
+                if let Some(version) = pending.values().flatten().map(|it| it.version).max() {
+                    position.change(version);
+                    position.reach = position.reach.max(name.to);
+                }
+                if decide::deletes_keyspace(&step, &self.standby) {
+                    position.change(name.to);
+                }
+                if position != self.position {
+                    self.record(position).await?;
                 }
                 self.mirror(step).await?;
                 self.import_pending(std::mem::take(&mut pending)).await?;
                 size = 0;
             }
             if is_complete {
-                let period = |version: u64| version_ms(version) / RELEASE_INTERVAL_MS;
-                if period(name.to) != period(self.position.applied) {
-                    self.release_history().await?;
-                }
-                let (delta, reach) = (Some((name.from, name.to)), self.position.reach.max(name.to));
-                let now_ms = decide::record_of(&self.standby).reported_ms;
-                let kept = self.position.kept.advanced(self.position.applied, now_ms);
-                let position =
-                    Position { applied: name.to, delta, reach, kept, ..self.position.clone() };
-                return self.record(position).await;
+                return self.finish_delta(name, &batch.state).await;
             }
         }
         Ok(())
+    }
+
+    /// Records that the standby has all changes of a delta.
+    async fn finish_delta(&mut self, name: DeltaName, state: &State) -> Result<(), Stop> {
+        let period = |version: u64| version_ms(version) / RELEASE_INTERVAL_MS;
+        if period(name.to) != period(self.position.applied) {
+            self.release_history().await?;
+            // Nodes that have refused the state may have been upgraded since.
+            self.stored.take_if(|(_, is_stored)| !*is_stored);
+        }
+        let is_stored = self.store(state, name.to).await?;
+        let now_ms = decide::record_of(&self.standby).reported_ms;
+        self.record(Position {
+            applied: name.to,
+            delta: Some((name.from, name.to)),
+            reach: self.position.reach.max(name.to),
+            changed: Some(self.position.last_change()),
+            kept: self.position.kept.advanced(self.position.applied, now_ms),
+            is_stored,
+            ..self.position.clone()
+        })
+        .await
     }
 
     async fn release_history(&self) -> Result<(), Stop> {

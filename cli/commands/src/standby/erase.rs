@@ -8,7 +8,6 @@ use coracle_proto::v1;
 
 use crate::backup::erasures::{Erased, Erasures, version_ms};
 
-use super::decide;
 use super::follower::Follower;
 use super::stop::{Stop, fetch};
 
@@ -37,8 +36,8 @@ impl Follower<'_> {
         }
         let bases = origin.bases().await?;
         for name in bases.iter().rev().filter(|it| it.complete && it.version > applied) {
-            if let Some(base) = unless_damaged(origin.base(&name.folder).await)? {
-                states.push(decide::state_of_base(base.manifest()));
+            if let Some(state) = unless_damaged(origin.base_state(&name.folder).await)? {
+                states.push(state);
                 break;
             }
         }

@@ -1,4 +1,4 @@
-//! Implements `coracle standby follow`: runs a follower until the standby is promoted.
+//! Implements `coracle standby follow`: runs a follower until the standby is promoted or outdated.
 //!
 //! It keeps no state of its own, so it may be killed at any time. A new process takes the fence at
 //! once. One that has lost the fence waits until its holder falls silent.
@@ -18,12 +18,13 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
 use super::decide::{is_promoted, record_of, require_standby};
-use super::follower::{Activity, Follower, Origin};
+use super::follower::{Activity, Follower};
+use super::origin::Origin;
 use super::plan::Plan;
 use super::status::{SILENCE_MAX, show};
 use super::stop::{Stop, state_of};
 
-/// Pause between looks at the bucket, each of which costs four listings. Deltas come every 2 s.
+/// Pause between looks at the bucket, each of which costs five listings. Deltas come every 2 s.
 const POLL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause while only a new base or a repair of the bucket helps. Each look lists all bases.
@@ -36,8 +37,7 @@ struct Service<'a> {
     args: &'a FollowArgs,
     target: &'a Target,
     client: &'a Client,
-    output: &'a Output,
-    activity: Activity,
+    activity: Activity<'a>,
 }
 
 /// Runs `coracle standby follow`.
@@ -55,11 +55,11 @@ pub(super) async fn run(
         let standby = state_of(&client).await?;
         require_standby(&standby)?;
         let origin = Origin::new(Location::open(&args.location).await?, &standby)?;
-        let plan = Plan::read("follow", &origin, &standby).await?;
+        let plan = Plan::read("follow", &origin, &standby, false).await?;
         return output.item("StandbyPlan", &plan, || plan.text());
     }
     let activity = Activity::new(output);
-    let service = Service { args, target: &target, client: &client, output, activity };
+    let service = Service { args, target: &target, client: &client, activity };
     let result = if args.once { service.once().await? } else { service.serve().await? };
     drop(service);
     show(&result, output)
@@ -71,7 +71,7 @@ impl Service<'_> {
         let origin = self.origin(&standby).await?;
         let mut follower =
             Follower::begin(self.client, &origin, &self.activity, &standby, 0).await?;
-        follower.catch_up(self.output).await?;
+        follower.catch_up().await?;
         Ok(follower.standby)
     }
 
@@ -89,7 +89,7 @@ impl Service<'_> {
             };
             // After an outage, the last report may be this process's own, or long past.
             yields = matches!(stop, Stop::Conflict(_));
-            if let Stop::Failed(failure) = stop {
+            if let Stop::Failed(failure) | Stop::Outdated(failure) = stop {
                 // A promotion makes the cluster refuse imports.
                 let state = self.client.admin().standby().await;
                 return state.ok().filter(is_promoted).ok_or(failure);
@@ -142,11 +142,11 @@ impl Service<'_> {
         let mut follower =
             Follower::begin(self.client, &origin, &self.activity, standby, 0).await?;
         self.activity.set("following");
-        self.activity.note(self.output, &format!("following {}", origin.bucket.url()));
+        self.activity.note(&format!("following {}", origin.bucket.url()));
         let fence = follower.fence;
         let importing = async {
             loop {
-                match follower.catch_up(self.output).await {
+                match follower.catch_up().await {
                     Ok(()) => {
                         said.clear();
                         sleep(POLL_PAUSE).await;
@@ -183,7 +183,7 @@ impl Service<'_> {
     fn warn(&self, failure: &Failure, said: &mut String) {
         if *said != failure.what {
             said.clone_from(&failure.what);
-            self.activity.note(self.output, &format!("warning: {said}; trying again"));
+            self.activity.note(&format!("warning: {said}; trying again"));
         }
     }
 }

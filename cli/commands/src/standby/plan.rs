@@ -2,23 +2,31 @@
 
 use std::time::Duration;
 
-use coracle_backup::delta::{DeltaName, State};
+use coracle_backup::catalog::BaseName;
+use coracle_backup::delta::State;
 use coracle_client::Client;
 use coracle_proto::v1;
 use serde::Serialize;
 
+use crate::failure::{Exit, Failure};
 use crate::output::count_of;
 use crate::quote::printable;
 
 use super::decide::{self, Position, STOPPED, time_of};
-use super::follower::Origin;
+use super::origin::Origin;
 use super::stop::{Stop, fetch};
+use super::stored;
+use super::sweep::{LOST_UNMARKED, lost_unmarked};
 
 /// Time to list the primary's subscriptions. One that has retired already never answers.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What follows if a promotion cannot put its marker.
+pub(super) const NO_MARKER: &str = "without successor.crb, neither the old primary nor another \
+    standby learns of the promotion, and two clusters may accept writes: keep them stopped";
+
 /// What a command will do. Versions are strings, as in the status.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Plan {
     /// `follow`, `switchover` or `failover`.
@@ -36,8 +44,20 @@ pub(super) struct Plan {
     reaches_at: String,
     /// The damage or gap that is known to stop the import.
     pub(super) obstacle: Option<String>,
+    /// Whether the bucket shows that obstacle now. Otherwise it may have been repaired.
+    #[serde(skip)]
+    pub(super) is_blocked: bool,
+    /// The time of a base that the import does not reach, although it is complete.
+    newer_base_at: Option<String>,
+    /// Why the standby is outdated, if the operator has accepted that.
+    outdated: Option<String>,
+    /// Why the bucket is not used.
+    bucket_gone: Option<String>,
     /// The keyspaces whose keys a promotion loses.
-    pub(super) without: Vec<String>,
+    without: Vec<String>,
+    /// The version that the import reaches, and its state, which is empty if it is damaged.
+    #[serde(skip)]
+    pub(super) end: (u64, State),
     /// The version of the last base that the standby will have imported.
     #[serde(skip)]
     last_base: u64,
@@ -46,70 +66,110 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Lists the bucket. Damage within changes shows only if a follower has met it.
+    /// Lists the bucket. Damage within changes shows only if a follower has met it. Refuses an
+    /// outdated standby, unless the operator `accepts` it.
     pub(super) async fn read(
         action: &'static str,
         origin: &Origin,
         standby: &v1::StandbyState,
+        accepts: bool,
     ) -> Result<Plan, Stop> {
         let record = decide::record_of(standby);
         let (position, bases) = (Position::of(&record)?, origin.bases().await?);
-        let newest_series = origin.newest_series().await?;
-        let mut obstacle = record.message.strip_prefix(STOPPED).map(str::to_owned);
+        let route = origin.route(&standby.cluster_id, &position, accepts).await?;
+        let bases = route.select(bases);
+        let reported = record.message.strip_prefix(STOPPED);
+        let mut reported =
+            reported.filter(|it| !record.outdated.starts_with(it)).map(str::to_owned);
+        if record.outdated == LOST_UNMARKED {
+            return Err(lost_unmarked());
+        }
         let mut chain = None;
         if position.base != 0 && position.importing.is_none() {
-            let series = origin.series(&position.series);
-            chain = Some(fetch(|| series.chain(position.applied, u64::MAX)).await?);
+            chain = Some(route.chain(origin, &position).await?);
         }
         let is_enough = chain
             .as_ref()
             .is_some_and(|it| it.hole.is_none() && !decide::is_outrun(it.end, &bases))
-            && obstacle.is_none()
-            && newest_series == position.series;
+            && reported.is_none()
+            && route.end_of(&position.series).is_none();
         let base = position.next_base(&bases, false).filter(|_| !is_enough);
         if let Some(base) = base {
             // A new base leads past it. If the plan named it, a failover would accept any other.
-            obstacle = obstacle.filter(|_| position.importing.is_some());
+            reported = reported.filter(|_| position.importing.is_some());
             let series = origin.series(&base.series);
             chain = Some(fetch(|| series.chain(base.version, u64::MAX)).await?);
         }
         let Some(chain) = chain else {
             return Err(Stop::gap("the backup has no complete base to import"));
         };
-        obstacle = chain.hole.as_ref().map(ToString::to_string).or(obstacle);
         let series = base.map_or(&position.series, |it| &it.series);
-        let known = position.delta.filter(|_| base.is_none());
-        let known = known.map(|(from, to)| DeltaName { from, to });
-        let state = match (chain.links.last().copied().or(known), base) {
-            (Some(name), _) => origin.state(series, name).await,
-            (None, Some(base)) => {
-                origin.base(&base.folder).await.map(|it| decide::state_of_base(it.manifest()))
-            }
-            (None, None) => Ok(State::default()),
+        let mut listed = chain.hole.as_ref().map(ToString::to_string).or(route.end_of(series));
+        let state = match (chain.links.last(), base) {
+            (Some(name), _) => origin.state(series, *name).await,
+            (None, Some(base)) => origin.base_state(&base.folder).await,
+            (None, None) => origin.state_at(&position).await,
         };
-        let without = match state {
-            Ok(state) => decide::lossy(&state),
-            // A promotion checks the keyspaces again at the version that it reaches.
+        let state = match state {
+            // A promotion checks the state again at the version that it reaches.
             Err(Stop::Blocked(failure)) => {
-                obstacle.get_or_insert(failure.what);
-                Vec::new()
+                listed.get_or_insert(failure.what);
+                State::default()
             }
-            Err(stop) => return Err(stop),
+            result => result?,
         };
+        let is_newer = |it: &&BaseName| it.complete && it.version > chain.end;
+        let newer_base = bases.iter().rfind(is_newer).filter(|_| action == "failover");
         Ok(Plan {
+            base_at: base.map(|it| time_of(it.version)),
+            deltas: chain.links.len(),
+            is_blocked: listed.is_some(),
+            obstacle: listed.or(reported),
+            newer_base_at: newer_base.map(|it| time_of(it.version)),
+            outdated: route.outdated,
+            last_base: base.map_or(position.base, |it| it.version),
+            ..Plan::new(action, standby, &position, (chain.end, state))
+        })
+    }
+
+    /// Plans to open the standby as it is, because the bucket is `gone`. Refuses an outdated
+    /// standby, unless the operator `accepts` it.
+    pub(super) async fn without_bucket(
+        action: &'static str,
+        gone: &str,
+        (client, standby): (&Client, &v1::StandbyState),
+        accepts: bool,
+    ) -> Result<Plan, Stop> {
+        let record = decide::record_of(standby);
+        let position = Position::of(&record)?;
+        let state = stored::load(client, &position).await?;
+        let outdated = Some(record.outdated).filter(|why| !why.is_empty());
+        if let Some(why) = outdated.as_ref().filter(|_| !accepts) {
+            let next = "if that cluster and its backup are lost too, pass --accept-outdated";
+            return Err(Stop::Outdated(Failure::new(Exit::Unhealthy, printable(why)).next(next)));
+        }
+        let plan = Plan::new(action, standby, &position, (position.applied, state));
+        Ok(Plan { outdated, bucket_gone: Some(gone.to_owned()), ..plan })
+    }
+
+    fn new(
+        action: &'static str,
+        standby: &v1::StandbyState,
+        position: &Position,
+        end: (u64, State),
+    ) -> Plan {
+        Plan {
             action,
             cluster_id: standby.cluster_id.clone(),
             standby_of: standby.standby_of.clone(),
             applied_at: (position.applied != 0).then(|| time_of(position.applied)),
-            base_at: base.map(|it| time_of(it.version)),
-            deltas: chain.links.len(),
-            reaches: chain.end.to_string(),
-            reaches_at: time_of(chain.end),
-            obstacle,
-            without,
-            last_base: base.map_or(position.base, |it| it.version),
-            subscriptions_with_gap: None,
-        })
+            reaches: end.0.to_string(),
+            reaches_at: time_of(end.0),
+            without: decide::lossy(&end.1),
+            end,
+            last_base: position.base,
+            ..Plan::default()
+        }
     }
 
     /// Finds the subscriptions that would get a gap, because a base holds no changes.
@@ -119,6 +179,22 @@ impl Plan {
             let behind = all.into_iter().filter(|it| it.acknowledged.0 < self.last_base);
             behind.map(|it| it.name).collect()
         });
+    }
+
+    /// Returns what the operator confirms.
+    pub(super) fn warning(&self) -> &'static str {
+        match self.action {
+            _ if self.outdated.is_some() => {
+                "this loses all writes since another standby or a recovery took over, and cannot \
+                 be undone"
+            }
+            _ if self.bucket_gone.is_some() => {
+                "this loses all writes that the standby lacks, does not stop the old primary, and \
+                 cannot be undone"
+            }
+            "failover" => "this loses the primary's latest writes, and cannot be undone",
+            _ => "this retires the primary, and makes the standby serve its clients",
+        }
     }
 
     pub(super) fn text(&self) -> String {
@@ -131,6 +207,16 @@ impl Plan {
             format!("to import   {}{deltas}, up to {reaches_at}", base.unwrap_or_default()),
         ];
         lines.extend(self.obstacle.as_ref().map(|it| format!("stops early {it}")));
+        lines.extend(self.newer_base_at.as_ref().map(|at| {
+            format!("leaves out  the newer base of {at}, which only coracle restore would give")
+        }));
+        lines.extend(self.outdated.as_ref().map(|why| {
+            format!("outdated    {why}; coracle restore of that cluster's backup gives its writes")
+        }));
+        if let Some(why) = &self.bucket_gone {
+            lines.push(format!("no bucket   {why}"));
+            lines.push(format!("no marker   {NO_MARKER}"));
+        }
         if !self.without.is_empty() {
             lines.push(format!("lacks       all keys of {}", self.without.join(", ")));
         }

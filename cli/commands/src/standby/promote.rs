@@ -3,28 +3,27 @@
 
 use std::time::Duration;
 
-use coracle_backup::successor::Successor;
-use coracle_backup::{BucketUrl, layout};
+use coracle_backup::BucketUrl;
 use coracle_client::Client;
-use coracle_client::admin::BackupSettings;
+use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
-use coracle_proto::v1::{self, ClusterRole};
-use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use crate::args::{Global, PromoteArgs};
 use crate::backup::source::{Location, parse_url};
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
-use crate::quote::printable;
 use crate::{admin, prompt};
 
+use super::checks::{Checks, check_state};
 use super::connect_primary;
-use super::decide::{self, record_of};
-use super::follower::{Activity, Follower, Origin};
-use super::plan::Plan;
+use super::decide::{self, Position, record_of};
+use super::follower::{Activity, Follower};
+use super::origin::Origin;
+use super::own_backup::OwnBackup;
+use super::plan::{NO_MARKER, Plan};
 use super::status::show;
-use super::stop::{Stop, call, change, fetch, state_of};
+use super::stop::{Stop, change, refusal, state_of, with_next};
 
 /// Time in which a primary that still runs sees the marker, retires and puts a last delta.
 const LAST_DELTA_WAIT: Duration = Duration::from_secs(10);
@@ -38,15 +37,13 @@ const FINAL_DELTA_PAUSE: Duration = Duration::from_millis(100);
 /// Tries to retire a primary whose map keeps changing, as in a rebalance.
 const RETIRE_TRIES_MAX: usize = 5;
 
-/// The most erasures that one step takes.
-const ERASURES_PER_STEP: usize = 1_000;
-
-/// Interval between bases, if the old primary cannot tell its own.
-const EVERY_DEFAULT: Duration = Duration::from_secs(86_400);
+/// What the operator must do after a failure before the decision, and after it.
+const UNDECIDED: &str = "the primary may have stopped serving: remove the cause and run this \
+                         command again, or coracle standby abort --from PRIMARY";
+const DECIDED: &str = "the promotion is decided: remove the cause, and run this command again";
 
 struct Promotion<'a> {
     args: &'a PromoteArgs,
-    output: &'a Output,
     follower: Follower<'a>,
     attempt: u64,
     /// Whether the confirmed plan named damage or a gap.
@@ -59,106 +56,159 @@ pub(super) async fn run(
     global: &Global,
     output: &Output,
 ) -> Result<(), Failure> {
-    let (url, to) = (parse_url(&args.location.url)?.to_string(), parse_url(&args.to)?);
-    let name = url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-    let mut settings = BackupSettings::new(name, "");
-    settings.every = Some(EVERY_DEFAULT);
+    let url = parse_url(&args.location.url)?;
     let (target, client) = admin::client(global).await?;
     let standby = state_of(&client).await?;
-    if decide::is_promoted(&standby) && record_of(&standby).url == url {
+    let record = record_of(&standby);
+    let mut backup = OwnBackup::new(args, &url.to_string(), &standby)?;
+    if decide::is_promoted(&standby) && record.url == url.to_string() {
         output.note("this cluster has been promoted already");
         if !args.dry_run {
-            start_backup(&client, settings, &to, output).await?;
+            put_late_marker(args, &standby, output).await;
+            backup.start(&client, &standby, output).await?;
         }
         return show(&standby, output);
     }
     decide::require_standby(&standby)?;
-    let origin = Origin::new(Location::open(&args.location).await?, &standby)?;
-    has_marker(&origin, &standby).await?;
-    let record = record_of(&standby);
+    let origin = open_origin(args, &url, &standby).await?;
+    backup.is_encrypted |= !origin.keys.is_empty();
     let is_decided = record.decided_ms != 0;
-    let mut primary = None;
-    if let Some(from) = args.from.as_ref().filter(|_| !is_decided) {
-        let (_, client) = connect_primary(from, global).await?;
-        settings = check_primary(&client, &origin, &standby).await?.unwrap_or(settings);
-        primary = Some(client);
-    }
     let is_failover = if is_decided { record.lost } else { args.lost };
-    let action = if is_failover { "failover" } else { "switchover" };
-    let mut plan = Plan::read(action, &origin, &standby).await?;
+    let (action, accepts) =
+        (if is_failover { "failover" } else { "switchover" }, args.accept_outdated);
+    let plan = match &origin.gone {
+        None => Plan::read(action, &origin, &standby, accepts).await,
+        Some(gone) => Plan::without_bucket(action, gone, (&client, &standby), accepts).await,
+    };
+    let (mut plan, mut primary, mut was_retired) = (plan.map_err(refusal)?, None, false);
+    if let Some(from) = args.from.as_ref().filter(|_| !is_decided) {
+        primary = Some(connect_primary(from, global).await?.1);
+    }
+    if !is_decided {
+        let (client, standby, origin, plan) = (&client, &standby, &origin, &plan);
+        let checks = Checks { args, output, client, standby, origin, plan };
+        was_retired = checks.run(primary.as_ref(), &mut backup).await?;
+    }
     if let Some(primary) = &primary {
         plan.check_subscriptions(primary).await;
     }
-    decide::check_without(&plan.without, &args.without)?;
     if args.dry_run {
         return output.item("StandbyPlan", &plan, || plan.text());
     }
     output.note(&plan.text());
     if !is_decided {
-        let what = match is_failover {
-            true => "this loses the primary's latest writes, and cannot be undone",
-            false => "this retires the primary, and makes the standby serve its clients",
-        };
-        let confirmed = args.yes_i_mean.as_deref();
+        let (what, confirmed) = (plan.warning(), args.yes_i_mean.as_deref());
         prompt::confirm_cluster(&target, &standby.cluster_id, what, confirmed, output).await?;
     }
 
-    let attempt =
-        if record.attempt == 0 { crate::world::random_id().max(2) } else { record.attempt };
+    let is_new = record.attempt == 0;
+    let attempt = if is_new { crate::world::random_id().max(2) } else { record.attempt };
     let activity = Activity::new(output);
-    let follower = Follower::begin(&client, &origin, &activity, &standby, attempt).await?;
+    let mut follower = Follower::begin(&client, &origin, &activity, &standby, attempt).await?;
+    follower.accepts_outdated = accepts;
     let expects_obstacle = plan.obstacle.is_some();
-    let promotion = Promotion { args, output, follower, attempt, expects_obstacle };
-    let promoted = promotion.complete(primary.as_ref(), record.attempt == 0).await?;
-    let version = record_of(&promoted).applied;
-    let time = decide::time_of(version);
-    activity.note(output, &format!("promoted with the state of {time}, version {version}"));
-    start_backup(&client, settings, &to, output).await?;
+    let promotion = Promotion { args, follower, attempt, expects_obstacle };
+    // An earlier run may have retired the primary, and then the operator chooses how to go on.
+    let may_abort = if primary.is_some() { !was_retired } else { is_new };
+    let promoted = promotion.complete(primary.as_ref(), may_abort).await?;
+    backup.start(&client, &promoted, output).await?;
     show(&promoted, output)
 }
 
+/// Opens the backup. With `--without-bucket`, it may be gone.
+async fn open_origin(
+    args: &PromoteArgs,
+    url: &BucketUrl,
+    standby: &v1::StandbyState,
+) -> Result<Origin, Failure> {
+    let opened = Location::open(&args.location).await;
+    let failure = match opened.and_then(|backup| Origin::new(backup, standby)) {
+        Ok(origin) => return Ok(origin),
+        Err(failure) => failure,
+    };
+    match Origin::if_gone(url, standby).await {
+        Some(origin) if args.without_bucket => Ok(origin),
+        Some(_) => Err(failure.next(
+            "bring back the bucket, which may have later writes; if it is lost with the primary, \
+             pass --lost --without-bucket to open the standby as it is",
+        )),
+        None => Err(failure),
+    }
+}
+
+/// Puts the marker that a promotion without the bucket has left out, if the bucket is back.
+async fn put_late_marker(args: &PromoteArgs, promoted: &v1::StandbyState, output: &Output) {
+    if !args.without_bucket {
+        return;
+    }
+    let putting = async {
+        let origin = Origin::new(Location::open(&args.location).await?, promoted)?;
+        origin.put_marker(&promoted.cluster_id, &Position::of(&record_of(promoted))?).await
+    };
+    match putting.await {
+        Ok(()) => output.note("the bucket has successor.crb, so the old primary retires"),
+        Err(stop) => output.note(&format!("warning: {}; {NO_MARKER}", Failure::from(stop).what)),
+    }
+}
+
 impl Promotion<'_> {
-    /// Takes the promotion to its end. If it `is_new`, no earlier run has retired the primary.
+    /// Takes the promotion to its end. If it fails before the decision, it `may_abort`.
     async fn complete(
         mut self,
         primary: Option<&Client>,
-        is_new: bool,
+        may_abort: bool,
     ) -> Result<v1::StandbyState, Failure> {
-        if record_of(&self.follower.standby).decided_ms == 0 {
-            if let Err(stop) = self.prepare(primary.is_none()).await {
-                // Lets the service follow again. If this fails, the status names the next command.
-                if is_new {
-                    let (admin, step) = (self.follower.client.admin(), Step::Abort(self.attempt));
-                    let _ = admin.change_standby(self.follower.fence, step).await;
-                }
-                return Err(stop.into());
-            }
-            let next = "the primary may have stopped serving: remove the cause and run this \
-                        command again, or coracle standby abort --from PRIMARY";
-            self.decide(primary).await.map_err(|stop| with_next(stop, next))?;
+        if record_of(&self.follower.standby).decided_ms == 0
+            && let Err(stop) = self.decide(primary).await
+        {
+            // The primary may not have seen yet that another standby has taken over.
+            let primary = primary.filter(|_| !matches!(stop, Stop::Outdated(_)));
+            let next = if may_abort { self.abort(primary).await } else { UNDECIDED };
+            return Err(with_next(stop, next));
         }
-        let next = "the promotion is decided: remove the cause, and run this command again";
-        self.open().await.map_err(|stop| with_next(stop, next))?;
+        self.open().await.map_err(|stop| with_next(stop, DECIDED))?;
+        let version = record_of(&self.follower.standby).applied;
+        let time = decide::time_of(version);
+        self.note(&format!("promoted with the state of {time}, version {version}"));
         Ok(self.follower.standby)
     }
 
-    /// Catches up, and refuses what would stop the promotion later.
-    async fn prepare(&mut self, is_failover: bool) -> Result<(), Stop> {
-        self.note("catching up with the backup");
-        self.catch_up(is_failover && self.expects_obstacle).await?;
-        self.check_keyspaces().await?;
-        has_marker(self.follower.origin, &self.follower.standby).await.map(|_| ())
+    /// Ends the attempt in the standby, and only then reopens the primary, as `abort` does. Returns
+    /// what the operator must do next.
+    async fn abort(&self, primary: Option<&Client>) -> &'static str {
+        let (client, attempt) = (self.follower.client, self.attempt);
+        let Ok(record) = state_of(client).await.map(|it| record_of(&it)) else { return UNDECIDED };
+        if record.decided_ms != 0 {
+            return DECIDED;
+        }
+        if record.attempt == attempt && record.fence != self.follower.fence {
+            return "another command continues this promotion";
+        }
+        if change(client, "end the promotion", 0, Step::Abort(attempt)).await.is_err() {
+            return UNDECIDED;
+        }
+        let Some(primary) = primary else { return "the standby was not promoted" };
+        match change(primary, "reopen the primary", 0, Step::Reopen(attempt)).await {
+            Ok(_) => "the switchover was aborted, and the primary serves",
+            Err(_) => "the primary may have stopped serving: coracle standby abort --from PRIMARY",
+        }
     }
 
-    /// Retires the primary and imports its last writes, unless it is lost. Records the decision.
+    /// Catches up. Retires the primary and imports its last writes, unless it is lost. Records the
+    /// decision.
     async fn decide(&mut self, primary: Option<&Client>) -> Result<(), Stop> {
+        if self.follower.origin.gone.is_none() {
+            self.note("catching up with the backup");
+            self.catch_up(primary.is_none() && self.expects_obstacle).await?;
+        }
+        self.check_applied().await?;
         let mut step = v1::DecideStep { final_version: 0, lost: true };
         if let Some(primary) = primary {
             self.note("retiring the primary");
             let final_version = self.retire(primary).await?;
             self.note("importing its last writes");
             self.reach(final_version).await?;
-            self.check_keyspaces().await?;
+            self.check_applied().await?;
             step = v1::DecideStep { final_version, lost: false };
         }
         self.follower.step("decide the promotion", Step::Decide(step)).await
@@ -186,7 +236,7 @@ impl Promotion<'_> {
         let mut since = Instant::now();
         loop {
             let before = self.follower.position.applied;
-            self.follower.catch_up(self.output).await?;
+            self.follower.catch_up().await?;
             let position = &self.follower.position;
             if position.applied >= version && position.is_whole() {
                 return Ok(());
@@ -204,19 +254,16 @@ impl Promotion<'_> {
 
     /// Performs the steps after the decision.
     async fn open(&mut self) -> Result<(), Stop> {
-        let origin = self.follower.origin;
-        if !has_marker(origin, &self.follower.standby).await? {
-            let series = origin.newest_series().await?;
-            let marker = Successor::standby(&self.follower.standby.cluster_id);
-            fetch(|| marker.put(&*origin.bucket, &series, &origin.keys, crate::world::salt()))
-                .await?;
-            // Of two standbys that put theirs at the same time, the later one wins.
-            has_marker(origin, &self.follower.standby).await?;
-        }
-        if record_of(&self.follower.standby).lost {
-            self.note("waiting 10 s for a last delta, in case the primary still runs");
-            sleep(LAST_DELTA_WAIT).await;
-            has_marker(origin, &self.follower.standby).await?;
+        let has_bucket = self.follower.origin.gone.is_none();
+        let takes_later = has_bucket && record_of(&self.follower.standby).lost;
+        let is_marked = has_bucket && self.put_marker().await?;
+        if takes_later {
+            if is_marked {
+                self.note("waiting 10 s for a last delta, in case the primary still runs");
+                sleep(LAST_DELTA_WAIT).await;
+                // A recovery may have begun another series meanwhile.
+                self.put_marker().await?;
+            }
             self.catch_up(true).await?;
         }
         self.note("opening the standby");
@@ -230,23 +277,33 @@ impl Promotion<'_> {
             self.follower.empty(keyspace.id).await?;
         }
         let mut erasures = state.erasures.clone();
-        if record_of(&self.follower.standby).lost {
+        if takes_later {
             erasures.extend(self.follower.erase_later(&state).await?);
         }
-        for erasures in erasures.chunks(ERASURES_PER_STEP) {
-            let step = Step::Erasures(v1::ErasuresStep { erasures: erasures.to_vec() });
-            self.follower.step("record the erasures", step).await?;
+        self.follower.record_erasures(&erasures).await?;
+        let policy = decide::policy_of(&state)?;
+        self.follower.step("open the standby", Step::Open(v1::OpenStep { policy })).await?;
+        if !is_marked {
+            self.note(&format!("warning: {NO_MARKER}"));
         }
-        let policy = v1::Policy::decode(&state.policy[..])
-            .map_err(|error| Failure::failed(format!("the backup's policy is invalid: {error}")))?;
-        let policy = Some(policy).filter(|_| !state.policy.is_empty());
-        self.follower.step("open the standby", Step::Open(v1::OpenStep { policy })).await
+        Ok(())
+    }
+
+    /// Puts the marker. Returns false if it cannot, and the operator has accepted that.
+    async fn put_marker(&self) -> Result<bool, Stop> {
+        let Follower { origin, standby, position, .. } = &self.follower;
+        match origin.put_marker(&standby.cluster_id, position).await {
+            Ok(()) => Ok(true),
+            Err(Stop::Outdated(_)) if self.args.accept_outdated => Ok(false),
+            Err(Stop::Outage(_) | Stop::Failed(_)) if self.args.without_bucket => Ok(false),
+            Err(stop) => Err(stop),
+        }
     }
 
     /// Imports what the bucket has, and requires the state of one version. With `may_stop`, that
     /// may be the one before damage or a gap.
     async fn catch_up(&mut self, may_stop: bool) -> Result<(), Stop> {
-        match self.follower.catch_up(self.output).await {
+        match self.follower.catch_up().await {
             Err(Stop::Blocked(failure)) if may_stop && self.follower.position.is_whole() => {
                 self.note(&format!("warning: later writes are lost: {}", failure.what));
                 self.note(
@@ -266,82 +323,13 @@ impl Promotion<'_> {
         Err(Stop::gap(format!("the delta up to {time} is partly imported, and is now missing")))
     }
 
-    async fn check_keyspaces(&self) -> Result<(), Stop> {
-        let state = self.follower.applied_state().await?;
-        Ok(decide::check_without(&decide::lossy(&state), &self.args.without)?)
+    /// Repeats the checks of the plan's state with the one that the standby has reached.
+    async fn check_applied(&self) -> Result<(), Stop> {
+        let (follower, state) = (&self.follower, self.follower.applied_state().await?);
+        check_state(follower.client, self.args, follower.position.applied, &state).await.map(drop)
     }
 
     fn note(&self, text: &str) {
-        self.follower.activity.note(self.output, text);
+        self.follower.activity.note(text);
     }
-}
-
-/// Returns whether the marker names this standby. Fails if it names another.
-async fn has_marker(origin: &Origin, standby: &v1::StandbyState) -> Result<bool, Stop> {
-    let series = origin.newest_series().await?;
-    match fetch(|| Successor::read(&*origin.bucket, &series, &origin.keys)).await? {
-        Some(Successor { cluster_id, .. }) if cluster_id != standby.cluster_id => {
-            let what = printable(&format!("another standby has taken over: cluster {cluster_id}"));
-            let next = "wipe this standby's nodes, and make it a standby of that cluster";
-            Err(Failure::new(Exit::Precondition, what).next(next).into())
-        }
-        marker => Ok(marker.is_some()),
-    }
-}
-
-/// Refuses a primary whose last writes would not reach this backup. Returns the backup's settings,
-/// unless the primary has retired already.
-async fn check_primary(
-    client: &Client,
-    origin: &Origin,
-    standby: &v1::StandbyState,
-) -> Result<Option<BackupSettings>, Failure> {
-    let primary = state_of(client).await?;
-    decide::check_pair(standby, &primary)?;
-    let (series, backups) = (origin.newest_series().await?, client.admin().backups());
-    let all = match backups.list().await {
-        Ok(all) => all,
-        Err(_) if primary.role() == ClusterRole::Retired => return Ok(None),
-        Err(error) => return Err(Failure::call("list the primary's backups", &error)),
-    };
-    let found = all.into_iter().find(|it| {
-        it.settings.continuous && layout::series(it.created_ms, &primary.cluster_id) == series
-    });
-    let Some(backup) = found else {
-        let what = format!("the primary writes no deltas to {}", origin.bucket.url());
-        let failure = Failure::new(Exit::Precondition, printable(&what));
-        return Err(failure.next("on the primary: coracle backup create NAME --continuous"));
-    };
-    Ok(Some(backup.settings))
-}
-
-/// Starts the new primary's continuous backup, unless an earlier run has done so.
-async fn start_backup(
-    client: &Client,
-    mut settings: BackupSettings,
-    to: &BucketUrl,
-    output: &Output,
-) -> Result<(), Failure> {
-    (settings.url, settings.continuous) = (to.to_string(), true);
-    let backups = client.admin().backups();
-    let next = "the cluster serves, but has no backup: run this command again, if need be with \
-                another --to";
-    let all = call("list the backups", || backups.list()).await;
-    if all.map_err(|stop| with_next(stop, next))?.iter().any(|it| it.settings.continuous) {
-        return Ok(());
-    }
-    let created = call("start the backup", || backups.create(&settings)).await;
-    let url = created.map_err(|stop| with_next(stop, next))?.url();
-    output.note(&printable(&format!(
-        "the backup to {url} has started, and protects the cluster once its first base is \
-         complete: coracle backup status"
-    )));
-    Ok(())
-}
-
-/// Adds what the state of the promotion requires to an error's own hint.
-fn with_next(stop: Stop, next: &str) -> Failure {
-    let failure = Failure::from(stop);
-    let own = failure.next.as_ref().map(|own| format!(" ({own})")).unwrap_or_default();
-    failure.next(format!("{next}{own}"))
 }

@@ -34,7 +34,7 @@ pub(super) struct StandbyView {
     applied_at: Option<String>,
     /// The age of `applied` on a standby. An idle primary writes a delta only every 20 s.
     behind_ms: Option<u64>,
-    /// What the follower last reported.
+    /// What the follower last reported, or why the standby is outdated.
     message: Option<String>,
 }
 
@@ -62,6 +62,7 @@ impl StandbyView {
             ClusterRole::Retired => ("retired", "switching"),
             ClusterRole::Standby if record.decided_ms != 0 => ("standby", "decided"),
             ClusterRole::Standby if record.attempt != 0 => ("standby", "promoting"),
+            ClusterRole::Standby if !record.outdated.is_empty() => ("standby", "outdated"),
             ClusterRole::Standby if silence > SILENCE_MAX => ("standby", "unattended"),
             ClusterRole::Standby if record.message.starts_with(STOPPED) => ("standby", "stopped"),
             ClusterRole::Standby => ("standby", "following"),
@@ -81,7 +82,7 @@ impl StandbyView {
             applied: applied.map(|it| it.to_string()),
             applied_at: applied.map(time_of),
             behind_ms: behind_ms.filter(|_| is_standby),
-            message: text(&record.message).filter(|_| is_standby),
+            message: text(&record.outdated).or(text(&record.message)).filter(|_| is_standby),
         }
     }
 
@@ -91,6 +92,12 @@ impl StandbyView {
             "unattended" => Some("no follower runs: coracle standby follow URL"),
             "promoting" | "switching" => {
                 Some("repeat coracle standby promote, or coracle standby abort --from PRIMARY")
+            }
+            "outdated" => {
+                Some("it gets no more writes: see An outdated standby in docs/standby.md")
+            }
+            "superseded" if self.successor.as_ref() == Some(&self.cluster_id) => {
+                Some("a recovery has replaced these nodes: keep them stopped, and wipe them")
             }
             "decided" => Some("repeat coracle standby promote"),
             _ => None,

@@ -18,6 +18,9 @@ const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Pause before a call is repeated. It is short, because writes may be waiting for a promotion.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// A part of the error with which a node refuses a step of a later release.
+const UNKNOWN_STEP: &str = "the step is missing or unknown to this version";
+
 /// Why a follower cannot go on.
 #[derive(Debug)]
 pub(super) enum Stop {
@@ -27,6 +30,8 @@ pub(super) enum Stop {
     Blocked(Failure),
     /// The step does not fit the record, normally because another run has taken over.
     Conflict(Failure),
+    /// Another standby has taken over, or the primary has lost writes that this one has.
+    Outdated(Failure),
     /// Waiting does not help.
     Failed(Failure),
 }
@@ -79,8 +84,28 @@ impl From<Failure> for Stop {
 
 impl From<Stop> for Failure {
     fn from(stop: Stop) -> Failure {
-        let (Stop::Outage(it) | Stop::Blocked(it) | Stop::Conflict(it) | Stop::Failed(it)) = stop;
+        let (Stop::Outage(it)
+        | Stop::Blocked(it)
+        | Stop::Conflict(it)
+        | Stop::Outdated(it)
+        | Stop::Failed(it)) = stop;
         it
+    }
+}
+
+/// Converts the stop of a promotion. `next` says what its state requires, before the error's own
+/// hint.
+pub(super) fn with_next(stop: Stop, next: &str) -> Failure {
+    let failure = refusal(stop);
+    let own = failure.next.as_ref().map(|own| format!(" ({own})")).unwrap_or_default();
+    failure.next(format!("{next}{own}"))
+}
+
+/// Converts the stop of a promotion. What a follower reports as a problem is a precondition here.
+pub(super) fn refusal(stop: Stop) -> Failure {
+    match stop {
+        Stop::Outdated(failure) => Failure { exit: Exit::Precondition, ..failure },
+        stop => stop.into(),
     }
 }
 
@@ -115,6 +140,14 @@ pub(super) async fn change(
 ) -> Result<v1::StandbyState, Stop> {
     let admin = client.admin();
     call(what, || admin.change_standby(fence, step.clone())).await
+}
+
+/// Performs a step that only checks. Returns false if a node of 0.3.0 does not know it.
+pub(super) async fn check(client: &Client, what: &str, step: Step) -> Result<bool, Stop> {
+    match change(client, what, 0, step).await {
+        Err(Stop::Failed(failure)) if failure.what.contains(UNKNOWN_STEP) => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 async fn repeat<T, E, F>(attempt: impl Fn() -> F, sort: impl Fn(E) -> Stop) -> Result<T, Stop>

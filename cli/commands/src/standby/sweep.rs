@@ -16,6 +16,10 @@ use crate::failure::{Exit, Failure};
 use super::follower::Follower;
 use super::stop::{Stop, fetch};
 
+/// Why a standby is outdated whose keys are newer than those of a base.
+pub(super) const LOST_UNMARKED: &str =
+    "the standby has writes that the primary has lost since, as in a recovery";
+
 /// The number of some keys, and the sum of their versions. It leaves out keys that expire, because
 /// a scan may no longer show them.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -34,7 +38,8 @@ impl Tally {
 
 impl Follower<'_> {
     /// Deletes the keys that an imported base lacks, and compares the others' versions. They
-    /// differ if the primary has lost writes that the standby has, as `coracle recover` may.
+    /// differ if the primary has lost writes that the standby has. Only this shows a recovery by
+    /// nodes of 0.3.0, which put no marker.
     pub(super) async fn sweep(&self, base: &Base, keyspaces: &BTreeSet<u32>) -> Result<(), Stop> {
         let mut index = Collector::new(base.key_id().is_some()).map_err(no_room)?;
         let mut expected = Tally::default();
@@ -61,12 +66,7 @@ impl Follower<'_> {
             };
             self.delete_others(*id, base.manifest().version, true, keeps).await?;
         }
-        if found == expected {
-            return Ok(());
-        }
-        let what = "the standby has writes that the primary has lost since, as in a recovery";
-        let next = "wipe the standby's nodes, and make it anew: coracle init --standby-of URL";
-        Err(Failure::new(Exit::Unhealthy, what).next(next).into())
+        if found == expected { Ok(()) } else { Err(lost_unmarked()) }
     }
 
     /// Deletes all keys of a keyspace whose changes the deltas no longer hold.
@@ -126,6 +126,12 @@ impl Follower<'_> {
             }
         }
     }
+}
+
+/// Creates the stop of a standby that no base can make whole again.
+pub(super) fn lost_unmarked() -> Stop {
+    let next = "wipe the standby's nodes, and make it anew: coracle init --standby-of URL";
+    Stop::Outdated(Failure::new(Exit::Unhealthy, LOST_UNMARKED).next(next))
 }
 
 fn no_room(error: io::Error) -> Stop {

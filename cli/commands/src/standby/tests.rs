@@ -57,10 +57,10 @@ fn the_next_base_covers_every_write_and_an_unfinished_one_goes_on() {
     let next = |it: &Position, is_broken| it.next_base(&bases, is_broken).map(|it| it.version);
     let mut position = Position::default();
     assert_eq!(next(&position, false), Some(30));
-    assert!(!position.begin_base(20).sweeps);
-    assert!(!position.begin_base(20).sweeps, "it holds only keys of this base");
+    assert!(!position.begin_base(&bases[1]).sweeps);
+    assert!(!position.begin_base(&bases[1]).sweeps, "it holds only keys of this base");
     assert_eq!((next(&position, false), next(&position, true)), (Some(20), Some(30)));
-    assert!(position.begin_base(30).sweeps, "it may hold keys of the abandoned base");
+    assert!(position.begin_base(&bases[2]).sweeps, "it may hold keys of the abandoned base");
 
     let torn = Position { base: 10, applied: 25, reach: 35, ..Position::default() };
     assert_eq!((next(&torn, false), torn.is_whole()), (None, false));
@@ -95,6 +95,7 @@ fn a_recorded_position_stays_readable() {
     let record = v1::StandbyRecord { position: json.into(), ..Default::default() };
     let position = Position::of(&record).unwrap();
     assert!(position.is_whole() && position.delta == Some((2, 3)), "{position:?}");
+    assert_eq!((position.last_change(), position.is_stored), (3, false));
     assert_eq!(Position::of(&v1::StandbyRecord::default()), Ok(Position::default()));
 }
 
@@ -117,7 +118,9 @@ fn an_older_state_neither_deletes_nor_revives_a_keyspace() {
     let older = decide::mirror_step(&state(), &standby, true);
     assert_eq!(older.keyspaces, [keyspace(1, "users")]);
     assert_eq!(older.without, ["scratch", "new"]);
-    assert_eq!(decide::mirror_step(&state(), &standby, false).without, ["scratch"]);
+    let newer = decide::mirror_step(&state(), &standby, false);
+    assert_eq!(newer.without, ["scratch"]);
+    assert_eq!([&older, &newer].map(|it| decide::deletes_keyspace(it, &standby)), [false, true]);
 }
 
 #[test]
@@ -127,6 +130,8 @@ fn an_abort_ends_the_attempts_of_its_own_pair_until_the_decision() {
     assert_eq!(decide::check_pair(&standby, &retired("west", 5, false)), Ok(()));
     assert!(decide::check_pair(&standby, &retired("north", 5, false)).is_err());
     assert!(decide::check_pair(&standby, &standby).is_err());
+    assert_eq!(decide::check_attempt(&standby, &retired("west", 7, false)), Ok(()));
+    assert!(decide::check_attempt(&standby, &retired("west", 5, false)).is_err());
 
     let both = decide::attempts(Some(&standby), Some(&retired("west", 5, false)));
     assert_eq!(both, Ok(BTreeSet::from([5, 7])));

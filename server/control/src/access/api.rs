@@ -14,6 +14,7 @@ use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use coracle_server_security::access::change::{self, Circumstances};
 use coracle_server_security::jwt;
+use coracle_storage_env::Mutant;
 use prost::Message;
 use tokio::time::timeout;
 
@@ -76,6 +77,25 @@ impl AccessControl {
         }
     }
 
+    /// Refuses a primary's policy that revokes the key of a node of this standby.
+    pub(crate) async fn check_adoptable(&self, adopted: &v1::Policy) -> Result<(), Fault> {
+        let (own, _) = self.records.load_policy().await?;
+        let is_new =
+            |key: &&v1::RevokedKey| own.revoked.iter().all(|it| it.key_hash != key.key_hash);
+        let new: Vec<_> = adopted.revoked.iter().filter(is_new).collect();
+        if new.is_empty() || Mutant::PromotesUnchecked.enabled() {
+            return Ok(());
+        }
+        let nodes = self.usage_of_nodes(&own).await;
+        new.into_iter().try_for_each(|key| check_unused(&nodes, key)).map_err(|fault| {
+            let message = format!(
+                "the primary has revoked a certificate, and the standby's {}",
+                fault.message
+            );
+            Fault::new(fault.reason, message)
+        })
+    }
+
     /// Replaces the policy with that of a standby's primary, and sends it to the nodes. Keys that
     /// are revoked here stay so. `keyspaces` has the ids that exist.
     pub(crate) async fn adopt_policy(
@@ -83,6 +103,7 @@ impl AccessControl {
         mut adopted: v1::Policy,
         keyspaces: BTreeSet<u32>,
     ) -> Result<(), Fault> {
+        self.check_adoptable(&adopted).await?;
         change::drop_deleted(&mut adopted, &|id| keyspaces.contains(&id));
         let replace = |policy: &mut v1::Policy| {
             let own = std::mem::replace(policy, adopted.clone());

@@ -28,7 +28,7 @@ pub(super) fn check_standby(map: &v1::ShardMap) -> Result<(), Fault> {
 
 /// Also refuses a standby whose shards were recovered. Its position would claim the imports that
 /// they have lost, so a switchover would lose acknowledged writes.
-fn check_intact_standby(map: &v1::ShardMap) -> Result<(), Fault> {
+pub(super) fn check_intact_standby(map: &v1::ShardMap) -> Result<(), Fault> {
     check_standby(map)?;
     if map.losses.as_ref().is_none_or(|it| it.lost_before == 0) {
         return Ok(());
@@ -172,11 +172,15 @@ pub(super) fn progress(
     let is_latest = (step.applied, &step.position) >= (record.applied, &record.position);
     if !step.position.is_empty() && is_latest {
         record.position = step.position.clone();
+        record.outdated = shortened(&step.outdated);
     }
     record.applied = record.applied.max(step.applied);
     record.base = record.base.max(step.base);
-    let end = step.message.floor_char_boundary(limits::RESTORE_MESSAGE_BYTES_MAX);
-    step.message[..end].clone_into(&mut record.message);
+    record.message = shortened(&step.message);
     record.reported_ms = now_ms;
     Ok(())
+}
+
+fn shortened(message: &str) -> String {
+    message[..message.floor_char_boundary(limits::RESTORE_MESSAGE_BYTES_MAX)].to_owned()
 }

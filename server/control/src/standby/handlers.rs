@@ -2,7 +2,6 @@
 //! effective on the nodes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use coracle_backup::BucketUrl;
 use coracle_proto::reason::{Fault, Reason};
@@ -11,15 +10,11 @@ use coracle_proto::{formats, limits, v1};
 use coracle_raft::clock::HybridTime;
 use v1::{ClusterRole, StandbyRecord};
 
+use super::checks::{check_all_respond, clock_wait};
 use super::follow::{self, check_follower};
-use super::record::{conflict, is_live};
+use super::record::is_live;
 use super::roles;
 use crate::controller::Controller;
-use crate::restore::silent_members;
-
-/// Longest wait for the clock to pass the primary's writes: a second, and the difference of two
-/// clocks. Beyond it: `CONFLICT`.
-const CLOCK_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The map and the record after a step.
 type Changed = (v1::ShardMap, StandbyRecord);
@@ -40,6 +35,7 @@ impl Controller {
         let step = step.ok_or_else(unknown)?;
         let before = self.records.load_standby().await?;
         formats::require(before.0.active_version, formats::FULLER_RECORDS, "a standby")?;
+        let mut stored = None;
         let changed = match step {
             Step::Follow(step) => self.begin_following(fence, step).await?,
             Step::Mirror(step) => self.mirror_keyspaces(fence, &step).await?,
@@ -67,8 +63,24 @@ impl Controller {
                 self.publisher.publish(&changed.0).await;
                 changed
             }
+            Step::CheckOpen(step) => self.check_open(&before.0, &step).await.map(|()| before)?,
+            Step::CheckBackup(step) => self.check_backup(step).await.map(|()| before)?,
+            Step::CheckRetire(name) => {
+                self.check_retire(&before.0, &name).await.map(|()| before)?
+            }
+            Step::Store(step) => {
+                check_follower(&before.0, &before.1, fence)?;
+                limits::check_value(&step.state)?;
+                self.records.store(&step).await?;
+                before
+            }
+            Step::Load(_) => {
+                follow::check_standby(&before.0)?;
+                stored = self.records.load_stored().await?;
+                before
+            }
         };
-        Ok(v1::ChangeStandbyResponse { state: Some(state_of(changed)) })
+        Ok(v1::ChangeStandbyResponse { state: Some(state_of(changed)), stored })
     }
 
     /// Edits the record for the latest follower. `edit` also gets the time.
@@ -132,15 +144,7 @@ impl Controller {
             return Ok((map, record));
         }
         let opening_ms = roles::opening_ms(&map, &record, fence)?;
-        let ahead = Duration::from_millis(opening_ms.saturating_sub(self.records.now_ms()));
-        if ahead > CLOCK_WAIT_MAX {
-            return Err(conflict(format!(
-                "the standby's clock is behind the primary's, so versions would go back: wait {} \
-                 s, then run coracle standby promote again",
-                ahead.as_secs()
-            )));
-        }
-        tokio::time::sleep(ahead).await;
+        tokio::time::sleep(clock_wait(opening_ms, self.records.now_ms())?).await;
         // First, so that no node serves the keys under the standby's own policy.
         if let Some(policy) = step.policy {
             let ids = map.keyspaces.iter().filter(|it| is_live(it)).map(|it| it.id).collect();
@@ -190,15 +194,6 @@ impl Controller {
 fn unconfirmed(why: String) -> Fault {
     let message = format!("not all nodes and shards have confirmed the step, so try again: {why}");
     Fault::new(Reason::OutcomeUnknown, message)
-}
-
-/// Refuses a switchover while a member could return with a map in which it still serves.
-fn check_all_respond(map: &v1::ShardMap, responsive: &BTreeSet<u64>) -> Result<(), Fault> {
-    let Some(node) = silent_members(map, responsive).next() else { return Ok(()) };
-    Err(conflict(format!(
-        "n{node} of the primary does not respond, and could serve when it returns: start it, or if \
-         it is lost for good: coracle node gone n{node}"
-    )))
 }
 
 fn check_erasures(erasures: &[v1::Erasure]) -> Result<(), Fault> {

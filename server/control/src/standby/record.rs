@@ -1,5 +1,6 @@
 //! Reads and writes the record `standby` of the system keyspace, a `coracle.v1.StandbyRecord`. It
-//! is apart from the map, so that a follower's reports raise no epoch.
+//! is apart from the map, so that a follower's reports raise no epoch. The record
+//! `standby/stored` is a `coracle.v1.StoredState`. It is apart too, because it holds a policy.
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
@@ -15,6 +16,7 @@ use v1::StandbyRecord;
 use crate::records::{CONFLICTS_MAX, MAP, Records, put, puts, read, unreadable};
 
 const STANDBY: &[u8] = b"standby";
+const STORED: &[u8] = b"standby/stored";
 /// Ended fences and attempts that are remembered, to refuse their late requests. The sender of an
 /// older one has long stopped retrying.
 const SPENT_MAX: usize = 64;
@@ -53,6 +55,26 @@ impl Records {
     pub(crate) async fn load_standby(&self) -> Result<(v1::ShardMap, StandbyRecord), RecordsError> {
         let (records, record, _) = self.read_as_leader(read_with_standby).await?;
         Ok((records.map, record))
+    }
+
+    /// Reads the state that a follower has stored. Works only on the meta group's leader.
+    pub(super) async fn load_stored(&self) -> Result<Option<v1::StoredState>, RecordsError> {
+        Ok(self.read_as_leader(|state| read_record(state, STORED)).await?.0)
+    }
+
+    /// Stores a state unless a later one is stored: a request that timed out may arrive late.
+    pub(super) async fn store(&self, new: &v1::StoredState) -> Result<(), RecordsError> {
+        for _ in 0..CONFLICTS_MAX {
+            let reading =
+                self.read_as_leader(|state| read_record::<v1::StoredState>(state, STORED));
+            let (old, condition) = reading.await?;
+            if old.is_some_and(|old| old.version > new.version || old == *new)
+                || self.commit(vec![put(Bytes::from_static(STORED), new, Some(condition))]).await?
+            {
+                return Ok(());
+            }
+        }
+        Err(RecordsError::Unavailable("too many concurrent updates of the standby".to_owned()))
     }
 
     /// Refuses a retired cluster. Otherwise returns an operation that keeps a write from landing
@@ -106,11 +128,19 @@ fn map_is_at(version: u64) -> Operation {
 fn read_with_standby(
     state: &ReadView,
 ) -> Result<(RecordSet, StandbyRecord, Condition), RecordsError> {
-    let records = read(state)?;
-    let found = state.reader.get_at(SYSTEM_KEYSPACE.0, STANDBY, u64::MAX);
+    let (record, condition) = read_record(state, STANDBY)?;
+    Ok((read(state)?, record.unwrap_or_default(), condition))
+}
+
+/// Reads a record, and the condition that it is still the latest.
+fn read_record<M: Message + Default>(
+    state: &ReadView,
+    key: &[u8],
+) -> Result<(Option<M>, Condition), RecordsError> {
+    let found = state.reader.get_at(SYSTEM_KEYSPACE.0, key, u64::MAX);
     let Some(found) = found.map_err(|error| unreadable(&error))? else {
-        return Ok((records, StandbyRecord::default(), Condition::IfAbsent));
+        return Ok((None, Condition::IfAbsent));
     };
-    let record = StandbyRecord::decode(found.value).map_err(|error| unreadable(&error))?;
-    Ok((records, record, Condition::IfVersion(found.version)))
+    let record = M::decode(found.value).map_err(|error| unreadable(&error))?;
+    Ok((Some(record), Condition::IfVersion(found.version)))
 }

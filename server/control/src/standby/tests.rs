@@ -6,10 +6,11 @@ use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::RecordSet;
+use coracle_server_planner::testing;
 use v1::{ClusterRole, StandbyRecord};
 
 use super::record::check_keyspaces_kept;
-use super::{follow, roles, watch};
+use super::{checks, follow, roles, watch};
 
 const FENCE: u64 = 10;
 const ATTEMPT: u64 = 77;
@@ -171,6 +172,43 @@ fn a_late_report_does_not_set_the_position_back() {
         follow::progress(&mut record, &step, 8_000).unwrap();
     }
     assert_eq!(&record.position[..], b"3");
+}
+
+#[test]
+fn a_standby_stays_outdated_until_a_follower_moves_its_position() {
+    let mut record = World::promoting().record;
+    let mut report = |position: &'static str, outdated: &str| {
+        let (position, outdated, applied) = (position.into(), outdated.to_owned(), at(5_000));
+        let step = v1::ProgressStep { position, outdated, applied, ..Default::default() };
+        follow::progress(&mut record, &step, 6_000).unwrap();
+        watch::behind(&record, 6_000).map(|problem| problem.detail)
+    };
+    let outdated = Some("the standby is outdated: taken over".to_owned());
+    assert_eq!(report("2", "taken over"), outdated);
+    assert_eq!([report("", ""), report("1", "")], [outdated.clone(), outdated]);
+    assert_eq!(report("3", ""), None);
+}
+
+#[test]
+fn a_switchover_needs_current_deltas() {
+    let current = v1::DeltaStatus { cursor: at(5_000), ..Default::default() };
+    checks::check_deltas(&current, 65_000).unwrap();
+    assert_refused(checks::check_deltas(&current, 65_001), "lack more than the last minute");
+    let failing = v1::DeltaStatus { error: "the bucket is full".to_owned(), ..current.clone() };
+    assert_refused(checks::check_deltas(&failing, 5_000), "the bucket is full");
+    let with_gap = v1::DeltaStatus { gaps: vec!["users".to_owned()], ..current };
+    assert_refused(checks::check_deltas(&with_gap, 5_000), "users have a gap");
+}
+
+#[test]
+fn a_promotion_needs_a_majority_of_each_shard_and_a_right_clock() {
+    let replicas = (1..=3).map(|id| testing::voter(id, id)).collect();
+    let shard = v1::Shard { id: 4, replicas, ..Default::default() };
+    let map = testing::records([shard].into_iter(), 3).map;
+    checks::check_majorities(&map, &[1, 2].into()).unwrap();
+    assert_refused(checks::check_majorities(&map, &[1].into()), "s4 of the standby");
+    assert_eq!(checks::clock_wait(7_000, 5_000).unwrap().as_secs(), 2);
+    assert_refused(checks::clock_wait(9_000, 5_000), "is 4 s behind");
 }
 
 #[test]

@@ -153,8 +153,13 @@ impl Controller {
     }
 }
 
-/// Returns the warning about a standby that lacks more than the last minute.
+/// Returns the warning about a standby that is outdated, or lacks more than the last minute.
 pub(super) fn behind(record: &StandbyRecord, now_ms: u64) -> Option<v1::NodeProblem> {
+    let (name, next) = ("standby_behind".to_owned(), "coracle standby status".to_owned());
+    if !record.outdated.is_empty() {
+        let detail = format!("the standby is outdated: {}", record.outdated);
+        return Some(v1::NodeProblem { name, detail, next, shards: Vec::new() });
+    }
     let age_ms = now_ms.saturating_sub(HybridTime(record.applied).ms());
     let mut detail = match (record.applied, age_ms / 60_000) {
         (0, _) => "the standby has no complete base yet".to_owned(),
@@ -167,6 +172,5 @@ pub(super) fn behind(record: &StandbyRecord, now_ms: u64) -> Option<v1::NodeProb
     } else if !record.message.is_empty() {
         detail = format!("{detail}: {}", record.message);
     }
-    let (name, next) = ("standby_behind".to_owned(), "coracle standby status".to_owned());
     Some(v1::NodeProblem { name, detail, next, shards: Vec::new() })
 }

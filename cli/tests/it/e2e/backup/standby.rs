@@ -1,5 +1,6 @@
 //! Fills a standby from a folder, and switches over to it while a client stays connected. On the
-//! way, a switchover is aborted and a delta is damaged. Also fails over after a missing delta.
+//! way, switchovers are refused and aborted, and a delta is damaged. Also fails over after a
+//! missing delta, which outdates a second standby, and opens that one without the bucket.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,14 +17,14 @@ use serde_json::Value;
 use super::records::Records;
 use super::site::{self, Encryption, Site, TIMEOUT};
 use crate::e2e::tools::succeeded;
-use crate::e2e::{plan, run};
+use crate::e2e::{plan, run, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     let site = Site::start(1, Encryption::Off, &[]).await;
-    let standby = empty_node(&site);
+    let standby = empty_node(&site, &[]);
     let (east, west) = (site.bench.endpoints(), standby.nodes()[0].address());
     let (url, both) = (&site.url, format!("{west},{east}"));
     let on = async |endpoints: &str, command: &str| run_on(&site, endpoints, command).await;
@@ -33,13 +34,16 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     site.expect("subscription create idle -k default", 0).await;
     client.put("in the base", "1").ttl(HOUR).await.unwrap();
     client.put("deleted", "1").await.unwrap();
-    site.back_up(" --continuous").await;
+    site.expect("keyspace create cache", 0).await;
+    site.back_up(" --continuous --without cache").await;
     let id = &make_standby(&site, &west).await;
     assert!(!on(&west, "put early 1 --timeout 1s").await.status.success());
 
     abort_a_switchover(&site, &west, id).await;
     stop_at_a_damaged_delta(&site, &west, client.put("damaged", "1").await.unwrap().version.0)
         .await;
+    let switch = format!("standby promote {url} --from {east} --yes-i-mean {id}");
+    let without = fail_after_the_retirement(&site, &west, &switch).await;
 
     succeeded("put through both clusters", on(&both, "put listed 1").await);
     client.put("in a delta", "2").ttl(HOUR).await.unwrap();
@@ -49,8 +53,9 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     watch.next().await.unwrap().unwrap();
     let (before, users) = (entries(&client).await, site.live("users").await);
 
-    let to = format!("{}/west", site.bucket);
-    let promote = format!("standby promote {url} --from {east} --to {to} --yes-i-mean {id}");
+    let elsewhere = format!("{switch} {without} --to {}-other --dry-run", site.bucket);
+    assert_fails(on(&west, &elsewhere).await, 1, "backup.allow");
+    let promote = format!("{switch} {without} --to {}/west", site.bucket);
     let planned = succeeded("plan", on(&west, &format!("{promote} --dry-run")).await);
     assert!(planned.contains("for the subscriptions idle, unless"), "{planned}");
     succeeded("status of a standby", on(&west, "status").await);
@@ -64,6 +69,7 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     assert!(!on(&east, "put late 1 --timeout 1s").await.status.success());
     let (_, warned) = site.expect(&format!("backup export {url} -k users"), 0).await;
     assert!(warned.contains(&format!("cluster {id} has taken over")), "{warned}");
+    assert_fails(on(&west, &format!("init --nodes 1 --standby-of {url}")).await, 8, "taken over");
 
     let written = client.put("after", "3").await.unwrap();
     assert!(written.version > lock.token());
@@ -83,11 +89,16 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_running_primary() {
-    let site = Site::start(1, Encryption::Off, &[]).await;
-    let standby = empty_node(&site);
-    let (west, url) = (standby.nodes()[0].address(), &site.url);
+    let site = Site::start(1, Encryption::On, &[]).await;
+    let keys = format!("backup.keys={}", site.dir.path().join("backup.key").display());
+    let (standby, second) = (empty_node(&site, &[&keys]), empty_node(&site, &[]));
+    let (west, north) = (standby.nodes()[0].address(), second.nodes()[0].address());
+    let url = &site.source;
+    site.expect("erase users --prefix 7/ --yes", 0).await;
+    site.expect("access grant read users --to cert:shop", 0).await;
     site.back_up(" --continuous").await;
-    let id = make_standby(&site, &west).await;
+    let (id, second_id) = (make_standby(&site, &west).await, make_standby(&site, &north).await);
+    let first_users = site.live("users").await;
 
     let deleted = site.json("del 1/name -k users").await;
     let version = deleted["version"].as_str().unwrap().parse().unwrap();
@@ -107,20 +118,79 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     Records::parse(&exported).assert_equals(&users);
     assert_eq!(site.json("standby status").await["state"], "superseded");
     standby.stop().await;
+
+    open_an_outdated_standby(&site, &north, &second_id).await;
+    let exported = succeeded("export", run_on(&site, &north, "export -k users").await);
+    Records::parse(&exported).assert_equals(&first_users);
+    second.stop().await;
     site.bench.stop().await;
 }
 
+/// Lets the standby at `north` find another's marker. Then loses the bucket, and opens it.
+async fn open_an_outdated_standby(site: &Site, north: &str, id: &str) {
+    let on = async |command: &str| run_on(site, north, command).await;
+    let (source, url) = (&site.source, &site.url);
+    assert_fails(on(&format!("standby follow {source}")).await, 4, "has taken over");
+    let status = succeeded("status", on("standby status").await);
+    assert!(status.contains("standby (outdated)"), "{status}");
+    let promote = format!("standby promote {source} --lost --no-backup --yes-i-mean {id}");
+    assert_fails(on(&promote).await, 8, "has taken over");
+
+    let away = format!("{url}.away");
+    fs::rename(url, &away).unwrap();
+    assert_fails(on(&promote).await, 1, "--without-bucket");
+    let promote = format!("standby promote {url} --lost --without-bucket --yes-i-mean {id}");
+    assert_fails(on(&format!("{promote} --no-backup")).await, 8, "has taken over");
+    let in_plain_text = format!("{promote} --accept-outdated --to {}/north", site.bucket);
+    assert_fails(on(&in_plain_text).await, 8, "backup.keys");
+    let opened = on(&format!("{promote} --accept-outdated --no-backup")).await;
+    assert!(
+        String::from_utf8_lossy(&opened.stderr).contains("without successor.crb"),
+        "{opened:?}"
+    );
+    succeeded("promote", opened);
+    assert!(succeeded("grants", on("access ls").await).contains("cert:shop"));
+    assert!(succeeded("erasures", on("erase --list").await).contains("users"));
+}
+
+/// Creates a keyspace that no promotion may lose, so late that only the primary's last delta shows
+/// it. Returns the flag that gives up all such keyspaces.
+async fn fail_after_the_retirement(site: &Site, west: &str, switch: &str) -> String {
+    let mut without = "--without cache".to_owned();
+    let is_aborted = async || {
+        let name = format!("late{}", without.len());
+        site.expect(&format!("keyspace create {name} --change-log off"), 0).await;
+        let refused = run_on(site, west, &format!("{switch} {without} --no-backup")).await;
+        without = format!("{without},{name}");
+        let said = assert_fails(refused, 8, &name);
+        assert_eq!(site.json("standby status").await["role"], "primary", "{said}");
+        said.contains("the switchover was aborted")
+    };
+    // If an earlier delta shows the keyspace, the command refuses before it retires the primary.
+    until("a switchover fails after the retirement", TIMEOUT, is_aborted).await;
+    without
+}
+
+/// Asserts a command's exit code and a part of its standard error, and returns that.
+#[track_caller]
+fn assert_fails(output: Output, code: i32, part: &str) -> String {
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.code() == Some(code) && said.contains(part), "{output:?}");
+    said
+}
+
 /// Starts the standby's node. A second testbed would wait for the lock that the first one holds.
-fn empty_node(site: &Site) -> LocalCluster {
+fn empty_node(site: &Site, settings: &[&str]) -> LocalCluster {
     let allow = format!("backup.allow={}", site.bucket);
-    let mut standby = LocalCluster::prepare(&plan(1, None, &[&allow])).unwrap();
+    let mut standby =
+        LocalCluster::prepare(&plan(1, None, &[&[allow.as_str()], settings].concat())).unwrap();
     standby.process(0).start().unwrap();
     standby
 }
 
 /// Makes a standby of the node at `west`, lets it catch up, and returns its id.
 async fn make_standby(site: &Site, west: &str) -> String {
-    let url = &site.url;
+    let url = &site.source;
     let init = format!("init --nodes 1 --replicas 1 --shards 2 --standby-of {url} --timeout 50s");
     let made = succeeded("init", run_on(site, west, &format!("{init} -o json")).await);
     succeeded("follow", run_on(site, west, &format!("standby follow {url} --once")).await);

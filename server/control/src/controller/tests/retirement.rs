@@ -1,11 +1,101 @@
-//! Tests what a real controller refuses once its cluster is retired.
+//! Tests what a real controller refuses before a promotion, and once its cluster is retired.
 
-use coracle_proto::reason::Reason;
+use coracle_proto::formats;
+use coracle_proto::reason::{Fault, Reason};
 use peer::access_call::Kind as Call;
 use v1::ClusterRole;
 use v1::change_policy_request::Change;
+use v1::change_standby_request::Step;
 
 use super::*;
+
+/// The fence of the standby's follower.
+const FENCE: u64 = 10;
+
+/// Peers that execute every command, and whose certificates have the key `own`.
+struct Certified;
+
+impl PeerCommands for Certified {
+    fn command(
+        &self,
+        _: CommandTarget,
+        command: Kind,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+        let mut done = peer::CommandDone::default();
+        if let Kind::AccessUpdate(_) = command {
+            let usage = v1::NodeUsage { key_hash: "own".into(), ..Default::default() };
+            let usage = usage.encode_to_vec().into();
+            done.body = peer::AccessReport { usage, ..Default::default() }.encode_to_vec().into();
+        }
+        std::future::ready(Ok(done)).boxed()
+    }
+
+    fn local_node(&self) -> peer::KnownNode {
+        known_node(1)
+    }
+
+    fn known_nodes(&self) -> Vec<peer::KnownNode> {
+        (1..=4).map(known_node).collect()
+    }
+
+    fn since_contact(&self, _: NodeId) -> Option<Duration> {
+        Some(Duration::ZERO)
+    }
+
+    fn forget(&self, _: NodeId) {}
+
+    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
+        Vec::new()
+    }
+
+    fn seed_members(&self) -> Vec<peer::KnownNode> {
+        Vec::new()
+    }
+}
+
+async fn start_standby() -> Controller {
+    let (role, active_version) = (ClusterRole::Standby.into(), formats::FULLER_RECORDS);
+    start_with(v1::ShardMap { role, active_version, ..first_map() }, Arc::new(Certified)).await.0
+}
+
+async fn perform(controller: &Controller, step: Step) -> Result<v1::ChangeStandbyResponse, Fault> {
+    controller.change_standby(v1::ChangeStandbyRequest { fence: FENCE, step: Some(step) }).await
+}
+
+#[tokio::test]
+async fn a_standby_adopts_no_revocation_of_its_own_nodes() {
+    let controller = start_standby().await;
+    let revoking = |key: &'static str| {
+        let revoked = vec![v1::RevokedKey { key_hash: key.into(), ..Default::default() }];
+        v1::Policy { revoked, ..Default::default() }
+    };
+    let check =
+        |key| Step::CheckOpen(v1::CheckOpenStep { policy: Some(revoking(key)), version: 0 });
+    perform(&controller, check("other")).await.unwrap();
+    let refusal = perform(&controller, check("own")).await.unwrap_err();
+    assert!(refusal.message.contains("n2 still uses this certificate"), "{refusal}");
+    // A command of 0.3.0 checks nothing first.
+    controller.access.adopt_policy(revoking("own"), [].into()).await.unwrap_err();
+    assert!(controller.records.load_policy().await.unwrap().0.revoked.is_empty());
+}
+
+#[tokio::test]
+async fn only_the_follower_stores_a_state_and_a_late_one_replaces_none() {
+    let controller = start_standby().await;
+    let state = |version, size| v1::StoredState { version, state: vec![7; size].into() };
+    let store = async |version, size| perform(&controller, Step::Store(state(version, size))).await;
+    assert_eq!(store(5, 1).await.unwrap_err().reason, Reason::Conflict);
+    // The fence is recorded, although no data plane confirms it.
+    let hash_seed = first_map().hash_seed;
+    let _ = perform(&controller, Step::Follow(v1::FollowStep { hash_seed, ..Default::default() }))
+        .await;
+    for (version, size) in [(5, 1), (7, 2), (6, 3)] {
+        assert_eq!(store(version, size).await.unwrap().stored, None);
+    }
+    assert_eq!(store(8, (1 << 20) + 1).await.unwrap_err().reason, Reason::TooLarge);
+    assert_eq!(perform(&controller, Step::Load(true)).await.unwrap().stored, Some(state(7, 2)));
+}
 
 #[tokio::test]
 async fn a_retired_cluster_takes_no_change_that_its_successor_would_miss() {

@@ -1,0 +1,107 @@
+//! Reads the part of a backup that a standby's primary has written.
+
+use std::sync::Arc;
+
+use coracle_backup::base::Base;
+use coracle_backup::catalog::{self, BaseName};
+use coracle_backup::delta::{DeltaName, Series, State};
+use coracle_backup::{Bucket, BucketUrl, Keys, layout};
+use coracle_proto::v1;
+
+use crate::backup::source::{self, Location};
+use crate::failure::Failure;
+use crate::quote::printable;
+
+use super::decide::{self, Position};
+use super::stop::{Stop, fetch};
+
+/// The part of a backup that one primary has written.
+#[derive(Clone)]
+pub(super) struct Origin {
+    pub(super) bucket: Arc<dyn Bucket>,
+    pub(super) keys: Keys,
+    /// The primary's id.
+    pub(super) cluster_id: String,
+    /// Why a promotion does without the bucket; `None` if it answers.
+    pub(super) gone: Option<String>,
+}
+
+impl Origin {
+    /// Fails if the backup is not that of the standby's primary.
+    pub(super) fn new(backup: Location, standby: &v1::StandbyState) -> Result<Origin, Failure> {
+        let (Location { bucket, keys, bases, .. }, cluster_id) = (backup, primary_of(standby));
+        if bases.iter().all(|base| base.cluster_id != cluster_id) {
+            let what = format!("{} has no base of the primary, cluster {cluster_id}", bucket.url());
+            let next = "give the URL that coracle init --standby-of was given";
+            return Err(Failure::usage(printable(&what)).next(next));
+        }
+        Ok(Origin { bucket, keys, cluster_id, gone: None })
+    }
+
+    /// Returns the backup that the standby has followed, if it is gone. A mistyped URL or a missing
+    /// key does not count.
+    pub(super) async fn if_gone(url: &BucketUrl, standby: &v1::StandbyState) -> Option<Origin> {
+        if decide::record_of(standby).url != url.to_string() {
+            return None;
+        }
+        let (bucket, cluster_id) = (crate::world::open_bucket(url).ok()?, primary_of(standby));
+        let why = match catalog::list(&*bucket).await {
+            Ok(bases) if bases.iter().any(|base| base.cluster_id == cluster_id) => return None,
+            Ok(_) => format!("{url} has no base of the primary"),
+            Err(error) => error.to_string(),
+        };
+        Some(Origin { bucket, keys: Keys::default(), cluster_id, gone: Some(why) })
+    }
+
+    /// Formats the URL as an argument of a suggested command.
+    pub(super) fn words(&self) -> String {
+        let key = if self.keys.is_empty() { "" } else { " --key-file FILE" };
+        source::words(self.bucket.url(), &[]) + key
+    }
+
+    pub(super) fn series(&self, folder: &str) -> Series {
+        Series::new(self.bucket.clone(), folder, self.keys.clone())
+    }
+
+    /// Returns the folder of the series that the primary has begun last.
+    pub(super) async fn newest_series(&self) -> Result<String, Stop> {
+        let newest = fetch(|| catalog::series_of(&*self.bucket, &self.cluster_id)).await?.pop();
+        newest.ok_or_else(|| Stop::gap(format!("the backup at {} is gone", self.bucket.url())))
+    }
+
+    /// Lists the primary's bases by series, oldest first.
+    pub(super) async fn bases(&self) -> Result<Vec<BaseName>, Stop> {
+        let mut bases = fetch(|| catalog::list(&*self.bucket)).await?;
+        bases.retain(|base| base.cluster_id == self.cluster_id);
+        bases.sort_by(|one, other| one.series.cmp(&other.series));
+        Ok(bases)
+    }
+
+    pub(super) async fn base(&self, folder: &str) -> Result<Base, Stop> {
+        fetch(|| Base::open(self.bucket.clone(), folder, self.keys.clone())).await
+    }
+
+    /// Reads the state of a delta.
+    pub(super) async fn state(&self, series: &str, name: DeltaName) -> Result<State, Stop> {
+        let series = self.series(series);
+        let delta = fetch(|| series.open(name)).await?;
+        fetch(|| series.state(&delta)).await
+    }
+
+    /// Reads the state of the base in `folder`.
+    pub(super) async fn base_state(&self, folder: &str) -> Result<State, Stop> {
+        Ok(decide::state_of_base(self.base(folder).await?.manifest()))
+    }
+
+    /// Reads the state of the delta or base that a whole position has reached.
+    pub(super) async fn state_at(&self, position: &Position) -> Result<State, Stop> {
+        match position.delta {
+            Some((from, to)) => self.state(&position.series, DeltaName { from, to }).await,
+            None => self.base_state(&layout::base(&position.series, position.base)).await,
+        }
+    }
+}
+
+fn primary_of(standby: &v1::StandbyState) -> String {
+    if decide::is_promoted(standby) { &standby.continues } else { &standby.standby_of }.clone()
+}
