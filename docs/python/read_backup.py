@@ -144,6 +144,14 @@ class Backup:
         folders = sorted((path.parent.name, path.parent) for path in manifests)
         return [folder.relative_to(self.root).as_posix() for _, folder in folders]
 
+    def warn_of_later(self, base: str) -> None:
+        """Says that the base's series has deltas or was superseded, since this reads neither."""
+        series = self.root / base.split("/")[0]
+        for name, what in [("delta", "may hold later writes"), ("successor.crb", "supersedes it")]:
+            if (series / name).exists():
+                text = f"this is one base, and {series / name} {what}"
+                print(f"warning: {text}: see `coracle backup export`", file=sys.stderr)
+
     def warn_of_newer(self, base: str) -> None:
         """Names the missing manifest of each newer base."""
         for folder in sorted(self.root.glob(f"*/base/{'[0-9]' * 20}")):
@@ -262,6 +270,19 @@ class Backup:
             check(list(parts.values()) == listed, "its records differ from its file list")
 
 
+def series_of(base: str) -> tuple[str, str]:
+    """Returns the cluster of a base, and when its series began."""
+    begun, _, cluster_id = base.split("/")[0].partition("-")
+    return cluster_id, begun
+
+
+def is_stray(base: str, bases: list[str]) -> bool:
+    """Returns whether a later series of its cluster had a base by then, as after a recovery."""
+    cluster_id, begun = series_of(base)
+    earlier = (series_of(other) for other in bases if other[-20:] <= base[-20:])
+    return any(other == cluster_id and later > begun for other, later in earlier)
+
+
 def check_inside(base: str, reference: Json) -> None:
     folder, _, name = reference["name"].rpartition("/")
     check(folder == base and name.endswith(".crb"), "names an object outside of its base")
@@ -273,17 +294,16 @@ def parse_part(part: Json) -> tuple[int, bytes, bytes, int, int]:
 
 
 def erasures(backup: Backup, base: str, manifest: Json, keyspace: Json) -> Erased:
-    """Collects the erasures of a keyspace from its base, and from each cluster's newest one."""
+    """Collects the erasures of a keyspace from its base, and from each series' newest one."""
     bases, newest = backup.bases(), {}
     for newer in reversed(bases[bases.index(base) + 1 :]):
-        cluster_id = newer.split("/")[0].partition("-")[2]
         try:
-            if cluster_id not in newest:
-                newest[cluster_id] = backup.manifest(newer)["erasures"]
+            if series_of(newer) not in newest:
+                newest[series_of(newer)] = backup.manifest(newer)["erasures"]
         except Unreadable as error:
             print(f"warning: {error}; keys that it lists as erased may appear", file=sys.stderr)
     erased: Erased = {}
-    for cluster_id, listed in [(manifest["cluster_id"], manifest["erasures"]), *newest.items()]:
+    for (cluster_id, _), listed in [(series_of(base), manifest["erasures"]), *newest.items()]:
         for erasure in (it for it in listed if it["keyspace"]):
             scope, at_ms = erasure["keyspace"], int(erasure["erased_at_ms"])
             if at_ms >= int(manifest["taken_at_ms"]):
@@ -350,12 +370,14 @@ def main() -> None:
         bases = [base for base in backup.bases() if args.base in (None, int(base[-20:]))]
         if not bases:
             sys.exit(f"{args.folder} has no such base: check the folder and --base")
+        chosen = next(base for base in reversed(bases) if not is_stray(base, bases))
         if args.base is None:
-            backup.warn_of_newer(bases[-1])
+            backup.warn_of_newer(chosen)
         if args.keyspace is None:
             print_bases(backup, bases)
         else:
-            print_records(backup, bases[-1], args.keyspace)
+            backup.warn_of_later(chosen)
+            print_records(backup, chosen, args.keyspace)
     except Unreadable as error:
         sys.exit(str(error))
 

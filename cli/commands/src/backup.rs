@@ -1,6 +1,7 @@
 //! Implements `coracle backup`. `create` and `status` talk to the cluster, whose nodes write the
 //! bucket. The other commands read the bucket through `source`, and need no cluster.
 
+mod markers;
 pub mod source;
 pub(crate) mod erasures;
 pub(crate) mod moment;
@@ -41,4 +42,4 @@ pub async fn run(command: Backup, global: &Global, output: &Output) -> Result<()
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

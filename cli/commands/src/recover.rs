@@ -1,10 +1,12 @@
 //! Implements `coracle recover`, which rebuilds the groups that have lost their majority.
 //!
-//! `survey` asks the remaining nodes, `choose` makes the plan from their answers, `view` formats
-//! it, and `phases` takes the nodes through it. `recovery.proto` describes the calls.
+//! `survey` asks the remaining nodes, `choose` makes the plan from their answers, and `compare`
+//! looks for later writes elsewhere. `view` formats the plan, and `phases` takes the nodes through
+//! it. `recovery.proto` describes the calls.
 
 mod survey;
 mod choose;
+mod compare;
 mod view;
 mod phases;
 
@@ -19,6 +21,7 @@ use crate::output::Output;
 use crate::prompt;
 
 use choose::choose;
+use compare::{Comparison, recorded_backups};
 use survey::Survey;
 use view::{RecoveryView, State};
 
@@ -33,7 +36,7 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
 
     let survey = Survey::take(&admin, &target, &lost, global).await?;
     let shown = choose(&survey, &lost, id)?;
-    let view = RecoveryView::of(&shown, &survey);
+    let mut view = RecoveryView::of(&shown, &survey);
     if view.state == State::NotNeeded {
         return output.item("Recovery", &view, || view.outcome());
     }
@@ -41,6 +44,14 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
         choose::check_none_empty(&shown)?;
     }
     phases::complete(&admin, &survey, &shown, RecoveryPhase::Check, output).await?;
+    let mut urls = survey.backups();
+    if view.may_lose_keys() {
+        // Nodes of release 0.3.0 name none in the survey.
+        if urls.is_empty() && shown.survivors.iter().all(|survivor| survivor.shard != 0) {
+            urls.extend(recorded_backups(&admin).await);
+        }
+        view.comparison = Comparison::read(&view.kept, urls.clone(), &args, global).await;
+    }
     if args.dry_run {
         return output.item("Recovery", &view, || format!("{}\n{}", view.plan(), view.outcome()));
     }
@@ -60,7 +71,11 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
         output.note(phases::describe(phase));
         phases::complete(&admin, &survey, &plan, phase, output).await?;
     }
-    let view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
+    let mut view = RecoveryView { state: State::Recovered, ..RecoveryView::of(&plan, &survey) };
+    if view.may_lose_keys() {
+        urls.extend(recorded_backups(&admin).await);
+        view.comparison = Comparison::read(&view.kept, urls, &args, global).await;
+    }
     output.item("Recovery", &view, || view.outcome())
 }
 

@@ -189,9 +189,10 @@ impl<'a> View<'a> {
         self.hosted.get(&node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Returns the nodes with replicas. Others may be long dead without being declared gone.
+    /// Returns the members with replicas. Others may be long dead without being declared gone, and
+    /// shards list a gone node until its replicas are replaced.
     pub(super) fn hosts(&self) -> impl Iterator<Item = u64> {
-        self.hosted.keys().copied()
+        self.hosted.keys().copied().filter(|node| !self.left.contains(node))
     }
 
     pub(super) fn members_in(&self, state: NodeState) -> impl Iterator<Item = u64> {

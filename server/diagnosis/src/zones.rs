@@ -19,7 +19,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     let Snapshot { operations, balancing, .. } = view.snapshot;
     let is_settled = balancing.is_some()
         && operations.iter().all(|operation| operation.state() != OperationState::Running)
-        && view.hosts().all(|node| !view.is_down(node));
+        && view.all_nodes().all(|it| view.shards_on(it.id).is_empty() || !view.is_down(it.id));
     // The zone of a decommissioned node counts, so that losing a zone that way is reported.
     let nodes = view.all_nodes().filter(|node| node.state() != NodeState::Gone);
     let zones: BTreeSet<&str> = nodes.map(|node| node.zone.as_str()).collect();

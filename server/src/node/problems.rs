@@ -199,11 +199,12 @@ pub(super) fn rounds_warning(failing: &[FailingRound]) -> Option<NodeProblem> {
     })
 }
 
-/// Returns this node and all nodes with replicas. Other nodes may be long dead without being
-/// declared gone.
+/// Returns this node and all members with replicas. Other nodes may be long dead without being
+/// declared gone, and shards list a gone node until its replicas are replaced.
 fn replica_nodes(map: &ShardMap, local_node: u64) -> BTreeSet<NodeId> {
+    let is_member = |id: &NodeId| map.node(*id).is_none_or(|node| node.state != NodeState::Gone);
     let replicas = map.all_shards().flat_map(|shard| &shard.replicas);
-    replicas.map(|replica| replica.node).chain([NodeId(local_node)]).collect()
+    replicas.map(|replica| replica.node).filter(is_member).chain([NodeId(local_node)]).collect()
 }
 
 /// Returns whether some shard needs every active, reachable node for its voters.
@@ -404,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_nodes_without_replicas_do_not_imply_isolation() {
+    fn gone_nodes_and_those_without_replicas_do_not_imply_isolation() {
         let node = |id| v1::Node { id, state: v1::NodeState::Active.into(), ..Default::default() };
         let shard = |id| {
             let voter =
@@ -427,6 +428,10 @@ mod tests {
         let map = map(9);
         assert_eq!(replica_nodes(&map, 2), [1, 2, 3].map(NodeId).into());
         assert_eq!(replica_nodes(&map, 9), [1, 2, 3, 9].map(NodeId).into(), "n9 has just joined");
+        let mut map = map.to_proto();
+        map.nodes[2].set_state(v1::NodeState::Gone);
+        let map = ShardMap::from_proto(&map).expect("a valid map");
+        assert_eq!(replica_nodes(&map, 2), [1, 2].map(NodeId).into());
     }
 
     #[test]

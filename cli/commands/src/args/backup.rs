@@ -58,7 +58,8 @@ pub enum Backup {
     #[command(after_help = "Examples:\n  \
         coracle backup changes s3://bucket/prod/main -k users --key order/17\n  \
         coracle backup changes /mnt/backups/main -k users --prefix order/ --after '2h ago'\n\n\
-        Each line has the --at with which a restore gives the state just before that change.")]
+        Each line has the --at with which a restore gives the state just before that change. To\n\
+        undo a mistake, list all keys that you will restore, and take the first wrong line.")]
     Changes(BackupChanges),
     /// Show what a base holds and how to restore it; needs no cluster
     #[command(after_help = "Examples:\n  \

@@ -1,5 +1,7 @@
 //! Defines the arguments of `recover`.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use coracle_client::NodeId;
 
@@ -8,7 +10,7 @@ use super::values::parse_node;
 /// See [`super::Command::Recover`].
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-    coracle recover --lost n2,n3 --dry-run\n  \
+    coracle recover --lost n2,n3 --backup s3://bucket/prod/main --standby west --dry-run\n  \
     coracle recover --lost n2,n3\n\nRebuilds each such shard from its newest remaining replica, \
     and needs no quorum or backup.\nWrites that only the lost nodes held are lost, and those \
     nodes can never return. All other\nnodes must run. If a recovery stops, the same command \
@@ -21,6 +23,15 @@ pub struct RecoverArgs {
     /// Let shards without any remaining replica begin empty; a backup can fill them afterwards
     #[arg(long)]
     pub empty: bool,
+    /// Compare the survivors with this backup, besides those that the cluster names; repeatable
+    #[arg(long = "backup", value_name = "URL")]
+    pub backups: Vec<String>,
+    /// File with a key that decrypts the backups; can be repeated [env: CORACLE_BACKUP_KEYS]
+    #[arg(long = "key-file", value_name = "FILE")]
+    pub key_files: Vec<PathBuf>,
+    /// Compare the survivors with this standby: its context, or host:port
+    #[arg(long, value_name = "CONTEXT")]
+    pub standby: Option<String>,
     /// Show what may be lost, without changing anything
     #[arg(long)]
     pub dry_run: bool,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::time::{At, parse_at};
+use super::time::{At, parse_after, parse_at};
 use super::values::Encoding;
 
 /// A backup in a bucket, and the keys that decrypt it.
@@ -28,14 +28,21 @@ pub struct SourceArgs {
     #[command(flatten)]
     pub location: LocationArgs,
     /// The moment: 2026-12-24T14:03:10Z, '10m ago', a version, or latest (default: latest)
-    #[arg(long, value_name = "TIME", value_parser = parse_at, conflicts_with = "base")]
+    #[arg(long, value_name = "TIME", value_parser = parse_at)]
     pub at: Option<At>,
-    /// Use the base with this version, from coracle backup ls, and none of its deltas
+    /// Start from this base, from coracle backup ls; without --at, use none of its deltas
     #[arg(long, value_name = "VERSION")]
     pub base: Option<u64>,
     /// Restore or export although the key of a newer base is lost, and with it its erasures
     #[arg(long)]
     pub ignore_lost_keys: bool,
+}
+
+impl SourceArgs {
+    /// Returns whether they select a base without its deltas.
+    pub fn is_base_alone(&self) -> bool {
+        self.base.is_some() && self.at.is_none()
+    }
 }
 
 /// See [`Backup::Changes`](super::Backup::Changes).
@@ -56,8 +63,8 @@ pub struct BackupChanges {
     /// Encoding of --key and --prefix; does not affect the output
     #[arg(long, value_name = "HOW")]
     pub encoding: Option<Encoding>,
-    /// Only changes after this time or version (default: a day before the end)
-    #[arg(long, value_name = "TIME", value_parser = parse_at)]
+    /// Only changes after this time, version or start of a date (default: a day before the end)
+    #[arg(long, value_name = "TIME", value_parser = parse_after)]
     pub after: Option<At>,
     /// Only changes up to this time or version (default: latest)
     #[arg(long, value_name = "TIME", value_parser = parse_at)]

@@ -119,7 +119,7 @@ fn incomplete_or_conflicting_backup_commands_are_rejected() {
         ("backup create a --keep-monthly 1", "backup create a --keep-all --keep-monthly 1"),
         ("backup create a --all-keyspaces", "backup create a --all-keyspaces --without b"),
         ("backup now a --no-wait", "backup now a --every 1d"),
-        ("backup show a --at 2026-12-24", "backup show a --at 2026-12-24 --base 1"),
+        ("backup show a --at latest --base 1", "backup show a --base latest"),
         ("backup verify a --all --key-file b --key-file c", "backup verify a --all --base 1"),
         ("backup export a -k b c.tsv", "backup export -k b"),
         ("backup prune a --keep 1d", "backup prune a"),

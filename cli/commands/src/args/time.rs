@@ -50,6 +50,14 @@ pub(super) fn parse_at(text: &str) -> Result<At, String> {
     parse_at_from(text, now.as_millis() as u64)
 }
 
+/// Like [`parse_at`], but a date alone means the first second of that day in UTC.
+pub(super) fn parse_after(text: &str) -> Result<At, String> {
+    match parse_day(text.trim()) {
+        Some(_) => parse_at(&format!("{}T00:00Z", text.trim())),
+        None => parse_at(text),
+    }
+}
+
 fn parse_at_from(text: &str, now_ms: u64) -> Result<At, String> {
     let lower = text.trim().to_ascii_lowercase();
     if lower == "latest" {

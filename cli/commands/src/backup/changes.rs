@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_backup::Error;
+use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Batch, Chain, Change, Series};
 use coracle_proto::utc::rfc3339;
 use serde::Serialize;
@@ -50,6 +51,17 @@ struct ChangeView {
     expires_at_ms: Option<u64>,
 }
 
+/// The part of a series whose changes can be listed.
+struct Stretch {
+    series: Series,
+    /// The versions of its usable bases, ascending. Never empty.
+    bases: Vec<u64>,
+    /// The end of its last delta.
+    end: u64,
+    /// The version after which the recovery that has ended it may have lost writes.
+    kept_upto: Option<u64>,
+}
+
 /// A listing in progress.
 struct Lister<'a> {
     args: &'a BackupChanges,
@@ -85,7 +97,8 @@ pub(super) async fn run(args: &BackupChanges, output: &Output) -> Result<(), Fai
     let name = backup.choose(&source, output)?;
     let failed = |error: Error| failure("list the changes", &error);
     let base = Moment::of(&backup, &name, backup.base(&name).await.map_err(failed)?);
-    let Some(newest) = base.series.newest().await.map_err(failed)? else {
+    let stretches = stretches(&backup, &name.cluster_id).await.map_err(failed)?;
+    let Some(newest) = stretches.iter().map(|it| it.end).max() else {
         return Err(Failure::new(Exit::Precondition, "the backup has only bases, and no deltas")
             .next(
                 "if it has just become continuous, repeat the command in a few seconds; otherwise \
@@ -98,22 +111,49 @@ pub(super) async fn run(args: &BackupChanges, output: &Output) -> Result<(), Fai
     // Each erasure then covers only the changes before it.
     erasures.taken_at_ms = u64::MAX;
 
-    let own = backup.bases.iter().filter(|it| it.complete && it.series == name.series);
-    let bases: Vec<u64> = own.map(|it| it.version).collect();
-    let end = at.and_then(At::version).unwrap_or(u64::MAX).min(newest.to);
-    let after = args.after.map_or(end.saturating_sub(DEFAULT_SPAN), |it| lower_bound(it, end));
-    let after = after.max(bases.first().copied().unwrap_or_default());
+    let (after, end) = range(args, stretches[0].bases[0], newest)?;
     let mut lister = Lister::new(args, output, wanted, erasures);
     if output.format() == Format::Json {
         output.list_begin("BackupChangeList")?;
     }
-    let result = lister.list(&base.series, &bases, after, end).await;
+    let result = lister.list_all(&stretches, after, end).await;
     if output.format() == Format::Json {
         output.list_end()?;
     }
     output.flush()?;
     result?;
     lister.conclude(after, end)
+}
+
+/// Lists the series of a cluster that have a base and deltas, oldest first.
+async fn stretches(backup: &Location, cluster_id: &str) -> Result<Vec<Stretch>, Error> {
+    let mut own = BTreeMap::<&str, Vec<u64>>::new();
+    for BaseName { series, version, .. } in backup.usable().filter(|it| it.cluster_id == cluster_id)
+    {
+        own.entry(series).or_default().push(*version);
+    }
+    let mut stretches = Vec::new();
+    for (folder, bases) in own {
+        let series = Series::new(backup.bucket.clone(), folder, backup.keys.clone());
+        let Some(newest) = series.newest().await? else { continue };
+        let end = newest.to.min(backup.markers.last_version(folder));
+        let kept_upto = backup.markers.recovery(folder).map(|it| it.kept_upto);
+        stretches.push(Stretch { series, bases, end, kept_upto });
+    }
+    Ok(stretches)
+}
+
+/// Returns the versions above and up to which to list, for deltas from `first` to `newest`.
+fn range(args: &BackupChanges, first: u64, newest: u64) -> Result<(u64, u64), Failure> {
+    let end = args.before.and_then(At::version).unwrap_or(u64::MAX).min(newest);
+    let after = args.after.map_or(end.saturating_sub(DEFAULT_SPAN), |it| lower_bound(it, end));
+    if after > end {
+        let (after, last) = (rfc3339(version_ms(after)), rfc3339(version_ms(end)));
+        let ends = if end == newest { "the deltas end" } else { "--before ends the list" };
+        return Err(Failure::new(Exit::Precondition, format!("{ends} at {last}, before {after}"))
+            .next("pass an earlier --after; a change reaches the backup after a few seconds"));
+    }
+    Ok((after.max(first), end))
 }
 
 /// Returns the version above which `--after` lists. A time in whole seconds includes that second.
@@ -142,29 +182,50 @@ impl<'a> Lister<'a> {
         }
     }
 
-    /// Lists the changes above `after` and up to `end`. After a hole, it goes on at the next base.
+    /// Lists the changes above `after` and up to `end`, series by series.
+    async fn list_all(&mut self, all: &[Stretch], after: u64, end: u64) -> Result<(), Failure> {
+        let (mut result, mut listed_to) = (Ok(()), after);
+        for stretch in all.iter().filter(|it| it.bases[0] < end && it.end > after) {
+            let (from, to) = (listed_to.max(stretch.bases[0]), end.min(stretch.end));
+            if from > listed_to {
+                self.warn_unlisted(listed_to, from, "the backup began anew");
+            }
+            result = result.and(self.list(stretch, from, to).await?);
+            if let Some(kept) = stretch.kept_upto.filter(|kept| *kept < to) {
+                let (kept, to) = (at_words(kept.max(from)), at_words(to));
+                self.warn(&format!("a recovery may have lost the changes from {kept} to {to}"));
+            }
+            listed_to = listed_to.max(to);
+        }
+        if listed_to < end {
+            self.warn_unlisted(listed_to, end, "the backup began anew");
+        }
+        result
+    }
+
+    /// Lists those of one series. After a hole, it goes on at the next base, and returns the inner
+    /// error if a delta is missing.
     async fn list(
         &mut self,
-        series: &Series,
-        bases: &[u64],
+        stretch: &Stretch,
         mut after: u64,
         end: u64,
-    ) -> Result<(), Failure> {
+    ) -> Result<Result<(), Failure>, Failure> {
         let failed = |error: Error| failure("list the changes", &error);
+        let (Stretch { series, bases, .. }, earlier) = (stretch, self.reached);
         let mut result = Ok(());
         while after < end {
             let chain = series.chain(after, end).await.map_err(failed)?;
             self.list_chain(series, &chain).await?;
             let Some(hole) = chain.hole else { break };
             after = bases.iter().copied().find(|base| *base > chain.end).unwrap_or(end).min(end);
-            let (from, to) = (timestamp(version_ms(chain.end)), timestamp(version_ms(after)));
-            self.warn(&format!("the changes from {from} to {to} are not listed: {hole}"));
+            self.warn_unlisted(chain.end, after, &hole.to_string());
             // Before the first delta, a hole is what pruning leaves.
-            if matches!(hole, Error::Missing { .. }) && self.reached > 0 {
+            if matches!(hole, Error::Missing { .. }) && self.reached > earlier {
                 result = Err(failed(hole));
             }
         }
-        result
+        Ok(result)
     }
 
     async fn list_chain(&mut self, series: &Series, chain: &Chain) -> Result<(), Failure> {
@@ -239,6 +300,11 @@ impl<'a> Lister<'a> {
             self.listed += 1;
         }
         self.output.flush()
+    }
+
+    fn warn_unlisted(&self, from: u64, to: u64, why: &str) {
+        let (from, to) = (timestamp(version_ms(from)), timestamp(version_ms(to)));
+        self.warn(&format!("the changes from {from} to {to} are not listed: {why}"));
     }
 
     fn warn(&self, text: &str) {

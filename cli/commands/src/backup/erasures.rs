@@ -12,18 +12,16 @@
 //! taken while an erasure was still deleting; what was written after an erasure stays.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_backup::base::Base;
-use coracle_backup::catalog::BaseName;
+use coracle_backup::Error;
+use coracle_backup::delta::{Series, State};
 use coracle_backup::manifest::Manifest;
-use coracle_backup::{Bucket, Error, Keys};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::v1;
 
-use super::source;
+use super::source::{self, Location};
 use crate::args::SourceArgs;
 use crate::failure::Failure;
 
@@ -51,9 +49,18 @@ pub(crate) struct Erasures {
     known: BTreeSet<Known>,
     /// Why newer manifests could not be read.
     pub(super) unread: Vec<Error>,
-    /// The cluster and the encoded access policy of each newer manifest that was read. Like an
-    /// erasure, a revocation holds for older bases too.
+    /// The cluster and the encoded access policy of each newer manifest that was read, oldest
+    /// series first. Like an erasure, a revocation holds for older bases too.
     pub(crate) newer_policies: Vec<(String, Bytes)>,
+}
+
+/// What the newest objects of a series gave besides their erasures.
+#[derive(Default)]
+pub(super) struct SeriesRead {
+    /// See [`Erasures::newer_policies`].
+    pub(super) policies: Vec<(String, Bytes)>,
+    /// Why objects could not be read.
+    pub(super) unread: Vec<Error>,
 }
 
 /// The erased prefixes of one keyspace: by length and hash, the time before which records are
@@ -73,36 +80,47 @@ impl Erasures {
         Erasures { cluster_id, taken_at_ms, known, unread, newer_policies: Vec::new() }
     }
 
-    /// Reads the erasures of `base`, and of each cluster's newest readable manifest after it, which
-    /// lists all earlier ones too. `bases` is oldest first.
+    /// Adds the erasures of a series' newest readable manifest above the version `base`, and of its
+    /// newest delta above `moment`. Each lists all earlier ones of the series too.
     ///
-    /// A damaged manifest only leaves a warning: it is the usual reason to read an older base.
-    pub(crate) async fn read(
-        bucket: &Arc<dyn Bucket>,
-        keys: &Keys,
-        bases: &[BaseName],
-        base: &Base,
-    ) -> Result<Erasures, Error> {
-        let mut erasures = Erasures::new(&base.manifest().cluster_id, base.manifest().taken_at_ms);
-        erasures.add_manifest(base.manifest());
-        let mut read_clusters = BTreeSet::new();
-        let newer = bases.iter().rev().take_while(|name| name.folder != base.folder());
-        for name in newer.filter(|name| name.complete) {
-            if read_clusters.contains(&name.cluster_id) {
-                continue;
-            }
-            match Base::open(bucket.clone(), &name.folder, keys.clone()).await {
-                Ok(newer) => {
-                    erasures.add_manifest(newer.manifest());
-                    let policy = newer.manifest().policy.clone();
-                    erasures.newer_policies.push((name.cluster_id.clone(), policy));
-                    read_clusters.insert(name.cluster_id.clone());
-                }
-                Err(error @ Error::Unavailable { .. }) => return Err(error),
-                Err(error) => erasures.unread.push(error),
+    /// Damage is no error: it is the usual reason to read an older base.
+    pub(super) async fn add_series(
+        &mut self,
+        backup: &Location,
+        series: &Series,
+        base: u64,
+        moment: u64,
+    ) -> Result<SeriesRead, Error> {
+        let own = || backup.bases.iter().filter(|it| it.complete && it.series == series.folder());
+        let mut results = Vec::new();
+        for name in own().rev().take_while(|name| name.version > base) {
+            results.push(backup.base(name).await.map(|base| base.manifest().clone()));
+            if matches!(results.last(), Some(Ok(_) | Err(Error::Unavailable { .. }))) {
+                break;
             }
         }
-        Ok(erasures)
+        let known = own().map(|it| it.version).fold(moment, u64::max);
+        if let Some(newest) = series.newest().await?.filter(|it| it.to > known) {
+            let state = async { series.state(&series.open(newest).await?).await }.await;
+            results.push(state.map(|State { cluster_id, erasures, policy, .. }| Manifest {
+                cluster_id,
+                erasures,
+                policy,
+                ..Manifest::default()
+            }));
+        }
+        let mut read = SeriesRead::default();
+        for result in results {
+            match result {
+                Ok(manifest) => {
+                    self.add_manifest(&manifest);
+                    read.policies.push((manifest.cluster_id, manifest.policy));
+                }
+                Err(error @ Error::Unavailable { .. }) => return Err(error),
+                Err(error) => read.unread.push(error),
+            }
+        }
+        Ok(read)
     }
 
     /// Adds erasures from another source.

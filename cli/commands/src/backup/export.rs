@@ -24,7 +24,7 @@ use super::erasures::Erased;
 use super::last_changes::LastChanges;
 use super::merge::{Merged, deletion_warning, last_changes};
 use super::moment::Moment;
-use super::source::{Location, check_current, failure};
+use super::source::{Location, failure};
 
 /// Last line of an export that did not finish. It is a record in no format, so that what a pipe has
 /// received cannot pass for all keys.
@@ -68,13 +68,11 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     let mut writer = Writer { sink, format, summary: Summary::default(), is_complete: false };
     let backup = Location::open(&args.source.location).await?;
     let name = backup.choose(&args.source, output)?;
-    let base = backup.base(&name).await.map_err(|error| failure("open the base", &error))?;
-    check_current(&backup.bases, &base, &args.source)?;
+    let base = backup.accept(&name, backup.base(&name).await, &args.source)?;
     let moment = Moment::of(&backup, &name, base).select(&args.source).await;
     let moment = moment.map_err(|error| failure("read the deltas", &error))?;
     moment.check(&args.source, output)?;
-    moment.warn_if_superseded(&backup, output).await;
-    moment.check_not_deleted(&args.keyspace).await?;
+    moment.check_not_deleted(&backup, &args.keyspace).await?;
     let keyspace = find_keyspace(moment.manifest(), &args.keyspace)?;
     let erasures = moment.erasures(&backup).await;
     let erasures = erasures.map_err(|error| failure("read the erasures", &error))?;
@@ -87,7 +85,8 @@ pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Fail
     for (name, last) in deleted.filter(|(name, _)| *name == args.keyspace) {
         output.note(&deletion_warning(name, *last));
     }
-    copy(&moment.base, changes, &selection, &mut writer, output).await?;
+    let copied = copy(&moment.base, changes, &selection, &mut writer, output).await;
+    copied.map_err(|failure| backup.past_damage(failure, name.version, &args.source))?;
     let summary = Summary { version: moment.version().to_string(), ..writer.finish()? };
     if is_stdout {
         output.note(&summary.text());

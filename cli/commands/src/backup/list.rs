@@ -70,6 +70,8 @@ pub(super) struct BaseView {
     name: NameView,
     /// One of complete, incomplete, unreadable. It describes only the manifest.
     pub(super) state: &'static str,
+    /// Whether nodes wrote it that a standby or a recovery had replaced by then.
+    pub(super) stale: bool,
     /// Absent unless the manifest was read.
     #[serde(flatten)]
     pub(super) totals: Option<Totals>,
@@ -90,7 +92,10 @@ impl BaseView {
 const COLUMNS: &[Column<BaseView>] = &[
     Column::text("TIME", |base| timestamp(base.name.time_ms)),
     Column::text("VERSION", |base| base.name.version.clone()),
-    Column::text("STATE", |base| base.state.to_owned()),
+    Column::text("STATE", |base| match base.stale && base.state == "complete" {
+        true => "stale".to_owned(),
+        false => base.state.to_owned(),
+    }),
     Column::number("RECORDS", |base| base.total(|totals| count(totals.records))),
     Column::number("STORED", |base| base.total(|totals| bytes(totals.stored_bytes))),
     Column::text("KEY", |base| base.key_id.clone().unwrap_or_else(|| "-".to_owned())),
@@ -132,6 +137,7 @@ async fn view(location: &Location, name: &BaseName) -> Result<BaseView, Failure>
     let view = BaseView {
         name: NameView::of(name),
         state,
+        stale: location.is_stale(name),
         totals: None,
         key_id: None,
         error: None,

@@ -1,12 +1,13 @@
 //! Finds a moment of a backup: a base, and the deltas that lead from it to a version. Refuses a
 //! moment that the backup does not hold, and names the nearest ones that it does.
 
+use std::collections::BTreeSet;
+
 use coracle_backup::Error;
 use coracle_backup::base::Base;
 use coracle_backup::catalog::BaseName;
-use coracle_backup::delta::{Chain, DeltaName, Series, State};
+use coracle_backup::delta::{Chain, Change, DeltaName, Series, State};
 use coracle_backup::manifest::Manifest;
-use coracle_backup::successor::Successor;
 use coracle_proto::utc::rfc3339;
 use coracle_proto::v1;
 use prost::Message;
@@ -18,6 +19,10 @@ use crate::quote::printable;
 
 use super::erasures::{Erasures, version_ms};
 use super::source::{Location, failure};
+
+/// Earlier bases that are searched for a deleted keyspace: two months of daily ones. Beyond: the
+/// error does not name its last moment.
+const BASES_SEARCHED_MAX: usize = 64;
 
 /// The state of a backup at one version.
 #[derive(Clone)]
@@ -33,10 +38,14 @@ pub(crate) struct Moment {
     manifest: Option<Manifest>,
     /// Ids of the keyspaces without a change log, which have the records of the base.
     pub(super) unlogged: Vec<u32>,
-    /// The end of the series' newest delta; 0 if it has none, or if the base was asked for.
+    /// The end of the series' newest delta; 0 if it has none, or if the base's version was asked
+    /// for.
     pub(crate) newest: u64,
-    /// The next complete base, where a gap ends at the latest.
-    next_base: Option<u64>,
+    /// The last version that is taken by default. Only nodes that a recovery took for lost write
+    /// later ones to the series.
+    last: u64,
+    /// The versions of the later usable bases, ascending. A gap ends at the next.
+    later_bases: Vec<u64>,
 }
 
 /// Formats a version as an argument, with its time.
@@ -47,7 +56,8 @@ pub(crate) fn at_words(version: u64) -> String {
 impl Moment {
     /// Returns the moment of a base itself.
     pub(crate) fn of(backup: &Location, name: &BaseName, base: Base) -> Moment {
-        let later = backup.bases.iter().find(|it| it.complete && it.version > name.version);
+        let later = backup.usable().map(|it| it.version).filter(|it| *it > name.version);
+        let last = backup.markers.last_version(&name.series);
         Moment {
             base,
             series: Series::new(backup.bucket.clone(), &name.series, backup.keys.clone()),
@@ -56,16 +66,21 @@ impl Moment {
             manifest: None,
             unlogged: Vec::new(),
             newest: 0,
-            next_base: later.map(|it| it.version),
+            last: if name.version > last { u64::MAX } else { last },
+            later_bases: later.collect(),
         }
     }
 
     /// Follows a base's deltas as far as they lead towards what `args` ask for. The caller then
     /// calls [`Moment::check`].
     pub(crate) async fn select(&self, args: &SourceArgs) -> Result<Moment, Error> {
-        match args.base {
-            Some(_) => Ok(self.clone()),
-            None => self.towards(args.at.and_then(At::version).unwrap_or(u64::MAX)).await,
+        if args.is_base_alone() {
+            let newest = self.series.newest().await?.map_or(0, |name| name.to);
+            return Ok(Moment { newest, ..self.clone() });
+        }
+        match args.at.and_then(At::version) {
+            Some(version) if args.base.is_some() => self.towards(version).await,
+            version => self.towards(version.unwrap_or(u64::MAX).min(self.last)).await,
         }
     }
 
@@ -157,9 +172,18 @@ impl Moment {
         }
     }
 
-    /// Refuses a moment that falls short of what `args` ask for. In a series without deltas, a time
-    /// means the last base before it.
+    /// Refuses a moment that falls short of what `args` ask for, and prints its
+    /// [warnings](Moment::warnings).
     pub(crate) fn check(&self, args: &SourceArgs, output: &Output) -> Result<(), Failure> {
+        self.check_reached(args)?;
+        for warning in self.warnings(args) {
+            output.note(&printable(&format!("warning: {warning}")));
+        }
+        Ok(())
+    }
+
+    /// In a series without deltas, a time means the last base before it.
+    fn check_reached(&self, args: &SourceArgs) -> Result<(), Failure> {
         let (end, wanted) = (self.version(), args.at.and_then(At::version));
         if self.newest == 0 || wanted == Some(end) {
             return Ok(());
@@ -168,37 +192,52 @@ impl Moment {
         let second = |version: u64| version_ms(version) / 1_000;
         let is_shown = matches!(args.at, Some(At::Time(ms)) if ms / 1_000 == second(end));
         match (&self.chain.hole, wanted) {
-            (None, None) => Ok(()),
+            (None | Some(Error::Invalid(_)), None) => Ok(()),
             (None | Some(Error::Invalid(_)), Some(_)) if is_shown => Ok(()),
-            (Some(Error::Invalid(gap)), None) => {
-                output.note(&printable(&format!("warning: {gap}, and no base has followed")));
-                Ok(())
-            }
             (Some(error), _) => Err(self.refusal(error, end)),
             (None, Some(wanted)) => {
                 let (time, last) = (rfc3339(version_ms(wanted)), rfc3339(version_ms(end)));
                 let what = format!("the backup does not hold {time}: its deltas end at {last}");
-                let next = match self.next_base {
-                    Some(_) => self.nearest(end),
-                    None => format!("wait for the next delta, or use --at latest: {end} for now"),
+                let next = match self.later_bases.is_empty() && self.last == u64::MAX {
+                    true => format!("wait for the next delta, or use --at latest: {end} for now"),
+                    false => self.nearest(end),
                 };
                 Err(Failure::new(Exit::Precondition, what).next(next))
             }
         }
     }
 
-    /// Warns if a standby has taken over from the moment's cluster. The marker does not say at which
-    /// version, and one that cannot be read must not prevent a restore.
-    pub(crate) async fn warn_if_superseded(&self, backup: &Location, output: &Output) {
-        let marker = Successor::read(&*backup.bucket, self.series.folder(), &backup.keys).await;
-        if let Ok(Some(Successor { cluster_id, recovery: None })) = marker {
-            output.note(&printable(&format!(
-                "warning: cluster {cluster_id} has taken over from the cluster that wrote this \
-                 moment, and its own backup has the later writes. After a failover, this backup \
-                 may end with writes that were lost; to leave them out, pass --at with the version \
-                 that coracle standby status shows there"
-            )));
+    /// Names each newer state that the backup holds and `args` could mean, with the flags for it.
+    pub(crate) fn warnings(&self, args: &SourceArgs) -> Vec<String> {
+        let (end, wanted) = (self.version(), args.at.and_then(At::version));
+        let time = |version: u64| timestamp(version_ms(version));
+        let mut warnings = Vec::new();
+        if args.is_base_alone() && self.newest > end {
+            let newest = time(self.newest.min(self.last));
+            warnings.push(format!(
+                "--base alone leaves out the deltas, which reach {newest}; add --at latest for them"
+            ));
         }
+        if let (Some(Error::Invalid(gap)), None) = (&self.chain.hole, wanted) {
+            warnings.push(format!("{gap}, so this is the state of {}", time(end)));
+        }
+        let is_meant = |base: &&u64| (end + 1..=wanted.unwrap_or(u64::MAX)).contains(*base);
+        if let Some(base) = self.later_bases.iter().rfind(is_meant) {
+            warnings.push(format!(
+                "this is the state of {}, but the backup has a base of {}; leave out --base for it",
+                time(end),
+                time(*base)
+            ));
+        }
+        if wanted.is_none() && end == self.last && self.newest > end {
+            warnings.push(format!(
+                "lost nodes ran again after the recovery, and what they wrote then is left out; \
+                 their last state is --base {} {}",
+                self.chain.after,
+                at_words(self.newest)
+            ));
+        }
+        warnings
     }
 
     /// Builds the error for deltas that can be read only up to `reached`.
@@ -219,27 +258,43 @@ impl Moment {
     }
 
     fn nearest(&self, before: u64) -> String {
+        let next_base = self.later_bases.iter().copied().find(|base| *base > before);
         let before = at_words(before);
-        match self.next_base.map(at_words) {
+        match next_base.map(at_words) {
             Some(after) => format!("the nearest moments that it holds are {before} and {after}"),
             None => format!("the nearest moment that it holds is {before}"),
         }
     }
 
-    /// Refuses a keyspace that was deleted since the base, and names its last moment.
-    pub(crate) async fn check_not_deleted(&self, name: &str) -> Result<(), Failure> {
-        let has_it = |keyspaces: &[v1::Keyspace]| keyspaces.iter().any(|it| it.name == name);
+    /// Refuses a keyspace that was deleted before the moment, and names its last one.
+    pub(crate) async fn check_not_deleted(
+        &self,
+        backup: &Location,
+        name: &str,
+    ) -> Result<(), Failure> {
         let manifest = self.manifest();
-        if has_it(&manifest.keyspaces) || manifest.without.iter().any(|it| it == name) {
+        if has(&manifest.keyspaces, name) || manifest.without.iter().any(|it| it == name) {
             return Ok(());
         }
+        let last = match self.last_with(name).await {
+            Some(last) => Some(last),
+            None => last_before(backup, self.chain.after, name).await,
+        };
+        let Some(last) = last else { return Ok(()) };
+        let what = printable(&format!("keyspace {name} was deleted before that moment or with it"));
+        let next = format!("its last moment in the backup is {}", at_words(last));
+        Err(Failure::new(Exit::Precondition, what).next(next))
+    }
+
+    /// Finds the last version from the base to the moment that has a keyspace.
+    async fn last_with(&self, name: &str) -> Option<u64> {
         let links = &self.chain.links;
         let holds = async |index: usize| {
             let state = state_of(&self.series, links[index]).await;
-            state.is_ok_and(|state| has_it(&state.keyspaces))
+            state.is_ok_and(|state| has(&state.keyspaces, name))
         };
         // Steps back twice as far each time, and then bisects.
-        let (mut lacking, mut step, mut holding) = (links.len().saturating_sub(1), 1, None);
+        let (mut lacking, mut step, mut holding) = (links.len(), 1, None);
         while lacking > holding.map_or(0, |index: usize| index + 1) {
             let index = match holding {
                 None => lacking.saturating_sub(step),
@@ -250,36 +305,75 @@ impl Moment {
                 false => (lacking, step) = (index, step * 2),
             }
         }
-        let in_base = has_it(&self.base.manifest().keyspaces).then_some(self.chain.after);
-        let Some(last) = holding.map(|index| links[index].to).or(in_base) else { return Ok(()) };
-        let what = printable(&format!("keyspace {name} was deleted before that moment or with it"));
-        let next = format!("its last moment in the backup is {}", at_words(last));
-        Err(Failure::new(Exit::Precondition, what).next(next))
+        let in_base = has(&self.base.manifest().keyspaces, name).then_some(self.chain.after);
+        holding.map(|index| links[index].to.min(self.chain.end)).or(in_base)
     }
 
-    /// Reads the erasures that concern the moment: its own, and those of newer bases and deltas.
-    pub(crate) async fn erasures(&self, backup: &Location) -> Result<Erasures, Error> {
-        let Location { bucket, keys, bases } = backup;
-        let mut erasures = Erasures::read(bucket, keys, bases, &self.base).await?;
-        // What was written between an erasure and the moment stays.
-        erasures.taken_at_ms = self.manifest().taken_at_ms;
-        erasures.add_manifest(self.manifest());
-        for series in Series::all(bucket, keys).await? {
-            let own = bases.iter().filter(|it| it.complete && it.series == series.folder());
-            let known = own.map(|it| it.version).fold(self.version(), u64::max);
-            let Some(newest) = series.newest().await?.filter(|it| it.to > known) else { continue };
-            match state_of(&series, newest).await {
-                Ok(State { cluster_id, erasures: listed, policy, .. }) => {
-                    erasures.newer_policies.push((cluster_id.clone(), policy));
-                    let newer = Manifest { cluster_id, erasures: listed, ..Manifest::default() };
-                    erasures.add_manifest(&newer);
-                }
-                Err(error @ Error::Unavailable { .. }) => return Err(error),
-                Err(error) => erasures.unread.push(error),
+    /// Counts the deletions of selected keys after the version `after` and up to the moment, and
+    /// returns the version of the first. It passes over deltas that are missing or unreadable.
+    pub(crate) async fn deletions_since(
+        &self,
+        backup: &Location,
+        after: u64,
+        is_selected: impl Fn(&Change) -> bool,
+    ) -> Option<(u64, u64)> {
+        let own = backup.bases.iter().filter(|it| it.complete && it.series == self.series.folder());
+        let mut chain = Chain::default();
+        // The deltas may begin at any of the series' bases.
+        for start in own.map(|it| it.version.max(after)).collect::<BTreeSet<u64>>() {
+            chain = self.series.chain(start, self.version()).await.ok()?;
+            if chain.end >= self.version() {
+                break;
             }
+        }
+        let (mut batches, mut count, mut first) = (self.series.changes(&chain, None), 0, u64::MAX);
+        while let Ok(Some(batch)) = batches.next().await {
+            for change in batch.changes.iter().filter(|it| it.value.is_none() && is_selected(it)) {
+                (count, first) = (count + 1, first.min(change.version));
+            }
+        }
+        (count > 0).then_some((count, first))
+    }
+
+    /// Reads the erasures that concern the moment: its own, and those of other bases and deltas.
+    pub(crate) async fn erasures(&self, backup: &Location) -> Result<Erasures, Error> {
+        let (base, manifest) = (self.base.manifest(), self.manifest());
+        // What was written between an erasure and the moment stays.
+        let mut erasures = Erasures::new(&base.cluster_id, manifest.taken_at_ms);
+        erasures.add_manifest(base);
+        erasures.add_manifest(manifest);
+        for series in Series::all(&backup.bucket, &backup.keys).await? {
+            let folder = series.folder();
+            if folder < self.series.folder() && backup.markers.recovery(folder).is_some() {
+                // The recovery may have lost an erasure. An old key is no reason to fail.
+                erasures.add_series(backup, &series, 0, 0).await?;
+                continue;
+            }
+            let read = erasures.add_series(backup, &series, base.version, manifest.version).await?;
+            erasures.newer_policies.extend(read.policies);
+            erasures.unread.extend(read.unread);
         }
         Ok(erasures)
     }
+}
+
+/// Finds the last moment of a keyspace that a base below the version `next` has.
+async fn last_before(backup: &Location, mut next: u64, keyspace: &str) -> Option<u64> {
+    for _ in 0..BASES_SEARCHED_MAX {
+        let name = backup.before(next)?;
+        if let Ok(base) = backup.base(name).await
+            && has(&base.manifest().keyspaces, keyspace)
+        {
+            let base = Moment::of(backup, name, base);
+            return base.towards(base.last.min(next - 1)).await.ok()?.last_with(keyspace).await;
+        }
+        next = name.version;
+    }
+    None
+}
+
+fn has(keyspaces: &[v1::Keyspace], name: &str) -> bool {
+    keyspaces.iter().any(|it| it.name == name)
 }
 
 async fn state_of(series: &Series, name: DeltaName) -> Result<State, Error> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName, Choice};
+use coracle_backup::successor::Successor;
 use coracle_backup::{Bucket, BucketUrl, Error, Key, Keys, layout};
 
 use crate::args::{At, LocationArgs, SourceArgs};
@@ -16,6 +17,7 @@ use crate::output::{Output, timestamp};
 use crate::quote::{printable, shell_word};
 
 use super::erasures::version_ms;
+use super::markers::Markers;
 
 /// Comma-separated key files, used without `--key-file`. The nodes' setting `backup.keys` has
 /// another variable, with double underscores.
@@ -29,6 +31,8 @@ pub struct Location {
     pub keys: Keys,
     /// All bases, oldest first, including incomplete ones.
     pub bases: Vec<BaseName>,
+    /// Which series are superseded.
+    pub markers: Markers,
 }
 
 /// A backup in a bucket, and its selected base.
@@ -49,38 +53,9 @@ pub struct Source {
 pub async fn open(args: &SourceArgs, output: &Output) -> Result<Source, Failure> {
     let location = Location::open(&args.location).await?;
     let name = location.choose(args, output)?;
-    let source = location.into_source(name).await?;
-    check_current(&source.bases, &source.base, args)?;
-    Ok(source)
-}
-
-/// Refuses a base that was selected by its time if another cluster wrote bases while its own
-/// existed, unless it continues that one. A lost cluster that returns resumes its schedule, so the
-/// newest bases hold stale data. Its successor is not taken instead: that may have been a drill.
-pub fn check_current(bases: &[BaseName], base: &Base, args: &SourceArgs) -> Result<(), Failure> {
-    let manifest = base.manifest();
-    let own = bases.iter().filter(|name| name.cluster_id == manifest.cluster_id);
-    let Some(first_series) = own.map(|name| &name.series).min() else { return Ok(()) };
-    let is_rival = |name: &&BaseName| {
-        name.complete
-            && name.version < manifest.version
-            && name.cluster_id != manifest.cluster_id
-            && name.cluster_id != manifest.continues
-            // The names of series sort by time.
-            && layout::series(name.time_ms(), "") > *first_series
-    };
-    let Some(rival) = bases.iter().rfind(is_rival).filter(|_| args.base.is_none()) else {
-        return Ok(());
-    };
-    let what = format!(
-        "two clusters have written to this backup at the same time, so the newest base may be \
-         stale: the last of cluster {} is {}, and the last of cluster {} is {}",
-        manifest.cluster_id, manifest.version, rival.cluster_id, rival.version
-    );
-    Err(Failure::new(Exit::Precondition, printable(&what)).next(
-        "select one with --base VERSION; stop the cluster that is out of use, and delete its \
-         bases with coracle backup rm",
-    ))
+    let base = location.accept(&name, location.base(&name).await, args)?;
+    let Location { bucket, keys, bases, .. } = location;
+    Ok(Source { bucket, keys, bases, name, base })
 }
 
 /// Parses a URL from the command line. A relative folder becomes absolute.
@@ -93,7 +68,8 @@ pub fn failure(what: impl std::fmt::Display, error: &Error) -> Failure {
     let text = printable(&format!("cannot {what}: {error}"));
     match error {
         Error::Missing { .. } | Error::Damaged { .. } => Failure::new(Exit::Unhealthy, text).next(
-            "coracle backup verify URL --all shows which bases are intact; select one with --base",
+            "coracle backup verify URL --all shows which bases are intact; start from one with \
+             --base VERSION --at latest",
         ),
         Error::NoKey { .. } => Failure::new(Exit::Denied, text).next(format!(
             "pass a copy of the nodes' backup.keys with --key-file FILE, or in {KEYS_VARIABLE}; \
@@ -126,30 +102,58 @@ impl Location {
     pub async fn list(url: &BucketUrl, keys: Keys) -> Result<Location, Failure> {
         let failed = |error: Error| failure("list the backup", &error);
         let bucket = crate::world::open_bucket(url).map_err(failed)?;
-        let bases = catalog::list(&*bucket).await.map_err(failed)?;
-        if bases.is_empty() {
+        let location = Location::read(bucket, keys).await.map_err(failed)?;
+        if location.bases.is_empty() {
             let failure = Failure::failed(printable(&format!("there is no backup at {url}")));
             return Err(failure.next(
                 "give the URL of --to followed by the backup's name, as coracle backup status \
                  shows it",
             ));
         }
-        Ok(Location { bucket, keys, bases })
+        Ok(location)
     }
 
-    /// Selects a complete base. Warns of each newer one that has no manifest.
+    /// Lists the bases in a bucket, and reads the markers of their series.
+    pub async fn read(bucket: Arc<dyn Bucket>, keys: Keys) -> Result<Location, Error> {
+        let bases = catalog::list(&*bucket).await?;
+        let markers = Markers::read(&*bucket, &keys, &bases).await?;
+        Ok(Location { bucket, keys, bases, markers })
+    }
+
+    /// Returns whether a base was written by nodes that had been replaced by then. Only `--base`
+    /// selects such a one.
+    pub fn is_stale(&self, base: &BaseName) -> bool {
+        self.markers.is_stale(base, &self.bases)
+    }
+
+    /// Lists the complete bases that are not stale, oldest first.
+    pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BaseName> {
+        self.bases.iter().filter(|base| base.complete && !self.is_stale(base))
+    }
+
+    /// Returns the last usable base below a version.
+    pub fn before(&self, version: u64) -> Option<&BaseName> {
+        self.usable().rfind(|base| base.version < version)
+    }
+
+    /// Selects a complete base, and prints its [warnings](Location::warnings).
     pub fn choose(&self, args: &SourceArgs, output: &Output) -> Result<BaseName, Failure> {
+        let mut bases = self.bases.clone();
+        bases.retain(|base| args.base.is_some() || !self.is_stale(base));
         let choice = match (args.base, args.at.and_then(At::version)) {
+            (Some(base), Some(version)) if version < base => {
+                return Err(Failure::usage(format!("--at names a moment before base {base}"))
+                    .next("leave out --base, or name an earlier one"));
+            }
             (Some(version), _) => Choice::Version(version),
             (None, Some(version)) => {
                 let ms = version_ms(version);
-                let is_above =
-                    self.bases.iter().any(|it| it.time_ms() == ms && it.version > version);
+                let is_above = bases.iter().any(|it| it.time_ms() == ms && it.version > version);
                 Choice::AtOrBefore(ms.saturating_sub(u64::from(is_above)))
             }
             (None, None) => Choice::Newest,
         };
-        let chosen = catalog::choose(&self.bases, choice).map_err(|error| {
+        let chosen = catalog::choose(&bases, choice).map_err(|error| {
             let url = self.bucket.url();
             let what = format!("select a base of {url}");
             let failure = match error {
@@ -163,17 +167,49 @@ impl Location {
         for skipped in &chosen.skipped {
             output.note(&self.incomplete_warning(skipped));
         }
-        let earlier = self.bases.iter().take_while(|base| base.folder != chosen.base.folder);
-        if let Some(previous) = earlier.filter(|base| base.complete).last()
-            && previous.cluster_id != chosen.base.cluster_id
-            && args.base.is_none()
-        {
-            output.note(&printable(&format!(
-                "warning: this is the first base of cluster {}; the last of cluster {} is --base {}",
-                chosen.base.cluster_id, previous.cluster_id, previous.version
-            )));
+        for warning in self.warnings(&chosen.base, args) {
+            output.note(&printable(&format!("warning: {warning}")));
         }
         Ok(chosen.base)
+    }
+
+    /// Says why a selected base may not lead to the state that the user means.
+    pub fn warnings(&self, base: &BaseName, args: &SourceArgs) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(previous) = self.before(base.version).filter(|_| args.base.is_none())
+            && previous.cluster_id != base.cluster_id
+            && self.markers.standby_of(&previous.cluster_id).is_none()
+        {
+            warnings.push(format!(
+                "this is the first base of cluster {}; the last state of cluster {} is --base {} \
+                 --at latest",
+                base.cluster_id, previous.cluster_id, previous.version
+            ));
+        }
+        // A version names a moment on purpose, as when it brings back lost writes.
+        let is_latest = args.at.and_then(At::version).is_none() && !args.is_base_alone();
+        warnings.extend(match self.markers.of(&base.series) {
+            _ if self.is_stale(base) => Some(format!(
+                "base {} is from nodes that a standby or a recovery had replaced by then",
+                base.version
+            )),
+            Some(Ok(Successor { cluster_id, recovery: None })) => Some(format!(
+                "cluster {cluster_id} has taken over from the cluster that wrote this base, and \
+                 its own backup has the later writes. After a failover, this backup may end with \
+                 writes that were lost; to leave them out, pass --at with the version that \
+                 coracle standby status shows there"
+            )),
+            Some(Ok(Successor { recovery: Some(recovery), .. })) if is_latest => Some(format!(
+                "this base and its deltas end before the recovery of {}. The writes since are \
+                 only in a later base; if coracle backup ls shows none, see coracle backup status",
+                timestamp(version_ms(recovery.lost_before))
+            )),
+            Some(Err(error)) => {
+                Some(format!("a standby or a recovery may have followed this base: {error}"))
+            }
+            Some(Ok(_)) | None => None,
+        });
+        warnings
     }
 
     /// Formats the warning for a base without a manifest.
@@ -190,11 +226,69 @@ impl Location {
         Base::open(self.bucket.clone(), &name.folder, self.keys.clone()).await
     }
 
-    /// Opens one of the bases.
-    pub async fn into_source(self, name: BaseName) -> Result<Source, Failure> {
-        let base = self.base(&name).await.map_err(|error| failure("open the base", &error))?;
-        let Location { bucket, keys, bases } = self;
-        Ok(Source { bucket, keys, bases, name, base })
+    /// Takes the result of opening the base that `args` have selected. Fails with the way past
+    /// damage, or if the base may be stale.
+    pub fn accept(
+        &self,
+        name: &BaseName,
+        opened: Result<Base, Error>,
+        args: &SourceArgs,
+    ) -> Result<Base, Failure> {
+        let failed = |error| self.past_damage(failure("open the base", &error), name.version, args);
+        let base = opened.map_err(failed)?;
+        self.check_current(&base, args).map(|()| base)
+    }
+
+    /// Refuses a base that was selected by its time if another cluster wrote bases while its own
+    /// existed, unless it continues that one, or a standby has taken over from that one. A lost
+    /// cluster that returns resumes its schedule, so the newest bases hold stale data. The cluster
+    /// that was restored in its place is not taken instead: that may have been a drill.
+    fn check_current(&self, base: &Base, args: &SourceArgs) -> Result<(), Failure> {
+        let manifest = base.manifest();
+        let own = self.bases.iter().filter(|name| name.cluster_id == manifest.cluster_id);
+        let Some(first_series) = own.map(|name| &name.series).min() else { return Ok(()) };
+        let is_rival = |name: &&BaseName| {
+            name.version < manifest.version
+                && name.cluster_id != manifest.cluster_id
+                && name.cluster_id != manifest.continues
+                && self.markers.standby_of(&name.cluster_id).is_none()
+                // The names of series sort by time.
+                && layout::series(name.time_ms(), "") > *first_series
+        };
+        let Some(rival) = self.usable().rfind(is_rival).filter(|_| args.base.is_none()) else {
+            return Ok(());
+        };
+        let what = format!(
+            "two clusters have written to this backup at the same time, so the newest base may be \
+             stale: the last of cluster {} is {}, and the last of cluster {} is {}",
+            manifest.cluster_id, manifest.version, rival.cluster_id, rival.version
+        );
+        Err(Failure::new(Exit::Precondition, printable(&what)).next(
+            "select one with --base VERSION --at latest; stop the cluster that is out of use, and \
+             delete its bases with coracle backup rm",
+        ))
+    }
+
+    /// Formats the flags that reach what `args` ask for from the base before the one with this
+    /// version, if there is such a base.
+    pub fn older_flags(&self, base: u64, args: &SourceArgs) -> Option<String> {
+        let at = match args.at {
+            None => args.base,
+            Some(at) => at.version(),
+        };
+        let at = at.map_or_else(|| "latest".to_owned(), |version| version.to_string());
+        Some(format!("--base {} --at {at}", self.before(base)?.version))
+    }
+
+    /// Adds the way past it to a failure that is damage in the base with this version.
+    pub fn past_damage(&self, failure: Failure, base: u64, args: &SourceArgs) -> Failure {
+        match self.older_flags(base, args).filter(|_| failure.exit == Exit::Unhealthy) {
+            Some(flags) => failure.next(format!(
+                "nothing was changed: put back a good copy of the object, or use the base before \
+                 it and the deltas since with {flags}"
+            )),
+            None => failure,
+        }
     }
 }
 
@@ -205,15 +299,16 @@ impl Source {
     }
 
     /// Formats the arguments that select the same in a suggested command. It has `--base` only if
-    /// `args` does, because that leaves out the deltas.
+    /// `args` does, because that alone leaves out the deltas.
     pub fn words(&self, args: &SourceArgs) -> String {
         let allow = if args.location.allow_unencrypted { " --allow-unencrypted" } else { "" };
-        let moment = match (args.base, args.at.and_then(At::version)) {
-            (Some(version), _) => format!(" --base {version}"),
-            (None, Some(version)) => format!(" --at {version}"),
-            (None, None) => String::new(),
+        let base = args.base.map(|version| format!(" --base {version}")).unwrap_or_default();
+        let at = match args.at.map(At::version) {
+            Some(Some(version)) => format!(" --at {version}"),
+            Some(None) if args.base.is_some() => " --at latest".to_owned(),
+            Some(None) | None => String::new(),
         };
-        format!("{}{allow}{moment}", words(self.url(), &args.location.key_files))
+        format!("{}{allow}{base}{at}", words(self.url(), &args.location.key_files))
     }
 }
 

@@ -1,8 +1,10 @@
-//! Describes the moments that deltas make restorable, and their gaps, for `coracle backup ls`.
+//! Describes the moments that deltas make restorable, their gaps, and what has superseded a
+//! series, for `coracle backup ls`.
 
 use coracle_backup::Error;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Gap, Series, Span, Timeline};
+use coracle_backup::successor::Successor;
 use coracle_proto::utc::rfc3339;
 use serde::Serialize;
 
@@ -14,8 +16,17 @@ use super::source::{Location, failure};
 /// Bits of a version below the millisecond.
 const COUNTER_BITS: u32 = 16;
 
-/// The timelines of the series that have restorable deltas, by their folders, oldest first.
-pub(super) struct Timelines(Vec<(String, Timeline)>);
+/// The series that have a base, oldest first.
+pub(super) struct Timelines(Vec<Listed>);
+
+/// One series.
+struct Listed {
+    folder: String,
+    /// Empty without restorable deltas.
+    timeline: Timeline,
+    /// The line that says what has superseded it.
+    ending: Option<String>,
+}
 
 /// JSON form of what the deltas add to one base.
 #[derive(Debug, Serialize)]
@@ -44,21 +55,26 @@ impl Timelines {
         let mut folders: Vec<&str> = location.bases.iter().map(|it| it.series.as_str()).collect();
         folders.sort_unstable();
         folders.dedup();
+        let usable: Vec<BaseName> = location.usable().cloned().collect();
         let mut timelines = Vec::new();
         for folder in folders {
             let series = Series::new(location.bucket.clone(), folder, location.keys.clone());
-            let timeline = series.timeline(&location.bases).await;
-            let timeline = timeline.map_err(|error| failure("list the deltas", &error))?;
-            if !timeline.spans.is_empty() {
-                timelines.push((folder.to_owned(), timeline));
+            let timeline = series.timeline(&usable).await;
+            let mut timeline = timeline.map_err(|error| failure("list the deltas", &error))?;
+            if location.markers.recovery(folder).is_some() {
+                end_at_recovery(&mut timeline, location.markers.last_version(folder), &usable);
             }
+            let last_base = usable.iter().rfind(|it| it.series == folder).map(|it| it.version);
+            let end = timeline.spans.last().map(|span| span.to).max(last_base);
+            let ending = location.markers.of(folder).map(|marker| ending_line(marker, end));
+            timelines.push(Listed { folder: folder.to_owned(), timeline, ending });
         }
         Ok(Timelines(timelines))
     }
 
     /// Returns `None` unless deltas follow this one of `bases`.
     pub(super) fn view(&self, base: &BaseName, bases: &[BaseName]) -> Option<DeltasView> {
-        let (_, timeline) = self.0.iter().find(|(folder, _)| *folder == base.series)?;
+        let timeline = &self.0.iter().find(|it| it.folder == base.series)?.timeline;
         let covers = |span: &&Span| base.complete && (span.from..=span.to).contains(&base.version);
         let to = timeline.spans.iter().find(covers)?.to;
         let versions = base.version..next_base(base, bases);
@@ -71,22 +87,23 @@ impl Timelines {
         Some(DeltasView { to: to.to_string(), to_ms: to >> COUNTER_BITS, gaps: gaps.collect() })
     }
 
-    /// Returns one line for each span and gap.
+    /// Returns one line for each span, gap and superseded series.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (_, timeline) in &self.0 {
+        for Listed { timeline, ending, .. } in &self.0 {
             lines.extend(timeline.spans.iter().map(span_line));
             lines.extend(timeline.gaps.iter().map(gap_line));
             if !timeline.unlogged.is_empty() {
                 lines.push(format!("bases only  {} (no change log)", timeline.unlogged.join(", ")));
             }
+            lines.extend(ending.clone());
         }
         lines.iter().map(|line| printable(line)).collect()
     }
 
     /// Returns why gaps may be unknown.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let unread = self.0.iter().filter_map(|(_, timeline)| timeline.unread.as_ref());
+        let unread = self.0.iter().filter_map(|it| it.timeline.unread.as_ref());
         let warning = |error: &Error| match error {
             Error::NoKey { .. } => {
                 "to see the gaps of single keyspaces, pass --key-file FILE".to_owned()
@@ -101,6 +118,30 @@ impl Timelines {
 pub(super) fn next_base(base: &BaseName, bases: &[BaseName]) -> u64 {
     let own = bases.iter().filter(|it| it.complete && it.series == base.series);
     own.map(|it| it.version).filter(|version| *version > base.version).min().unwrap_or(u64::MAX)
+}
+
+/// Drops what lost nodes wrote after the version `last`, and adds the gap up to the next base.
+fn end_at_recovery(timeline: &mut Timeline, last: u64, usable: &[BaseName]) {
+    let Some(span) = timeline.spans.last_mut() else { return };
+    span.to = span.to.min(last);
+    let (from, to) = (span.to, usable.iter().map(|it| it.version).find(|it| *it > span.to));
+    timeline.gaps.retain(|gap| gap.from < from);
+    timeline.gaps.push(Gap { from, to, keyspace: None });
+}
+
+/// Formats a series' marker. `end` is the last moment of the series.
+fn ending_line(marker: &Result<Successor, Error>, end: Option<u64>) -> String {
+    match marker {
+        Ok(Successor { recovery: Some(recovery), .. }) => {
+            let line = format!("recovery    {}", time(recovery.lost_before));
+            match end.filter(|end| *end > recovery.kept_upto) {
+                Some(end) => format!("{line}; writes that it lost may be in --at {end}"),
+                None => line,
+            }
+        }
+        Ok(Successor { cluster_id, .. }) => format!("superseded  by cluster {cluster_id}"),
+        Err(error) => format!("superseded  by a standby or a recovery: {error}"),
+    }
 }
 
 fn span_line(span: &Span) -> String {

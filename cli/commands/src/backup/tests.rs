@@ -5,8 +5,11 @@ use std::path::PathBuf;
 
 use clap::Parser;
 use coracle_backup::data::FileWriter;
-use coracle_backup::delta::{DeltaName, DeltaWriter, NewDelta, Series};
+use coracle_backup::delta::{
+    self, Change, DeltaName, DeltaWriter, Logged, NewDelta, Series, State,
+};
 use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
+use coracle_backup::successor::{Recovery, Successor};
 use coracle_backup::{Key, Keys, layout};
 use coracle_client::EntityRule;
 use coracle_proto::credentials::Sha256;
@@ -16,22 +19,24 @@ use tempfile::TempDir;
 use super::source::{self, Location};
 use super::spans::Timelines;
 use super::{list, show};
-use crate::args::{At, Cli, Command, Global, LocationArgs, SourceArgs};
+use crate::args::{At, Cli, Command, Format, Global, LocationArgs, SourceArgs};
 use crate::failure::{Exit, Failure};
 use crate::output::{DAY_MS, Output};
 
-const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
+pub(crate) const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 
 /// 2020-01-01T00:00:00Z.
 const START_MS: u64 = 1_577_836_800_000;
 
 /// A backup named `main`, with the keyspaces `default` and `users`.
-struct Fixture {
+pub(crate) struct Fixture {
     dir: TempDir,
     keys: Keys,
+    /// The series that gets the next bases and deltas.
+    series: String,
 }
 
-fn version(day: u64) -> u64 {
+pub(crate) fn version(day: u64) -> u64 {
     (START_MS + day * DAY_MS) << 16
 }
 
@@ -41,8 +46,9 @@ fn folder(day: u64) -> String {
 
 impl Fixture {
     /// Writes a base for each of the days.
-    fn new(days: &[u64]) -> Fixture {
-        let fixture = Fixture { dir: tempfile::tempdir().unwrap(), keys: Keys::default() };
+    pub(crate) fn new(days: &[u64]) -> Fixture {
+        let (dir, series) = (tempfile::tempdir().unwrap(), layout::series(START_MS, CLUSTER));
+        let fixture = Fixture { dir, keys: Keys::default(), series };
         days.iter().for_each(|day| fixture.add_base(*day, Vec::new()));
         fixture
     }
@@ -62,7 +68,7 @@ impl Fixture {
 
     /// Writes a base with one file per record. The values name the day.
     fn add_base(&self, day: u64, erasures: Vec<v1::Erasure>) {
-        let (folder, mut list) = (folder(day), FileList::default());
+        let (folder, mut list) = (layout::base(&self.series, version(day)), FileList::default());
         let (expired, later) = (START_MS, 9_000_000_000_000);
         let records =
             [(1, "a/0", 0), (2, "a/1", 0), (2, "b/1", later), (2, "c/1", 0), (2, "d/1", expired)];
@@ -98,6 +104,30 @@ impl Fixture {
         self.put(&name, &manifest.seal(&name, &self.keys, [3; 32]));
     }
 
+    /// Writes the delta that ends with a day. It puts the key `day<day>` into `users` at its end.
+    pub(crate) async fn add_delta(&self, day: u64) {
+        let (key, value) = (format!("day{day}").into(), Some("v".into()));
+        let (version, mut inline) = (version(day), Vec::new());
+        delta::encode(&Change { keyspace: 2, key, value, version, expires_at_ms: 0 }, &mut inline);
+        let entity_rule = Some(EntityRule::Whole.into());
+        let users = v1::Keyspace { id: 2, name: "users".into(), entity_rule, ..Default::default() };
+        let logged = vec![Logged { keyspace: 2, since: 0 }];
+        let state = State { keyspaces: vec![users], logged, ..State::default() };
+        let name = DeltaName { from: version - (DAY_MS << 16), to: version };
+        let new = NewDelta { name, state, inline: inline.into(), ..NewDelta::default() };
+        let bucket = Location::open(&self.location()).await.unwrap().bucket;
+        let series = Series::new(bucket, &self.series, self.keys.clone());
+        DeltaWriter::new(series).put(&new, [0; 32]).await.unwrap();
+    }
+
+    /// Returns the keys that `backup changes` lists.
+    async fn changes(&self, flags: &str) -> Result<Vec<String>, Failure> {
+        let output = Output::capturing(Format::Table);
+        self.run_with(&format!("changes @main -k users {flags}"), &output).await?;
+        let text = String::from_utf8(output.take_captured()).unwrap();
+        Ok(text.split_whitespace().filter(|it| it.starts_with("day")).map(str::to_owned).collect())
+    }
+
     /// Flips a bit of the file with the key `c/1`.
     fn damage(&self, day: u64) {
         let path = self.object(&layout::data_file(&folder(day), 1, 7, 3));
@@ -108,11 +138,15 @@ impl Fixture {
 
     /// Runs `coracle backup`. `@` in an argument stands for the temporary folder.
     async fn run(&self, line: &str) -> Result<(), Failure> {
+        self.run_with(line, &Output::new(&Global::default())).await
+    }
+
+    async fn run_with(&self, line: &str, output: &Output) -> Result<(), Failure> {
         let dir = format!("{}/", self.dir.path().display());
         let words = format!("coracle backup {line}");
         let cli = Cli::try_parse_from(words.split(' ').map(|it| it.replace('@', &dir))).unwrap();
         let Command::Backup(command) = cli.command else { panic!("{line}") };
-        super::run(command, &cli.global, &Output::new(&cli.global)).await
+        super::run(command, &cli.global, output).await
     }
 
     async fn export(&self, flags: &str) -> String {
@@ -120,7 +154,7 @@ impl Fixture {
         fs::read_to_string(self.path("out.tsv")).unwrap()
     }
 
-    fn location(&self) -> LocationArgs {
+    pub(crate) fn location(&self) -> LocationArgs {
         LocationArgs { url: self.path("main").display().to_string(), ..LocationArgs::default() }
     }
 
@@ -258,6 +292,53 @@ async fn ls_verify_and_rm_cover_the_deltas() {
 }
 
 #[tokio::test]
+async fn changes_after_a_date_include_that_day_and_none_follow_the_deltas() {
+    let backup = Fixture::new(&[1]);
+    for day in [2, 3] {
+        backup.add_delta(day).await;
+    }
+    assert_eq!(backup.changes("--after 2020-01-02").await.unwrap(), ["day2", "day3"]);
+    assert_eq!(backup.changes("--after 2020-01-03").await.unwrap(), ["day3"]);
+    assert_eq!(backup.changes("--after 2020-01-05").await.unwrap_err().exit, Exit::Precondition);
+}
+
+#[tokio::test]
+async fn ls_and_changes_cover_both_sides_of_a_recovery() {
+    let mut backup = Fixture::new(&[1]);
+    let bucket = Location::open(&backup.location()).await.unwrap().bucket;
+    let series = layout::series(START_MS + 3 * DAY_MS, CLUSTER);
+    let (kept_upto, lost_before) = (version(2), version(3) + 1);
+    let recovery = Some(Recovery { series: series.clone(), kept_upto, lost_before });
+    let marker = Successor { cluster_id: CLUSTER.to_owned(), recovery };
+    marker.put(&*bucket, &backup.series, &backup.keys, [0; 32]).await.unwrap();
+    // The last delta and base are from lost nodes.
+    for day in [2, 3, 4] {
+        backup.add_delta(day).await;
+    }
+    backup.add_base(7, Vec::new());
+    assert_eq!(backup.changes("--after 2020-01-01").await.unwrap(), ["day2", "day3"]);
+    backup.series = series;
+    backup.add_base(5, Vec::new());
+    backup.add_delta(6).await;
+    assert_eq!(backup.changes("--after 2020-01-01").await.unwrap(), ["day2", "day3", "day6"]);
+
+    let location = Location::open(&backup.location()).await.unwrap();
+    let stale: Vec<bool> =
+        list::views(&location).await.unwrap().iter().map(|it| it.stale).collect();
+    assert_eq!(stale, [false, false, true]);
+    let lost = format!("writes that it lost may be in --at {}", version(3));
+    let lines = [
+        "restorable  2020-01-02T00:00:00.000Z to 2020-01-03T23:59:59.999Z",
+        "gap         2020-01-04T00:00:00.000Z to 2020-01-06T00:00:00.000Z, in all keyspaces",
+        &format!("recovery    2020-01-04T00:00:00.000Z; {lost}"),
+        "restorable  2020-01-06T00:00:00.000Z to 2020-01-06T23:59:59.999Z",
+    ];
+    assert_eq!(Timelines::read(&location).await.unwrap().lines(), lines);
+    backup.run("verify @main --all").await.unwrap();
+    assert!(backup.object(&layout::verifications(&backup.series)).exists());
+}
+
+#[tokio::test]
 async fn show_prints_commands_that_parse() {
     let backup = Fixture::new(&[1]);
     let args = SourceArgs { location: backup.location(), ..SourceArgs::default() };
@@ -279,6 +360,7 @@ async fn the_restore_that_show_prints_leaves_out_deltas_only_if_asked() {
         (None, None, "main --all".to_owned()),
         (None, Some(At::Version(version(2))), format!("main --at {} --all", version(2))),
         (Some(first), None, format!("main --base {first} --all")),
+        (Some(first), Some(At::Latest), format!("main --base {first} --at latest --all")),
     ] {
         let args = SourceArgs { location: backup.location(), base, at, ..SourceArgs::default() };
         let source = source::open(&args, &Output::new(&Global::default())).await.unwrap();

@@ -60,7 +60,7 @@ pub(super) async fn run(args: &SourceArgs, all: bool, output: &Output) -> Result
     }
     let url = location.bucket.url();
     let verdict = verdict(&bases, &words(url, &args.location.key_files));
-    let recorded = match names.last() {
+    let recorded = match names.iter().rfind(|name| !location.is_stale(name)) {
         Some(newest) if verdict.is_ok() => record(&location, newest, output).await,
         _ => false,
     };
@@ -173,7 +173,8 @@ fn verdict(bases: &[Checked], location: &str) -> Result<(), Failure> {
         let what = format!("{} damaged", plural(damaged, "base is", "bases are"));
         return Err(Failure::new(Exit::Unhealthy, what).next(format!(
             "make a new base with coracle backup now NAME; to find an intact one: coracle backup \
-             verify {location} --all"
+             verify {location} --all; to restore from it and the deltas since: --base VERSION --at \
+             latest"
         )));
     }
     match bases.iter().flat_map(|base| &base.problems).next() {

@@ -82,6 +82,11 @@ impl Survey {
         Ok(survey)
     }
 
+    /// Lists the URLs of the backups that any replica of the meta group knows, some repeatedly.
+    pub(super) fn backups(&self) -> Vec<String> {
+        self.nodes.values().flat_map(|node| node.report.backups.clone()).collect()
+    }
+
     /// A node that gives no status is skipped, because the marks only guide the choice.
     async fn find_differing(&self, admin: &Admin, timeout: Duration) -> BTreeSet<u64> {
         let (admin, mut calls) = (admin.diagnosis(), Vec::new());

@@ -3,16 +3,18 @@
 use clap::Parser;
 use coracle_proto::v1;
 
+use super::compare::{StandbyView, compare};
 use super::survey::Answers;
 use super::*;
 use crate::args::Cli;
+use crate::backup::tests::{CLUSTER, Fixture, version};
 
 /// Builds the map of n1 to n5 at `x:1` to `x:5`, with the meta group and two shards.
 fn map() -> v1::ShardMap {
     let node = |id: u64| v1::Node { id, address: format!("x:{id}"), ..Default::default() };
     let shard = |(id, start, end)| v1::Shard { id, start, end, ..Default::default() };
     v1::ShardMap {
-        cluster_id: "c".to_owned(),
+        cluster_id: CLUSTER.to_owned(),
         epoch: 5,
         nodes: (1..=5).map(node).collect(),
         shards: [(0, 0, 0), (1, 0, 1 << 63), (2, 1 << 63, 0)].map(shard).to_vec(),
@@ -291,6 +293,49 @@ fn the_plan_shows_each_arc_with_the_time_of_its_last_write() {
     let json = serde_json::to_value(&view).unwrap();
     assert_eq!(json["state"].as_str(), Some("planned"));
     assert_eq!(json["groups"][0]["lastWriteMs"].as_u64(), Some(1_000));
+}
+
+/// Plans the recovery of both shards from survivors with this clock, and compares a backup.
+async fn compared(backup: &Fixture, clock: u64) -> RecoveryView {
+    let mut reports = reports();
+    reports[0].time_ms = version(9) >> 16;
+    for replica in &mut reports[0].replicas {
+        (replica.keeps_majority, replica.clock) = (false, clock);
+    }
+    let survey = survey(reports).unwrap();
+    let mut view = RecoveryView::of(&choose(&survey, &lost(), 7).unwrap(), &survey);
+    assert!(view.plan().contains("No backup was compared"), "{}", view.plan());
+    view.comparison.backups.push(compare(backup.location(), &view.kept).await);
+    let (name, url) = ("west".to_owned(), backup.location().url);
+    let standby = StandbyView { name, url, version: Some(version(3)), error: None };
+    view.comparison.standby = Some(standby);
+    view
+}
+
+#[tokio::test]
+async fn the_plan_says_what_the_backup_and_the_standby_hold_beyond_the_survivors() {
+    let backup = Fixture::new(&[1]);
+    for day in [2, 3, 4] {
+        backup.add_delta(day).await;
+    }
+    let current = compared(&backup, version(4)).await;
+    assert_eq!(current.plan().matches("no write that a survivor lacks").count(), 2);
+    assert!(!RecoveryView { state: State::Recovered, ..current }.outcome().contains("restore"));
+    assert!(compared(&backup, version(0)).await.plan().contains("MAY HOLD"), "before the deltas");
+    assert!(compared(&Fixture::new(&[]), version(2)).await.plan().contains("was not compared"));
+
+    let lagging = compared(&backup, version(2)).await;
+    let plan = lagging.plan();
+    assert!(plan.contains("HOLDS 2 writes") && plan.contains("west standby promote"), "{plan}");
+    let outcome = RecoveryView { state: State::Recovered, ..lagging }.outcome();
+    let (url, kept, last) = (backup.location().url, version(2), version(4));
+    for command in [
+        format!("coracle backup changes {url} -k users --after {kept} --before {last}"),
+        format!("coracle restore {url} --all --in-place --arc 0-0 --at {last}"),
+    ] {
+        assert!(outcome.contains(&command), "{outcome}");
+        Cli::try_parse_from(command.split(' ')).unwrap();
+    }
 }
 
 #[test]

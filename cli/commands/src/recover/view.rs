@@ -7,9 +7,15 @@ use coracle_proto::v1;
 use coracle_server_diagnosis::shards_with_verb;
 use serde::Serialize;
 
+use super::compare::{BackupView, Comparison, Kept, StandbyView};
 use super::names;
 use super::survey::Survey;
-use crate::output::{Column, plural, render, timestamp};
+use crate::backup::erasures::version_ms;
+use crate::output::{Column, count_of, plural, render, timestamp};
+use crate::quote::{printable, shell_word};
+
+/// The lowest version that `--after` takes. A survivor that has applied no write has the clock 0.
+const VERSION_MIN: u64 = 10_000_000_000_000_000;
 
 const COLUMNS: &[Column<GroupView>] = &[
     Column::number("SHARD", |group| group.shard.to_string()),
@@ -52,6 +58,11 @@ pub(super) struct RecoveryView {
     /// For each shard that has any, the locks and records of unfinished batches.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) pending_batch_parts: BTreeMap<u64, u64>,
+    /// What the backups and the standby hold beyond the survivors.
+    #[serde(flatten)]
+    pub(super) comparison: Comparison,
+    #[serde(skip)]
+    pub(super) kept: Kept,
 }
 
 /// A group without a majority, and its survivor.
@@ -107,7 +118,14 @@ impl RecoveryView {
             shards_intact: map.shards.iter().filter(|it| it.id != 0 && !is_planned(it.id)).count(),
             emptied: empty.map(|it| format!("{:x}-{:x}", it.start, it.end)).collect(),
             pending_batch_parts: pending_batch_parts(survey),
+            comparison: Comparison::default(),
+            kept: Kept::of(plan, survey),
         }
+    }
+
+    /// Returns whether it rebuilds a shard with keys, and not only the meta group.
+    pub(super) fn may_lose_keys(&self) -> bool {
+        self.groups.iter().any(|group| group.shard != 0)
     }
 
     /// Formats the groups, and what their recovery may lose.
@@ -117,11 +135,11 @@ impl RecoveryView {
             format!("Without {}, {have} no majority:\n", names(&self.lost)),
             render(COLUMNS, &self.groups, false, true),
         ];
-        if self.groups.iter().any(|group| group.shard != 0) {
+        if self.may_lose_keys() {
             lines.push(
                 "Each keeps what its survivor holds. Later writes are lost, and unacknowledged \
                  ones may appear.\nA lost write may have taken a lock. All watches end with \
-                 VERSION_GONE,\nand subscriptions and continuous backups may get a gap."
+                 VERSION_GONE,\nsubscriptions may get a gap, and backups begin anew."
                     .to_owned(),
             );
             lines.push("A recent batch over several shards may keep only some writes.".to_owned());
@@ -149,6 +167,10 @@ impl RecoveryView {
             let keep = plural(self.shards_intact, "other shard keeps", "other shards keep");
             lines.push(format!("{keep} all keys."));
         }
+        if self.may_lose_keys() {
+            lines.push(String::new());
+            lines.extend(self.compared().iter().map(|line| printable(line)));
+        }
         if self.state == State::Unfinished {
             lines.push("This recovery has begun, and can only be finished.".to_owned());
         }
@@ -170,20 +192,128 @@ impl RecoveryView {
                 "Recovered: {} again, from a single copy. Wipe the disks of {lost} before they \
                  start again.\n{}Next: start new nodes with --join, then: coracle doctor --wait 1h",
                 shards_with_verb(&self.shards(), "serves", "serve").to_lowercase(),
-                self.refill()
+                self.ways_back().iter().map(|line| printable(line) + "\n").collect::<String>()
             ),
         }
     }
 
-    /// Names the command that fills the empty arcs from a backup, if there are any.
-    fn refill(&self) -> String {
-        if self.emptied.is_empty() {
-            return String::new();
+    /// Says what the backups and the standby hold beyond the survivors, or that it is unknown.
+    fn compared(&self) -> Vec<String> {
+        let Comparison { backups, standby } = &self.comparison;
+        let mut lines: Vec<String> = backups.iter().map(|it| self.backup_line(it)).collect();
+        if backups.is_empty() {
+            lines.push(
+                "No backup was compared. One may hold later writes: pass --backup URL.".into(),
+            );
         }
-        format!(
-            "To fill the empty shards: coracle restore URL --all --in-place --arc {} --at TIME\n",
-            self.emptied.join(",")
-        )
+        match standby {
+            Some(standby) => lines.extend(self.standby_lines(standby)),
+            None => lines.push(
+                "No standby was compared. One may hold later writes: pass --standby CONTEXT."
+                    .into(),
+            ),
+        }
+        lines
+    }
+
+    fn backup_line(&self, backup: &BackupView) -> String {
+        let (url, why) = (&backup.url, backup.error.as_deref().unwrap_or_default());
+        let Some(version) = backup.version else {
+            return format!("Backup {url} was not compared, and may hold later writes: {why}.");
+        };
+        let reaches = format!("Backup {url} reaches {}", timestamp(version_ms(version)));
+        let back = "After the recovery, this command prints how to restore them.";
+        match backup.later_writes {
+            Some(0) if self.kept.arcs.is_empty() => format!("{reaches}."),
+            Some(0) => format!("{reaches}, and holds no write that a survivor lacks."),
+            Some(writes) => {
+                let writes = count_of(writes, "write");
+                format!("{reaches}, and HOLDS {writes} that no survivor has applied. {back}")
+            }
+            None => {
+                format!("{reaches}, and MAY HOLD writes that the survivors lack ({why}). {back}")
+            }
+        }
+    }
+
+    fn standby_lines(&self, standby: &StandbyView) -> Vec<String> {
+        let (name, why) = (&standby.name, standby.error.as_deref().unwrap_or_default());
+        let Some(version) = standby.version else {
+            return vec![format!("Standby {name} was not compared, and may be newer: {why}.")];
+        };
+        // It has only what its backup has, also of what it has yet to import.
+        let followed = self.comparison.backups.iter().find(|it| it.url == standby.url);
+        let is_newer = match followed.and_then(|backup| backup.later_writes) {
+            Some(writes) => writes > 0,
+            None => version > self.kept.version(),
+        };
+        if version == 0 || (!is_newer && self.emptied.is_empty()) {
+            return vec![format!("Standby {name} holds no write that a survivor lacks.")];
+        }
+        let flag = if name.contains(':') { "--endpoints" } else { "--context" };
+        let time = timestamp(version_ms(version));
+        vec![
+            format!(
+                "Standby {name} has all writes up to {time}, and MAY BE NEWER than the survivors."
+            ),
+            "A failover keeps those, and loses what the other shards have taken since:".to_owned(),
+            format!(
+                "  coracle {flag} {} standby promote {} --lost --to URL2",
+                shell_word(name),
+                shell_word(&standby.url)
+            ),
+        ]
+    }
+
+    /// Names the commands that fill the empty arcs, and bring back the lost writes.
+    fn ways_back(&self) -> Vec<String> {
+        let backups = || self.comparison.backups.iter();
+        let mut lines = Vec::new();
+        if !self.emptied.is_empty() {
+            let newest = backups().filter_map(|it| Some((it.version?, it.words.as_str()))).max();
+            let (at, url) = newest.map_or(("TIME".into(), "URL"), |it| (it.0.to_string(), it.1));
+            lines.push(format!(
+                "To fill the empty shards: coracle restore {url} --all --in-place --arc {} --at \
+                 {at}",
+                self.emptied.join(",")
+            ));
+        }
+        if self.kept.arcs.is_empty() {
+            return lines;
+        }
+        if backups().next().is_none() {
+            lines.push("No backup is known. If there is one, coracle backup ls URL shows".into());
+            lines.push("the moment that may hold lost writes: see docs/disaster.md".into());
+        }
+        for backup in backups().filter(|backup| backup.later_writes != Some(0)) {
+            lines.extend(self.way_back(backup));
+        }
+        lines
+    }
+
+    fn way_back(&self, backup: &BackupView) -> Vec<String> {
+        let BackupView { url, words, keyspaces, .. } = backup;
+        let Some(version) = backup.version else {
+            return vec![
+                format!("Backup {url} was not compared. For the moment that may hold lost writes:"),
+                format!("  coracle backup ls {}", shell_word(url)),
+            ];
+        };
+        let mut lines = vec![format!("Backup {url} may hold lost writes. To list them:")];
+        let after = self.kept.version().max(VERSION_MIN);
+        let unknown = keyspaces.is_empty().then_some("NAME");
+        for name in keyspaces.iter().map(String::as_str).chain(unknown) {
+            lines.push(format!(
+                "  coracle backup changes {words} -k {name} --after {after} --before {version}"
+            ));
+        }
+        lines.push("To bring back the keys that are absent, also those deleted since:".to_owned());
+        let arcs = arc_words(self.kept.arcs.iter().map(|(arc, _)| *arc));
+        lines.push(format!(
+            "  coracle restore {words} --all --in-place --arc {arcs} --at {version}"
+        ));
+        lines.push("For lost overwrites and deletions, see docs/disaster.md".to_owned());
+        lines
     }
 
     fn shards(&self) -> Vec<u64> {
@@ -191,6 +321,18 @@ impl RecoveryView {
         shards.dedup();
         shards
     }
+}
+
+/// Formats ascending arcs as `--arc` takes them, and joins neighbours.
+fn arc_words(arcs: impl Iterator<Item = Arc>) -> String {
+    let mut joined: Vec<(u64, u64)> = Vec::new();
+    for arc in arcs {
+        match joined.last_mut().filter(|last| last.1 == arc.start().0) {
+            Some(last) => last.1 = arc.end(),
+            None => joined.push((arc.start().0, arc.end())),
+        }
+    }
+    joined.iter().map(|(start, end)| format!("{start:x}-{end:x}")).collect::<Vec<_>>().join(",")
 }
 
 /// Counts the parts of unfinished batches on each shard's newest replica. A shard that keeps its

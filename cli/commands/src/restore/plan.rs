@@ -298,7 +298,10 @@ fn select(moment: &Moment, options: &Options) -> Result<Vec<Selected>, Failure> 
         };
         let kind = if moment.is_base() { "base" } else { "moment" };
         let failure = Failure::failed(printable(&format!("{kind} {} {what}", manifest.version)));
-        return Err(failure.next("coracle backup ls lists others; choose one with --at or --base"));
+        return Err(failure.next(
+            "choose another one with --at; coracle backup changes URL -k NAME --after TIME shows \
+             when a keyspace existed",
+        ));
     }
     selected.sort_by_key(|selected| selected.source.id);
     Ok(selected)

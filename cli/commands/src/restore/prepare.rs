@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_backup::Error as BucketError;
-use coracle_backup::catalog::{self, BaseName, Choice};
+use coracle_backup::catalog::BaseName;
+use coracle_backup::delta::Change;
 use coracle_client::admin::OperationId;
 use coracle_client::{Client, Keyspace, Version};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -13,10 +14,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::args::{At, SourceArgs};
 use crate::backup::erasures::{Erasures, version_ms};
 use crate::backup::merge::{deletion_warning, last_changes};
-use crate::backup::moment::Moment;
+use crate::backup::moment::{Moment, at_words};
 use crate::backup::source::{self, Location};
 use crate::failure::{Exit, Failure};
-use crate::output::Output;
+use crate::output::{Output, count_of};
 use crate::quote::printable;
 
 use super::control::Control;
@@ -35,6 +36,10 @@ const BASES_PER_MOMENT: usize = 2;
 /// in place. Beyond: it is taken for another incident, and the restore is not continued.
 const OUTDATED_MS: u64 = 3_600_000;
 
+/// Versions before the moment of a restore in place whose deletions are counted: a minute. One
+/// mistake deletes at many versions, and a longer time would mostly count rightful deletions.
+const DELETIONS_SPAN: u64 = 60_000 << 16;
+
 /// File lists that are read at once. They are small, so latency dominates.
 const LISTS_IN_FLIGHT: usize = 8;
 
@@ -42,8 +47,8 @@ const LISTS_IN_FLIGHT: usize = 8;
 pub(super) struct Prepared {
     pub(super) plan: Arc<Plan>,
     pub(super) erasures: Erasures,
-    /// The version of the complete base before this one.
-    pub(super) older: Option<u64>,
+    /// The flags that reach the same moment from the base before this one.
+    pub(super) older: Option<String>,
 }
 
 /// Prepares a restore, changing nothing.
@@ -56,7 +61,7 @@ pub(super) async fn prepare(
 ) -> Result<Prepared, Failure> {
     let plan = match find_unfinished(control, backup, options).await? {
         Some((mut plan, id)) => {
-            check_not_outdated(&plan, id, options, &backup.bases)?;
+            check_not_outdated(&plan, id, options, backup)?;
             let verb = if options.dry_run { "found" } else { "continuing" };
             output.note(&format!("{verb} unfinished restore {id} from {}", plan.moment.describe()));
             if options.mode != Mode::Closed {
@@ -70,11 +75,14 @@ pub(super) async fn prepare(
             if control.begin(&plan.request(true)).await?.is_none() {
                 check_keyspaces(client, &plan).await?;
             }
-            check_present(&plan, &backup.bases).await?;
+            check_present(&plan, backup).await?;
             output.note(&format!("using {}", plan.moment.describe()));
             read_deltas(&mut plan, output).await?;
             if plan.changes.as_ref().is_some_and(|changes| changes.pages() == 0) {
-                check_has_records(&plan.moment, options, &backup.bases)?;
+                check_has_records(&plan.moment, options, backup)?;
+            }
+            if let Some(warning) = earlier_deletions(&plan, backup).await {
+                output.note(&warning);
             }
             plan
         }
@@ -91,7 +99,7 @@ pub(super) async fn prepare(
             "warning: without the monitor role, only the erasures in the bucket are repeated",
         ),
     }
-    let older = older_than(&backup.bases, plan.moment.base.folder());
+    let older = backup.older_flags(plan.moment.base.manifest().version, &options.source);
     Ok(Prepared { plan: Arc::new(plan), erasures, older })
 }
 
@@ -106,6 +114,22 @@ async fn read_deltas(plan: &mut Plan, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Warns a restore in place whose moment may lie within the mistake that it is to undo.
+pub(super) async fn earlier_deletions(plan: &Plan, backup: &Location) -> Option<String> {
+    if plan.options.mode == Mode::Closed {
+        return None;
+    }
+    let is_selected = |it: &Change| plan.index_of_record(it.keyspace, &it.key).is_some();
+    let after = plan.version().saturating_sub(DELETIONS_SPAN);
+    let (count, first) = plan.moment.deletions_since(backup, after, is_selected).await?;
+    Some(format!(
+        "warning: the minute before that moment has {} of selected keys, which this restore does \
+         not undo. If they belong to the mistake, use {}",
+        count_of(count, "deletion"),
+        at_words(first - 1)
+    ))
+}
+
 /// Finds the restore that the same command began earlier, whose moment may no longer be the newest.
 async fn find_unfinished(
     control: &impl Control,
@@ -113,7 +137,7 @@ async fn find_unfinished(
     options: &Options,
 ) -> Result<Option<(Plan, OperationId)>, Failure> {
     let source = &options.source;
-    for (name, version) in candidates(control.unfinished().await?, &backup.bases, source) {
+    for (name, version) in candidates(control.unfinished().await?, backup, source) {
         let open = || async move {
             Moment::of(backup, name, backup.base(name).await?).towards(version).await
         };
@@ -129,6 +153,10 @@ async fn find_unfinished(
         if source.base == Some(version) || source.at == Some(At::Version(version)) {
             // Naming the version also continues a restore that took it as the newest.
             let source = SourceArgs { base: None, at: None, ..source.clone() };
+            commands.push(Options { source, ..options.clone() });
+        }
+        if source.base.is_some() && source.at == Some(At::Version(version)) {
+            let source = SourceArgs { at: Some(At::Latest), ..source.clone() };
             commands.push(Options { source, ..options.clone() });
         }
         for command in commands {
@@ -147,10 +175,14 @@ async fn find_unfinished(
 /// `None` if the caller may not list operations.
 fn candidates<'a>(
     unfinished: Option<Vec<u64>>,
-    bases: &'a [BaseName],
+    backup: &'a Location,
     source: &SourceArgs,
 ) -> Vec<(&'a BaseName, u64)> {
-    let complete = || bases.iter().rev().filter(|base| base.complete);
+    let is_meant = |base: &&BaseName| match source.base {
+        Some(version) => base.version == version,
+        None => !backup.is_stale(base),
+    };
+    let complete = || backup.bases.iter().rev().filter(|base| base.complete).filter(is_meant);
     let mut versions = unfinished.unwrap_or_else(|| {
         let newest = complete().take(BASES_SEARCHED_MAX).map(|base| base.version);
         newest.chain(source.at.and_then(At::version)).collect()
@@ -160,7 +192,7 @@ fn candidates<'a>(
     let mut found = Vec::new();
     for version in versions.into_iter().rev() {
         let before = complete().filter(|base| base.version <= version).take(BASES_PER_MOMENT);
-        for base in before.filter(|base| source.base.is_none() || base.version == version) {
+        for base in before.filter(|base| !source.is_base_alone() || base.version == version) {
             found.push((base, version));
             if base.version == version {
                 break;
@@ -176,17 +208,18 @@ fn check_not_outdated(
     plan: &Plan,
     id: OperationId,
     options: &Options,
-    bases: &[BaseName],
+    backup: &Location,
 ) -> Result<(), Failure> {
-    let wanted_ms = match (options.source.base, options.source.at) {
-        _ if options.mode == Mode::Closed => return Ok(()),
-        (None, None | Some(At::Latest)) => u64::MAX,
-        (None, Some(At::Ago { ms, .. })) => ms,
-        _ => return Ok(()),
+    let source = &options.source;
+    let wanted_ms = match source.at {
+        _ if options.mode == Mode::Closed || source.is_base_alone() => return Ok(()),
+        None | Some(At::Latest) => u64::MAX,
+        Some(At::Ago { ms, .. }) => ms,
+        Some(At::Version(_) | At::Time(_)) => return Ok(()),
     };
     let (moment, version) = (&plan.moment, plan.version());
-    let chosen = catalog::choose(bases, Choice::AtOrBefore(wanted_ms));
-    let newest = chosen.map_or(0, |chosen| chosen.base.version);
+    let chosen = backup.usable().rfind(|base| source.base.is_none() && base.time_ms() <= wanted_ms);
+    let newest = chosen.map_or(0, |base| base.version);
     let meant_ms = version_ms(newest).max(version_ms(moment.newest).min(wanted_ms));
     let (kind, flag, newer) = match moment.is_base() {
         true if newest > version => ("base", "--base", format!("base {newest} is newer")),
@@ -205,18 +238,10 @@ fn check_not_outdated(
 }
 
 /// Checks that each needed file exists with its size, while another base can still be used.
-async fn check_present(plan: &Plan, bases: &[BaseName]) -> Result<(), Failure> {
+async fn check_present(plan: &Plan, backup: &Location) -> Result<(), Failure> {
     find_files(plan).await.map_err(|error| {
         let failure = source::failure("read the backup", &error);
-        match older_than(bases, plan.moment.base.folder())
-            .filter(|_| failure.exit == Exit::Unhealthy)
-        {
-            Some(older) => failure.next(format!(
-                "nothing was changed: put back a good copy of the object, or use the base before \
-                 it with --base {older}"
-            )),
-            None => failure,
-        }
+        backup.past_damage(failure, plan.moment.base.manifest().version, &plan.options.source)
     })
 }
 
@@ -246,38 +271,33 @@ async fn find_files(plan: &Plan) -> Result<(), BucketError> {
 /// Plans a new restore of the moment that the options name.
 async fn choose(backup: &Location, options: &Options, output: &Output) -> Result<Plan, Failure> {
     let name = backup.choose(&options.source, output)?;
-    let base = fetch(|| backup.base(&name)).await;
-    let base = base.map_err(|error| source::failure("open the base", &error))?;
-    source::check_current(&backup.bases, &base, &options.source)?;
+    let base = backup.accept(&name, fetch(|| backup.base(&name)).await, &options.source)?;
     let base = Moment::of(backup, &name, base);
     let moment = fetch(|| base.select(&options.source)).await;
     let moment = moment.map_err(|error| source::failure("read the deltas", &error))?;
     moment.check(&options.source, output)?;
-    moment.warn_if_superseded(backup, output).await;
+    if let Some(name) = &options.keyspace {
+        moment.check_not_deleted(backup, name).await?;
+    }
     if moment.is_base() {
-        check_has_records(&moment, options, &backup.bases)?;
-    } else if let Some(name) = &options.keyspace {
-        moment.check_not_deleted(name).await?;
+        check_has_records(&moment, options, backup)?;
     }
     Plan::new(options.clone(), moment)
 }
 
 /// Refuses an empty base that hides an older one: a new cluster may have been backed up before its
 /// restore.
-fn check_has_records(
-    moment: &Moment,
-    options: &Options,
-    bases: &[BaseName],
-) -> Result<(), Failure> {
+fn check_has_records(moment: &Moment, options: &Options, backup: &Location) -> Result<(), Failure> {
     let manifest = moment.base.manifest();
     let is_empty = options.source.base.is_none() && manifest.records() == 0;
-    let Some(older) = older_than(bases, moment.base.folder()).filter(|_| is_empty) else {
+    let Some(older) = backup.before(manifest.version).filter(|_| is_empty) else {
         return Ok(());
     };
     let what = format!("base {} has no records: nothing was restored", manifest.version);
     let next = format!(
-        "select an earlier moment with --at, the previous base with --base {older}, or this one by \
-         its version"
+        "select an earlier moment with --at, the previous base and its deltas with --base {} --at \
+         latest, or this one by its version",
+        older.version
     );
     Err(Failure::new(Exit::Precondition, what).next(next))
 }
@@ -323,9 +343,4 @@ pub(super) fn not_empty(name: &str) -> Failure {
             "restore beside it with -k NAME --as NEW_NAME, into it with --in-place, or over it \
              with --replace",
         )
-}
-
-fn older_than(bases: &[BaseName], folder: &str) -> Option<u64> {
-    let before = bases.iter().take_while(|base| base.folder != folder);
-    before.filter(|base| base.complete).last().map(|base| base.version)
 }

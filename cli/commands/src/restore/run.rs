@@ -93,7 +93,7 @@ pub(super) async fn execute(
     };
     match result {
         Ok(result) => result,
-        Err(stop) => Err(run.pause(stop, older).await),
+        Err(stop) => Err(run.pause(stop, older.as_deref()).await),
     }
 }
 
@@ -352,7 +352,7 @@ impl<'a, C: Control> Run<'a, C> {
     }
 
     /// Records why the run stops, and builds its error.
-    async fn pause(&self, stop: Stop, older: Option<u64>) -> Failure {
+    async fn pause(&self, stop: Stop, older: Option<&str>) -> Failure {
         let (keyspaces, mode) = (self.plan.names(), self.plan.options.mode);
         let stopped = Stopped { id: self.id, mode, keyspaces: &keyspaces, older };
         let message = match &stop {

@@ -206,8 +206,8 @@ pub(super) struct Stopped<'a> {
     pub(super) id: Option<OperationId>,
     pub(super) mode: Mode,
     pub(super) keyspaces: &'a [String],
-    /// The version of the base before this one.
-    pub(super) older: Option<u64>,
+    /// The flags that reach the same moment from the base before this one.
+    pub(super) older: Option<&'a str>,
 }
 
 impl Stopped<'_> {
@@ -252,6 +252,9 @@ impl Stopped<'_> {
         let cancel = self.id.map_or(String::new(), |id| format!("coracle operation cancel {id}, "));
         let replace =
             if self.id.is_some() && self.mode == Mode::Closed { "--replace " } else { "" };
-        format!("{repair}. Or use the base before it: {cancel}restore with {replace}--base {older}")
+        format!(
+            "{repair}. Or use the base before it and the deltas since: {cancel}restore with \
+             {replace}{older}"
+        )
     }
 }

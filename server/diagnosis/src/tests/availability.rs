@@ -228,6 +228,19 @@ fn a_recovered_cluster_is_under_replicated_until_it_has_all_voters_again() {
 }
 
 #[test]
+fn gone_nodes_that_intact_shards_still_list_isolate_nobody() {
+    let voters = |shard: u64| [vec![1, 2, 3], vec![1, 2, 4], vec![1]][shard as usize].clone();
+    let mut snapshot = cluster_with(5, 2, voters);
+    for lost in [3, 4, 5] {
+        kill(&mut snapshot, lost, HOUR_MS);
+        set_state(&mut snapshot, lost, NodeState::Gone);
+    }
+    map(&mut snapshot).losses = Some(v1::Losses { nodes: vec![3, 4, 5], ..Default::default() });
+    snapshot.observer = Some(1);
+    assert_eq!(found(&snapshot), ["under_replicated"]);
+}
+
+#[test]
 fn a_retired_cluster_is_not_healthy_but_raises_no_alert() {
     let mut snapshot = cluster(3);
     map(&mut snapshot).set_role(v1::ClusterRole::Standby);

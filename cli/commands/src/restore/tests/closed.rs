@@ -87,7 +87,8 @@ async fn a_damaged_file_is_named_and_the_same_base_is_continued_after_its_repair
     fixture.buckets.insert(&file, vec![0_u8; good.len()]);
     let failure = fixture.restore("-k users").await.unwrap_err();
     assert!(failure.what.contains(&file) && failure.what.ends_with("stays closed"), "{failure:?}");
-    assert!(failure.next.unwrap().ends_with(&format!("--base {}", fixture.hour(1) << 16)));
+    let older = format!("--base {} --at latest", fixture.hour(1) << 16);
+    assert!(failure.next.unwrap().ends_with(&older));
     assert_eq!(fixture.last_step(), Some(RestoreStep::Pause));
 
     fixture.buckets.insert(&file, good);
@@ -104,7 +105,8 @@ async fn a_missing_or_cut_file_is_found_before_anything_changes() {
     let fixture = Fixture::new().await;
     fixture.add_base(1, users(100, "older"));
     fixture.add_base(2, users(100, "newer"));
-    let (file, older) = (fixture.file(2, 9), format!("--base {}", fixture.hour(1) << 16));
+    let (file, older) =
+        (fixture.file(2, 9), format!("--base {} --at latest", fixture.hour(1) << 16));
     let good = fixture.buckets.remove(&file).unwrap();
     for _ in ["missing", "cut"] {
         let failure = fixture.restore("--all").await.unwrap_err();

@@ -10,7 +10,8 @@ use clap::Parser;
 use coracle_backup::data::{FileWriter, Record};
 use coracle_backup::delta::{self, DeltaName, DeltaWriter, Logged, NewDelta, Series, State};
 use coracle_backup::manifest::{ArcEntry, FileList, Manifest};
-use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, MemoryBuckets, catalog, layout};
+use coracle_backup::successor::Successor;
+use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, MemoryBuckets, layout};
 use coracle_client::admin::access::Grant;
 use coracle_client::admin::{BeginRestore, OperationId, RestoreStep, UpdateRestore};
 use coracle_client::testing::FakeCluster;
@@ -34,7 +35,7 @@ use crate::restore::run::execute;
 use crate::restore::summary::Summary;
 
 const URL: &str = "/backups/main";
-const CLUSTER: &str = "source";
+pub(super) const CLUSTER: &str = "source";
 
 /// More than one group of arcs.
 const ARCS: u64 = 10;
@@ -65,6 +66,8 @@ pub(super) struct Fixture {
     /// Ctrl-C follows the next report of this step, which is recorded unless it is the last one.
     pub(super) interrupt_at: Cell<Option<RestoreStep>>,
     pub(super) is_cancelled: Cell<bool>,
+    /// The hour in which the series began that gets the next bases and deltas of [`CLUSTER`].
+    pub(super) begun: Cell<u64>,
     interrupt: Notify,
 }
 
@@ -137,6 +140,7 @@ impl Fixture {
             logs_off: RefCell::default(),
             interrupt_at: Cell::default(),
             is_cancelled: Cell::default(),
+            begun: Cell::default(),
             interrupt: Notify::new(),
         }
     }
@@ -146,8 +150,22 @@ impl Fixture {
         self.now_ms - (24 - hour) * 3_600_000
     }
 
+    /// Returns the series of [`CLUSTER`] that began in an hour.
+    pub(super) fn series(&self, hour: u64) -> String {
+        layout::series(self.hour(hour), CLUSTER)
+    }
+
     fn folder(&self, hour: u64) -> String {
-        layout::base(&layout::series(self.hour(0), CLUSTER), self.hour(hour) << 16)
+        layout::base(&self.series(self.begun.get()), self.hour(hour) << 16)
+    }
+
+    /// Puts a marker into the first series.
+    pub(super) async fn supersede(&self, marker: Successor) {
+        marker.put(&*self.bucket, &self.series(0), &Keys::default(), [0; 32]).await.unwrap();
+    }
+
+    pub(super) async fn location(&self) -> Location {
+        Location::read(self.bucket.clone(), Keys::default()).await.unwrap()
     }
 
     /// Returns the URL of an arc's first file.
@@ -167,7 +185,7 @@ impl Fixture {
     /// cluster, its series begins in this hour. The records go to the arcs in turn.
     pub(super) fn add_base_with(&self, hour: u64, mut records: Vec<Record>, rest: Manifest) {
         let (cluster_id, begun) = match rest.cluster_id.as_str() {
-            "" => (CLUSTER.to_owned(), 0),
+            "" => (CLUSTER.to_owned(), self.begun.get()),
             other => (other.to_owned(), hour),
         };
         let series = layout::series(self.hour(begun), &cluster_id);
@@ -214,7 +232,7 @@ impl Fixture {
         state: State,
         changes: &[delta::Change],
     ) -> String {
-        let series = layout::series(self.hour(0), CLUSTER);
+        let series = self.series(self.begun.get());
         let name = DeltaName { from: self.hour(hour - 1) << 16, to: self.hour(hour) << 16 };
         let mut inline = Vec::new();
         changes.iter().for_each(|change| delta::encode(change, &mut inline));
@@ -225,9 +243,7 @@ impl Fixture {
     }
 
     pub(super) async fn prepare(&self, flags: &str) -> Result<Prepared, Failure> {
-        let bases = catalog::list(&*self.bucket).await.unwrap();
-        let backup = Location { bucket: self.bucket.clone(), keys: Keys::default(), bases };
-        let output = Output::new(&Global::default());
+        let (backup, output) = (self.location().await, Output::new(&Global::default()));
         prepare(&self.client, self, &backup, &parse(flags).unwrap(), &output).await
     }
 

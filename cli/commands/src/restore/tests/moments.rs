@@ -2,16 +2,18 @@
 
 use coracle_backup::delta::{Change, Logged, State};
 use coracle_backup::manifest::Manifest;
+use coracle_backup::successor::{Recovery, Successor};
 use coracle_client::admin::RestoreStep;
 use coracle_proto::utc::rfc3339;
 use coracle_proto::v1;
 use futures_util::TryStreamExt;
 use prost::Message;
 
-use super::fixture::{Fixture, ORDERS, USERS, erasure, scope, state, users};
+use super::fixture::{CLUSTER, Fixture, ORDERS, USERS, erasure, parse, scope, state, users};
 use crate::failure::Exit;
 use crate::restore::files::downloads;
 use crate::restore::position::Cursor;
+use crate::restore::prepare::earlier_deletions;
 
 fn both() -> State {
     state(&[(ORDERS, "orders"), (USERS, "users")])
@@ -220,6 +222,143 @@ async fn a_keyspace_that_the_last_delta_lacks_is_named_with_its_last_moment() {
         assert_eq!(fixture.prepare(&flags).await.unwrap().plan.deleted(), expected, "{flags}");
     }
     assert_eq!(fixture.restore("--all").await.unwrap().keyspaces_deleted, ["users"]);
+}
+
+#[tokio::test]
+async fn the_last_moment_of_a_keyspace_is_named_after_later_bases_too() {
+    let fixture = Fixture::new().await;
+    let keyspaces = vec![super::fixture::keyspace(9, "then")];
+    fixture.add_base_with(1, users(1, "a"), Manifest { keyspaces, ..Manifest::default() });
+    fixture.add_delta(2, state(&[(USERS, "users"), (9, "then")]), &[]).await;
+    for hour in [3, 4] {
+        fixture.add_delta(hour, both(), &[]).await;
+        fixture.add_base(hour, users(1, "a"));
+    }
+    let next = fixture.restore("-k then").await.unwrap_err().next.unwrap();
+    assert!(next.contains(&format!("--at {}", end(&fixture, 2))), "{next}");
+}
+
+/// Returns the warnings about the base and the moment that the flags select.
+async fn warnings(fixture: &Fixture, flags: &str) -> String {
+    let (flags, backup) = (format!("--all {flags}"), fixture.location().await);
+    let (args, plan) = (parse(&flags).unwrap().source, fixture.prepare(&flags).await.unwrap().plan);
+    let base = backup.bases.iter().find(|it| it.folder == plan.moment.base.folder()).unwrap();
+    [backup.warnings(base, &args), plan.moment.warnings(&args)].concat().join("\n")
+}
+
+#[tokio::test]
+async fn the_advice_for_a_damaged_base_gives_the_same_state() {
+    for is_manifest in [false, true] {
+        let fixture = Fixture::new().await;
+        history(&fixture).await;
+        fixture.add_base(2, users(1, "c"));
+        let object = if is_manifest { fixture.manifest(2) } else { fixture.file(2, 0) };
+        fixture.buckets.insert(&object, "damaged");
+        let older = format!("--base {}", end(&fixture, 1));
+        assert!(warnings(&fixture, &older).await.contains("add --at latest"));
+        assert_eq!(warnings(&fixture, &format!("{older} --at latest")).await, "");
+        for (flags, expected) in [
+            (String::new(), "00=c 01=d 02=a"),
+            (format!("--at {}", end(&fixture, 3) - 2), "00=c 02=a"),
+            (format!("--base {}", end(&fixture, 2)), "00=c 02=a new=b"),
+        ] {
+            let next = fixture.restore(&format!("--all {flags}")).await.unwrap_err().next.unwrap();
+            let advised =
+                format!("-k users --as then --replace {}", &next[next.find("--").unwrap()..]);
+            fixture.interrupt_at.set(Some(RestoreStep::Progress));
+            fixture.restore(&advised).await.unwrap_err();
+            fixture.restore(&advised).await.unwrap();
+            assert_eq!(listed(&fixture, "then").await, expected, "{advised}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_restore_from_an_older_base_is_continued_at_its_moment() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    for hour in [2, 3] {
+        fixture.add_base(hour, users(1, "unused"));
+    }
+    fixture.add_delta(4, both(), &[]).await;
+    let flags = format!("-k users --base {} --at latest", end(&fixture, 1));
+    fixture.interrupt_at.set(Some(RestoreStep::Progress));
+    fixture.restore(&flags).await.unwrap_err();
+    fixture.add_delta(5, both(), &[]).await;
+    assert_eq!(fixture.restore(&flags).await.unwrap().at, end(&fixture, 4).to_string());
+}
+
+#[tokio::test]
+async fn a_restore_in_place_names_the_moment_before_a_run_of_deletions() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(30, "a"));
+    let two = end(&fixture, 2);
+    let deletions = [(two - (61_000 << 16), "10"), (two - 9, "20"), (two - 5, "11"), (two, "12")];
+    fixture.add_delta(2, both(), &deletions.map(|(at, key)| change(at, key, None))).await;
+    // A base in the middle of the run hides nothing.
+    fixture.add_base(2, users(1, "a"));
+    fixture.add_delta(3, both(), &[change(two + 2, "13", None)]).await;
+    let warning = async |at: u64| {
+        let flags = format!("-k users --prefix 1 --in-place --at {at}");
+        let plan = fixture.prepare(&flags).await.unwrap().plan;
+        earlier_deletions(&plan, &fixture.location().await).await
+    };
+    let text = warning(two + 1).await.unwrap();
+    assert!(text.contains("2 deletions") && text.contains(&format!("--at {}", two - 6)), "{text}");
+    assert_eq!(warning(two - 6).await, None);
+}
+
+#[tokio::test]
+async fn a_recovery_keeps_the_old_moments_and_lost_nodes_add_none() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    let (three, lost_before) = (end(&fixture, 3), end(&fixture, 3) + 9);
+    let recovery = Recovery { series: fixture.series(4), kept_upto: end(&fixture, 2), lost_before };
+    fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery: Some(recovery) }).await;
+    fixture.add_delta(4, both(), &[change(end(&fixture, 4), "stray", Some("x"))]).await;
+    fixture.add_base(4, users(1, "stray"));
+    let restored = async |flags: String| {
+        fixture.restore(&format!("-k users --as then --replace {flags}")).await?;
+        Ok::<_, crate::failure::Failure>(listed(&fixture, "then").await)
+    };
+    assert_eq!(restored(String::new()).await.unwrap(), "00=c 01=d 02=a");
+    let text = warnings(&fixture, "").await;
+    assert!(text.contains("before the recovery") && text.contains("lost nodes ran"), "{text}");
+
+    fixture.begun.set(4);
+    fixture.add_base(5, users(1, "new"));
+    fixture.begun.set(0);
+    fixture.add_base(6, users(1, "stray"));
+    let (first, at_four) = (end(&fixture, 1), format!("--at {}", end(&fixture, 4)));
+    assert_eq!(restored(String::new()).await.unwrap(), "00=new");
+    assert_eq!(restored(format!("--at {three}")).await.unwrap(), "00=c 01=d 02=a");
+    let next = restored(at_four.clone()).await.unwrap_err().next.unwrap();
+    assert!(next.contains(&end(&fixture, 5).to_string()), "{next}");
+    assert!(restored(format!("--base {first} {at_four}")).await.unwrap().contains("stray=x"));
+    assert!(warnings(&fixture, &format!("--base {first} --at latest")).await.contains("leave out"));
+}
+
+#[tokio::test]
+async fn the_erasures_of_every_series_count() {
+    let fixture = Fixture::new().await;
+    let erasing = |prefix, hour| Manifest {
+        erasures: vec![erasure(prefix, fixture.hour(hour))],
+        ..Manifest::default()
+    };
+    fixture.add_base(1, users(30, "a"));
+    // The recovery loses this erasure, and the next base has its keys again.
+    fixture.add_delta(2, State { erasures: erasing("0", 2).erasures, ..both() }, &[]).await;
+    let (kept_upto, lost_before) = (end(&fixture, 1), end(&fixture, 3));
+    let recovery = Some(Recovery { series: fixture.series(3), kept_upto, lost_before });
+    fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery }).await;
+    fixture.begun.set(3);
+    fixture.add_base(4, users(30, "a"));
+    assert_eq!(fixture.restore("--all --dry-run").await.unwrap().counts.erased, 10);
+    fixture.add_base_with(5, users(1, "a"), erasing("1", 5));
+    fixture.begun.set(0);
+    fixture.add_base_with(6, users(1, "stray"), erasing("0", 2));
+    let first = format!("--all --dry-run --base {kept_upto}");
+    assert_eq!(fixture.restore(&first).await.unwrap().counts.erased, 20);
 }
 
 #[tokio::test]

@@ -203,4 +203,9 @@ async fn the_newest_base_is_refused_if_a_lost_cluster_has_returned() {
 
     fixture.add_base_with(5, users(1, "current"), successor());
     assert_eq!(chosen("--all").await.unwrap(), fixture.hour(5));
+
+    fixture.add_base(6, users(1, "stale"));
+    assert!(chosen("--all").await.unwrap_err().next.unwrap().contains("--at latest"));
+    fixture.supersede(coracle_backup::successor::Successor::standby("next")).await;
+    assert_eq!(chosen("--all").await.unwrap(), fixture.hour(5), "the marker settles it");
 }

@@ -1,0 +1,233 @@
+//! Compares a recovery's survivors with the backups and the standby, which may hold later writes.
+//! What it cannot read is reported, and never prevents a recovery.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_backup::Error;
+use coracle_backup::delta::{Batch, Chain, Change, Series, State};
+use coracle_client::{Admin, EntityRule};
+use coracle_proto::limits::CLOCK_BOUND;
+use coracle_proto::{ring, v1};
+use futures_util::future::join_all;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::survey::Survey;
+use crate::args::{Global, LocationArgs, RecoverArgs};
+use crate::backup::source::{self, Location, parse_url, words};
+use crate::context::{EnvVars, resolve};
+use crate::failure::Failure;
+
+/// Time for listing a backup, and again for counting its writes, while shards are out of service.
+/// Beyond: it is reported as not compared, or its writes as not counted.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Bits of a version below the millisecond.
+const COUNTER_BITS: u32 = 16;
+
+/// What a recovery keeps of the data shards that it rebuilds.
+#[derive(Debug)]
+pub(super) struct Kept {
+    cluster_id: String,
+    /// The arc of each survivor, and the version up to which it has every write. Arcs that begin
+    /// empty are left out.
+    pub(super) arcs: Vec<(ring::Arc, u64)>,
+    /// The last version that the lost nodes can have written.
+    last: u64,
+}
+
+/// What the backups and the standby hold beyond the survivors.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Comparison {
+    pub(super) backups: Vec<BackupView>,
+    /// `None` without `--standby`.
+    pub(super) standby: Option<StandbyView>,
+}
+
+/// One backup, compared.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct BackupView {
+    pub(super) url: String,
+    /// Its URL and key files, as arguments.
+    #[serde(skip)]
+    pub(super) words: String,
+    /// Its last moment before the recovery; `None` if it was not compared.
+    #[serde(serialize_with = "as_text")]
+    pub(super) version: Option<u64>,
+    /// Its writes that the survivors have not applied; `None` if they were not counted.
+    pub(super) later_writes: Option<u64>,
+    /// The keyspaces of those writes.
+    pub(super) keyspaces: BTreeSet<String>,
+    /// Why it was not compared, or its writes not counted.
+    pub(super) error: Option<String>,
+}
+
+/// The standby, compared.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct StandbyView {
+    /// As `--standby` names it.
+    pub(super) name: String,
+    /// The backup that it follows.
+    pub(super) url: String,
+    /// The version up to which it has all writes; `None` if it was not compared.
+    #[serde(serialize_with = "as_text")]
+    pub(super) version: Option<u64>,
+    /// Why it was not compared.
+    pub(super) error: Option<String>,
+}
+
+impl Kept {
+    /// Takes the clocks of a plan's survivors.
+    pub(super) fn of(plan: &v1::RecoveryPlan, survey: &Survey) -> Kept {
+        let replicas = || survey.nodes.values().flat_map(|node| &node.report.replicas);
+        let survivors = plan.survivors.iter().filter(|it| it.shard != 0 && it.replica != 0);
+        let arcs = survivors.filter_map(|survivor| {
+            // The clock of a group that an earlier plan has formed lies above the lost writes.
+            let own = replicas().find(|it| it.replica == survivor.replica && plan.generation == 0);
+            let arc = ring::Arc::new(survivor.start, survivor.end)?;
+            Some((arc, own.map_or(plan.kept_upto, |replica| replica.clock)))
+        });
+        let lost_until_ms = plan.time_ms + 2 * CLOCK_BOUND.as_millis() as u64;
+        Kept {
+            cluster_id: survey.map.cluster_id.clone(),
+            arcs: arcs.collect(),
+            last: (lost_until_ms << COUNTER_BITS) - 1,
+        }
+    }
+
+    /// Returns the version up to which all survivors have every write; `u64::MAX` without any.
+    pub(super) fn version(&self) -> u64 {
+        self.arcs.iter().map(|(_, clock)| *clock).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the name of a change's keyspace, if its survivor has not applied it.
+    fn lacks<'a>(&self, change: &Change, state: &'a State) -> Option<&'a String> {
+        let keyspace = state.keyspaces.iter().find(|it| it.id == change.keyspace)?;
+        let rule = EntityRule::from_request(keyspace.entity_rule.as_ref()).ok()?;
+        let position = ring::position(state.hash_seed, keyspace.id, rule.entity(&change.key));
+        let (_, clock) = self.arcs.iter().find(|(arc, _)| arc.contains(position))?;
+        (change.version > *clock).then_some(&keyspace.name)
+    }
+}
+
+/// Asks the cluster for the URLs of its backups. That needs the meta group's majority.
+pub(super) async fn recorded_backups(admin: &Admin) -> Vec<String> {
+    let backups = admin.backups().list().await.unwrap_or_default();
+    backups.iter().map(|backup| backup.url()).collect()
+}
+
+impl Comparison {
+    /// Reads the standby of `args`, its backup, the backups of `args` and those at `urls`.
+    pub(super) async fn read(
+        kept: &Kept,
+        mut urls: Vec<String>,
+        args: &RecoverArgs,
+        global: &Global,
+    ) -> Comparison {
+        let mut standby = None;
+        if let Some(name) = &args.standby {
+            let view = StandbyView { name: name.clone(), ..StandbyView::default() };
+            standby = Some(match read_standby(name, kept, global).await {
+                Ok(record) => {
+                    StandbyView { url: record.url, version: Some(record.applied), ..view }
+                }
+                Err(failure) => StandbyView { error: Some(failure.what), ..view },
+            });
+        }
+        urls.extend(args.backups.iter().chain(standby.iter().map(|it| &it.url)).cloned());
+        urls.retain(|url| !url.is_empty());
+        let normal = |url: String| parse_url(&url).map_or(url, |parsed| parsed.to_string());
+        let urls: BTreeSet<String> = urls.into_iter().map(normal).collect();
+        let backups = urls.into_iter().map(|url| {
+            let key_files = args.key_files.clone();
+            compare(LocationArgs { url, key_files, allow_unencrypted: false }, kept)
+        });
+        Comparison { backups: join_all(backups).await, standby }
+    }
+}
+
+async fn read_standby(
+    name: &str,
+    kept: &Kept,
+    global: &Global,
+) -> Result<v1::StandbyRecord, Failure> {
+    let global = match name.contains(':') {
+        true => Global { endpoints: vec![name.to_owned()], context: None, ..global.clone() },
+        false => Global { endpoints: Vec::new(), context: Some(name.to_owned()), ..global.clone() },
+    };
+    let client = resolve(&global, &EnvVars::read())?.client(&global).await?;
+    let state = client.admin().standby().await;
+    let state = state.map_err(|error| Failure::call("read its state", &error))?;
+    if state.role() != v1::ClusterRole::Standby || state.standby_of != kept.cluster_id {
+        return Err(Failure::failed("it is no standby of this cluster"));
+    }
+    Ok(state.record.unwrap_or_default())
+}
+
+/// Compares one backup.
+pub(super) async fn compare(location: LocationArgs, kept: &Kept) -> BackupView {
+    let mut view = BackupView { url: location.url.clone(), ..BackupView::default() };
+    view.error = fill(&mut view, &location, kept).await.err().map(|failure| failure.what);
+    view
+}
+
+/// Sets the fields of `view` as far as the backup can be read.
+async fn fill(view: &mut BackupView, location: &LocationArgs, kept: &Kept) -> Result<(), Failure> {
+    let failed = |error: Error| source::failure("read the deltas", &error);
+    let too_slow = |_| Failure::failed(format!("reading took over {} s", READ_TIMEOUT.as_secs()));
+    view.words = words(&parse_url(&location.url)?, &location.key_files);
+    // Names are enough for the last moment, so that needs no key.
+    let listing = async {
+        let backup = Location::open(location).await?;
+        let mut own = backup.usable().filter(|base| base.cluster_id == kept.cluster_id);
+        let base = own.rfind(|base| base.version <= kept.last);
+        let base = base.ok_or_else(|| Failure::failed("it has no base of this cluster"))?;
+        let series = Series::new(backup.bucket.clone(), &base.series, backup.keys.clone());
+        let chain = series.chain(base.version, kept.last).await.map_err(failed)?;
+        Ok::<_, Failure>((series, chain))
+    };
+    let (series, chain) = timeout(READ_TIMEOUT, listing).await.map_err(too_slow)??;
+    view.version = Some(chain.end);
+    let counting = timeout(READ_TIMEOUT, count(&series, &chain, kept));
+    let (writes, keyspaces) = counting.await.map_err(too_slow)?.map_err(failed)?;
+    (view.later_writes, view.keyspaces) = (Some(writes), keyspaces);
+    Ok(())
+}
+
+/// Counts the writes that the survivors lack, and names their keyspaces. `last` leads from the last
+/// base to the last moment. Fails instead of counting none if the deltas do not show all writes.
+async fn count(
+    series: &Series,
+    last: &Chain,
+    kept: &Kept,
+) -> Result<(u64, BTreeSet<String>), Error> {
+    let (mut writes, mut keyspaces, after) = (0, BTreeSet::new(), kept.version());
+    let incomplete = || Error::Invalid("they lack changes since the survivors' last".to_owned());
+    let (chain, mut unknown) =
+        (series.chain(after.min(last.end), last.end).await?, last.hole.clone());
+    if chain.end < last.end {
+        return Err(incomplete());
+    }
+    let mut batches = series.changes(&chain, None);
+    while let Some(Batch { changes, state, .. }) = batches.next().await? {
+        for name in changes.iter().filter_map(|change| kept.lacks(change, &state)) {
+            writes += 1;
+            if !keyspaces.contains(name) {
+                keyspaces.insert(name.clone());
+            }
+        }
+        // A base also holds the keyspaces that have a gap or no change log.
+        let is_partial = |it: &v1::Keyspace| state.since(it.id).is_none_or(|since| since > after);
+        if last.after > after && state.keyspaces.iter().any(is_partial) {
+            unknown = Some(incomplete());
+        }
+    }
+    unknown.filter(|_| writes == 0).map_or(Ok((writes, keyspaces)), Err)
+}
+
+/// Writes a version as a string, like all versions in JSON.
+fn as_text<S: serde::Serializer>(version: &Option<u64>, out: S) -> Result<S::Ok, S::Error> {
+    version.map(|version| version.to_string()).serialize(out)
+}
