@@ -13,6 +13,7 @@ mod prepared_child;
 mod split_child;
 mod survivor;
 mod log_purge;
+mod full_disk;
 mod garbage;
 mod cleanup;
 mod old_entries;
@@ -60,6 +61,7 @@ use destroying::Destroying;
 use replica_dir::{clear_dir, write_initial};
 
 pub use apply_watch::StalledApply;
+pub use garbage::Collected;
 pub use log_budget::LogBudget;
 pub use survivor::{LogSurvey, Rebuild};
 

@@ -160,7 +160,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         // The message ends with the remedy.
         (_, ErrorKind::Unauthenticated) => "coracle context show names the credentials in use",
         (_, ErrorKind::DiskFull) => {
-            "coracle doctor shows the node: free disk space there, or add a node"
+            "coracle doctor shows the node: delete keys, free disk space there, or add a node"
         }
         (_, ErrorKind::VersionGone) => {
             "coracle keyspace ls shows the retained history; coracle keyspace set NAME \

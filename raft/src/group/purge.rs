@@ -179,6 +179,12 @@ impl Group {
         Ok(upto)
     }
 
+    /// Returns whether the log has entries that a purge could remove without another flush.
+    pub(crate) fn has_flushed_entries(&self) -> bool {
+        let flushed = self.raft.metrics().borrow_watched().snapshot;
+        flushed.is_some_and(|id| id.index() > self.raft_status.applied_and_purged().1)
+    }
+
     /// Returns whether a flush by [`Group::purge_log`] would wait for another group on the node.
     pub(crate) fn is_busy(&self) -> bool {
         self.state.is_busy()

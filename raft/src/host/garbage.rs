@@ -25,6 +25,19 @@ const SCAN_BYTES_PER_SEC: u64 = 64 << 20;
 const IDLE_CLOCK_INTERVAL: Duration = Duration::from_secs(600);
 /// Timeout of that advance, which delays the node's other groups.
 const IDLE_CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Bytes that a failed compaction must free to count as progress. Its flush alone frees a few.
+const FREED_BYTES_MIN: u64 = 1 << 20;
+
+/// The outcome of a garbage collection. That of several is the greatest.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Collected {
+    /// It had nothing to compact, or another compaction was running.
+    Nothing,
+    /// Its compactions failed and freed nothing.
+    InVain,
+    /// It has compacted a range or freed space.
+    Garbage,
+}
 
 /// A replica's scan schedule.
 struct ScanState {
@@ -78,27 +91,33 @@ impl Host {
         }
     }
 
-    async fn collect_garbage(&self, group: &Group) {
+    /// Compacts the ranges of a replica that are worth it. A range that fails does not hold up the
+    /// others, which may free the space that it needs.
+    pub(super) async fn collect_garbage(&self, group: &Group) -> Collected {
         let ranges = match group.garbage_ranges().await {
             Ok(ranges) => ranges,
             Err(error) => {
                 tracing::debug!(shard = %group.shard(), %error, "garbage scan failed");
-                return;
+                return Collected::Nothing;
             }
         };
-        let before = group.state_bytes();
-        let count = ranges.len();
+        let (before, mut collected) = (group.state_bytes(), Collected::Nothing);
         for range in ranges {
-            let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { return };
-            if let Err(error) = group.compact_range(range).await {
-                // The disk may be full or the replica stopping. The next scan finds the rest.
-                tracing::info!(shard = %group.shard(), %error, "garbage collection postponed");
-                return;
-            }
+            let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { break };
+            collected = collected.max(match group.compact_range(range).await {
+                Ok(()) => Collected::Garbage,
+                Err(error) => {
+                    // The disk may be full or the replica stopping. The next scan finds the rest.
+                    tracing::info!(shard = %group.shard(), %error, "garbage collection postponed");
+                    let has_freed = group.state_bytes() + FREED_BYTES_MIN <= before;
+                    if has_freed { Collected::Garbage } else { Collected::InVain }
+                }
+            });
         }
-        if count > 0 {
+        if collected == Collected::Garbage {
             let after = group.state_bytes();
             tracing::info!(shard = %group.shard(), before, after, "garbage collected");
         }
+        collected
     }
 }

@@ -214,6 +214,17 @@ impl AppliedState {
         self.store()?.garbage().map_err(io::Error::other)
     }
 
+    /// Returns whether the applied GC thresholds make a range worth compacting. If so it flushes,
+    /// which passes them to the compaction filter. Blocks.
+    pub(crate) fn flush_for_garbage(&self) -> io::Result<bool> {
+        let (store, applied) = (self.store()?, self.0.current.read().filter());
+        let has_garbage = store.engine().has_garbage_at(applied).map_err(io::Error::other)?;
+        if has_garbage {
+            self.flush()?;
+        }
+        Ok(has_garbage)
+    }
+
     /// Compacts a range of the store. Blocks for a few seconds.
     pub(crate) fn compact_range(&self, range: Range<Vec<u8>>) -> io::Result<()> {
         self.store()?.compact(Some(range)).map_err(io::Error::other)

@@ -194,6 +194,32 @@ async fn reclaim_drops_unreadable_versions() {
     harness.log.close();
 }
 
+/// The log is within its budget, and the periodic work would take a quarter of an hour.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disk_gets_back_the_log_and_the_garbage_of_an_idle_group() {
+    let dir = tempfile::tempdir().expect("a scratch directory");
+    let mut harness = start(dir.path()).await;
+    harness.fill(1).await;
+    assert!(harness.host.log_stats().segments > 4);
+    harness.advance(Duration::from_secs(120));
+    let (host, until) = (&harness.host, Instant::now() + Duration::from_secs(30));
+    while host.log_stats().segments > 1 || harness.versions(1).await > (KEYS / 3) as usize {
+        assert!(Instant::now() < until, "{:?}", (harness.versions(1).await, host.log_stats()));
+        host.age_history().await;
+        host.free_disk_space().await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    // Further calls must not use up the space that is left.
+    harness.advance(Duration::from_secs(120));
+    host.age_history().await;
+    let before = harness.group.state_bytes();
+    host.free_disk_space().await;
+    assert_eq!(harness.group.state_bytes(), before, "a flush without a reason");
+    harness.stop.cancel();
+    harness.host.shutdown().await;
+    harness.log.close();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_reclaims_one_replica_at_a_time() {
     let dir = tempfile::tempdir().expect("a scratch directory");

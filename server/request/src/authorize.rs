@@ -14,7 +14,7 @@ use coracle_server_security::limit::Turn;
 
 use super::admission::Permit;
 use super::context::{Origin, RequestContext};
-use super::quota::grows;
+use super::growth::grows;
 use super::response::payload_bytes;
 use super::router::Router;
 use super::shard_request::{self, find_keyspace, is_write, name_of};

@@ -39,7 +39,7 @@ mod closed;
 mod local;
 mod forward;
 mod newer_owner;
-mod quota;
+pub mod growth;
 pub mod authorize;
 mod commit;
 pub mod get_batch;

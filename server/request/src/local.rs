@@ -10,7 +10,7 @@ use coracle_proto::{limits, v1};
 use coracle_raft::apply::Reply;
 use coracle_raft::apply::history::{PIN_MS_MAX, PINS_MAX, PinOutcome, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
-use coracle_raft::command::{self, Change, Pin};
+use coracle_raft::command::{self, Pin};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::types::Position;
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::consistency::{Lookup, ReadConsistency};
 use super::context::RequestContext;
 use super::error::{self, ServeError};
+use super::growth::{Growth, growth_of};
 use super::router::Router;
 use super::scan_page::{self, PageSpec};
 use super::shard_request::{ShardOp, ShardRequest};
@@ -78,7 +79,7 @@ impl Router {
                 Ok(Answer::BatchGet(v1::BatchGetResponse { items }))
             }
             ShardOp::Write { write, kind } => {
-                self.check_writable(map, group, request.keyspace, only_deletes(&write))?;
+                self.check_writable(map, group, request.keyspace, growth_of(map, &write))?;
                 let writes = std::slice::from_ref(&write);
                 self.sample_writes(request.shard, request.keyspace, writes, began);
                 let reply = self.write(group, request.shard, write, deadline, trace);
@@ -87,7 +88,7 @@ impl Router {
                 response::write_response(reply, kind, served, map)
             }
             ShardOp::Import(part) => {
-                self.check_writable(map, group, request.keyspace, false)?;
+                self.check_writable(map, group, request.keyspace, Growth::Adds)?;
                 Box::pin(import::serve(group, part, deadline)).await.map_err(to_fault)?;
                 Ok(Answer::ImportArc(v1::ImportArcResponse {}))
             }
@@ -118,12 +119,12 @@ impl Router {
         map: &ShardMap,
         group: &Group,
         keyspace: KeyspaceId,
-        only_deletes: bool,
+        growth: Growth,
     ) -> Result<(), Fault> {
         let to_fault = |error: ServeError| self.to_api_error(map, group.shard(), group, error);
         check_not_deleted(group, keyspace).map_err(to_fault)?;
         check_fence_is_current(map, group, keyspace).map_err(to_fault)?;
-        self.parts.gate.check(group.shard(), only_deletes)
+        self.parts.gate.check(group.shard(), growth)
     }
 
     /// Samples the keys of writes that a local replica begins to serve.
@@ -212,7 +213,7 @@ impl Router {
         match request.op {
             ShardOp::DeleteRange(spec) => {
                 check_fence_is_current(map, group, request.keyspace).map_err(to_fault)?;
-                self.parts.gate.check(request.shard, true)?;
+                self.parts.gate.check(request.shard, Growth::DeletesRange)?;
                 let prepared = delete_step::prepare(group, &spec, request.epoch, deadline)
                     .await
                     .map_err(to_fault)?;
@@ -361,14 +362,6 @@ fn defer_to_leader(map: Option<&ShardMap>, shard: ShardId, fault: Fault) -> Faul
     }
     let too_stale = error::from_group(map, shard, None, GroupError::TooStale);
     Fault { message: fault.message, ..too_stale }
-}
-
-/// Returns whether a write needs no disk space.
-pub(super) fn only_deletes(write: &command::Write) -> bool {
-    let deletes = |change: &Change| {
-        matches!(change, Change::Delete | Change::Check | Change::CheckRange(_) | Change::Get)
-    };
-    write.operations.iter().all(|operation| deletes(&operation.change))
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use super::admission::Permit;
 use super::authorize::{charge, may_batch};
 use super::context::RequestContext;
+use super::growth::Growth;
 use super::response::{self, WriteKind, payload_bytes};
 use super::router::Router;
 use super::shard_request::{self, ShardOp};
@@ -116,7 +117,7 @@ impl<'a, T> PutBatch<'a, T> {
         let keyspace = shard_request::open_keyspace(&map, name, ctx.origin).ok()?.id;
         let group = router.parts.host.group(shard).filter(|group| group.leads())?;
         let epoch = group.descriptor()?.epoch;
-        router.check_writable(&map, &group, keyspace, false).ok()?;
+        router.check_writable(&map, &group, keyspace, Growth::Adds).ok()?;
         (!rights.audits(keyspace.0, true)).then(|| PutBatch {
             router,
             rights,

@@ -31,6 +31,7 @@ use super::admission::{Admission, Permit};
 use super::commit::{Transactions, step};
 use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint};
+use super::growth::Growth;
 use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
@@ -76,9 +77,9 @@ pub trait Forwarder: Send + Sync + 'static {
 
 /// Check of whether a shard currently accepts writes.
 pub trait WriteGate: Send + Sync + 'static {
-    /// Fails with `DISK_FULL` while no majority of the shard's voters has free space. Pure deletes
-    /// always pass.
-    fn check(&self, shard: ShardId, only_deletes: bool) -> Result<(), Fault>;
+    /// Fails with `DISK_FULL` if a write adds data while no majority of the shard's voters has free
+    /// space. Rewrites and range deletes may then get `OVERLOADED`; other deletes always pass.
+    fn check(&self, shard: ShardId, growth: Growth) -> Result<(), Fault>;
 }
 
 /// Dependencies of a router.

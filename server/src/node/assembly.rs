@@ -185,6 +185,7 @@ fn spawn_loops(ctx: &Arc<NodeContext>, controller: &Arc<Controller>, router: &Ar
     parts.exec.spawn("lost replicas", Box::pin(rollback.remove_lost(stop)));
     let shed = ctx.gossip.clone().shed_leaderships(ctx.stop.clone());
     parts.exec.spawn("nearly full disk", Box::pin(shed));
+    parts.exec.spawn("free space", Box::pin(ctx.gossip.clone().free_space(ctx.stop.clone())));
 }
 
 /// Spawns the task that waits for the existing replicas to catch up.

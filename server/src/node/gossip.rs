@@ -1,6 +1,6 @@
 //! Exchanges disk and clock status with the other nodes as often as heartbeats, and acts on it.
 //!
-//! A leader accepts only deletes while no majority of voters has its disk reserve free
+//! A leader refuses writes that add data while no majority of voters has its disk reserve free
 //! (`disk_space`). This takes effect before disks are full, because a full disk can neither flush
 //! nor compact to recover.
 
@@ -20,13 +20,14 @@ use coracle_proto::peer::{KnownNode, Memory, NodeFacts};
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::shard_map::{NodeState, ShardId, ShardMap};
 use coracle_raft::error::GroupError;
-use coracle_raft::host::Host;
+use coracle_raft::host::{Collected, Host};
 use coracle_raft::network::transport::append_committed;
 use coracle_raft::types::NodeId;
 use coracle_server_base::clock::{OutOfBound, PeerClocks, RoundTrips};
 use coracle_server_base::lateness::{self, Lateness};
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_control::IdentityStore;
+use coracle_server_request::growth::Growth;
 use coracle_server_request::router::WriteGate;
 use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::{Fs, Space};
@@ -37,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::data_dir::DataDir;
 use crate::transport::PeerEvents;
-use disk_space::Disk;
+use disk_space::{Disk, PACE_INTERVAL, Pacer};
 use rollback::RollbackDetector;
 use stalled::StalledShards;
 
@@ -45,6 +46,15 @@ use stalled::StalledShards;
 const SPACE_TTL: Duration = Duration::from_secs(1);
 /// Interval at which a node with a critically full disk checks for leaderships to transfer.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
+/// Least pause between attempts to free space on a full disk.
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(5);
+/// Limit of that pause, which doubles after each attempt whose compactions do not fit.
+const FUTILE_PAUSE_MAX: Duration = Duration::from_secs(120);
+/// Further attempts once the disk has its reserve again. The last deletes leave the history later
+/// than those that ended the outage, and without their space the next one would follow at once.
+const FREE_SPACE_EXTRA_ATTEMPTS: u32 = 6;
+/// Multiple of an attempt's duration that the next one waits, because each samples all stores.
+const FREE_SPACE_PAUSE_FACTOR: u32 = 2;
 /// Intervals to wait first for the controller, which can choose better leaders.
 const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
@@ -68,7 +78,8 @@ pub(crate) struct Gossip {
     map: Arc<MapCache>,
     data_dir: Arc<DataDir>,
     host: OnceCell<Arc<Host>>,
-    space: Mutex<Option<(Instant, Space)>>,
+    space: Mutex<Option<(Instant, (Space, u64))>>,
+    pacer: Mutex<Pacer>,
     peer_disk_full: Mutex<BTreeMap<NodeId, bool>>,
     stalled: Mutex<StalledShards>,
     rollback: Arc<RollbackDetector>,
@@ -102,6 +113,7 @@ impl Gossip {
             data_dir,
             host: OnceCell::new(),
             space: Mutex::default(),
+            pacer: Mutex::default(),
             peer_disk_full: Mutex::default(),
             stalled: Mutex::default(),
             rollback,
@@ -123,13 +135,19 @@ impl Gossip {
 
     /// Returns the cached space reading of the data directory's file system.
     pub(crate) fn space(&self) -> Option<Space> {
+        self.space_and_unflushed().map(|(space, _)| space)
+    }
+
+    /// Returns that reading, and the bytes that awaited a flush at its time.
+    fn space_and_unflushed(&self) -> Option<(Space, u64)> {
         let mut space = self.space.lock();
         if let Some((at, cached)) = *space
             && at.elapsed() < SPACE_TTL
         {
             return Some(cached);
         }
-        let reading = self.fs.space(&self.dir).ok()?;
+        let unflushed_bytes = self.host.get().map_or(0, |host| host.write_buffer_bytes());
+        let reading = (self.fs.space(&self.dir).ok()?, unflushed_bytes);
         *space = Some((Instant::now(), reading));
         Some(reading)
     }
@@ -139,9 +157,11 @@ impl Gossip {
         self.reserve_bytes
     }
 
-    /// Whether this node's disk is under its reserve.
+    /// Whether this node's disk is under its reserve, or will be far under it after its flushes.
     pub(crate) fn disk_full(&self) -> bool {
-        self.space().is_some_and(|space| space.free_bytes < self.reserve_bytes)
+        self.space_and_unflushed().is_some_and(|(space, unflushed_bytes)| {
+            disk_space::is_full(space.free_bytes, unflushed_bytes, self.reserve_bytes)
+        })
     }
 
     /// Returns whether a shard should give up history that it holds for subscriptions: this node's
@@ -321,21 +341,27 @@ impl PeerEvents for Gossip {
 }
 
 impl WriteGate for Gossip {
-    fn check(&self, shard: ShardId, only_deletes: bool) -> Result<(), Fault> {
+    fn check(&self, shard: ShardId, growth: Growth) -> Result<(), Fault> {
         // A critically full disk is under its reserve too.
-        if only_deletes || !(self.disk_full() || self.is_any_peer_full()) {
+        if !(self.disk_full() || self.is_any_peer_full()) {
             return Ok(());
         }
         let voters = self.voter_disks(shard);
         let disks: Vec<Disk> = voters.iter().map(|(_, disk)| *disk).collect();
         if disk_space::accepts_writes(&disks) {
-            return self.check_leader_disk(shard);
+            return match growth {
+                Growth::Adds | Growth::Rewrites => self.check_leader_disk(shard),
+                Growth::DeletesRange | Growth::Deletes => Ok(()),
+            };
+        }
+        if growth != Growth::Adds {
+            return self.pace(growth);
         }
         let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
         let full: Vec<String> = full.map(|(node, _)| format!("n{node}")).collect();
         let message = format!(
-            "shard {shard} accepts only deletes: no majority of its voters has free space, \
-             the disks of {} are under their reserve. Free space there, or add a node",
+            "shard {shard} accepts no new data: no majority of its voters has free space, the \
+             disks of {} are under their reserve. Delete keys, free space there, or add a node",
             full.join(", ")
         );
         let fault = Fault::new(Reason::DiskFull, message);
@@ -346,6 +372,42 @@ impl WriteGate for Gossip {
 }
 
 impl Gossip {
+    /// Slows down the writes that pass a full disk, once they could prevent their own flush.
+    fn pace(&self, growth: Growth) -> Result<(), Fault> {
+        let Some((space, unflushed_bytes)) = self.space_and_unflushed() else { return Ok(()) };
+        let spare_bytes = space.free_bytes.saturating_sub(unflushed_bytes);
+        if self.pacer.lock().admits(growth, (spare_bytes, self.reserve_bytes), Instant::now()) {
+            return Ok(());
+        }
+        let message = "the shard's disks are nearly full, so this write waits until deleted values \
+                       have left the history: try again, or see coracle doctor";
+        Err(Fault::new(Reason::Overloaded, message).with_retry_after(PACE_INTERVAL))
+    }
+
+    /// Has the host free space while a disk is full. Leaders with free space take part, because
+    /// only they can make their followers' deletes leave the history.
+    pub(crate) async fn free_space(self: Arc<Self>, stop: CancellationToken) {
+        let attempts = async {
+            let (mut pause, mut remaining) = (FREE_SPACE_INTERVAL, 0_u32);
+            loop {
+                tokio::time::sleep(pause).await;
+                let Some(host) = self.host.get() else { continue };
+                remaining = match self.disk_full() {
+                    true => 1 + FREE_SPACE_EXTRA_ATTEMPTS,
+                    false => remaining.saturating_sub(1),
+                };
+                let began = Instant::now();
+                if remaining > 0 || self.is_any_peer_full() {
+                    host.age_history().await;
+                }
+                let is_futile = remaining > 0 && host.free_disk_space().await == Collected::InVain;
+                let least = if is_futile { pause * 2 } else { FREE_SPACE_INTERVAL };
+                pause = least.min(FUTILE_PAUSE_MAX).max(began.elapsed() * FREE_SPACE_PAUSE_FACTOR);
+            }
+        };
+        stop.run_until_cancelled(attempts).await;
+    }
+
     /// Refuses writes on a leader with a critically full disk, since a leader must store every
     /// entry. The controller or `shed_leaderships` will soon transfer the leadership.
     fn check_leader_disk(&self, shard: ShardId) -> Result<(), Fault> {

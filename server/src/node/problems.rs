@@ -15,6 +15,7 @@ use coracle_server_base::rounds::FailingRound;
 use coracle_server_diagnosis::{Problem, span};
 use coracle_server_request::feed::queues::QueueStats;
 use coracle_server_request::feed::retention::SubscriptionLag;
+use coracle_server_request::growth::Growth;
 use coracle_server_request::router::WriteGate;
 use coracle_storage_env::fs::Space;
 
@@ -292,7 +293,7 @@ impl NodeContext {
             return Some("a majority of the voters does not answer".to_owned());
         }
         let clock = self.gossip.clocks.check(CLOCK_BOUND).err().map(|out| out.to_string());
-        clock.or_else(|| self.gossip.check(shard, false).err().map(|fault| fault.message))
+        clock.or_else(|| self.gossip.check(shard, Growth::Adds).err().map(|fault| fault.message))
     }
 }
 

@@ -8,13 +8,17 @@
 //! background error. For a compaction the error is cleared and the compaction retried, since its
 //! inputs are intact. For a flush it is fatal like any disk error: the node exits, and refuses
 //! flushes after the restart.
+//!
+//! **Rewrites are admitted whatever their input** ([`SpaceManager::begin_rewrite`]), because a
+//! compaction of garbage writes little. They write small files, and RocksDB ends them at the first
+//! file that exceeds the limit.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_storage_env::fs::{Fs, Space};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::SstFileManager;
 use rocksdb::event_listener::{
     BackgroundErrorStatus, DBBackgroundErrorReason, EventListener, FlushJobInfo, MutableStatus,
@@ -23,12 +27,16 @@ use rocksdb::event_listener::{
 use crate::error::Error;
 use crate::state::rocks_view::is_disk_full;
 
-/// Space that compactions leave free on top of running flushes, at most 1/16 of the disk. Each
-/// compaction writes one more file before it sees the limit, and the log needs space too. A larger
-/// reserve would keep a nearly full node from reclaiming garbage.
+/// Space that compactions leave free on top of running flushes, at most a quarter of the disk.
+/// Each compaction preallocates and writes one more file before it sees the limit, and the log needs
+/// space too.
 const RESERVE_BYTES_MAX: u64 = 128 << 20;
 /// Space that a flush leaves free.
 const FLUSH_HEADROOM_BYTES: u64 = 4 << 20;
+/// Least margin of rewrites, so that small flushes stay possible although rewrites free nothing.
+const REWRITE_MARGIN_BYTES_MIN: u64 = 2 * FLUSH_HEADROOM_BYTES;
+/// Output files of a rewrite that fit into its margin. It exceeds the limit by one at most.
+const FILES_PER_MARGIN: u64 = 4;
 
 /// Disk space accounting for a node's RocksDB stores.
 #[derive(Clone)]
@@ -36,6 +44,60 @@ pub(crate) struct SpaceManager {
     pub(crate) files: SstFileManager,
     fs: Arc<dyn Fs>,
     flushes: Flushes,
+    /// The running rewrite. Locked while the limit is set, so that no outdated limit wins.
+    rewrite: Arc<Mutex<Option<Rewrite>>>,
+    /// Held for a whole rewrite: a node runs one at a time.
+    rewrite_turn: Arc<Mutex<()>>,
+}
+
+/// The effect of a rewrite on RocksDB's limit.
+#[derive(Copy, Clone)]
+struct Rewrite {
+    /// Space that it leaves free, in place of [`reserve`].
+    margin: u64,
+    /// Its input bytes until RocksDB has admitted it, and then 0.
+    unadmitted_bytes: u64,
+}
+
+/// The node's turn to rewrite files. Dropping it restores the usual limit.
+#[must_use]
+pub(crate) struct RewriteTurn<'a> {
+    manager: &'a SpaceManager,
+    dir: &'a Path,
+    _turn: MutexGuard<'a, ()>,
+}
+
+impl RewriteTurn<'_> {
+    /// Returns the call that ends the admission. Make it as soon as the compaction runs, because
+    /// until then RocksDB would admit other compactions of that size too.
+    pub(crate) fn on_admitted(&self) -> Box<dyn FnOnce()> {
+        let (manager, dir) = (self.manager.clone(), self.dir.to_path_buf());
+        Box::new(move || {
+            if let Some(rewrite) = manager.rewrite.lock().as_mut() {
+                rewrite.unadmitted_bytes = 0;
+            }
+            manager.update_limit(&dir);
+        })
+    }
+}
+
+impl Drop for RewriteTurn<'_> {
+    fn drop(&mut self) {
+        *self.manager.rewrite.lock() = None;
+        self.manager.update_limit(self.dir);
+    }
+}
+
+/// Space that a series of rewrites leaves free. It is fixed at their start, because a checkpoint may
+/// keep their inputs on the disk.
+#[derive(Copy, Clone)]
+pub(crate) struct Margin(u64);
+
+impl Margin {
+    /// Returns the size limit of output files.
+    pub(crate) fn file_bytes(self) -> u64 {
+        (self.0 / FILES_PER_MARGIN).max(1)
+    }
 }
 
 /// Running flushes of all stores, which compete for the same free space.
@@ -85,18 +147,44 @@ impl Drop for FlushReservation {
 
 impl SpaceManager {
     pub(crate) fn new(fs: Arc<dyn Fs>) -> SpaceManager {
-        SpaceManager { files: SstFileManager::new(), fs, flushes: Arc::default() }
+        let (flushes, rewrite, rewrite_turn) = Default::default();
+        SpaceManager { files: SstFileManager::new(), fs, flushes, rewrite, rewrite_turn }
     }
 
     /// Updates RocksDB's space limit. Every health check calls it, since other writers share the
     /// disk.
     pub(crate) fn update_limit(&self, dir: &Path) {
         let flushing = flushing_bytes(&self.flushes.lock(), None);
-        if let Ok(space) = self.fs.space(dir) {
-            let usable = space.free_bytes.saturating_sub(reserve(&space) + flushing);
-            // 0 would be no limit.
-            self.files.set_max_allowed_space_usage((self.files.get_total_size() + usable).max(1));
-        }
+        let Ok(space) = self.fs.space(dir) else { return };
+        let rewrite = self.rewrite.lock();
+        let Rewrite { margin, unadmitted_bytes } =
+            rewrite.unwrap_or(Rewrite { margin: reserve(&space), unadmitted_bytes: 0 });
+        let usable = space.free_bytes.saturating_sub(margin + flushing).max(unadmitted_bytes);
+        // 0 would be no limit.
+        self.files.set_max_allowed_space_usage((self.files.get_total_size() + usable).max(1));
+    }
+
+    /// Returns the margin for rewrites that begin now.
+    pub(crate) fn rewrite_margin(&self, dir: &Path) -> Result<Margin, Error> {
+        let space = self.fs.space(dir).map_err(|error| Error::io(dir, error))?;
+        Ok(Margin(rewrite_margin(&space)))
+    }
+
+    /// Waits for the node's turn, and makes RocksDB admit a compaction of `input_bytes`. Fails
+    /// unless `file_bytes` fit, the most that it writes without checking the limit.
+    pub(crate) fn begin_rewrite<'a>(
+        &'a self,
+        dir: &'a Path,
+        Margin(margin): Margin,
+        input_bytes: u64,
+        file_bytes: u64,
+    ) -> Result<RewriteTurn<'a>, Error> {
+        let turn = RewriteTurn { manager: self, dir, _turn: self.rewrite_turn.lock() };
+        let flushing = flushing_bytes(&self.flushes.lock(), None);
+        self.check(dir, flushing + file_bytes)?;
+        *self.rewrite.lock() = Some(Rewrite { margin, unadmitted_bytes: input_bytes });
+        self.update_limit(dir);
+        Ok(turn)
     }
 
     /// Reserves space to flush a store's unflushed `bytes`. Fails if they do not fit next to other
@@ -146,7 +234,18 @@ impl SpaceManager {
 }
 
 fn reserve(space: &Space) -> u64 {
-    RESERVE_BYTES_MAX.min(space.total_bytes / 16)
+    RESERVE_BYTES_MAX.min(space.total_bytes / 4)
+}
+
+/// Returns the space that rewrites leave free: [`reserve`], or half of the free space if that is
+/// less.
+fn rewrite_margin(space: &Space) -> u64 {
+    reserve(space).min((space.free_bytes / 2).max(REWRITE_MARGIN_BYTES_MIN))
+}
+
+/// Returns whether RocksDB's message says that a new file has exceeded the limit.
+pub(crate) fn is_over_limit(why: &str) -> bool {
+    why.contains("Space limit reached")
 }
 
 /// A store's first permanent background error.
@@ -178,10 +277,8 @@ impl EventListener for RocksListener {
         let why = error.as_ref();
         // A successful flush also reports the space limit if it exceeds it; that is not a failure.
         let is_transient = match reason {
-            DBBackgroundErrorReason::KCompaction => {
-                is_disk_full(why) || why.contains("Space limit reached")
-            }
-            _ => why.contains("Space limit reached"),
+            DBBackgroundErrorReason::KCompaction => is_disk_full(why) || is_over_limit(why),
+            _ => is_over_limit(why),
         };
         if is_transient {
             tracing::warn!(dir = %self.dir.display(), %error, "compactions are waiting for disk space");
@@ -214,7 +311,9 @@ mod tests {
 
     use super::*;
     use crate::state::engine::Engine;
-    use crate::state::{Batch, Engines, OpenState, RocksEngines, StateOptions, key};
+    use crate::state::{
+        Batch, Engines, FilterState, OpenState, RocksEngines, StateOptions, SweepMode, key, value,
+    };
 
     /// Creates stores that take their free space from a mock disk.
     fn engines_on(disk: &FaultyFs) -> RocksEngines {
@@ -230,14 +329,103 @@ mod tests {
         let mut value = vec![0; 1 << 20];
         SmallRng::seed_from_u64(version << 8 | u64::from(user_key)).fill_bytes(&mut value);
         let mut batch = Batch::new();
-        batch.put(key::data(1, &[user_key], version), value);
+        batch.put(key::data(1, &[user_key], version), value::encode(false, 0, &value));
         engine.write(batch).expect("a write");
+    }
+
+    /// Deletes keys at `version`, and lets that version leave the history.
+    fn delete(engine: &dyn Engine, user_keys: impl Iterator<Item = u8>, version: u64) {
+        let mut batch = Batch::new();
+        user_keys.for_each(|it| batch.put(key::data(1, &[it], version), value::TOMBSTONE.to_vec()));
+        engine.write(batch).expect("a write");
+        engine.flush().expect("enough space");
+        engine.filter().set(history_from(version));
+    }
+
+    fn history_from(version: u64) -> FilterState {
+        FilterState { clock: version, threshold: version, ..FilterState::default() }
+    }
+
+    /// Returns the user key and version of each stored entry.
+    fn versions(engine: &dyn Engine) -> Vec<(u8, u64)> {
+        let view = engine.view().expect("readable");
+        let mut cursor = view.seek(key::data_range(1, b"", None), false).expect("readable");
+        let decode = |(physical, _): (bytes::Bytes, _)| match key::Key::decode(&physical) {
+            Some(key::Key::Data { key, version, .. }) => (key[0], version),
+            other => panic!("{other:?}"),
+        };
+        std::iter::from_fn(|| cursor.next().expect("readable")).map(decode).collect()
     }
 
     /// Writes `mib` keys of 1 MiB each and compacts them to the bottom level.
     fn fill(engine: &dyn Engine, mib: u8) {
         (0..mib).for_each(|user_key| put_mib(engine, user_key, 1));
         engine.compact(None).expect("enough space");
+    }
+
+    #[test]
+    fn deletes_free_their_space_although_their_file_does_not_fit_twice() {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let disk = FaultyFs::new(0);
+        let engines = engines_on(&disk);
+        let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
+        let engine = engine.expect("a new store");
+        fill(&*engine, 24);
+        disk.set_capacity(8 << 20);
+        engine.health().expect("waiting is not a failure");
+        delete(&*engine, 0..4, 2);
+        let is_full = matches!(engine.compact(None), Err(Error::Full { .. }));
+        assert!(is_full, "20 MiB of live keys do not fit");
+        engine.health().expect("a rewrite that ends at the limit is not a failure");
+        assert_eq!(versions(&*engine).len(), 24 + 4);
+
+        delete(&*engine, 4..20, 3);
+        put_mib(&*engine, 23, 4);
+        for range in engine.garbage().expect("readable") {
+            engine.compact(Some(range)).expect("4 MiB of live keys fit");
+        }
+        assert!(engine.approximate_bytes() < 6 << 20, "{}", engine.approximate_bytes());
+        engine.compact(None).expect("enough space");
+        assert_eq!(versions(&*engine), [(20, 1), (21, 1), (22, 1), (23, 4), (23, 1)]);
+    }
+
+    /// The live keys never fit, and the garbage is in level 0, where it overlaps everything.
+    #[test]
+    fn files_are_rewritten_one_by_one() {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let disk = FaultyFs::new(0);
+        let engines = engines_on(&disk);
+        let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
+        let engine = engine.expect("a new store");
+        disk.set_capacity(6 << 20);
+        engine.health().expect("waiting is not a failure");
+        for user_key in 0..32 {
+            // As in a replica, each file spans all data keys.
+            let mut batch = Batch::new();
+            batch.put(key::change(1, 100 + u64::from(user_key), 1, 0), vec![0]);
+            batch.put(key::data(0, b"", 100 + u64::from(user_key)), value::TOMBSTONE.to_vec());
+            engine.write(batch).expect("a write");
+            put_mib(&*engine, user_key, 1);
+            engine.flush().expect("enough space");
+        }
+        disk.set_capacity(10 << 20);
+        delete(&*engine, (0..32).step_by(2), 2);
+        assert!(engine.approximate_bytes() > 32 << 20);
+        let mut range = key::data_range(1, b"", None);
+        while let Some(rest) = engine.sweep(range.clone(), SweepMode::Visible).expect("a sweep") {
+            range.start = rest;
+        }
+        assert!(engine.approximate_bytes() < 17 << 20, "{}", engine.approximate_bytes());
+        assert_eq!(versions(&*engine), (1..32).step_by(2).map(|it| (it, 1)).collect::<Vec<_>>());
+    }
+
+    /// On a large disk, compactions leave more space free than the smallest reserve.
+    #[test]
+    fn rewrites_may_use_half_of_what_is_free() {
+        let margin_mib = |free_mib: u64| {
+            rewrite_margin(&Space { free_bytes: free_mib << 20, total_bytes: 1 << 40 }) >> 20
+        };
+        assert_eq!([1_024, 64, 16, 0].map(margin_mib), [128, 32, 8, 8]);
     }
 
     /// Level 0 grows while compactions wait.

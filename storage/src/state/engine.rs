@@ -9,7 +9,7 @@ use coracle_storage_env::fs::Fs;
 
 use crate::error::Error;
 use crate::state::batch::Batch;
-use crate::state::filter::Filter;
+use crate::state::filter::{Filter, FilterState};
 use crate::state::row_cache::RowCache;
 use crate::state::write_attempt::WriteAttempt;
 
@@ -77,13 +77,20 @@ pub trait Engine: Send + Sync + 'static {
     /// Flushes, then runs `range` (everything if `None`) through the current compaction filter. No
     /// out-of-range key is left there when it returns. Only a full compaction reliably detects
     /// files that RocksDB skipped. Writes and other compactions run concurrently. Fails with
-    /// [`Error::Full`] if disk space is short.
+    /// [`Error::Full`] if the live entries of a file do not fit on the disk once more, after it has
+    /// freed what it can.
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error>;
 
     /// Returns ranges with enough garbage to justify an [`Engine::compact`] of a few seconds each.
     /// Samples about 1% of the store.
     fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
         Ok(Vec::new())
+    }
+
+    /// Returns whether [`Engine::garbage`] would find a range if the filter had this `state`, which
+    /// need not be flushed.
+    fn has_garbage_at(&self, _state: FilterState) -> Result<bool, Error> {
+        Ok(false)
     }
 
     /// Removes from a first part of `range` every entry that the current compaction filter may

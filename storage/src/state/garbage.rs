@@ -17,6 +17,9 @@ use crate::state::value::HEADER_BYTES;
 const SAMPLES: u64 = 3;
 const SAMPLED_SPAN_BYTES: u64 = 32 << 20;
 const SAMPLE_ENTRIES: usize = 16;
+/// Bisections in search of a sample point. Each fixes about a bit of the key, and most searches end
+/// after a few.
+const BISECTIONS_MAX: usize = 128;
 /// Minimum garbage ratio for compacting a part, in bytes per thousand.
 const GARBAGE_MIN: u64 = 200;
 /// Maximum bytes rewritten per byte reclaimed.
@@ -64,9 +67,9 @@ pub(crate) fn ranges(
         // Higher levels may hold far more of a part than its deepest file.
         part.bytes = part.bytes.max(size_between(&part.first, &part.last)?);
     }
-    add_gaps(&mut parts, files, size_between)?;
+    add_gaps(&mut parts, files, &size_between)?;
     for part in &mut parts {
-        part.garbage = garbage_ratio(part, view, &mut new_pass()?)?;
+        part.garbage = garbage_ratio(part, view, &size_between, &mut new_pass()?)?;
     }
     Ok(select_ranges(&parts, files))
 }
@@ -184,13 +187,18 @@ fn add_gaps(
     Ok(())
 }
 
-fn garbage_ratio(part: &Part, view: &dyn View, pass: &mut FilterPass) -> Result<u64, Error> {
+fn garbage_ratio(
+    part: &Part,
+    view: &dyn View,
+    size_between: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
+    pass: &mut FilterPass,
+) -> Result<u64, Error> {
     let end = [&part.last[..], &[0]].concat();
     let mut cursor = view.seek(part.first.clone()..end, false)?;
     let (mut sampled, mut garbage) = (0, 0);
     let samples = SAMPLES * (part.bytes / SAMPLED_SPAN_BYTES).max(1);
     for sample in 0..samples {
-        cursor.seek_to(&interpolate(&part.first, &part.last, sample, samples))?;
+        cursor.seek_to(&sample_point(part, sample, samples, &size_between)?)?;
         pass.forget_key();
         for _ in 0..SAMPLE_ENTRIES {
             let Some((physical, stored)) = cursor.entry()? else { break };
@@ -205,6 +213,32 @@ fn garbage_ratio(part: &Part, view: &dyn View, pass: &mut FilterPass) -> Result<
         }
     }
     Ok((garbage * 1_000 / sampled.max(1)) as u64)
+}
+
+/// Returns a key near `index`/`count` of the part's bytes. Interpolation alone would put nearly all
+/// points between two keyspaces or prefixes, where they find the same entries.
+fn sample_point(
+    part: &Part,
+    index: u64,
+    count: u64,
+    size_between: impl Fn(&[u8], &[u8]) -> Result<u64, Error>,
+) -> Result<Vec<u8>, Error> {
+    let step = part.bytes / count;
+    let wanted = step * index..=step * index + step / 2;
+    let (mut low, mut high) = (part.first.clone(), part.last.clone());
+    let mut point = interpolate(&low, &high, index, count);
+    for _ in 0..BISECTIONS_MAX {
+        match size_between(&part.first, &point)? {
+            bytes if bytes < *wanted.start() => low = point,
+            bytes if bytes > *wanted.end() => high = point,
+            _ => return Ok(point),
+        }
+        point = interpolate(&low, &high, 1, 2);
+        if point <= low || point >= high {
+            break;
+        }
+    }
+    Ok(point)
 }
 
 /// Interpolates the key at `part`/`count` of the way from `first` to `last`.
@@ -308,6 +342,21 @@ mod tests {
             .collect();
         // No other file starts or ends between the two deepest files.
         assert_eq!(found, [(0, 100, 7), (100, 199, MIB), (300, 399, MIB), (399, 900, 7)]);
+    }
+
+    /// A file of level 0 starts before the first keyspace.
+    #[test]
+    fn sample_points_follow_the_bytes() {
+        let user_key = |n: u64| format!("{}/2026/{:03}", ["logs", "users"][n as usize / 450], n);
+        let keys: Vec<Vec<u8>> =
+            (0..900).map(|n| key::data(7, user_key(n).as_bytes(), 1).to_vec()).collect();
+        let before = |point: &[u8]| keys.partition_point(|it| it[..] < *point) as u64;
+        let (first, last) = (Kind::Data.range().start, keys[899].clone());
+        let part = Part { first, last, bytes: 900, garbage: 0 };
+        for index in 0..9 {
+            let point = sample_point(&part, index, 9, |_, to| Ok(before(to))).expect("no I/O");
+            assert_eq!(before(&point) / 100, index);
+        }
     }
 
     #[test]

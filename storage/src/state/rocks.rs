@@ -26,7 +26,7 @@ use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener,
 use crate::state::engine::{
     self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View,
 };
-use crate::state::filter::Filter;
+use crate::state::filter::{Filter, FilterState};
 use crate::state::image::{self, Entries};
 use crate::state::key::{self, MetaName};
 use crate::state::map_engine::image_view;
@@ -41,6 +41,7 @@ use crate::state::write_attempt::WriteAttempt;
 
 mod change_log;
 mod compact;
+mod rewrite;
 mod sweep;
 mod try_write;
 
@@ -545,7 +546,13 @@ impl Engine for RocksEngine {
     }
 
     fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
-        self.find_garbage()
+        self.find_garbage(&self.filter)
+    }
+
+    fn has_garbage_at(&self, state: FilterState) -> Result<bool, Error> {
+        let filter = Arc::new(Filter::default());
+        filter.set(state);
+        Ok(!self.find_garbage(&filter)?.is_empty())
     }
 
     fn sweep(&self, range: Range<Vec<u8>>, mode: SweepMode) -> Result<Option<Vec<u8>>, Error> {

@@ -1,11 +1,13 @@
 //! Adapts `filter` to RocksDB's compaction filter API and gives it lookups into the rest of the
 //! store.
 
+use std::cell::Cell;
 use std::ffi::CStr;
 use std::sync::{Arc, OnceLock, Weak};
 
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
+use rocksdb::{ReadOptions, ReadTier};
 
 use crate::state::engine::View;
 use crate::state::filter::{Coverage, Filter, FilterDecision, FilterPass, VersionLookup};
@@ -16,6 +18,20 @@ use crate::state::value;
 const FILTER_NAME: &CStr = c"coracle.filter.1";
 /// The last of RocksDB's seven levels, where every manual compaction ends.
 pub(crate) const BOTTOM_LEVEL: u32 = 6;
+
+thread_local! {
+    /// Set from the start of this thread's rewrite until its pass begins (see [`as_rewrite`]).
+    static ON_REWRITE_BEGUN: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+}
+
+/// Runs `compact`, which compacts files on the calling thread, with [`Coverage::Rewrite`]. Calls
+/// `on_begun` before the first entry. RocksDB passes nothing from a caller to the filter's factory.
+pub(crate) fn as_rewrite<T>(on_begun: Box<dyn FnOnce()>, compact: impl FnOnce() -> T) -> T {
+    ON_REWRITE_BEGUN.set(Some(on_begun));
+    let result = compact();
+    ON_REWRITE_BEGUN.set(None);
+    result
+}
 
 /// Factory that creates a filter pass for each compaction.
 pub(crate) struct FilterFactory {
@@ -28,6 +44,7 @@ impl CompactionFilterFactory for FilterFactory {
     type Filter = RocksFilter;
 
     fn create(&mut self, context: CompactionFilterContext) -> RocksFilter {
+        let is_rewrite = ON_REWRITE_BEGUN.take().map(|on_begun| on_begun()).is_some();
         let coverage = if context.is_full_compaction {
             Coverage::All
         } else if context.is_manual_compaction
@@ -35,7 +52,8 @@ impl CompactionFilterFactory for FilterFactory {
             // drop the last reference and then wait for itself.
             && let Some(db) = self.db.get().and_then(Weak::upgrade)
         {
-            Coverage::Lookup(Box::new(StoreLookup::new(db)))
+            let lookup = Box::new(StoreLookup::new(db));
+            if is_rewrite { Coverage::Rewrite(lookup) } else { Coverage::Lookup(lookup) }
         } else {
             Coverage::Partial
         };
@@ -77,14 +95,31 @@ impl StoreLookup {
     pub(crate) fn new(db: Arc<OpenDb>) -> StoreLookup {
         StoreLookup { db, view: None }
     }
+
+    fn view(&mut self) -> &RocksView {
+        self.view.get_or_insert_with(|| RocksView::without_cache_fill(self.db.clone()))
+    }
 }
 
 impl VersionLookup for StoreLookup {
     fn may_have_older(&mut self, prefix: &[u8], version: u64) -> bool {
-        let view = self.view.get_or_insert_with(|| RocksView::without_cache_fill(self.db.clone()));
         let from = key::data_at(prefix, version.saturating_sub(1));
         // On a read error, assume that an older version exists.
-        view.first(&from, prefix).map_or(true, |found| found.is_some())
+        self.view().first(&from, prefix).map_or(true, |found| found.is_some())
+    }
+
+    fn has_newer(&mut self, prefix: &[u8], version: u64, threshold: u64) -> bool {
+        let found = self.view().first(&key::data_at(prefix, threshold), prefix);
+        let Ok(Some((physical, stored))) = found else { return false };
+        let is_newer = key::split_data(&physical).is_some_and(|(_, found)| found > version);
+        // A transaction or an import can write below the flushed clock, so T proves no flush.
+        let is_flushed = || {
+            let mut options = ReadOptions::default();
+            options.set_read_tier(ReadTier::Persisted);
+            options.fill_cache(false);
+            self.db.get_pinned_opt(&physical, &options).is_ok_and(|found| found.is_some())
+        };
+        is_newer && value::decode_header(&stored).is_ok() && is_flushed()
     }
 }
 
@@ -102,6 +137,10 @@ mod tests {
         fn may_have_older(&mut self, _: &[u8], _: u64) -> bool {
             self.0.fetch_add(1, Ordering::Relaxed);
             false
+        }
+
+        fn has_newer(&mut self, _: &[u8], _: u64, _: u64) -> bool {
+            unreachable!("only rewrites look for newer versions")
         }
     }
 

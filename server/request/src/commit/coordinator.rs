@@ -28,7 +28,7 @@ use super::batch::{Batch, Part, check_open};
 use super::{batch_name, decision};
 use crate::context::{Origin, RequestContext};
 use crate::error::{self, ServeError};
-use crate::local::only_deletes;
+use crate::growth::growth_of;
 use crate::router::Router;
 
 /// Leases in which all participants must prepare: enough for one election.
@@ -240,7 +240,7 @@ impl Router {
                 .map_err(|fault| decision::refusal(write.entity(), &fault))?;
         }
         let home = batch.home();
-        self.check_writable(map, group, KeyspaceId(home.keyspace), only_deletes(home))
+        self.check_writable(map, group, KeyspaceId(home.keyspace), growth_of(map, home))
             .map_err(|fault| decision::refusal(home.entity(), &fault))
     }
 

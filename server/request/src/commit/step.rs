@@ -22,7 +22,7 @@ use super::batch::{check_active, check_open};
 use crate::context::{Origin, RequestContext};
 use crate::delete_step::check_ranges;
 use crate::error::{ServeError, mismatched};
-use crate::local::only_deletes;
+use crate::growth::growth_of;
 use crate::response::rejection;
 use crate::router::Router;
 use crate::shard_request::{ShardOp, ShardRequest, at_entity};
@@ -130,7 +130,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<(), Fault> {
         let (shard, keyspace) = (group.shard(), KeyspaceId(write.keyspace));
-        self.check_writable(map, group, keyspace, only_deletes(write))?;
+        self.check_writable(map, group, keyspace, growth_of(map, write))?;
         let checked = check_ranges(group, write, deadline).await;
         checked.map_err(|error: ServeError| self.to_api_error(map, shard, group, error))?;
         self.sample_writes(shard, keyspace, std::slice::from_ref(write), Instant::now());

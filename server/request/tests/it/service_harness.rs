@@ -33,6 +33,7 @@ use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::snapshot::Snapshots;
 use coracle_server_request::feed::upkeep;
 use coracle_server_request::feed::watch::Watches;
+use coracle_server_request::growth::Growth;
 use coracle_server_request::request_ids::RequestIds;
 use coracle_server_request::router::{ForwardError, Forwarder, Router, RouterParts, WriteGate};
 use coracle_storage::log::Log;
@@ -233,8 +234,8 @@ impl MapSource for Source {
 pub(crate) struct Gate(pub(crate) AtomicBool);
 
 impl WriteGate for Gate {
-    fn check(&self, _: ShardId, only_deletes: bool) -> Result<(), Fault> {
-        if self.0.load(Ordering::SeqCst) && !only_deletes {
+    fn check(&self, _: ShardId, growth: Growth) -> Result<(), Fault> {
+        if self.0.load(Ordering::SeqCst) && growth == Growth::Adds {
             return Err(Fault::new(Reason::DiskFull, "a voter's disk is under its reserve"));
         }
         Ok(())

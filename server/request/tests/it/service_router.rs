@@ -3,9 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::reason::{Outcome, Reason, metadata};
 use coracle_proto::shard_map::{NodeId, ShardId};
 use coracle_proto::token::{Seen, SessionToken};
+use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{features, v1};
@@ -479,7 +481,7 @@ async fn pinned_version_is_read_beyond_the_history_until_its_pin_runs_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_disk_takes_only_deletes() {
+async fn full_disk_takes_deletes_and_no_puts() {
     let nodes = Nodes::start().await;
     let key = key_on(3);
     nodes.one.put(put(&key, "v")).await.unwrap();
@@ -490,6 +492,36 @@ async fn full_disk_takes_only_deletes() {
     let delete = v1::DeleteRequest { key: key.clone().into(), ..Default::default() };
     nodes.one.execute(Operation::Delete(delete)).await.unwrap();
     assert_eq!(nodes.one.value(&key).await, None);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_lets_a_worker_take_a_task() {
+    let nodes = Nodes::start().await;
+    let mut map = shard_map(2);
+    map.keyspaces[2].name = QUEUES.to_owned();
+    let both = [&nodes.one, &nodes.two];
+    for node in both {
+        node.map.update_from_proto(&map).expect("a valid map");
+    }
+    let push = |key| v1::PutRequest { keyspace: QUEUES.to_owned(), ..put(key, "task") };
+    let version = nodes.one.put(push("mail/due")).await.unwrap().version;
+    both.iter().for_each(|node| node.gate.0.store(true, Ordering::SeqCst));
+    assert_eq!(nodes.one.put(push("mail/new")).await.unwrap_err().reason, Reason::DiskFull);
+    let take = |condition| {
+        let (kind, key) = (Some(Kind::Delete(Default::default())), "mail/due".into());
+        let taken = Some(Kind::Put(v1::PutOperation { value: "task".into(), ttl_ms: 0 }));
+        let operations = vec![
+            v1::Operation { key, condition, kind },
+            v1::Operation { key: "mail/taken".into(), condition: None, kind: taken },
+        ];
+        let keyspace = QUEUES.to_owned();
+        Operation::Write(v1::WriteRequest { keyspace, operations, ..Default::default() })
+    };
+    assert_eq!(nodes.one.execute(take(None)).await.unwrap_err().reason, Reason::DiskFull);
+    let condition = v1::Condition { kind: Some(v1::condition::Kind::IfVersion(version)) };
+    let taken = nodes.one.execute(take(Some(condition))).await.unwrap();
+    assert!(matches!(taken, Answer::Write(written) if written.applied));
     nodes.stop().await;
 }
 

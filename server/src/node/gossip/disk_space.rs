@@ -8,6 +8,8 @@
 use std::time::Duration;
 
 use coracle_raft::types::NodeId;
+use coracle_server_request::growth::Growth;
+use tokio::time::Instant;
 
 /// Divisor of the reserve below which a disk is critically full ("nearly full" in messages). Its
 /// node then rejects entries that the group can commit without it.
@@ -17,6 +19,48 @@ const PROBE_PERIOD: Duration = Duration::from_secs(10);
 /// Time per period in which a replica on a critically full disk rejects entries, to test whether
 /// its group commits without it. If so, it falls behind and keeps rejecting them.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Free space, beyond that for all unflushed data, below which range deletes are paced. They write
+/// tombstones, and free nothing until a flush after their history has passed.
+const PACED_BELOW_BYTES: u64 = 16 << 20;
+/// Interval between a node's paced writes. At this rate, range deletes take minutes to use up
+/// [`PACED_BELOW_BYTES`].
+pub(super) const PACE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Limit on the writes that pass a full disk, so that they leave room for their own flush.
+#[derive(Default)]
+pub(super) struct Pacer {
+    /// Time of the last paced write.
+    last: Option<Instant>,
+}
+
+impl Pacer {
+    /// Returns whether a write may proceed in a shard whose disks are full, and counts it.
+    /// `spare_bytes` is this node's free space less its unflushed data.
+    pub(super) fn admits(
+        &mut self,
+        growth: Growth,
+        (spare_bytes, reserve_bytes): (u64, u64),
+        now: Instant,
+    ) -> bool {
+        let is_paced = match growth {
+            Growth::Adds => return false,
+            Growth::Rewrites if is_critically_full(spare_bytes, reserve_bytes) => return false,
+            // Then the full disks are those of followers, which report no more than that.
+            Growth::Rewrites => spare_bytes >= reserve_bytes,
+            Growth::DeletesRange => spare_bytes < PACED_BELOW_BYTES,
+            Growth::Deletes => false,
+        };
+        if !is_paced {
+            return true;
+        }
+        let is_due = self.last.is_none_or(|last| now >= last + PACE_INTERVAL);
+        if is_due {
+            self.last = Some(now);
+        }
+        is_due
+    }
+}
 
 /// Last known state of a voter's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +73,15 @@ pub(super) enum Disk {
     Unknown,
 }
 
-/// Returns whether a shard accepts all writes rather than only deletes: no voter's disk is full, or
-/// a majority has free space.
+/// Returns whether a disk counts as full: it is under its reserve, or flushes would take it below
+/// the half that is left for deletes and compactions.
+pub(super) fn is_full(free_bytes: u64, unflushed_bytes: u64, reserve_bytes: u64) -> bool {
+    free_bytes < reserve_bytes
+        || is_critically_full(free_bytes.saturating_sub(unflushed_bytes), reserve_bytes)
+}
+
+/// Returns whether a shard accepts writes that add data: no voter's disk is full, or a majority has
+/// free space.
 pub(super) fn accepts_writes(voters: &[Disk]) -> bool {
     let count = |state: Disk| voters.iter().filter(|disk| **disk == state).count();
     count(Disk::Full) == 0 || 2 * count(Disk::HasSpace) > voters.len()
@@ -62,6 +113,37 @@ pub(super) fn accepts_entries(committed: u64, last: u64, uptime: Duration) -> bo
 mod tests {
     use super::Disk::{Full, HasSpace, Unknown};
     use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn unflushed_data_may_claim_half_of_the_reserve() {
+        for (free, unflushed, expected) in
+            [(63, 0, true), (64, 32, false), (64, 33, true), (150, 120, true), (150, 100, false)]
+        {
+            assert_eq!(is_full(free * MIB, unflushed * MIB, 64 * MIB), expected, "{free}");
+        }
+    }
+
+    #[test]
+    fn writes_that_pass_a_full_disk_leave_room_for_their_flush() {
+        use Growth::{Adds, Deletes, DeletesRange, Rewrites};
+        // Of 100 writes in each of two intervals.
+        let admitted = |growth, spare_mib: u64| {
+            let (mut pacer, now) = (Pacer::default(), Instant::now());
+            let times = [now, now + PACE_INTERVAL].into_iter().flat_map(|at| [at; 100]);
+            times.filter(|at| pacer.admits(growth, (spare_mib * MIB, 64 * MIB), *at)).count()
+        };
+        for (spare_mib, expected) in [
+            (64, [0, 2, 200, 200]),
+            (32, [0, 200, 200, 200]),
+            (31, [0, 0, 200, 200]),
+            (15, [0, 0, 2, 200]),
+        ] {
+            let found = [Adds, Rewrites, DeletesRange, Deletes].map(|it| admitted(it, spare_mib));
+            assert_eq!(found, expected, "{spare_mib} MiB");
+        }
+    }
 
     #[test]
     fn writes_continue_while_a_majority_has_space() {

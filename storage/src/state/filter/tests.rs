@@ -26,6 +26,8 @@ enum ModelOp {
         history: u64,
         /// Whether the pass can look up versions in other runs.
         asks: bool,
+        /// Whether it then looks for newer versions too.
+        rewrites: bool,
     },
 }
 
@@ -37,6 +39,11 @@ impl VersionLookup for Store {
         let older = key::data_at(prefix, version - 1)..key::data_prefix_end(prefix);
         self.0.range(older).next().is_some()
     }
+
+    fn has_newer(&mut self, prefix: &[u8], version: u64, threshold: u64) -> bool {
+        let newer = key::data_at(prefix, threshold)..key::data_at(prefix, version);
+        self.0.range(newer).next().is_some()
+    }
 }
 
 fn steps() -> impl Strategy<Value = Vec<ModelOp>> {
@@ -44,8 +51,9 @@ fn steps() -> impl Strategy<Value = Vec<ModelOp>> {
         3 => (0u8..3, 0u64..6).prop_map(|(key, expires_in)| ModelOp::Put { key, expires_in }),
         2 => (0u8..3).prop_map(|key| ModelOp::Delete { key }),
         2 => Just(ModelOp::Flush),
-        3 => (any::<u16>(), 0u64..6, any::<bool>())
-            .prop_map(|(runs, history, asks)| ModelOp::Compact { runs, history, asks }),
+        3 => (any::<u16>(), 0u64..6, any::<bool>(), any::<bool>()).prop_map(
+            |(runs, history, asks, rewrites)| ModelOp::Compact { runs, history, asks, rewrites }
+        ),
     ];
     prop::collection::vec(step, 1..60)
 }
@@ -62,7 +70,7 @@ fn read_at(runs: &[&Run], user_key: u8, version: u64) -> Option<Vec<u8>> {
 fn compact(
     filter: &Arc<Filter>,
     runs: &mut Vec<Run>,
-    (chosen, has_lookup): (u16, bool),
+    (chosen, has_lookup, rewrites): (u16, bool, bool),
     claims_full: bool,
 ) {
     let all: Run = runs.iter().flatten().map(|(k, v)| (k.clone(), v.clone())).collect();
@@ -80,6 +88,7 @@ fn compact(
     let coverage = match (complete || claims_full, has_lookup) {
         (true, _) => Coverage::All,
         (false, false) => Coverage::Partial,
+        (false, true) if rewrites => Coverage::Rewrite(Box::new(Store(all.clone()))),
         (false, true) => Coverage::Lookup(Box::new(Store(all.clone()))),
     };
     let mut pass = filter.pass(coverage);
@@ -119,14 +128,14 @@ fn run(steps: &[ModelOp], claims_full: bool) -> Result<(), String> {
                 runs.push(std::mem::take(&mut memtable));
                 flushed_clock = clock;
             }
-            ModelOp::Compact { runs: chosen, history, asks } => {
+            ModelOp::Compact { runs: chosen, history, asks, rewrites } => {
                 threshold = threshold.max(flushed_clock.saturating_sub(*history));
                 filter.set(FilterState {
                     clock: flushed_clock,
                     threshold,
                     ..FilterState::default()
                 });
-                compact(&filter, &mut runs, (*chosen, *asks), claims_full);
+                compact(&filter, &mut runs, (*chosen, *asks, *rewrites), claims_full);
             }
         }
         let mut seen: Vec<&Run> = runs.iter().collect();
@@ -159,7 +168,7 @@ fn the_model_sees_a_resurrection() {
         ModelOp::Flush,
         ModelOp::Delete { key: 0 },
         ModelOp::Flush,
-        ModelOp::Compact { runs: 1 << 2, history: 0, asks: false },
+        ModelOp::Compact { runs: 1 << 2, history: 0, asks: false, rewrites: false },
     ];
     assert_eq!(run(&steps, false), Ok(()));
     assert!(run(&steps, true).is_err(), "a partial pass that drops a tombstone must be detected");

@@ -2,6 +2,7 @@
 //! continue meanwhile.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch};
@@ -9,7 +10,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch};
 use super::RocksEngine;
 use crate::error::Error;
 use crate::state::engine::Engine;
-use crate::state::filter::Coverage;
+use crate::state::filter::{Coverage, Filter};
 use crate::state::garbage::{self, SstFile};
 use crate::state::key::{self, MetaName};
 use crate::state::rocks_filter::StoreLookup;
@@ -17,11 +18,14 @@ use crate::state::rocks_options::COMPACTION_BYTES;
 use crate::state::rocks_view::RocksView;
 
 /// Interval of checks for a closing store while waiting for an automatic compaction.
-const CLOSE_POLL: Duration = Duration::from_millis(100);
+pub(super) const CLOSE_POLL: Duration = Duration::from_millis(100);
 /// Attempts to compact all files of a range; other compactions may be using some of them.
-const COMPACTION_ROUNDS: usize = 8;
+pub(super) const COMPACTION_ROUNDS: usize = 8;
 /// Approximate number of concurrent compactions on a node, each of which needs disk space.
 const CONCURRENT_COMPACTIONS: u64 = 4;
+/// Free space from which a large store leaves the choice of files to RocksDB. With less, that may
+/// refuse the compaction of level 0, which comes first.
+const AMPLE_BYTES: u64 = 2 * COMPACTION_BYTES;
 
 impl RocksEngine {
     /// See [`Engine::compact`].
@@ -29,6 +33,21 @@ impl RocksEngine {
         if range.as_ref().is_some_and(|range| range.is_empty()) {
             return Ok(());
         }
+        let merged = self
+            .check_compaction_space(self.approximate_bytes().min(AMPLE_BYTES))
+            .and_then(|()| self.merge_levels(range.as_ref()));
+        match (merged, &self.space) {
+            (Err(Error::Full { .. }), Some(space)) => {
+                let newest = self.prepare_compaction()?;
+                self.rewrite_files(space, range.as_ref(), newest)
+            }
+            (merged, _) => merged,
+        }
+    }
+
+    /// Flushes, and returns the highest number of a file that may not have been through the current
+    /// filter.
+    fn prepare_compaction(&self) -> Result<u64, Error> {
         self.check_not_closing()?;
         // The output of older passes has not been through the current filter.
         let generation = self.filter.generation();
@@ -36,7 +55,14 @@ impl RocksEngine {
             self.check_not_closing()?;
         }
         let _write_through = self.write_through()?;
-        let newest = self.flush_new_file()?;
+        self.flush_new_file()
+    }
+
+    /// Compacts a range into the bottom level, which also removes entries that no read finds. Fails
+    /// with [`Error::Full`] unless the input of each step fits on the disk once more.
+    pub(super) fn merge_levels(&self, range: Option<&Range<Vec<u8>>>) -> Result<(), Error> {
+        let newest = self.prepare_compaction()?;
+        let _write_through = self.write_through()?;
         let mut options = CompactOptions::default();
         // An exclusive compaction would block the store's other compactions, and so its writes.
         options.set_exclusive_manual_compaction(false);
@@ -44,7 +70,7 @@ impl RocksEngine {
         // only after the versions it hides.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         let (mut start, mut end) =
-            range.as_ref().map(|range| (range.start.clone(), range.end.clone())).unzip();
+            range.map(|range| (range.start.clone(), range.end.clone())).unzip();
         for _ in 0..COMPACTION_ROUNDS {
             // RocksDB first flushes the writes made during the previous round.
             let space = self.reserve_flush()?;
@@ -58,7 +84,7 @@ impl RocksEngine {
             self.check_not_closing()?;
             self.check()?;
             // The binding discards RocksDB's status, so check that no input file is left.
-            let skipped = self.files_up_to(range.as_ref(), newest)?;
+            let skipped = self.files_up_to(range, newest)?;
             if skipped.is_empty() {
                 return Ok(());
             }
@@ -78,8 +104,8 @@ impl RocksEngine {
         self.space.as_ref().map_or(Ok(()), |space| space.check_compaction(&self.dir, bytes))
     }
 
-    /// See [`Engine::garbage`].
-    pub(super) fn find_garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
+    /// Returns the ranges of [`Engine::garbage`] as `filter` sees them.
+    pub(super) fn find_garbage(&self, filter: &Arc<Filter>) -> Result<Vec<Range<Vec<u8>>>, Error> {
         let file = |file: LiveFile| {
             let (first, last) = (file.start_key?, file.end_key?);
             Some(SstFile { level: file.level, first, last, bytes: file.size as u64 })
@@ -92,11 +118,11 @@ impl RocksEngine {
             let bytes = self.map_err(self.db.get_approximate_sizes(&[range]))?;
             Ok(bytes.into_iter().sum())
         };
-        let old_records = garbage::old_record_ranges(&files, &view, bytes, &self.filter.state())?;
+        let old_records = garbage::old_record_ranges(&files, &view, bytes, &filter.state())?;
         garbage::end_at_data(&mut files, &view)?;
         let mut ranges = garbage::ranges(&files, &view, bytes, || {
             self.check_not_closing()?;
-            Ok(self.filter.pass(Coverage::Lookup(Box::new(StoreLookup::new(self.db.clone())))))
+            Ok(filter.pass(Coverage::Lookup(Box::new(StoreLookup::new(self.db.clone())))))
         })?;
         ranges.extend(old_records);
         Ok(ranges)
@@ -139,7 +165,7 @@ impl RocksEngine {
 }
 
 /// Returns a file's number. RocksDB numbers files in creation order.
-fn file_number(file: &LiveFile) -> u64 {
+pub(super) fn file_number(file: &LiveFile) -> u64 {
     let digits = file.name.trim_start_matches('/').split('.').next();
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
@@ -148,8 +174,8 @@ fn file_number(file: &LiveFile) -> u64 {
 #[allow(clippy::disallowed_methods, reason = "the tests use real threads, sleeps and links")]
 mod tests {
     use std::path::Path;
+    use std::sync::Barrier;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::sync::{Arc, Barrier};
     use std::thread;
     use std::time::Instant;
 
@@ -157,7 +183,7 @@ mod tests {
 
     use super::super::RocksEngines;
     use super::*;
-    use crate::state::filter::{ArcFilter, FilterState};
+    use crate::state::filter::{ArcFilter, FilterState, VersionLookup};
     use crate::state::{Batch, OpenState, StateOptions, value};
 
     /// Opens a store with three keys.
@@ -225,6 +251,21 @@ mod tests {
             compacted()
         });
         assert!(compacted, "level 0 was not compacted during the manual compaction");
+    }
+
+    /// A crash would undo the newer version, but not the removal of the older one.
+    #[test]
+    fn only_a_flushed_version_lets_a_rewrite_drop_an_older_one() {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let engine = store(&temporary.path().join("1"));
+        engine.flush().expect("a healthy disk");
+        let has_newer = |threshold| {
+            StoreLookup::new(engine.db.clone()).has_newer(&key::data_prefix(1, b"a1"), 1, threshold)
+        };
+        put(&engine, b"a1", 5);
+        assert!(!has_newer(5));
+        engine.flush().expect("a healthy disk");
+        assert_eq!([4, 5].map(has_newer), [false, true]);
     }
 
     /// A merge brings back keys that had moved to another shard.

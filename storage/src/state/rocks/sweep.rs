@@ -12,6 +12,7 @@ use std::sync::Arc;
 use rocksdb::LiveFile;
 
 use super::RocksEngine;
+use super::rewrite::overlaps;
 use crate::error::Error;
 use crate::state::engine::{SweepMode, View};
 use crate::state::filter::{Coverage, Filter, FilterDecision, FilterState};
@@ -49,11 +50,14 @@ impl RocksEngine {
         let rest = part_end(ends.collect(), &range);
         let mut part = range.start..rest.clone().unwrap_or(range.end);
         if mode == SweepMode::Thorough && files.iter().any(|file| may_hide_entries(file, &part)) {
-            self.compact_range(Some(part.clone()))?;
+            self.merge_levels(Some(&part))?;
         }
         for _ in 0..ROUNDS_MAX {
             let Some(garbage) = self.garbage_in(part, &filter)? else { return Ok(rest) };
-            self.compact_range(Some(garbage.clone()))?;
+            match mode {
+                SweepMode::Thorough => self.merge_levels(Some(&garbage))?,
+                SweepMode::Visible => self.compact_range(Some(garbage.clone()))?,
+            }
             part = garbage;
         }
         Err(failed("compactions repeatedly left old versions"))
@@ -106,9 +110,7 @@ fn key_end(physical: &[u8]) -> Vec<u8> {
 
 /// Returns whether the file may overwrite or delete other entries in `range`, which no read finds.
 fn may_hide_entries(file: &LiveFile, range: &Range<Vec<u8>>) -> bool {
-    let overlaps = file.start_key.as_ref().is_none_or(|first| *first < range.end)
-        && file.end_key.as_ref().is_none_or(|last| *last >= range.start);
-    overlaps && (file.level != BOTTOM_LEVEL as i32 || file.num_deletions > 0)
+    overlaps(file, Some(range)) && (file.level != BOTTOM_LEVEL as i32 || file.num_deletions > 0)
 }
 
 #[cfg(test)]
