@@ -1,19 +1,22 @@
-//! Runs the current binary on a data directory from the first release. All data must be readable,
-//! writes and backups must work, and file formats must stay the same until the upgrade is finalized.
+//! Runs the current binary on the data directories and backups of earlier releases. All data must be
+//! readable, writes and backups must work, and file formats must stay the same until the upgrade is
+//! finalized. The golden files are never regenerated.
 //!
-//! `golden/first-release.txt` holds the directory, one file per line, and is never regenerated. It
-//! has two shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
+//! `golden/first-release.txt` holds a directory in the first formats, one file per line. It has two
+//! shards with `key-0` to `key-19`, the deleted key `gone`, and the keyspace `orders`.
+//! `golden/releases/` has an archive per release, which `make.py` there describes.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use crate::e2e::free_ports;
 use crate::offline::{coracle, text};
@@ -57,6 +60,14 @@ fn unpack(packed: &str, dir: &Path) {
     }
 }
 
+/// Unpacks the archive of a release into `home`, and returns what that release has read from it.
+fn unpack_release(release: &str, home: &Path) -> Value {
+    let archive = golden().with_file_name(format!("releases/{release}.tar.gz"));
+    let status = Command::new("tar").arg("-xzf").arg(archive).current_dir(home).status().unwrap();
+    assert!(status.success(), "{status}");
+    serde_json::from_slice(&fs::read(home.join("expected.json")).unwrap()).unwrap()
+}
+
 /// Returns the format version that each kind of file declares.
 fn formats(dir: &Path) -> BTreeMap<String, String> {
     let mut formats = BTreeMap::new();
@@ -91,15 +102,6 @@ struct Node {
 
 impl Node {
     fn start(home: &Path, dir: &Path) -> Node {
-        Node::start_as("own", home, dir)
-    }
-
-    /// Takes a directory of the first release through the next one, which no upgrade may skip.
-    fn pass_second_release(home: &Path, dir: &Path) {
-        Node::start_as("0.2.0", home, dir).stop();
-    }
-
-    fn start_as(release: &str, home: &Path, dir: &Path) -> Node {
         let endpoint = free_ports().client.to_string();
         let name = home.join(format!("notify-{}", endpoint.replace(':', "-")));
         let notify = UnixDatagram::bind(&name).unwrap();
@@ -109,7 +111,6 @@ impl Node {
         let rest = ["--peer-listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", SEGMENT, MEMORY];
         let mut server = coracle(home, &["server", &data, &listen]);
         server.arg(format!("--set=backup.allow={}", home.join("bucket").display()));
-        server.arg(format!("--set=test.version={release}"));
         server.args(rest).env("NOTIFY_SOCKET", &name);
         let child = server.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let node = Node { child, home: home.to_owned(), endpoint, notify };
@@ -145,6 +146,39 @@ impl Node {
         out
     }
 
+    /// Runs a command that prints one JSON value per line.
+    #[track_caller]
+    fn items(&self, args: &[&str]) -> Vec<Value> {
+        let out = self.run(&[args, &["-o", "jsonl"]].concat());
+        out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    /// Asserts that the node has exactly the `expected` keyspaces, with their settings and entries.
+    /// Entries that are `restored` have new versions, and may expire up to 30 s later.
+    fn assert_has(&self, expected: &Value, restored: bool, case: &str) {
+        let keyspaces = self.items(&["keyspace", "ls"]);
+        assert_eq!(keyspaces.len(), expected.as_object().unwrap().len(), "{case}: {keyspaces:?}");
+        for keyspace in keyspaces {
+            let name = keyspace["name"].as_str().unwrap();
+            for (setting, value) in expected[name]["settings"].as_object().unwrap() {
+                assert_eq!(keyspace[setting], *value, "{case}: {setting} of {name}");
+            }
+            let entries = self.items(&["scan", "-k", name, "--encoding", "escape"]);
+            let written = expected[name]["entries"].as_array().unwrap();
+            assert_eq!(entries.len(), written.len(), "{case}: {name}");
+            for (found, written) in entries.iter().zip(written) {
+                let case = format!("{case}: {} in {name}", written["key"]);
+                assert_eq!(found["key"], written["key"], "{case}");
+                assert!(found["value"] == written["value"], "{case}");
+                assert!(restored || found["version"] == written["version"], "{case}");
+                let [found, written] = [found, written].map(|it| it["expiresAtMs"].as_u64());
+                let late_ms = if restored { 30_000 } else { 0 };
+                let allowed = written..=written.map(|ms| ms + late_ms);
+                assert!(allowed.contains(&found), "{case} expires at {found:?}, not {written:?}");
+            }
+        }
+    }
+
     fn stop(mut self) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
@@ -176,7 +210,6 @@ fn first_release_data_is_served_and_keeps_its_formats() {
     unpack(&packed, &dir);
     let first = formats(&dir);
     assert!(first.contains_key("log") && first.contains_key("IDENTITY"), "{first:?}");
-    Node::pass_second_release(home.path(), &dir);
     // The formats never change, so the first release can read whatever each round writes.
     for turn in 0..3 {
         let node = Node::start(home.path(), &dir);
@@ -207,9 +240,8 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     unpack(&fs::read_to_string(golden()).unwrap(), &dir);
-    Node::pass_second_release(home.path(), &dir);
     let node = Node::start(home.path(), &dir);
-    let json = |args: &[&str]| -> serde_json::Value {
+    let json = |args: &[&str]| -> Value {
         serde_json::from_str(&node.run(&[args, &["-o", "json"]].concat())).unwrap()
     };
     let has_hint = || text(&node.attempt(&["status"]).stdout).contains("coracle upgrade finalize");
@@ -252,4 +284,35 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
     assert_eq!(node.run(&["get", "key-7"]).trim_end(), "value-7");
     assert!(node.run(&["upgrade", "status"]).contains("nothing to finalize"));
     node.stop();
+}
+
+#[test]
+fn directories_of_every_release_open_whole_and_take_writes() {
+    for (release, active_version) in [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4)] {
+        let home = tempfile::tempdir().unwrap();
+        let expected = &unpack_release(release, home.path())["data"];
+        let node = Node::start(home.path(), &home.path().join("data"));
+        node.assert_has(expected, false, release);
+        assert_eq!(node.items(&["upgrade", "status"])[0]["activeVersion"], active_version);
+        let entry = &expected["default"]["entries"][0];
+        let [key, version] =
+            [&entry["key"]["utf8"], &entry["version"]].map(|it| it.as_str().unwrap());
+        node.run(&["put", key, "before", "--if-version", version]);
+        node.run(&["upgrade", "finalize", "--yes"]);
+        node.run(&["put", key, "after", "--if-value", "before"]);
+        node.stop();
+    }
+}
+
+#[test]
+fn backups_of_every_release_restore_whole() {
+    for release in ["0.2.0", "0.3.0"] {
+        let home = tempfile::tempdir().unwrap();
+        let expected = &unpack_release(release, home.path())["backup"];
+        let node = Node::start(home.path(), &home.path().join("empty"));
+        node.run(&["init", "--nodes", "1", "--shards", "1"]);
+        node.run(&["restore", &home.path().join("backup/main").display().to_string(), "--all"]);
+        node.assert_has(expected, true, release);
+        node.stop();
+    }
 }

@@ -175,7 +175,7 @@ impl Identity {
     }
 
     /// Opens a data directory as a program of version `release` would. Changes nothing if a release
-    /// that is two or more minor versions away used it last.
+    /// that is two or more minor versions ahead used it last.
     pub fn open_as(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -494,10 +494,11 @@ fn read_release(fs: &dyn Fs, dir: &Path) -> Result<Release, Error> {
     }
 }
 
-/// Refuses a directory with an identity if its last release is incompatible with `own`.
+/// Refuses a directory with an identity if its last release is far ahead of `own`. A release reads
+/// the files of all earlier ones, but keeps its own readable only for the previous one.
 fn check_release(fs: &dyn Fs, dir: &Path, own: Release) -> Result<(), Error> {
     let last = read_release(fs, dir)?;
-    match last.step_towards(own) {
+    match last.step_towards(own).filter(|_| last > own) {
         Some(step) => Err(Error::DistantRelease { dir: dir.to_owned(), last, own, step }),
         None => Ok(()),
     }

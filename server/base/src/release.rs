@@ -1,4 +1,4 @@
-//! Compares software versions: which of them may share a cluster or a data directory.
+//! Compares software versions: which of them may run together in a cluster.
 //!
 //! Two releases are compatible if their minor versions are equal or adjacent; the patch number and
 //! any suffix are ignored. `1.0` is adjacent to the last `0.x`, and so on for each major version.
@@ -16,6 +16,7 @@ const LAST_MINORS: &[u32] = &[];
 const KNOWN_VERSIONS: &[(Release, u32)] = &[
     (Release::FIRST, formats::FIRST),
     (Release { major: 0, minor: 2, patch: 0 }, formats::CHANGE_LOG),
+    (Release { major: 0, minor: 3, patch: 0 }, formats::FULLER_RECORDS),
 ];
 
 /// A software version. Not to be confused with the version of a value.

@@ -135,8 +135,8 @@ fn check(other: &KnownNode, own: Release) -> Result<(), String> {
     };
     Err(format!(
         "{node} runs version {release} and this program is {own}, but nodes may be only one minor \
-         version apart. Install {step} first, on every node; or stop that node if its version is \
-         the mistake"
+         version apart. Install {step} first, on every node; or stop all nodes, and start them with \
+         the newer version"
     ))
 }
 

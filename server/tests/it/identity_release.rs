@@ -39,22 +39,32 @@ fn assert_refused(fs: &FaultyFs, version: &str, last: &str, step: &str) {
     let before = files(fs);
     let error = start(fs, version).unwrap_err().to_string();
     assert!(error.contains(&format!("last used by version {last} ")), "{error}");
-    assert!(error.contains(&format!("Install {step} first")), "{error}");
+    assert!(error.contains(&format!("install {step} first")), "{error}");
     assert_eq!(files(fs), before, "a refused start changes nothing");
 }
 
+fn last_release(fs: &FaultyFs) -> String {
+    let (_, release) = Identity::last_use(fs, Path::new("/data")).unwrap().unwrap();
+    release.to_string()
+}
+
 #[test]
-fn directory_moves_one_minor_version_at_a_time() {
+fn directory_skips_releases_upwards_and_goes_back_one_minor_version_at_a_time() {
+    for (first, next) in [("0.1.0", "0.4.0"), ("0.2.0", "0.4.0"), ("0.3.0", "2.1.0")] {
+        let fs = FaultyFs::new(1);
+        start(&fs, first).unwrap();
+        start(&fs, next).unwrap();
+        assert_eq!(last_release(&fs), next);
+    }
     let fs = FaultyFs::new(1);
-    start(&fs, "0.4.2").unwrap();
-    assert_refused(&fs, "0.6.0", "0.4.2", "0.5");
-    assert_refused(&fs, "0.2.9", "0.4.2", "0.3");
-    for version in ["0.5.0", "0.6.0", "0.6.3", "0.5.0"] {
+    start(&fs, "0.6.2").unwrap();
+    assert_refused(&fs, "0.4.9", "0.6.2", "0.5");
+    for version in ["0.5.0", "0.6.3", "0.5.0", "0.4.0"] {
         start(&fs, version).unwrap();
     }
     // A rollback raises the start count within one run.
     start(&fs, "0.5.0").unwrap().record_rollback(50, &[], 1).unwrap();
-    start(&fs, "0.6.0").unwrap();
+    assert_eq!(last_release(&fs), "0.5.0");
 }
 
 #[test]
@@ -62,14 +72,14 @@ fn starts_without_a_record_are_those_of_the_first_release() {
     let fs = FaultyFs::new(1);
     start(&fs, "0.2.0").unwrap();
     fs.remove_file(Path::new(RECORD)).unwrap();
-    assert_refused(&fs, "0.3.0", "0.1.0", "0.2");
+    assert_eq!(last_release(&fs), "0.1.0");
 
     // After a downgrade, 0.1.0 counts its start and leaves the record as it is.
     start(&fs, "0.2.0").unwrap();
     let record = read_file(&fs, Path::new(RECORD)).unwrap();
     start(&fs, "0.1.0").unwrap();
     write_file_atomic(&fs, Path::new(RECORD), &record).unwrap();
-    assert_refused(&fs, "0.3.0", "0.1.0", "0.2");
+    assert_eq!(last_release(&fs), "0.1.0");
 }
 
 #[test]
@@ -83,7 +93,10 @@ fn crash_never_makes_a_directory_look_like_the_first_release() {
                 assert!(op > 10, "only {op} operations");
                 break;
             }
-            start(&fs.crash(loss), "0.8.0").unwrap_or_else(|why| panic!("{op}, {loss:?}: {why}"));
+            let fs = fs.crash(loss);
+            let last_use = Identity::last_use(&fs, Path::new("/data")).unwrap();
+            assert!(last_use.is_none_or(|(_, last)| last != Release::FIRST), "{op}, {loss:?}");
+            start(&fs, "0.8.0").unwrap_or_else(|why| panic!("{op}, {loss:?}: {why}"));
         }
     }
 }

@@ -27,7 +27,7 @@ async fn expect_versions(node: &Node, in_map: &[&str], of_peers: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upgrade_goes_one_minor_version_at_a_time() {
+async fn running_nodes_are_at_most_one_minor_version_apart() {
     let pods = Pods::new(1);
     let first = start(&pods, 0, "0.4.0").await.unwrap();
     let second = start(&pods, 1, "0.5.0").await.unwrap();
@@ -57,8 +57,8 @@ async fn upgrade_goes_one_minor_version_at_a_time() {
 
     pods.stop(0, &first).await;
     pods.stop(1, &second).await;
-    let refused = start(&pods, 0, "0.6.0").await.err().unwrap();
-    assert!(refused.contains("was last used by version 0.4.0"), "{refused}");
+    let refused = start(&pods, 1, "0.3.0").await.err().unwrap();
+    assert!(refused.contains("was last used by version 0.5.1"), "{refused}");
 
     // The first node misses an upgrade and returns. The other can still restart, but not upgrade.
     let second = start(&pods, 1, "0.6.0").await.unwrap();
@@ -68,5 +68,13 @@ async fn upgrade_goes_one_minor_version_at_a_time() {
     pods.stop(1, &second).await;
     let refused = start(&pods, 1, "0.7.0").await.err().unwrap();
     assert!(refused.contains("runs version 0.4.0"), "{refused}");
+
+    // A cluster that is down skips releases, whatever its map says about them.
     pods.stop(0, &first).await;
+    let first = start(&pods, 0, "0.9.0").await.unwrap();
+    let second = start(&pods, 1, "0.9.0").await.unwrap();
+    expect_versions(&first, &["0.9.0", "0.9.0"], &["0.9.0"]).await;
+    pods.write(1).await;
+    pods.stop(0, &first).await;
+    pods.stop(1, &second).await;
 }

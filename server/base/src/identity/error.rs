@@ -62,10 +62,11 @@ pub enum Error {
         /// The newest format that this program reads.
         newest: u32,
     },
-    /// A release that is two or more minor versions away used the directory last.
+    /// A release that is two or more minor versions ahead used the directory last.
     #[error(
-        "{} was last used by version {last} and this program is {own}, but a node may move only \
-         one minor version at a time. Install {step} first, and run it on every node", dir.display()
+        "{} was last used by version {last} and this program is {own}, but a node may go back \
+         only one minor version at a time. Start it with {last} again, or install {step} first and \
+         run it on every node", dir.display()
     )]
     DistantRelease {
         /// The directory.
