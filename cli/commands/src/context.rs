@@ -340,7 +340,7 @@ impl Target {
     }
 
     fn builder(&self, global: &Global) -> Result<Builder, Failure> {
-        let mut builder = Client::builder()
+        let mut builder = crate::world::client_builder()
             .seeds(self.endpoints.iter().cloned())
             .any_role()
             .name(concat!("coracle-cli/", env!("CARGO_PKG_VERSION")));

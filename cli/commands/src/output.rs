@@ -48,7 +48,12 @@ pub struct Output {
     stdout: Mutex<BufWriter<io::Stdout>>,
     /// If set, data collects here and messages are dropped.
     captured: Option<Mutex<Vec<u8>>>,
+    /// If set, it also receives each message.
+    listener: Option<Listener>,
 }
+
+/// A receiver of a command's messages.
+type Listener = Box<dyn Fn(&str) + Send + Sync>;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -83,6 +88,7 @@ impl Output {
             clear_next: AtomicBool::new(false),
             stdout: Mutex::new(BufWriter::with_capacity(64 << 10, io::stdout())),
             captured: None,
+            listener: None,
         }
     }
 
@@ -94,6 +100,12 @@ impl Output {
             captured: Some(Mutex::default()),
             ..Output::new(&Global { output: format, ..Global::default() })
         }
+    }
+
+    /// Passes each message to `listener`, also if it is not printed.
+    #[must_use]
+    pub fn with_listener(self, listener: impl Fn(&str) + Send + Sync + 'static) -> Output {
+        Output { listener: Some(Box::new(listener)), ..self }
     }
 
     /// Returns the data that was captured since the previous call.
@@ -220,6 +232,9 @@ impl Output {
 
     /// Prints a message to standard error.
     pub fn note(&self, text: &str) {
+        if let Some(listener) = &self.listener {
+            listener(text);
+        }
         if self.captured.is_none() {
             // There is nowhere to report a failure to print this.
             let _ = writeln!(io::stderr().lock(), "{text}");

@@ -1,10 +1,12 @@
 //! Formats an operation's progress and estimates its remaining time.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use coracle_client::admin::{ClusterOperation, OperationState};
 
 use crate::output::{bytes, duration, plural};
+
+pub use crate::world::now_ms;
 
 /// Formats an operation's progress: `3 of 12 moves, 40 MiB of 1.2 GiB, about 20 s left`.
 pub fn progress(operation: &ClusterOperation, now_ms: u64) -> String {
@@ -52,10 +54,4 @@ pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
     let elapsed = now_ms.checked_sub(operation.began_ms)?;
     let remaining = total.saturating_sub(done) as f64 / (done > 0).then_some(done)? as f64;
     Some(Duration::from_millis((elapsed as f64 * remaining) as u64))
-}
-
-/// Returns the wall clock in the unit of operation timestamps.
-pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_millis() as u64
 }
