@@ -7,6 +7,7 @@
 //! aborts all tasks of a node and invalidates its streams and file handles; the next boot starts
 //! from what the disk kept.
 
+mod buckets;
 pub mod clock;
 pub mod cpu;
 pub mod failpoints;
@@ -49,6 +50,7 @@ use coracle_storage_env::{Fs, Mutant};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use buckets::BucketAccess;
 use clock::SimClock;
 use cpu::SimCpu;
 use exec::{DiskSpeed, Machine, SimDisk, SimExec};
@@ -118,6 +120,7 @@ struct MachineState {
     disk: SimDisk,
     cpu: SimCpu,
     clock: SimClock,
+    bucket_access: BucketAccess,
     /// The Raft timeouts of the next boot.
     raft_ms: [u64; 3],
     /// Settings that replace or add to the usual ones.
@@ -174,6 +177,11 @@ impl SimCluster {
     /// Changes a setting of a machine from its next boot on.
     pub fn set(&self, at: usize, key: &'static str, value: String) {
         self.machines[at].borrow_mut().settings.insert(key, value);
+    }
+
+    /// Makes the buckets deny or allow the puts of one machine.
+    pub fn deny_puts(&self, at: usize, denied: bool) {
+        self.machines[at].borrow().bucket_access.deny_puts(denied);
     }
 
     /// Ends the slowness of all links, logs, stores and processors.
@@ -372,7 +380,7 @@ impl SimCluster {
             net: self.net.host(&machine.name),
             fs: fs.clone(),
             engines: Arc::new(engines),
-            buckets: self.buckets.clone(),
+            buckets: machine.bucket_access.guard(self.buckets.clone()),
             exec: exec.clone(),
             clock: Arc::new(machine.clock.clone()),
             locking: Locking::None,
@@ -449,6 +457,7 @@ impl MachineState {
             disk: SimDisk::new(settings.disk, rng.next_u64()),
             clock: SimClock::new(offset_ms, drift_ppm),
             cpu: SimCpu::default(),
+            bucket_access: BucketAccess::default(),
             raft_ms: settings.raft_ms,
             settings: BTreeMap::new(),
             leases_ms: [settings.raft_ms[2]; 2],

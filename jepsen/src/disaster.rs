@@ -5,6 +5,7 @@ mod ledger;
 mod faults;
 pub(crate) mod backup;
 pub(crate) mod majority;
+pub(crate) mod composed;
 
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub enum Disaster {
     Majority,
     /// The same, while links fail and the remaining nodes lose power
     MajorityInFaults,
+    /// Instead of faults, the real commands meet several disasters in any order
+    Composed,
 }
 
 impl Disaster {

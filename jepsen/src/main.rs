@@ -8,12 +8,16 @@ use std::process::ExitCode;
 use clap::Parser;
 use coracle_jepsen::command::{Args, run};
 
+/// Stack of the simulation's thread. Unoptimized, the parser of `coracle` outgrows the default.
+const STACK_BYTES: usize = 16 << 20;
+
 fn main() -> ExitCode {
     let args = Args::parse();
     let Some(seed) = args.seed() else { return run(args) };
     entropy::seed(seed);
     // Use a new thread: this one has already drawn its hash seeds.
-    let simulation = std::thread::Builder::new().name("simulation".to_owned()).spawn(|| {
+    let thread = std::thread::Builder::new().name("simulation".to_owned()).stack_size(STACK_BYTES);
+    let simulation = thread.spawn(|| {
         real_time::stop();
         run(args)
     });

@@ -14,7 +14,7 @@
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 //! One with `--transactions` has a workload of transactions, and a single register client.
 //! One with `--regions` has its own faults and checks, in `regions`.
-//! So has one with `--scaling`, in `scaling`.
+//! So has one with `--scaling`, in `scaling`, and one with `--disaster composed`.
 
 mod params;
 mod draw;
@@ -42,7 +42,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::disaster::backup::ContinuousBackup;
-use crate::disaster::{Disaster, majority};
+use crate::disaster::{Disaster, composed, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
 pub use params::{FeedWorkload, Options, RunParams, Scaling, TransactionWorkload};
@@ -137,6 +137,9 @@ impl Run {
             scaling::execute(&mut self, kind).await;
             return self.report();
         }
+        if self.options.params.disaster == Some(Disaster::Composed) {
+            return self.run_composed().await;
+        }
         nemesis::skew_initial_clock(&self.cluster, &self.mix, self.seed);
         match tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.cluster.bootstrap()).await {
             Ok(Ok(())) => {
@@ -164,6 +167,16 @@ impl Run {
             Err(_) => self.violations.push("bootstrap timed out".to_owned()),
         }
         self.report()
+    }
+
+    /// Runs composed disasters, which have their own clusters, clients and checks.
+    async fn run_composed(mut self) -> Report {
+        let composed::Outcome { violation, counts, acknowledged } =
+            composed::run(&self.cluster, self.seed, &self.trace).await;
+        self.faults = counts;
+        self.violations.extend(violation);
+        let draws = vec!["composed disasters".to_owned()];
+        Report { ok: acknowledged, acknowledged, draws, ..self.report() }
     }
 
     /// Sets the drawn retention on the registers' keyspace, and creates the side workloads'

@@ -28,10 +28,10 @@
 //! second, the workload resolves a future version and then transfers a leadership.
 //!
 //! Mutants that take slow for dead need `sim --slow`, and those of the lease need
-//! `sim --mixed-timeouts`. Those of backups and recoveries need `sim --disaster`, and those of
-//! transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also detects
-//! `trusts-own-lease`. `staleness-from-response` errs by the delay of an answer, so it needs late
-//! answers. `RunKind` gives each mutant the runs that it needs.
+//! `sim --mixed-timeouts`. Those of backups, recoveries and promotions need `sim --disaster`, and
+//! those of transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also
+//! detects `trusts-own-lease`. `staleness-from-response` errs by the delay of an answer, so it needs
+//! late answers. `RunKind` gives each mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -119,6 +119,11 @@ impl RunKind {
             Mutant::KeepsStalledLeader => RunKind { slow: Some(Slowness::HungStore), ..ordinary },
             Mutant::RecordsCursorEarly | Mutant::DropsBackupHold => {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
+            }
+            Mutant::RecoveryKeepsSeries
+            | Mutant::ServesBeforeLooking
+            | Mutant::PromotesUnchecked => {
+                RunKind { disaster: Some(Disaster::Composed), ..ordinary }
             }
             Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
             Mutant::WantedEarly => RunKind { scaling: Some(Scaling::Nodes), ..ordinary },

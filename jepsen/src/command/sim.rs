@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use coracle_jepsen_check::trace::Detail;
 
+use crate::disaster::Disaster;
 use crate::minimize;
 use crate::simulation::{self, Options, Report, RunParams};
 use crate::sweep::{self, REPORT_PREFIX, Sweep};
@@ -156,8 +157,9 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     println!("{}", summary.text());
     let failed = summary.reports.values().find(|report| !report.violations.is_empty());
     let is_control = sim.params.mutant.is_some() || sim.params.lying_disks;
-    // Runs with regions or scaling have a fixed size.
-    let can_shrink = !sim.params.regions && sim.params.scaling.is_none();
+    // These runs have a fixed size.
+    let is_composed = sim.params.disaster == Some(Disaster::Composed);
+    let can_shrink = !sim.params.regions && sim.params.scaling.is_none() && !is_composed;
     if let Some(failed) = failed.filter(|_| can_shrink && !is_control) {
         minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::admin::NewKeyspace;
-use coracle_client::{Client, Outcome};
+use coracle_client::{Client, Keyspace, Outcome};
 use coracle_jepsen_check::rng;
 use coracle_storage_env::fs::faulty::SeededRng;
+use futures_util::TryStreamExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -60,6 +61,15 @@ pub(super) async fn set_up(client: &Client) -> Result<(), String> {
     let admin = client.admin();
     admin.create_keyspace(NewKeyspace::new(KEYSPACE)).await.map_err(failed)?;
     admin.set_history(KEYSPACE, HISTORY, false).await.map(drop).map_err(failed)
+}
+
+/// Reads all keys.
+pub(super) async fn scan(keyspace: &Keyspace) -> Result<Contents, String> {
+    let (mut scanned, mut found) = (keyspace.scan(..).stream(), Contents::new());
+    while let Some(it) = scanned.try_next().await.map_err(text)? {
+        found.insert(it.key, (it.version.0, it.value));
+    }
+    Ok(found)
 }
 
 impl Writers {

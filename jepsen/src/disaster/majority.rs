@@ -8,16 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Admin, Client};
+use coracle_client::Admin;
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1::{self, RecoveryPhase};
 use coracle_storage_env::fs::faulty::{Loss, SeededRng};
-use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
-use super::ledger::{self, Contents, KEYSPACE, Load, Write, Writers};
+use super::ledger::{self, KEYSPACE, Load, Write, Writers};
 use super::{eventually, faults, text};
 use crate::cluster::SimCluster;
 use crate::cluster::net::Down;
@@ -237,7 +236,9 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 /// Checks the recovered cluster. Of all `writes`, it must have those that are `kept`.
 async fn check(cluster: &SimCluster, kept: &[Write], writes: &[Write]) -> Result<(), String> {
     let client = cluster.client("after the recovery").connect_lazy().map_err(text)?;
-    let found = eventually("all shards can be read again", async || scan(&client).await).await?;
+    let keyspace = client.keyspace(KEYSPACE);
+    let scan = async || ledger::scan(&keyspace).await;
+    let found = eventually("all shards can be read again", scan).await?;
     for write in kept {
         let entry = found.get(&write.key);
         let is_kept = entry.is_some_and(|(version, value)| {
@@ -254,7 +255,6 @@ async fn check(cluster: &SimCluster, kept: &[Write], writes: &[Write]) -> Result
         return Err(format!("a refused write stays away: {key:?} exists"));
     }
     // Lost writes too may have given their versions to a client, for example as fencing tokens.
-    let keyspace = client.keyspace(KEYSPACE);
     for write in writes.iter().rev().filter(|write| write.version.is_some()).take(32) {
         let put = async || keyspace.put(write.key.clone(), "again").await.map_err(text);
         let version = eventually("all shards take writes again", put).await?.version.0;
@@ -268,12 +268,4 @@ async fn check(cluster: &SimCluster, kept: &[Write], writes: &[Write]) -> Result
         Some(why) => Err(format!("no node stops in a recovery: {why}")),
         None => Ok(()),
     }
-}
-
-async fn scan(client: &Client) -> Result<Contents, String> {
-    let (mut scanned, mut found) = (client.keyspace(KEYSPACE).scan(..).stream(), Contents::new());
-    while let Some(it) = scanned.try_next().await.map_err(text)? {
-        found.insert(it.key, (it.version.0, it.value));
-    }
-    Ok(found)
 }

@@ -17,7 +17,7 @@ use super::regions::{self, World};
 use super::scaling;
 use super::side_workload::{self, SideWorkload};
 use crate::cluster::SimCluster;
-use crate::disaster::Disaster;
+use crate::disaster::{Disaster, composed};
 use crate::invariant::Monitor;
 use crate::nemesis::{Fault, Mix, Slowness};
 use crate::progress::{PATIENCE, Patient};
@@ -84,6 +84,11 @@ impl Run {
         }
         if let Some(kind) = options.params.scaling {
             (settings, load) = (scaling::settings(kind, settings), scaling::LOAD);
+            mix.0.clear();
+            sides.clear();
+        }
+        if options.params.disaster == Some(Disaster::Composed) {
+            settings = composed::settings(settings);
             mix.0.clear();
             sides.clear();
         }

@@ -108,3 +108,38 @@ fn recovery_that_skips_the_tail_of_a_log_is_found() {
     let more = ["--nodes", "3", "--seconds", "1", "--without", BREAKING, "--mutant", mutant];
     expect_of_disaster("majority", &more, 1, "every write in a survivor's log remains: ");
 }
+
+/// Runs one seed of composed disasters.
+fn composed(seed: &str, more: &[&str]) -> Output {
+    sim(&[&["--disaster", "composed", "--seed", seed, "--trace"], more].concat())
+}
+
+#[test]
+fn composed_disasters_lose_nothing_and_repeat_exactly() {
+    let passes = |seed: &str, events: &[&str]| {
+        let output = composed(seed, &[]);
+        let text = text(&output);
+        assert!(output.status.success(), "{text}");
+        for event in events {
+            assert!(text.contains(event), "seed {seed} no longer has {event:?}:\n{text}");
+        }
+        text
+    };
+    passes("1", &["recovery that loses writes", "failover 1", "return "]);
+    let events = ["damaged object", "switchover 1"];
+    assert_eq!(passes("2", &events), passes("2", &events));
+}
+
+#[test]
+fn composed_disasters_find_a_mutant_of_each_mechanism() {
+    for (mutant, seed, rule) in [
+        ("recovery-keeps-series", "3", "a moment that was restorable stays restorable"),
+        ("serves-before-looking", "1", "two clusters never both acknowledge writes"),
+        ("promotes-unchecked", "11", "a promotion whose dry run has passed succeeds"),
+    ] {
+        let output = composed(seed, &["--mutant", mutant]);
+        let text = text(&output);
+        assert!(text.contains(rule), "{mutant} does not violate {rule:?}:\n{text}");
+        assert_eq!(output.status.code(), Some(1), "{mutant}:\n{text}");
+    }
+}

@@ -86,6 +86,7 @@ const EDGES: &Edges = &[
         "jepsen",
         &[
             "backup",
+            "cli-commands",
             "client",
             "jepsen-check",
             "jepsen-live",

@@ -4,6 +4,7 @@
 use coracle_jepsen_check::situation::Situation;
 use coracle_storage_env::Failpoint;
 
+use crate::disaster::{Disaster, composed};
 use crate::nemesis::COMMIT_FAILPOINTS;
 use crate::simulation::{
     EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST, RunParams, Scaling,
@@ -12,6 +13,9 @@ use crate::sweep::Summary;
 
 /// Sweep size from which a mode must reach everything that it can.
 const LARGE_SEEDS: u64 = 1_000;
+
+/// The same for composed disasters, which have fewer kinds of events.
+const LARGE_COMPOSED_SEEDS: u64 = 200;
 
 /// Sweep size from which a mode must reach its main events: one turn of the regions' episodes.
 const SMALL_SEEDS: u64 = 8;
@@ -61,6 +65,9 @@ impl Required {
             all.successes = SUCCESSES_MIN;
             all.events = vec!["controller crash", "node crash"];
             all.events.extend((is_large && kind == Scaling::Nodes).then_some("volume deleted"));
+        } else if params.disaster == Some(Disaster::Composed) {
+            all.events = composed::MAIN_EVENTS.into();
+            all.events.extend(composed::RARE_EVENTS.into_iter().filter(|_| is_large));
         } else if is_large && params.transactions.is_some() {
             all.events =
                 vec!["coordinator overtaken", "coordinator deposed", "step of all batches held"];
@@ -85,8 +92,10 @@ pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec
     if seeds < SMALL_SEEDS && !as_large {
         return gaps;
     }
+    let is_composed = params.disaster == Some(Disaster::Composed);
+    let large = if is_composed { LARGE_COMPOSED_SEEDS } else { LARGE_SEEDS };
     // Most situations need faults, which slow runs lack.
-    let required = Required::of(params, as_large || seeds >= LARGE_SEEDS && params.slow.is_none());
+    let required = Required::of(params, as_large || seeds >= large && params.slow.is_none());
     let events = required.events.into_iter().filter(|it| !faults.contains_key(it));
     let situations = required.situations.into_iter().filter(|it| summary.reached(*it).0 == 0);
     let names = events.chain(situations.map(Situation::name));

@@ -106,6 +106,7 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim-voters", "sim --scaling voters --seeds 8"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
     simulated("sim-majority-faults", "sim --disaster majority-in-faults --seconds 1 --seeds 8"),
+    simulated("sim-composed", "sim --disaster composed --seeds 20 --from 21"),
     simulated("sim-regions", "sim --regions --seeds 8"),
     simulated("sim-far-commits", "sim --regions --transactions --seeds 8 --from 9"),
     control(simulated(

@@ -1,4 +1,4 @@
-//! Repeats seeds that once found a bug.
+//! Repeats seeds that once found a bug, and sweeps that are too long for CI.
 
 use super::{sim, text};
 
@@ -26,4 +26,10 @@ fn region_that_is_lost_during_a_merge_blocks_neither_layout_nor_election() {
         assert!(output.status.success(), "{text}");
         assert!(text.contains("loss after a merge"), "the seed's faults have changed:\n{text}");
     }
+}
+
+#[test]
+fn many_composed_disasters_lose_nothing() {
+    let output = sim(&["--disaster", "composed", "--seeds", "20"]);
+    assert!(output.status.success(), "{}", text(&output));
 }

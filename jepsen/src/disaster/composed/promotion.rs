@@ -1,0 +1,225 @@
+//! Has the steps that promote a standby. A promotion may meet an obstacle, or be killed and then
+//! repeated or aborted.
+
+use std::time::Duration;
+
+use coracle_proto::v1::ClusterRole;
+use tokio::time::sleep;
+
+use super::sites::Site;
+use super::story::{BACKUP, BUCKET, Story};
+
+/// Time after which the status of a backup shows that its deltas fail.
+const FAILURE_SHOWS_AFTER: Duration = Duration::from_secs(4);
+
+/// About the time that a promotion takes until its decision, and a switchover in all.
+const DECISION_TIME: Duration = Duration::from_millis(2_500);
+
+/// About the time that a failover takes.
+const FAILOVER_TIME: Duration = Duration::from_secs(13);
+
+/// A kind of promotion.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Promotion {
+    /// With `--from`.
+    Switchover,
+    /// With `--lost`. The primary is down, or still runs.
+    Failover,
+}
+
+/// What stands in the way of a promotion.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Obstacle {
+    /// The bucket has denied the primary's writes for a while.
+    DeniedWrites,
+    /// It begins to deny them after the dry run.
+    DeniedLater,
+    /// The standby's nodes may not write to `--to`.
+    ForbiddenTarget,
+}
+
+/// One promotion.
+struct Attempt {
+    kind: Promotion,
+    obstacle: Option<Obstacle>,
+    site: Site,
+    /// The command, without `--dry-run` or a confirmation.
+    line: String,
+    /// Whether nothing justifies a refusal.
+    is_sound: bool,
+}
+
+impl Story<'_> {
+    /// Tries to promote a standby of the primary. Afterwards one of the two must serve.
+    pub(super) async fn promote(&mut self, kind: Promotion) -> Result<(), String> {
+        let at = self.draw_standby(false);
+        let (site, obstacle) = (self.standbys[at].site.clone(), self.draw_obstacle(kind));
+        self.trace.event(format_args!("{} is promoted, against {obstacle:?}", site.name));
+        let to = match obstacle {
+            Some(Obstacle::ForbiddenTarget) => "s3://forbidden/backups".to_owned(),
+            // The URL then holds the backups of two clusters.
+            _ if self.rng.one_in(3) => site.url.replace(&format!("/{BACKUP}"), ""),
+            _ => format!("{BUCKET}/{}", site.name),
+        };
+        let how = match kind {
+            Promotion::Switchover => format!("--from {}", self.sites.endpoints(&self.primary)),
+            Promotion::Failover => "--lost".to_owned(),
+        };
+        let (url, endpoints) = (&site.url, self.sites.endpoints(&site));
+        let line = format!("standby promote {url} {how} --to {to} --endpoints {endpoints}");
+        let is_sound = matches!(obstacle, None | Some(Obstacle::DeniedLater))
+            && !self.standbys[at].may_be_ahead
+            && !self.moments.has_damage();
+        if kind == Promotion::Failover && !self.rng.one_in(3) {
+            self.sites.crash(&self.primary.machines);
+        }
+        self.write_to(&site)?;
+        self.attempt(&Attempt { kind, obstacle, site: site.clone(), line, is_sound }).await?;
+        self.deny_puts(false);
+        if self.sites.state(&site).await?.role() == ClusterRole::Primary {
+            self.standbys.remove(at);
+            return self.succeed(kind, Site { url: format!("{to}/{BACKUP}"), ..site }).await;
+        }
+        self.writers.remove(&site.name);
+        self.sites.boot(&self.primary.machines).await
+    }
+
+    /// Tries to fail over to a standby whose primary another has replaced, and then wipes it.
+    pub(super) async fn promote_stale(&mut self) -> Result<(), String> {
+        let at = self.draw_standby(true);
+        let site = self.standbys.remove(at).site;
+        let (Site { name, url, id, .. }, endpoints) = (&site, self.sites.endpoints(&site));
+        let line = format!("standby promote {url} --lost --to {BUCKET}/{name} --yes-i-mean {id}");
+        let ended = self.operator.run(&format!("{line} --endpoints {endpoints}")).await;
+        if ended.is_ok() || self.sites.state(&site).await?.role() != ClusterRole::Standby {
+            return Err(format!("only one standby takes over from a primary: {name} has too"));
+        }
+        self.stop(&site);
+        self.count("stale standby refused", 1);
+        Ok(())
+    }
+
+    fn draw_standby(&mut self, is_stale: bool) -> usize {
+        let all = 0..self.standbys.len();
+        let fitting: Vec<_> = all.filter(|at| self.standbys[*at].is_stale == is_stale).collect();
+        fitting[self.draw_index(fitting.len())]
+    }
+
+    fn draw_obstacle(&mut self, kind: Promotion) -> Option<Obstacle> {
+        match (self.rng.below(16), kind) {
+            (0 | 1, _) => Some(Obstacle::ForbiddenTarget),
+            (2..=4, Promotion::Switchover) => Some(Obstacle::DeniedWrites),
+            (5, Promotion::Switchover) => Some(Obstacle::DeniedLater),
+            _ => None,
+        }
+    }
+
+    fn deny_puts(&self, denied: bool) {
+        self.primary.machines.iter().for_each(|at| self.sites.cluster.deny_puts(*at, denied));
+    }
+
+    /// Runs the dry run and then the command, and checks that they agree.
+    async fn attempt(&mut self, attempt: &Attempt) -> Result<(), String> {
+        if attempt.obstacle == Some(Obstacle::DeniedWrites) {
+            self.deny_puts(true);
+            sleep(FAILURE_SHOWS_AFTER).await;
+        }
+        let dry_run = format!("{} --dry-run", attempt.line);
+        let line = format!("{} --yes-i-mean {}", attempt.line, attempt.site.id);
+        if attempt.is_sound {
+            self.operator.insist("a sound standby can be promoted", &dry_run).await?;
+        } else if self.operator.run(&dry_run).await.is_err() {
+            return self.expect_refusal(&attempt.site, &line).await;
+        }
+        let is_late = attempt.obstacle == Some(Obstacle::DeniedLater);
+        if is_late {
+            self.deny_puts(true);
+        }
+        // A dry run cannot foresee a later fault, nor read every object.
+        if is_late || self.moments.has_damage() {
+            // After damage, a failover asks to be repeated.
+            if self.operator.run(&line).await.is_err() && attempt.kind == Promotion::Failover {
+                let _ = self.operator.run(&line).await;
+            }
+            return Ok(());
+        }
+        let ended = match self.rng.one_in(2) {
+            true => self.interrupt(attempt, &line).await,
+            false => self.operator.run(&line).await.map(drop),
+        };
+        ended.map_err(|why| format!("a promotion whose dry run has passed succeeds: {why}"))
+    }
+
+    /// Kills the command at a random time, and then aborts the promotion or repeats the command.
+    async fn interrupt(&mut self, attempt: &Attempt, line: &str) -> Result<(), String> {
+        let is_long = attempt.kind == Promotion::Failover && self.rng.one_in(2);
+        let time = self.draw_time(if is_long { FAILOVER_TIME } else { DECISION_TIME });
+        if let Some(ended) = self.operator.run_for(line, time).await {
+            return ended.map(drop);
+        }
+        self.count("interrupted promotion", 1);
+        sleep(self.draw_time(DECISION_TIME)).await;
+        if self.rng.one_in(2) {
+            let mut abort =
+                format!("standby abort --endpoints {}", self.sites.endpoints(&attempt.site));
+            if attempt.kind == Promotion::Switchover {
+                abort = format!("{abort} --from {}", self.sites.endpoints(&self.primary));
+            }
+            // It is refused once the promotion is decided.
+            if self.operator.run(&abort).await.is_ok() {
+                self.count("aborted promotion", 1);
+                return Ok(());
+            }
+        }
+        self.operator.run(line).await.map(drop)
+    }
+
+    /// Runs a command whose dry run was refused. It may succeed, because time has passed.
+    async fn expect_refusal(&mut self, standby: &Site, line: &str) -> Result<(), String> {
+        let before = self.roles(standby).await?;
+        if self.operator.run(line).await.is_ok() {
+            return Ok(());
+        }
+        self.count("refused promotion", 1);
+        let after = self.roles(standby).await?;
+        if before == after {
+            return Ok(());
+        }
+        Err(format!("a promotion that is refused changes nothing: {before:?} became {after:?}"))
+    }
+
+    /// Describes what a promotion changes: the records of both clusters, and the standby's marker.
+    async fn roles(&self, standby: &Site) -> Result<Vec<String>, String> {
+        let mut roles = Vec::new();
+        for site in [standby, &self.primary].into_iter().filter(|site| self.sites.runs(site)) {
+            let state = self.sites.state(site).await?;
+            let (role, record) = (state.role(), state.record.unwrap_or_default());
+            let promotion = (record.attempt, record.decided_ms, record.spent, record.retirement);
+            roles.push(format!("{} is {role:?} with {promotion:?}", site.name));
+        }
+        // A recovery's marker may come at any time.
+        let objects = self.sites.cluster.buckets.objects().into_keys();
+        roles.extend(objects.filter(|it| it.ends_with("successor.crb") && !self.is_recovering));
+        Ok(roles)
+    }
+
+    /// Makes a promoted standby the primary. The old one may not write once the new one has.
+    async fn succeed(&mut self, kind: Promotion, site: Site) -> Result<(), String> {
+        let old = std::mem::replace(&mut self.primary, site);
+        match kind {
+            Promotion::Switchover => self.inherited.extend(self.writes.of(&old.name)),
+            Promotion::Failover => self.inherited.clear(),
+        }
+        self.count(if kind == Promotion::Switchover { "switchover" } else { "failover" }, 1);
+        self.is_recovering = false;
+        self.standbys.iter_mut().for_each(|standby| standby.is_stale = true);
+        self.check_primary().await?;
+        let first = self.writes.first(&self.primary.name).expect("the check has written");
+        self.writes.replace(&old.name, first);
+        if !self.sites.runs(&old) {
+            self.writers.remove(&old.name);
+        }
+        self.former.push(old);
+        Ok(())
+    }
+}
