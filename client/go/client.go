@@ -18,7 +18,8 @@ import (
 // Config has the settings of a client. Its zero value suits a cluster without TLS.
 type Config struct {
 	// Credentials turns on TLS. It is a file from `coracle cert client`, a file with only the CA,
-	// or a folder with tls.crt, tls.key and ca.crt. Each new connection reads it again.
+	// or a folder with tls.crt, tls.key and ca.crt. The client reads it again every 10 s and
+	// after a refusal, and keeps the earlier content while it is unusable.
 	Credentials string
 	// TLS turns on TLS with the program's own certificates.
 	TLS *tls.Config
@@ -26,7 +27,7 @@ type Config struct {
 	NodeName string
 	// Token is a token or JWT. It needs TLS.
 	Token string
-	// TokenFile is a file with one. Each new stream reads it again.
+	// TokenFile is a file with one. The client follows it like Credentials.
 	TokenFile string
 	// Zone and Region are where this process runs. Reads that allow it prefer replicas there.
 	// Region defaults to $CORACLE_REGION.
@@ -38,6 +39,8 @@ type Config struct {
 	Traceparent func(context.Context) string
 	// AddressMap replaces the addresses of seeds and nodes, as for tunnels.
 	AddressMap map[string]string
+	// UseProxy connects through the web proxy that $HTTPS_PROXY and $NO_PROXY name.
+	UseProxy bool
 }
 
 // Client reads and writes the keys of one keyspace. It is safe for concurrent use.
@@ -105,6 +108,14 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 		return ctx.Err() == nil
 	case <-ctx.Done():
 		return false
+	}
+}
+
+// notify leaves a signal in a channel with room for one, unless it has one.
+func notify(signals chan<- struct{}) {
+	select {
+	case signals <- struct{}{}:
+	default:
 	}
 }
 

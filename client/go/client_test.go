@@ -9,8 +9,6 @@ import (
 	"io"
 	"iter"
 	"net/http"
-	"os"
-	"path/filepath"
 	"regexp"
 	"runtime"
 	"strconv"
@@ -63,6 +61,16 @@ func keysOf(entries []*coracle.Entry) (keys []string) {
 	return keys
 }
 
+// eventually polls until the condition holds.
+func eventually(t *testing.T, what string, holds func() bool) {
+	t.Helper()
+	for began := time.Now(); !holds(); time.Sleep(20 * time.Millisecond) {
+		if time.Since(began) > time.Minute {
+			t.Fatalf("waited in vain for %s", what)
+		}
+	}
+}
+
 // together runs work on several goroutines, and waits for them.
 func together(count int, work func(i int)) {
 	var all sync.WaitGroup
@@ -84,7 +92,10 @@ func TestOneNode(t *testing.T) {
 		"list": testList, "small": testSmallOperations, "watch": testWatch, "lock": testLock,
 		"election": testElection, "queue": testQueue, "subscription": testSubscription,
 		"batch": testBatch, "transfers": testTransfers, "conflicts": testConflicts, "ranges": testRanges,
-		"multi-get": testMultiGetInATransaction, "mistakes": testMistakes,
+		"multi-get": testMultiGetInATransaction, "mistakes": testMistakes, "one-read": testAConditionRestsOnOneRead,
+		"goroutines": testGoroutinesInATransaction, "rivals": testRivalsTakeTurns, "home": testAQueueIsTheHome,
+		"waiters": testWaitersTakeTurns, "suspension": testSuspension, "streams": testManyWatches,
+		"relay": testFaultyConnections, "proxy": testAWebProxyIsOptional,
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer func() {
@@ -350,12 +361,8 @@ func TestAnUnreadWatchHoldsLittleMemoryAndLeavesNoStream(t *testing.T) {
 	node := coracletest.StartNode(t)
 	node.Run("init", "--nodes", "1", "--shards", "2")
 	awaitWatches := func(count int) {
-		for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(20 * time.Millisecond) {
-			if strings.Contains(page(node, "/metrics"), fmt.Sprintf("\ncoracle_watches %d\n", count)) {
-				return
-			}
-		}
-		t.Fatalf("the node never had %d watches", count)
+		line := fmt.Sprintf("\ncoracle_watches %d\n", count)
+		eventually(t, line, func() bool { return strings.Contains(page(node, "/metrics"), line) })
 	}
 	heap := func() int {
 		var stats runtime.MemStats
@@ -396,27 +403,6 @@ func BenchmarkGet(b *testing.B) {
 			must(kv.Get(ctx, "k"))
 		}
 	})
-}
-
-func TestTLSAndTokens(t *testing.T) {
-	dir := t.TempDir()
-	file := func(name string) string { return filepath.Join(dir, name) }
-	coracletest.StartNode(t).Run("cert", "new", "--dir", dir)
-	node := coracletest.StartNode(t, "--credentials", file("node.pem"))
-	admin := func(arguments ...string) string {
-		return node.Run(append(arguments, "--credentials", file("node.pem"))...)
-	}
-	admin("init", "--nodes", "1", "--shards", "1")
-	must(node.Connect(coracle.Config{Credentials: file("node.pem")}).Put(ctx, "k", nil))
-	check(os.WriteFile(file("token"), []byte(admin("access", "token", "new", "shop")), 0o600))
-	admin("access", "grant", "read", "default", "--to", "token:shop")
-	admin("access", "mode", "enforced")
-	kv := node.Connect(coracle.Config{Credentials: file("ca.pem"), TokenFile: file("token")})
-	must(kv.Get(ctx, "k"))
-	fails(t, errorOf(kv.Put(ctx, "k", nil)), coracle.NotAllowed)
-	wrong := coracle.Config{Credentials: file("ca.pem"), Token: "wrong"}
-	fails(t, errorOf(wrong.Connect(ctx, node.Address)), coracle.Unauthenticated)
-	fails(t, errorOf(coracle.Config{Token: "secret"}.Connect(ctx, node.Address)), coracle.InvalidArgument)
 }
 
 func TestCountersWatchesAndQueuesSurviveACrash(t *testing.T) {
@@ -483,11 +469,7 @@ func TestAClientReadsFromTheReplicaInItsRegion(t *testing.T) {
 		return 0
 	}
 	for i, node := range nodes {
-		for began := time.Now(); page(node, "/readyz") == ""; time.Sleep(20 * time.Millisecond) {
-			if time.Since(began) > time.Minute {
-				t.Fatalf("the node in %s never became ready", regions[i])
-			}
-		}
+		eventually(t, "the node in "+regions[i], func() bool { return page(node, "/readyz") != "" })
 		const reads = 60
 		kv, before := nodes[0].Connect(coracle.Config{Region: regions[i], Timeout: time.Minute}), readsServed(node)
 		for range reads {

@@ -6,49 +6,70 @@ package coracle
 import (
 	"cmp"
 	"context"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/status"
 
 	v1 "coracle/v1"
 )
 
-// watchPause is the least time between watches of the map, so that a refused client does not spin.
-const watchPause = 200 * time.Millisecond
+const (
+	// watchPause is the least time between watches of the map, so that a refused client does not spin.
+	watchPause = 200 * time.Millisecond
+	// idleAfter is the time without an attempt after which a client without watches is idle.
+	idleAfter = 2 * time.Second
+	// idleWaitMax spreads the reconnects of idle clients, so that they do not slow down a failover.
+	idleWaitMax = 20 * time.Second
+)
 
 // cluster is the state that a client shares with its views.
 type cluster struct {
-	config    Config
-	seeds     []string
-	transport credentials.TransportCredentials
-	ctx       context.Context // Ends on close.
-	cancel    context.CancelFunc
-	routes    atomic.Pointer[routes]
-	doubt     chan struct{} // Asks for a survey.
-	ids       requestIDs
+	clock
+	config   Config
+	seeds    []string
+	ctx      context.Context // Ends on close.
+	cancel   context.CancelFunc
+	routes   atomic.Pointer[routes]
+	doubt    chan struct{} // Asks for a survey.
+	written  atomic.Uint64 // The version of a recent write of this client.
+	budget   budget
+	stallMax time.Duration // See watchStallMax.
 
-	began   time.Time
-	beganMs atomic.Int64  // The cluster's time at began.
-	written atomic.Uint64 // The version of a recent write of this client.
+	secrets  atomic.Pointer[secrets] // Of new connections.
+	renewal  *renewal
+	ids      requestIDs
+	idSecret string // Keeps the ids this client's own, whatever its credentials.
 
-	mu    sync.RWMutex // Guards the fields below, and stores to routes.
+	commitTurns, lockTurns turns
+
+	calledAt atomic.Int64  // The time from began to the last attempt.
+	called   chan struct{} // Tells of an attempt.
+	watches  atomic.Int64  // Those in progress.
+
+	mu    sync.RWMutex // Guards the fields below, and stores to routes and secrets.
 	nodes map[string]*node
 	left  []string // The ids of earlier clusters, to which the client never returns.
 }
 
 func connect(ctx context.Context, config Config, seeds []string) (*cluster, error) {
-	c := &cluster{config: config, seeds: seeds, began: time.Now(), nodes: map[string]*node{}}
-	var err error
-	if c.transport, err = c.config.transport(); err != nil {
+	first, err := config.loadSecrets()
+	if err != nil {
 		return nil, refusal(InvalidArgument, "cannot use the credentials: %v", err)
 	}
+	c := &cluster{config: config, seeds: seeds, nodes: map[string]*node{}, stallMax: watchStallMax}
+	c.began, c.renewal, c.idSecret = time.Now(), newRenewal(&config), newIDSecret()
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.doubt = make(chan struct{}, 1)
+	c.doubt, c.called = make(chan struct{}, 1), make(chan struct{}, 1)
+	c.secrets.Store(first)
 	c.routes.Store(&routes{})
+	go c.followFiles()
 	if err := c.retry(ctx, &call{}, c.fetchMap); err != nil {
 		c.close()
 		return nil, err
@@ -67,17 +88,6 @@ func (c *cluster) close() {
 	}
 }
 
-// nowMs estimates the cluster's time, in milliseconds since 1970.
-func (c *cluster) nowMs() uint64 {
-	return uint64(c.beganMs.Load() + time.Since(c.began).Milliseconds())
-}
-
-func (c *cluster) observeTime(ms uint64) {
-	if ms != 0 {
-		c.beganMs.Store(int64(ms) - time.Since(c.began).Milliseconds())
-	}
-}
-
 // node returns the connection to an address.
 func (c *cluster) node(address string) *node {
 	c.mu.RLock()
@@ -92,6 +102,39 @@ func (c *cluster) node(address string) *node {
 		c.nodes[address] = newNode(c, address)
 	}
 	return c.nodes[address]
+}
+
+// replace gives later attempts a new connection instead of this one, unless it has a successor.
+func (c *cluster) replace(old *node) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.nodes[old.address] == old {
+		n := newNode(c, old.address)
+		n.avoidUntil.Store(old.avoidUntil.Load())
+		n.Connect() // Calls avoid the node for as long as this fails.
+		old.retire(c.attemptTimeoutMax())
+		c.nodes[old.address] = n
+	}
+}
+
+// probe replaces a silent connection, unless it answers a request that needs no work. A firewall
+// may have forgotten it, and gRPC's pings would take 15 s to tell.
+func (c *cluster) probe(n *node) {
+	if n.GetState() != connectivity.Ready || n.isProbed.Swap(true) {
+		return
+	}
+	defer n.isProbed.Store(false)
+	ctx, cancel := context.WithTimeout(n.ctx, c.attemptTimeout())
+	defer cancel()
+	maps, err := v1.NewClusterServiceClient(n).WatchMap(ctx, &v1.WatchMapRequest{FromEpoch: math.MaxUint64})
+	if err == nil {
+		if headers, _ := maps.Header(); headers == nil {
+			_, err = maps.Recv()
+		}
+	}
+	if status.Code(err) == codes.DeadlineExceeded {
+		c.replace(n)
+	}
 }
 
 func (c *cluster) fetchMap(ctx context.Context, n *node) error {
@@ -116,14 +159,30 @@ func (c *cluster) watchMap() {
 			}
 		}
 		cancel()
-		c.suspect()
+		c.waitIfIdle()
+		notify(c.doubt)
 	}
 }
 
-func (c *cluster) suspect() {
+// recordAttempt keeps the client from being idle, and ends its wait.
+func (c *cluster) recordAttempt(now time.Time) {
+	c.calledAt.Store(int64(now.Sub(c.began)))
+	notify(c.called)
+}
+
+// waitIfIdle lets an idle client wait for a random time, or until its next attempt.
+func (c *cluster) waitIfIdle() {
 	select {
-	case c.doubt <- struct{}{}:
+	case <-c.called:
 	default:
+	}
+	if time.Since(c.began)-time.Duration(c.calledAt.Load()) < idleAfter || c.watches.Load() > 0 {
+		return
+	}
+	select {
+	case <-c.called:
+	case <-time.After(rand.N(idleWaitMax)):
+	case <-c.ctx.Done():
 	}
 }
 
@@ -136,6 +195,7 @@ func (c *cluster) survey() {
 		case <-c.ctx.Done():
 			return
 		}
+		notify(c.renewal.wanted) // The files may have the nodes' new CA.
 		ctx, cancel := context.WithTimeout(c.ctx, c.attemptTimeout())
 		for _, address := range append([]string{c.choose(&call{}).address}, c.seeds...) {
 			go c.fetchMap(ctx, c.node(address))

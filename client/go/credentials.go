@@ -1,4 +1,4 @@
-// Supplies the certificates of each connection, and the headers of each call.
+// Reads a client's certificates and token, and supplies the headers of each call.
 
 package coracle
 
@@ -6,11 +6,12 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/hex"
 	"encoding/pem"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -19,46 +20,61 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// transport checks the credentials, and returns those of connections.
-func (config *Config) transport() (credentials.TransportCredentials, error) {
-	token, err := config.token()
-	switch {
-	case err != nil:
-		return nil, err
-	case config.Credentials != "" || config.TLS != nil:
-		settings, err := config.loadTLS()
-		return reloading{credentials.NewTLS(settings), config}, err
-	case token != "":
-		return nil, fmt.Errorf("a token needs TLS: set Credentials to the cluster's CA")
-	}
-	return insecure.NewCredentials(), nil
+// secrets are the credentials of a connection. They do not change once they are in use.
+type secrets struct {
+	pem   string      // The content of Config.Credentials.
+	tls   *tls.Config // Nil for plain text.
+	token string
 }
 
-func (config *Config) token() (string, error) {
-	if config.TokenFile == "" {
-		return config.Token, nil
-	}
-	text, err := os.ReadFile(config.TokenFile)
-	return strings.TrimSpace(string(text)), err
-}
-
-func (config *Config) loadTLS() (*tls.Config, error) {
-	settings := cmp.Or(config.TLS, &tls.Config{}).Clone()
-	settings.ServerName = cmp.Or(config.NodeName, settings.ServerName, "node.coracle.internal")
-	path := config.Credentials
-	if path == "" {
-		return settings, nil
-	}
-	text, err := os.ReadFile(path)
-	if info, _ := os.Stat(path); info != nil && info.IsDir() {
-		for _, name := range []string{"tls.crt", "tls.key", "ca.crt"} {
-			var part []byte
-			part, err = os.ReadFile(filepath.Join(path, name)) // Only the last must exist.
-			text = append(append(text, part...), '\n')
+// loadSecrets reads and checks the credentials of a new client.
+func (config *Config) loadSecrets() (s *secrets, err error) {
+	s = &secrets{token: strings.TrimSpace(config.Token)}
+	if config.TokenFile != "" {
+		if s.token, err = readToken(config.TokenFile); err != nil {
+			return nil, err
 		}
 	}
-	if err != nil {
-		return nil, err
+	if config.Credentials != "" {
+		if s.pem, err = readPEM(config.Credentials); err != nil {
+			return nil, err
+		}
+	}
+	if config.Credentials != "" || config.TLS != nil {
+		s.tls, err = config.parsePEM(s.pem)
+	} else if s.token != "" || config.TokenFile != "" {
+		err = fmt.Errorf("a token needs TLS: set Credentials to the cluster's CA")
+	}
+	return s, err
+}
+
+func readToken(path string) (string, error) {
+	text, err := os.ReadFile(path)
+	return strings.TrimSpace(strings.TrimPrefix(string(text), "\ufeff")), err
+}
+
+// readPEM reads a file, or joins those of a folder.
+func readPEM(path string) (string, error) {
+	if info, err := os.Stat(path); err != nil || !info.IsDir() {
+		text, err := os.ReadFile(path)
+		return string(text), err
+	}
+	var text, part []byte
+	var err error
+	for _, name := range []string{"tls.crt", "tls.key", "ca.crt"} {
+		part, err = os.ReadFile(filepath.Join(path, name)) // Only the last must exist.
+		text = append(append(text, part...), '\n')
+	}
+	return string(text), err
+}
+
+// parsePEM returns the TLS settings for this content of Config.Credentials.
+func (config *Config) parsePEM(content string) (*tls.Config, error) {
+	settings := cmp.Or(config.TLS, &tls.Config{}).Clone()
+	settings.ServerName = cmp.Or(config.NodeName, settings.ServerName, "node.coracle.internal")
+	path, text := config.Credentials, []byte(content)
+	if path == "" {
+		return settings, nil
 	}
 	var leaf, authorities []byte
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
@@ -81,47 +97,49 @@ func (config *Config) loadTLS() (*tls.Config, error) {
 	return settings, nil
 }
 
-// reloading reads the files for each handshake, so that renewed certificates take effect.
-type reloading struct {
-	credentials.TransportCredentials
-	config *Config
+func (s *secrets) transport() credentials.TransportCredentials {
+	if s.tls == nil {
+		return insecure.NewCredentials()
+	}
+	return credentials.NewTLS(s.tls)
 }
 
-func (r reloading) Clone() credentials.TransportCredentials { return r }
-
-func (r reloading) ClientHandshake(
-	ctx context.Context, authority string, conn net.Conn,
-) (net.Conn, credentials.AuthInfo, error) {
-	settings, err := r.config.loadTLS()
-	if err != nil {
-		return nil, nil, err
-	}
-	return credentials.NewTLS(settings).ClientHandshake(ctx, authority, conn)
+// newIDSecret returns a text that no other client can guess.
+func newIDSecret() string {
+	secret := make([]byte, 16)
+	_, _ = rand.Read(secret) // It fails only on systems that cannot run TLS either.
+	return hex.EncodeToString(secret)
 }
 
 // anyCluster marks the context of a call that a node of any cluster may answer.
 type anyCluster struct{}
 
+// callHeaders supplies the headers of the calls on one connection.
+type callHeaders struct {
+	cluster *cluster
+	secrets *secrets
+}
+
 // GetRequestMetadata returns the headers of a gRPC call.
-func (c *cluster) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
-	headers := map[string]string{}
+func (h callHeaders) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	c, headers := h.cluster, map[string]string{}
 	if id := c.routes.Load().GetClusterId(); id != "" && ctx.Value(anyCluster{}) == nil {
 		headers["coracle-cluster"] = id
 	}
 	if parent := c.traceparent(ctx); len(parent) == 55 {
 		headers["traceparent"] = parent
 	}
-	token, err := c.config.token()
-	if token != "" {
-		headers["authorization"] = "Bearer " + token
+	if h.secrets.tls != nil {
+		headers["coracle-id-secret"] = c.idSecret
 	}
-	return headers, err
+	if h.secrets.token != "" {
+		headers["authorization"] = "Bearer " + h.secrets.token
+	}
+	return headers, nil
 }
 
-// RequireTransportSecurity keeps tokens off connections in plain text.
-func (c *cluster) RequireTransportSecurity() bool {
-	return c.config.Token != "" || c.config.TokenFile != ""
-}
+// RequireTransportSecurity keeps secrets off connections in plain text.
+func (h callHeaders) RequireTransportSecurity() bool { return h.secrets.tls != nil }
 
 func (c *cluster) traceparent(ctx context.Context) string {
 	if c.config.Traceparent == nil {

@@ -104,6 +104,15 @@ func (e *Error) number(name string) uint64 {
 	return number
 }
 
+// isAbort reports whether a commit or a check of reads was aborted, whatever the cause.
+func (e *Error) isAbort() bool { return e.Reason == "TRANSACTION_ABORTED" }
+
+// addsLoad reports whether a retry would worsen what has caused the error. A lock passes by itself,
+// and a node that reports an unknown outcome waits for a quorum.
+func (e *Error) addsLoad() bool {
+	return e.Kind == Overloaded && e.Reason != "KEY_LOCKED" || e.Kind == TimedOut && e.Reason != "OUTCOME_UNKNOWN"
+}
+
 // isPassing reports whether a caller that waits anyway should wait for this error to pass.
 func isPassing(err error) bool {
 	return errors.Is(err, Unavailable) || errors.Is(err, Overloaded) || errors.Is(err, TimedOut) ||

@@ -20,7 +20,7 @@ const (
 	lockTTLMin = 5 * time.Second
 	// clockMargin is four clock bounds: the leaders that write a key and judge its expiry may each
 	// be two off.
-	clockMargin = 2 * time.Second
+	clockMargin = 4 * clockBound
 	// watchedPollInterval is the pause between reads of a watched key. A watch stalls silently.
 	watchedPollInterval = 2 * time.Second
 )
@@ -57,6 +57,15 @@ func (c *Client) TryLock(ctx context.Context, name string, ttl time.Duration) (*
 // Campaign waits like [Client.Lock] to lead an election. Observers then see value, such as an
 // address. Release the lock to resign.
 func (c *Client) Campaign(ctx context.Context, name string, value []byte, ttl time.Duration) (*Lock, error) {
+	if err := checkLockTTL(ttl); err != nil {
+		return nil, err
+	}
+	// Only the first of this client's waiters asks, or each release would cost a request of each.
+	at := place{c.keyspace, name}
+	if !c.cluster.lockTurns.take(ctx, at) {
+		return nil, ended(ctx, fmt.Sprintf("the lock %q", name))
+	}
+	defer c.cluster.lockTurns.pass(at)
 	lock, err := c.claim(ctx, name, value, ttl)
 	if lock != nil || err != nil && !isPassing(err) {
 		return lock, err
@@ -129,10 +138,17 @@ func (c *Client) poll(ctx context.Context, key string) iter.Seq2[*Entry, error] 
 	}
 }
 
+func checkLockTTL(ttl time.Duration) error {
+	if ttl < lockTTLMin {
+		return refusal(InvalidArgument, "the ttl of a lock is %v, must be at least %v", ttl, lockTTLMin)
+	}
+	return nil
+}
+
 // claim makes one attempt under a new id, so that a delayed write of an earlier one revives no guard.
 func (c *Client) claim(ctx context.Context, name string, payload []byte, ttl time.Duration) (*Lock, error) {
-	if ttl < lockTTLMin {
-		return nil, refusal(InvalidArgument, "the ttl of a lock is %v, must be at least %v", ttl, lockTTLMin)
+	if err := checkLockTTL(ttl); err != nil {
+		return nil, err
 	}
 	l := &Lock{client: c, key: name, value: append([]byte(randomID()+":"), payload...), ttl: ttl}
 	l.ctx, l.end = context.WithCancel(c.cluster.ctx)
@@ -173,11 +189,11 @@ func (l *Lock) put(ctx context.Context, condition WriteOption) (Result, error) {
 // validity is how long a write lets the holder rely on the lock. Its clock may lose 1 %.
 func (l *Lock) validity() time.Duration { return l.ttl - l.ttl/100 - clockMargin }
 
-// age also asks the wall clock, because the monotonic one stands still while a machine is suspended.
+// age returns the time since the last successful write was first sent.
 func (l *Lock) age() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return max(time.Since(l.sent), time.Since(l.sent.Round(0)))
+	return age(l.sent)
 }
 
 // untilRenewal leaves two thirds of the validity for a renewal's retries.

@@ -33,21 +33,35 @@ const (
 	avoidFor = 3 * time.Second
 	// idleBytesMax is the largest buffer that an idle exchange keeps.
 	idleBytesMax = 4 << 10
+	// streamsMax limits the watches, scans and deletions on one connection; more get another. A node
+	// accepts 1,024 streams there. The rest are for other calls, and for streams that are closing.
+	streamsMax = 896
 )
 
 // node is a connection. It serves as the grpc.ClientConnInterface of calls outside the pipeline.
 type node struct {
 	*grpc.ClientConn
 	address    string
+	secrets    *secrets
+	began      time.Time
+	dial       func() *grpc.ClientConn
 	ctx        context.Context
 	cancel     context.CancelFunc
 	queue      chan *exchange // Callers wait while it is full.
 	lastID     atomic.Uint64
-	heard      atomic.Uint64 // Counts messages from the pipeline.
+	heardAt    atomic.Int64 // The time from began to the pipeline's last message.
+	isProbed   atomic.Bool
 	avoidUntil atomic.Pointer[time.Time]
 
 	mu      sync.Mutex
 	pending map[uint64]*exchange // Whoever removes one, other than its caller, completes it.
+	shared  []*shared            // The first is the node's own connection.
+}
+
+// shared is a connection with the number of its long streams.
+type shared struct {
+	*grpc.ClientConn
+	streams int
 }
 
 // exchange is one attempt on a pipeline.
@@ -78,26 +92,32 @@ func (x *exchange) release() {
 }
 
 func newNode(c *cluster, address string) *node {
-	n := &node{address: address, pending: map[uint64]*exchange{}}
+	n := &node{address: address, secrets: c.secrets.Load(), began: time.Now(), pending: map[uint64]*exchange{}}
 	n.queue = make(chan *exchange, frameOperationsMax)
 	n.ctx, n.cancel = context.WithCancel(c.ctx)
 	redial := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(c.transport),
-		grpc.WithPerRPCCredentials(c),
+		grpc.WithTransportCredentials(n.secrets.transport()),
+		grpc.WithPerRPCCredentials(callHeaders{c, n.secrets}),
 		grpc.WithUserAgent("coracle-go"),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: redial, MinConnectTimeout: 3 * c.attemptTimeout()}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 	}
-	var err error
-	n.ClientConn, err = grpc.NewClient("passthrough:///"+cmp.Or(c.config.AddressMap[address], address), options...)
-	if err != nil { // The address is malformed. A closed connection fails every call.
-		n.ClientConn, _ = grpc.NewClient("passthrough:///invalid", options...)
+	if !c.config.UseProxy {
+		options = append(options, grpc.WithNoProxy())
 	}
-	if err != nil || c.ctx.Err() != nil {
-		n.close()
+	n.dial = func() *grpc.ClientConn {
+		conn, err := grpc.NewClient("passthrough:///"+cmp.Or(c.config.AddressMap[address], address), options...)
+		if err != nil { // The address is malformed. A closed node fails every call.
+			conn, _ = grpc.NewClient("passthrough:///invalid", options...)
+			n.cancel()
+		}
+		context.AfterFunc(n.ctx, func() { conn.Close() })
+		return conn
 	}
+	n.ClientConn = n.dial()
+	n.shared = []*shared{{ClientConn: n.ClientConn}}
 	go n.send()
 	return n
 }
@@ -106,6 +126,30 @@ func (n *node) close() {
 	n.cancel()
 	n.Close()
 }
+
+// retire closes the node once its attempts have had time to end. Its streams then resume elsewhere.
+func (n *node) retire(grace time.Duration) { time.AfterFunc(grace, n.close) }
+
+// connectionFor returns a connection with room for one more stream, which must end with the context.
+func (n *node) connectionFor(ctx context.Context) *grpc.ClientConn {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	at := slices.IndexFunc(n.shared, func(s *shared) bool { return s.streams < streamsMax })
+	if at < 0 {
+		at, n.shared = len(n.shared), append(n.shared, &shared{ClientConn: n.dial()})
+	}
+	s := n.shared[at]
+	s.streams++
+	context.AfterFunc(ctx, func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		s.streams--
+	})
+	return s.ClientConn
+}
+
+// silence returns the time since the pipeline's last message.
+func (n *node) silence() time.Duration { return time.Since(n.began) - time.Duration(n.heardAt.Load()) }
 
 func (n *node) isUsable() bool {
 	until := n.avoidUntil.Load()
@@ -127,7 +171,7 @@ func appendRequest(message []byte, request *v1.PipelineRequest) ([]byte, error) 
 func (n *node) exchange(
 	ctx context.Context, limit time.Duration, request *v1.PipelineRequest,
 ) (*v1.PipelineResponse, error) {
-	x, heard := idleExchanges.Get().(*exchange), n.heard.Load()
+	x := idleExchanges.Get().(*exchange)
 	request.Id, request.TimeoutMs = n.lastID.Add(1), max(millis(limit), 1)
 	message, err := appendRequest(x.message, request)
 	if err != nil {
@@ -177,7 +221,7 @@ func (n *node) exchange(
 	}
 	x.timer.Stop()
 	// A short deadline of the caller is no evidence against the node.
-	if isLate && limit > time.Second/2 && n.heard.Load() == heard {
+	if isLate && limit > time.Second/2 && n.silence() >= limit {
 		until := time.Now().Add(avoidFor)
 		n.avoidUntil.Store(&until)
 	}
@@ -270,7 +314,7 @@ func (n *node) receive(stream v1.KvService_PipelineClient) error {
 		if err != nil {
 			return err
 		}
-		n.heard.Add(1)
+		n.heardAt.Store(int64(time.Since(n.began)))
 		n.mu.Lock()
 		for _, response := range message.Responses {
 			if x := n.pending[response.Id]; x != nil {

@@ -197,7 +197,10 @@ func (q *Queue) take(ctx context.Context) (*Task, time.Duration, error) {
 	if err := checkName("queue", q.name, 64); err != nil {
 		return nil, 0, err
 	}
-	nowMs := q.client.cluster.nowMs()
+	nowMs, err := q.client.cluster.checkedNowMs(ctx)
+	if err != nil {
+		return nil, 0, err
+	}
 	fromMs, err := q.start(ctx, nowMs)
 	if err != nil {
 		return nil, 0, err
@@ -296,7 +299,11 @@ func (t *Task) move(ctx context.Context, to string) error {
 
 // Extend hides the task until timeout from now, so that long work does not run twice.
 func (t *Task) Extend(ctx context.Context, timeout time.Duration) error {
-	return t.move(ctx, taskKey(t.queue.name, t.queue.client.cluster.nowMs()+millis(timeout), t.ID))
+	nowMs, err := t.queue.client.cluster.checkedNowMs(ctx)
+	if err != nil {
+		return err
+	}
+	return t.move(ctx, taskKey(t.queue.name, nowMs+millis(timeout), t.ID))
 }
 
 // Done deletes the task.

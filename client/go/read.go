@@ -47,6 +47,8 @@ type reading struct {
 	keysOnly   bool
 	resume     []byte
 	err        error
+
+	usesDeadline bool // See the field of resumable.
 }
 
 func readingOf(options []ReadOption) *reading {

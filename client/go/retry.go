@@ -10,7 +10,9 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	v1 "coracle/v1"
@@ -19,9 +21,14 @@ import (
 const (
 	// A backoff begins at about one commit, and ends at a fraction of an election.
 	backoffFirst, backoffMax = 10 * time.Millisecond, 500 * time.Millisecond
-	// refusalsMax is how often a call meets a refused credential: one node may have an old policy,
-	// and a new stream reads the token's file again.
+	// doublingsMax is how often the limit of a call's attempts doubles.
+	doublingsMax = 3
+	// refusalsMax is how often a call meets a refusal of the same credentials. One node may be wrong
+	// alone: its clock is off, or it lacks the newest policy.
 	refusalsMax = 3
+	// The retry budget outlasts one stalled node. It then allows one retry for five calls, and ten
+	// a second for a client with little traffic.
+	tokensMax, tokensPerCall, tokensPerSecond = 500, 0.2, 10
 	// shardsMax is the most shards of a cluster. Beyond it, idle client ids are dropped.
 	shardsMax = 4096
 	// roundTripMax limits how far a map lengthens the timeouts, as in the Rust client.
@@ -30,21 +37,29 @@ const (
 
 // call is the state of a call between its attempts.
 type call struct {
-	keyspace   string
-	key        []byte // Routes the call. Empty means any node.
-	anyReplica bool
-	isWrite    bool
-	outcome    Outcome  // Of all attempts so far; empty means NotApplied.
-	failed     []string // The address of each failed attempt.
-	id         *v1.RequestId
-	sequences  *sequences
+	keyspace    string
+	others      []string // The further keyspaces of a batch.
+	key         []byte   // Routes the call. Empty means any node.
+	anyReplica  bool
+	isWrite     bool
+	isPipelined bool
+	endsOnAbort bool     // An aborted commit is not repeated.
+	outcome     Outcome  // Of all attempts so far; empty means NotApplied.
+	failed      []string // The address of each attempt that another node may do better.
+	id          *v1.RequestId
+	sequences   *sequences
 }
+
+// tally counts the failed attempts of a call.
+type tally struct{ attempts, timeouts, refusals, unknownKeyspaces int }
 
 func (c *cluster) roundTrip() time.Duration {
 	return min(time.Duration(c.routes.Load().GetRoundTripMs())*time.Millisecond, roundTripMax)
 }
 
 func (c *cluster) attemptTimeout() time.Duration { return time.Second + 6*c.roundTrip() }
+
+func (c *cluster) attemptTimeoutMax() time.Duration { return c.attemptTimeout() << doublingsMax }
 
 func (c *cluster) timeout() time.Duration {
 	return cmp.Or(c.config.Timeout, 5*time.Second+60*c.roundTrip())
@@ -62,45 +77,98 @@ func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Co
 // retryWithin makes attempts until one succeeds, fails for good, or the time is over. Each attempt
 // must end within its limit, or with the context.
 func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time.Duration, *node) error) error {
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		deadline = time.Now().Add(c.timeout())
+	began := time.Now() // Of the first attempt since the last abort.
+	deadline, hasDeadline := ctx.Deadline()
+	if !hasDeadline {
+		deadline = began.Add(c.timeout())
 	}
 	defer c.ids.close(call)
 	var e *Error
-	for refusals, timeouts := 0, 0; ctx.Err() == nil && c.ctx.Err() == nil; {
+	var count tally
+	for now := began; ctx.Err() == nil && c.ctx.Err() == nil; now = time.Now() {
+		if e != nil && now.After(deadline) {
+			break
+		} else if e != nil && e.isAbort() {
+			began = now
+		}
+		c.recordAttempt(now)
 		n := c.choose(call)
 		// Later attempts wait longer, because a healthy node can be slow.
-		limit := min(c.attemptTimeout()<<min(timeouts/2, 3), time.Until(deadline))
+		limit := min(c.attemptTimeout()<<min(count.timeouts/2, doublingsMax), deadline.Sub(now))
 		err := attempt(limit, n)
 		if err == nil {
 			return nil
 		}
+		previous := e
 		e = statusError(err, n.address)
-		call.failed = append(call.failed, n.address)
-		c.observeTime(e.number("server_time_ms"))
-		switch e.Kind {
-		case Unauthenticated:
-			refusals++
-		case TimedOut:
-			timeouts++
-			c.suspect()
-		case Unavailable:
-			c.suspect()
+		isSilent := e.Kind == TimedOut && e.Reason == "" && n.silence() >= limit/2
+		if isSilent && limit > time.Second/2 {
+			go c.probe(n)
 		}
-		if !c.goesOn(call, e) || refusals == refusalsMax {
+		c.learn(call, &count, n, e)
+		if e.Kind == Unauthenticated && c.renew(ctx, deadline, n, e) {
+			count.refusals = 0
+		}
+		if !c.goesOn(call, count, e) {
 			break
 		}
-		longest := min(backoffFirst<<min(len(call.failed)-1, 8), backoffMax)
-		wait := max(min(rand.N(longest), time.Until(deadline)/2), e.RetryAfter)
-		if wait+time.Millisecond > time.Until(deadline) {
-			if ok {
+		spare := time.Until(deadline) - time.Millisecond
+		if e.isAbort() {
+			// A commit that the deadline cuts short has an unknown outcome, so leave it room.
+			spare -= 2 * time.Since(began)
+		}
+		if spare < e.RetryAfter {
+			// An attempt that the deadline cut short says less than the one before it.
+			if e.Kind == TimedOut && previous != nil && !previous.isAbort() && limit < c.attemptTimeout() {
+				e = previous
+			}
+			if hasDeadline {
 				e.cause = context.DeadlineExceeded
 			}
 			break
 		}
-		sleep(ctx, wait)
+		// A write in doubt must learn its outcome, even without a token.
+		if call.isPipelined && e.addsLoad() && !isSilent && !c.budget.spend(time.Now()) && call.outcome == "" {
+			break
+		}
+		sleep(ctx, max(min(pauseAfter(count.attempts), spare/2), e.RetryAfter))
 	}
+	return c.failure(ctx, call, count, e)
+}
+
+// pauseAfter returns the backoff after this many failures, with full jitter.
+func pauseAfter(failures int) time.Duration {
+	return rand.N(min(backoffFirst<<min(failures-1, 8), backoffMax))
+}
+
+// learn counts a failed attempt on a node, and notes what it says about the cluster.
+func (c *cluster) learn(call *call, count *tally, n *node, e *Error) {
+	count.attempts++
+	c.observeTime(e.number("server_time_ms"))
+	// Another node would only forward the call to the leader that has asked it to wait.
+	isPaced := e.Kind == Overloaded || e.Kind == RateLimited || e.isAbort()
+	if r := c.routes.Load(); !isPaced || !call.isPipelined || call.anyReplica ||
+		r.nodes[r.shard(call.keyspace, call.key).GetLeaderNode()].GetAddress() != n.address {
+		call.failed = append(call.failed, n.address)
+	}
+	switch {
+	case e.Kind == Unauthenticated:
+		count.refusals++
+	case e.Kind == TimedOut:
+		count.timeouts++
+		notify(c.doubt)
+	case e.Reason == "UNKNOWN_KEYSPACE":
+		count.unknownKeyspaces++
+		if c.routes.Load().hasKeyspaces(call) {
+			notify(c.doubt)
+		}
+	case e.Kind == Unavailable:
+		notify(c.doubt)
+	}
+}
+
+// failure completes the error of a call. e is that of its last attempt, or nil if it made none.
+func (c *cluster) failure(ctx context.Context, call *call, count tally, e *Error) *Error {
 	if e == nil {
 		e = ended(ctx, "the first attempt")
 	}
@@ -108,17 +176,23 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 	if e.Reason == "UNKNOWN_KEYSPACE" && call.keyspace != "" && c.routes.Load().keyspaces[call.keyspace] == nil {
 		e.Message = fmt.Sprintf("no keyspace %q: see `coracle keyspace ls`, or call CreateKeyspace", call.keyspace)
 	}
+	if e.isAbort() {
+		e.Message = strings.TrimSuffix(e.Message, ": send the batch again under a new request id")
+		if e.Metadata["cause"] == "unavailable" {
+			e.Kind, e.Message = Unavailable, e.Message+": see `coracle status`"
+		}
+	}
 	if c.ctx.Err() != nil {
 		e.Kind, e.Message = Closed, "the client has been closed"
 	} else if e.cause = cmp.Or(ctx.Err(), e.cause); errors.Is(e.cause, context.Canceled) {
 		e.Kind, e.Message = Canceled, "the call was canceled"
 	}
-	e.Outcome, e.Attempts, e.isWrite = cmp.Or(call.outcome, NotApplied), len(call.failed), call.isWrite
+	e.Outcome, e.Attempts, e.isWrite = cmp.Or(call.outcome, NotApplied), count.attempts, call.isWrite
 	return e
 }
 
 // goesOn records the outcome of a failed attempt, and returns whether another may succeed.
-func (c *cluster) goesOn(call *call, e *Error) bool {
+func (c *cluster) goesOn(call *call, count tally, e *Error) bool {
 	if call.id != nil {
 		isRejected := (e.Kind == TooLarge || e.Kind == InvalidArgument) && e.number("index") != 0
 		switch {
@@ -130,7 +204,7 @@ func (c *cluster) goesOn(call *call, e *Error) bool {
 			// So is an abort.
 			call.outcome = ""
 			c.ids.close(call)
-			return true
+			return !call.endsOnAbort
 		case e.Kind == RetryWindowPassed && call.outcome != "":
 			return false
 		case (e.Kind == RetryWindowPassed || e.Reason == "CLOCK_OUT_OF_BOUND") && call.outcome == "":
@@ -141,7 +215,32 @@ func (c *cluster) goesOn(call *call, e *Error) bool {
 	if call.isWrite && e.Outcome != NotApplied && call.outcome != Applied {
 		call.outcome = e.Outcome
 	}
-	return isPassing(e) || e.Kind == NotInitialized || e.Kind == Unauthenticated
+	if e.Reason == "UNKNOWN_KEYSPACE" {
+		// One of the two maps is old, or both are: a node that is cut off keeps its own.
+		return c.routes.Load().hasKeyspaces(call) || count.unknownKeyspaces == 1
+	}
+	return isPassing(e) || e.Kind == NotInitialized || e.Kind == Unauthenticated && count.refusals < refusalsMax
+}
+
+// budget is a token bucket that limits the retries which worsen an overload. It begins full.
+type budget struct {
+	calls atomic.Int64 // Since the last refill.
+
+	mu       sync.Mutex
+	spent    float64 // From 0 to tokensMax.
+	refilled time.Time
+}
+
+// spend takes a token, and returns false if there is none.
+func (b *budget) spend(now time.Time) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	earned := max(now.Sub(b.refilled), 0).Seconds()*tokensPerSecond + float64(b.calls.Swap(0))*tokensPerCall
+	if b.spent, b.refilled = max(b.spent-earned, 0), now; b.spent+1 > tokensMax {
+		return false
+	}
+	b.spent++
+	return true
 }
 
 // requestID returns the id of a write, and draws one if it has none.
@@ -199,6 +298,8 @@ func (ids *requestIDs) close(call *call) {
 func (c *cluster) pipelined(
 	ctx context.Context, call *call, build func() *v1.PipelineRequest,
 ) (response *v1.PipelineResponse, err error) {
+	call.isPipelined = true
+	c.budget.calls.Add(1)
 	err = c.retryWithin(ctx, call, func(limit time.Duration, n *node) (err error) {
 		response, err = n.exchange(ctx, limit, c.traced(ctx, build()))
 		return err
@@ -212,63 +313,4 @@ func (c *cluster) traced(ctx context.Context, request *v1.PipelineRequest) *v1.P
 		request.TraceContext, _ = hex.DecodeString(parent[3:35] + parent[36:52] + parent[53:55])
 	}
 	return request
-}
-
-type receiver[T any] interface{ Recv() (T, error) }
-
-// resumable reads a stream, and opens it again on any node after a failure.
-type resumable[T any] struct {
-	cluster *cluster
-	call    call
-	// open starts a stream that continues after the last part.
-	open func(context.Context, *node) (receiver[T], error)
-	// patience is how long an open stream may stay silent.
-	patience time.Duration
-	// isReplaced reports whether the parts so far mean nothing in the current cluster.
-	isReplaced func(began, now *routes) bool
-
-	began  *routes
-	stream receiver[T]
-	cancel context.CancelFunc
-}
-
-func (r *resumable[T]) close() {
-	if r.stream = nil; r.cancel != nil {
-		r.cancel()
-	}
-}
-
-// next returns the next part. Every call must pass the same context.
-func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
-	c := r.cluster
-	if r.stream != nil {
-		timer := time.AfterFunc(r.patience, r.cancel)
-		part, err = r.stream.Recv()
-		if timer.Stop(); err == nil {
-			return part, nil
-		}
-	}
-	// The context's deadline is that of the whole stream, so each part gets its own.
-	limited, cancel := context.WithTimeout(ctx, c.timeout())
-	defer cancel()
-	r.call.failed = nil
-	err = c.retry(limited, &r.call, func(attempt context.Context, n *node) (err error) {
-		r.close()
-		now := c.routes.Load()
-		if r.began != nil && r.isReplaced(r.began, now) {
-			return refusal(VersionGone, "another cluster has replaced the one where this began: start again")
-		}
-		streaming, cancel := context.WithCancel(ctx)
-		r.cancel = cancel
-		defer context.AfterFunc(attempt, cancel)()
-		stream, err := r.open(streaming, n)
-		if err == nil {
-			part, err = stream.Recv()
-		}
-		if err == nil {
-			r.stream, r.began = stream, now
-		}
-		return err
-	})
-	return part, err
 }

@@ -6,7 +6,9 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"fmt"
 	"net"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -26,13 +28,17 @@ var silence = &v1.PipelineError{}
 type scripted struct {
 	v1.UnimplementedKvServiceServer
 	v1.UnimplementedClusterServiceServer
+	v1.UnimplementedFeedServiceServer
 	address string
 	server  *grpc.Server
 
 	mu       sync.Mutex
 	shardMap *v1.ShardMap
 	script   []*v1.PipelineError // After its end, writes succeed. Nil breaks the stream.
+	repeats  bool                // The script's last step has no end.
 	requests []*v1.PipelineRequest
+	asked    int                                    // The calls of GetMap.
+	watch    func(v1.FeedService_WatchServer) error // Serves each watch.
 }
 
 func startScripted(t *testing.T, shardMap *v1.ShardMap, script ...*v1.PipelineError) *scripted {
@@ -41,6 +47,7 @@ func startScripted(t *testing.T, shardMap *v1.ShardMap, script ...*v1.PipelineEr
 	shardMap.Nodes = []*v1.Node{{Id: 1, Address: s.address}}
 	v1.RegisterKvServiceServer(server, s)
 	v1.RegisterClusterServiceServer(server, s)
+	v1.RegisterFeedServiceServer(server, s)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	return s
@@ -49,7 +56,30 @@ func startScripted(t *testing.T, shardMap *v1.ShardMap, script ...*v1.PipelineEr
 func (s *scripted) GetMap(context.Context, *v1.GetMapRequest) (*v1.GetMapResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.asked++
 	return &v1.GetMapResponse{Map: s.shardMap}, nil
+}
+
+func (s *scripted) Watch(stream v1.FeedService_WatchServer) error {
+	s.mu.Lock()
+	watch := s.watch
+	s.mu.Unlock()
+	return watch(stream)
+}
+
+// set changes the node, or reads it.
+func (s *scripted) set(change func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	change()
+}
+
+func (s *scripted) connect(t *testing.T, config coracle.Config) *coracle.Client {
+	patience, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	kv := must(config.Connect(patience, s.address))
+	t.Cleanup(func() { kv.Close() })
+	return kv
 }
 
 func (s *scripted) Pipeline(stream v1.KvService_PipelineServer) error {
@@ -66,7 +96,9 @@ func (s *scripted) Pipeline(stream v1.KvService_PipelineServer) error {
 			s.mu.Lock()
 			if s.requests = append(s.requests, request); len(s.script) > 0 {
 				response.Result = &v1.PipelineResponse_Error{Error: s.script[0]}
-				s.script = s.script[1:]
+				if len(s.script) > 1 || !s.repeats {
+					s.script = s.script[1:]
+				}
 			}
 			s.mu.Unlock()
 			if response.GetError() == silence {
@@ -122,8 +154,7 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			node := startScripted(t, &v1.ShardMap{ClusterId: "a"}, c.script...)
-			kv := must(coracle.Connect(ctx, node.address))
-			defer kv.Close()
+			kv := node.connect(t, patient)
 			var outcome coracle.Outcome
 			_, err := kv.Increment(ctx, "n", 1)
 			if e := (*coracle.Error)(nil); errors.As(err, &e) {
@@ -135,6 +166,193 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 			}
 			equal(t, []any{outcome, len(ids)}, []any{c.outcome, c.ids})
 		})
+	}
+}
+
+func TestALastAbortSaysWhetherAShardWasUnavailable(t *testing.T) {
+	t.Parallel()
+	for cause, kind := range map[string]coracle.Kind{"unavailable": coracle.Unavailable, "locked": coracle.TransactionConflict} {
+		// The node's delay outlasts the call, so that no attempt is cut short.
+		abort := fault(codes.Aborted, "TRANSACTION_ABORTED", coracle.NotApplied, "cause", cause)
+		abort.RetryAfterMs = uint64(time.Hour.Milliseconds())
+		kv := startScripted(t, &v1.ShardMap{ClusterId: "a"}, abort, abort).connect(t, patient)
+		fails(t, errorOf(kv.Put(ctx, "k", nil)), kind)
+
+		// Two more runs of this length do not fit, so there is no second commit.
+		limited, cancel := context.WithTimeout(ctx, 5*time.Second)
+		defer cancel()
+		runs := 0
+		err := kv.Transact(limited, func(tx *coracle.Tx) error {
+			runs++
+			time.Sleep(1700 * time.Millisecond)
+			tx.Put("k", nil)
+			return nil
+		})
+		fails(t, err, kind)
+		equal(t, []any{runs, err.(*coracle.Error).Outcome}, []any{1, coracle.NotApplied})
+	}
+}
+
+func TestTheBudgetEndsRetriesButNoWriteInDoubt(t *testing.T) {
+	t.Parallel()
+	overloaded := fault(codes.ResourceExhausted, "OVERLOADED", coracle.NotApplied)
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a"}, overloaded)
+	node.set(func() { node.repeats = true })
+	kv := node.connect(t, patient)
+	began := time.Now()
+	together(1000, func(int) {
+		if _, err := kv.Put(ctx, "k", nil); !errors.Is(err, coracle.Overloaded) {
+			t.Error(err)
+		}
+	})
+	if retries := len(node.seen()) - 1000; retries < 500 || retries > 700+int(10*time.Since(began).Seconds()) {
+		t.Errorf("1,000 calls made %d retries", retries)
+	}
+	for _, free := range []*v1.PipelineError{
+		fault(codes.DeadlineExceeded, "OUTCOME_UNKNOWN", coracle.Unknown),
+		fault(codes.ResourceExhausted, "KEY_LOCKED", coracle.NotApplied),
+		fault(codes.ResourceExhausted, "RATE_LIMITED", coracle.NotApplied),
+		fault(codes.ResourceExhausted, "OVERLOADED", coracle.Unknown),
+	} {
+		node.set(func() { node.script, node.repeats = slices.Repeat([]*v1.PipelineError{free}, 200), false })
+		together(200, func(int) {
+			if _, err := kv.Put(ctx, "k", nil); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}
+
+func TestACallThatMustWaitStaysWithTheLeader(t *testing.T) {
+	limited := fault(codes.ResourceExhausted, "RATE_LIMITED", coracle.NotApplied)
+	overloaded := fault(codes.ResourceExhausted, "OVERLOADED", coracle.NotApplied)
+	aborted := fault(codes.Aborted, "TRANSACTION_ABORTED", coracle.NotApplied)
+	noQuorum := fault(codes.Unavailable, "NO_QUORUM", coracle.NotApplied)
+	shardMap := &v1.ShardMap{ClusterId: "a", Keyspaces: []*v1.Keyspace{{Name: "default"}}}
+	shardMap.Shards = []*v1.Shard{{}, {Id: 1, LeaderNode: 1}}
+	other := startScripted(t, &v1.ShardMap{ClusterId: "a"})
+	leader := startScripted(t, shardMap, limited, overloaded, aborted, noQuorum)
+	leader.set(func() {
+		shardMap.Epoch, shardMap.Nodes = 2, append(shardMap.Nodes, &v1.Node{Id: 2, Address: other.address})
+	})
+	must(leader.connect(t, patient).Put(ctx, "k", nil))
+	equal(t, []int{len(leader.seen()), len(other.seen())}, []int{4, 1})
+}
+
+func TestOneNodeDoesNotDecideThatAKeyspaceIsMissing(t *testing.T) {
+	missing := fault(codes.NotFound, "UNKNOWN_KEYSPACE", coracle.NotApplied)
+	shardMap := &v1.ShardMap{ClusterId: "a", Keyspaces: []*v1.Keyspace{{Name: "known"}}}
+	node := startScripted(t, shardMap, missing, missing, missing, missing, missing)
+	kv := node.connect(t, patient)
+	_, err := kv.Keyspace("unknown").Put(ctx, "k", nil)
+	fails(t, err, coracle.NotFound)
+	equal(t, err.(*coracle.Error).Attempts, 2)
+	must(kv.Keyspace("known").Put(ctx, "k", nil))
+}
+
+func TestAnAttemptThatIsCutShortKeepsTheEarlierCause(t *testing.T) {
+	t.Parallel()
+	noQuorum := fault(codes.Unavailable, "NO_QUORUM", coracle.NotApplied)
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a", RoundTripMs: 400}, noQuorum, silence)
+	limited, cancel := context.WithTimeout(ctx, 3*time.Second)
+	defer cancel()
+	_, err := node.connect(t, patient).Put(limited, "k", nil)
+	e := err.(*coracle.Error)
+	equal(t, []any{e.Reason, e.Outcome}, []any{"NO_QUORUM", coracle.Unknown})
+}
+
+// The node has no WatchMap, so a busy client surveys it once a second.
+func TestAnIdleClientWaitsBeforeItLooksForAMap(t *testing.T) {
+	t.Parallel()
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})
+	const clients = 20
+	var last *coracle.Client
+	for range clients {
+		last = node.connect(t, patient)
+	}
+	asked := func() (count int) {
+		node.set(func() { count, node.asked = node.asked, 0 })
+		return count
+	}
+	eventually(t, "a quiet time", func() bool {
+		asked()
+		time.Sleep(2 * time.Second)
+		return asked() < clients/2
+	})
+	node.set(func() { node.shardMap = &v1.ShardMap{ClusterId: "a", Nodes: node.shardMap.Nodes, ServerTimeMs: 1} })
+	must(last.Put(ctx, "k", nil))
+	eventually(t, "the new map", func() bool { return last.NowMs() < 1e9 })
+}
+
+func TestAWatchResumesWithItsArcsAfterABreakOrAStall(t *testing.T) {
+	node, requests := startScripted(t, &v1.ShardMap{ClusterId: "a"}), make(chan *v1.WatchRequest, 100)
+	node.set(func() {
+		node.watch = func(stream v1.FeedService_WatchServer) error {
+			request, err := stream.Recv()
+			requests <- request
+			if request.GetAfterVersion() == 0 {
+				arcs := []*v1.ArcVersion{{Start: 10, End: 20, Version: 900}, {Start: 30, Version: 800}}
+				return stream.Send(&v1.WatchResponse{ResolvedVersion: 5, Arcs: arcs})
+			}
+			stalled := &v1.WatchResponse{ResolvedVersion: 850, Arcs: []*v1.ArcVersion{{Start: 15, End: 25, Version: 950}}}
+			for ; err == nil; time.Sleep(10 * time.Millisecond) {
+				err = stream.Send(stalled)
+			}
+			return err
+		}
+	})
+	kv := node.connect(t, patient)
+	kv.SetWatchStall(100 * time.Millisecond)
+	go func() {
+		for range kv.Watch(ctx, coracle.All(), coracle.WatchOptions{}) {
+		}
+	}()
+	for _, want := range []string{
+		"5: 0-10@0 10-20@900 20-30@0 30-0@800", "850: 0-10@0 10-15@900 15-25@950 25-0@0",
+	} {
+		eventually(t, want, func() bool {
+			select {
+			case request := <-requests:
+				text := fmt.Sprint(request.GetAfterVersion(), ":")
+				for _, arc := range request.GetArcs() {
+					text += fmt.Sprintf(" %d-%d@%d", arc.Start, arc.End, arc.Version)
+				}
+				return text == want
+			default:
+				return false
+			}
+		})
+	}
+}
+
+func TestOnlyAWatchThatHasBegunWaitsOutRefusals(t *testing.T) {
+	t.Parallel()
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})
+	serve := func(resolved uint64) {
+		node.set(func() {
+			node.watch = func(stream v1.FeedService_WatchServer) error {
+				if resolved != 0 {
+					_ = stream.Send(&v1.WatchResponse{ResolvedVersion: resolved})
+				}
+				return status.Error(codes.ResourceExhausted, "too many watches")
+			}
+		})
+	}
+	limited, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	watch := node.connect(t, coracle.Config{Timeout: 2 * time.Second}).Watch(limited, coracle.All(), coracle.WatchOptions{})
+	serve(0)
+	for _, err := range watch {
+		fails(t, err, coracle.Overloaded)
+	}
+	check(limited.Err())
+	serve(1)
+	for event, err := range watch {
+		if check(err); event.Resolved == 2 {
+			break
+		}
+		serve(0)
+		time.AfterFunc(3*time.Second, func() { serve(2) })
 	}
 }
 

@@ -53,6 +53,15 @@ func (r *routes) index() {
 	}
 }
 
+// hasKeyspaces reports whether the map has every keyspace of a call.
+func (r *routes) hasKeyspaces(call *call) bool {
+	isMissing := func(keyspace string) bool {
+		_, _, ok := r.entity(keyspace, nil)
+		return !ok
+	}
+	return !isMissing(call.keyspace) && !slices.ContainsFunc(call.others, isMissing)
+}
+
 // entity returns the part of a key that is hashed, and the id of its keyspace if the map has it.
 func (r *routes) entity(keyspace string, key []byte) (entity []byte, id uint32, ok bool) {
 	name, _, _ := strings.Cut(keyspace, "@")

@@ -8,6 +8,7 @@ import (
 	"iter"
 	"strings"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
 	v1 "coracle/v1"
@@ -104,12 +105,12 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 		scan.Start, scan.End, scan.Prefix = keys.bounds()
 		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
 		pages.patience, pages.isReplaced = 2*c.cluster.attemptTimeout(), hasSwitched
-		pages.call.anyReplica = r.anyReplica
-		pages.open = func(ctx context.Context, n *node) (receiver[*v1.ScanResponse], error) {
+		pages.call.anyReplica, pages.usesDeadline = r.anyReplica, r.usesDeadline
+		pages.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.ScanResponse], error) {
 			if r.needs() != 0 {
 				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-needs", "1")
 			}
-			return v1.NewKvServiceClient(n).Scan(ctx, scan)
+			return v1.NewKvServiceClient(conn).Scan(ctx, scan)
 		}
 		defer pages.close()
 		for {
@@ -217,9 +218,9 @@ func (c *Client) DeleteRangeSteps(ctx context.Context, keys Range, steps Steps) 
 		var before uint64 // Each stream counts from 0.
 		parts := resumable[*v1.DeleteRangeResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
 		parts.patience, parts.isReplaced, parts.call.isWrite = c.cluster.timeout(), hasSwitched, true
-		parts.open = func(ctx context.Context, n *node) (receiver[*v1.DeleteRangeResponse], error) {
+		parts.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.DeleteRangeResponse], error) {
 			before = deleted.Keys
-			return v1.NewKvServiceClient(n).DeleteRange(ctx, request)
+			return v1.NewKvServiceClient(conn).DeleteRange(ctx, request)
 		}
 		defer parts.close()
 		for !deleted.IsDone {

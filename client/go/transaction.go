@@ -11,18 +11,32 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	v1 "coracle/v1"
 )
 
-// rangeKeysMax is the most keys that a commit checks in one range.
-const rangeKeysMax = 10_000
+const (
+	// rangeKeysMax is the most keys that a commit checks in one range.
+	rangeKeysMax = 10_000
+	// timeoutCalls is the default timeout in those of calls: several runs, each with a failover.
+	timeoutCalls = 6
+	// growthsMax is how often the longest pause between runs grows fourfold, from a run's duration.
+	// Runs that will fail take locks too, so of hundreds of rivals only a few may run at a time.
+	growthsMax = 4
+	// A pause is at most runPauseMax, or after a slow run slowPauseRuns times its duration.
+	runPauseMax, slowPauseRuns = time.Second, 16
+)
 
-// Tx reads and writes the keys of one keyspace during one run of a transaction. It is not safe for
-// concurrent use. A failed call spoils the run, even if the caller ignores its error.
+// Tx reads and writes the keys of one keyspace during one run of a transaction. Goroutines may
+// share it, but their calls run one at a time, and the transaction's function must wait for them. A
+// failed call spoils the run, even if the caller ignores its error.
 type Tx struct {
 	client *Client
 	run    *run
@@ -31,7 +45,10 @@ type Tx struct {
 type place struct{ keyspace, key string }
 
 type run struct {
-	ctx     context.Context
+	ctx  context.Context
+	open atomic.Int32 // The calls that hold or await mu.
+
+	mu      sync.Mutex
 	floor   Version // An earlier run has seen a change at this version.
 	version Version // Of all reads; 0 while there is at most one Get.
 	reads   map[place]*Entry
@@ -41,37 +58,51 @@ type run struct {
 	pushes  []Op
 	checks  []Op // The caller's conditions.
 	err     error
+
+	contended []place // The keys that its commit has failed to write, in ascending order.
+}
+
+// enter begins a call of the run's function, and returns what ends that call.
+func (r *run) enter() (leave func()) {
+	r.open.Add(1)
+	r.mu.Lock()
+	return func() {
+		r.mu.Unlock()
+		r.open.Add(-1)
+	}
 }
 
 // Transact calls body, and commits its writes atomically if all that it read is unchanged.
-// Otherwise it calls body again, until the timeout ends it with [TransactionConflict]. So body must
-// have no other effects. If body returns an error, nothing is written, and Transact returns it.
+// Otherwise it calls body again, so body must have no other effects. If body returns an error,
+// nothing is written, and Transact returns it.
+//
+// All runs together last until the context's deadline, or else six times [Config.Timeout]. When no
+// time is left for another, the error is [TransactionConflict], or [Unavailable] if a shard did not
+// answer the last one. Transactions of one client that have failed to write a key take turns at it.
 //
 // Transactions are strictly serializable. One may use 1,000 keys in 128 entities, and write 4 MiB.
 func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, 2*c.cluster.timeout())
+		ctx, cancel = context.WithTimeout(ctx, min(c.cluster.timeout(), math.MaxInt64/timeoutCalls)*timeoutCalls)
 		defer cancel()
 	}
+	deadline, _ := ctx.Deadline()
 	var floor Version
 	var conflict *Error
+	var held []place
+	defer func() { c.cluster.commitTurns.pass(held...) }()
 	for runs := 1; ; runs++ {
+		began := time.Now()
 		r := &run{ctx: ctx, floor: floor, reads: map[place]*Entry{}, writes: map[place]Op{}}
 		tx := &Tx{c, r}
 		own := body(tx)
-		if r.err == nil && own == nil && len(r.writes)+len(r.pushes)+len(r.checks) > 0 {
-			r.err = tx.commit()
-		} else if r.err == nil {
-			r.err = tx.validate() // An error of body may rest on old reads too.
-		}
-		e, _ := r.err.(*Error)
-		r.err = refusal(InvalidArgument, "this run of the transaction has ended")
+		e, kind := tx.finish(own), TransactionConflict
 		switch {
 		case e == nil:
 			return own
-		case e.Kind == TransactionConflict:
-			floor = max(r.floor, Version(e.number("version")))
+		case e.Kind == TransactionConflict || e.Kind == Unavailable && e.isAbort():
+			kind, floor = e.Kind, max(r.floor, Version(e.number("version")))
 		case e.Kind == VersionGone && e.Outcome == NotApplied:
 			// The history moves on meanwhile, so the next run reads 250 ms after its start.
 			floor = max(r.floor, Version(e.number("oldest_version")+250<<logicalBits))
@@ -81,12 +112,57 @@ func (c *Client) Transact(ctx context.Context, body func(*Tx) error) error {
 		default:
 			return e
 		}
-		conflict = refusal(TransactionConflict, "the transaction did not commit in time: %s", e.Message)
-		if conflict.Attempts = runs; !sleep(ctx, rand.N(min(backoffFirst<<min(runs-1, 8), backoffMax))) {
-			conflict.cause = ctx.Err()
+		conflict = refusal(kind, "the transaction did not commit in time: %s", e.Message)
+		conflict.Attempts, conflict.cause = runs, context.DeadlineExceeded
+		// A commit that the deadline cuts short has an unknown outcome, so leave it room.
+		took := max(time.Since(began), time.Millisecond)
+		latest := deadline.Add(-2 * took)
+		longest := min(took<<(2*min(runs-1, growthsMax)), max(runPauseMax, slowPauseRuns*took), time.Until(latest))
+		if longest <= 0 || !sleep(ctx, rand.N(longest)) {
+			conflict.cause = cmp.Or(ctx.Err(), conflict.cause)
 			return conflict
 		}
+		held = c.cluster.exchangeTurns(ctx, held, r.contended, latest)
 	}
+}
+
+// exchangeTurns exchanges the turns held for those wanted, if any. It returns none after a long
+// wait, because a holder's function may hang, or may itself wait for this transaction.
+func (c *cluster) exchangeTurns(ctx context.Context, held, wanted []place, latest time.Time) []place {
+	if len(wanted) == 0 || slices.Equal(held, wanted) {
+		return held
+	}
+	c.commitTurns.pass(held...)
+	ctx, cancel := context.WithTimeout(ctx, min(c.timeout(), time.Until(latest)/2))
+	defer cancel()
+	if !c.commitTurns.take(ctx, wanted...) {
+		return nil
+	}
+	return wanted
+}
+
+// finish ends a run whose function has returned own. It returns nil if that result stands.
+func (tx *Tx) finish(own error) *Error {
+	r := tx.run
+	isAbandoned := own == nil && r.open.Load() > 0
+	defer r.enter()()
+	switch {
+	case isAbandoned:
+		r.err = refusal(InvalidArgument, "the transaction's function returned during a call of its Tx, "+
+			"so nothing was written: wait for its goroutines")
+	case r.err != nil:
+	case own == nil && len(r.writes)+len(r.pushes)+len(r.checks) > 0:
+		if r.err = tx.commit(); r.err != nil {
+			r.contended = slices.SortedFunc(slices.Values(r.written), func(a, b place) int {
+				return cmp.Or(cmp.Compare(a.keyspace, b.keyspace), cmp.Compare(a.key, b.key))
+			})
+		}
+	default:
+		r.err = tx.validate() // An error of the function may rest on old reads too.
+	}
+	e, _ := r.err.(*Error)
+	r.err = refusal(InvalidArgument, "this run of the transaction has ended")
+	return e
 }
 
 // Keyspace returns a handle of the same run for the keys of another keyspace.
@@ -94,6 +170,11 @@ func (tx *Tx) Keyspace(name string) *Tx { return &Tx{tx.client.Keyspace(name), t
 
 // Get returns a key's entry, or nil. It sees the run's own writes, with version 0.
 func (tx *Tx) Get(key string) (*Entry, error) {
+	defer tx.run.enter()()
+	return tx.get(key)
+}
+
+func (tx *Tx) get(key string) (*Entry, error) {
 	r, at := tx.run, place{tx.client.keyspace, key}
 	if op, ok := r.writes[at]; ok && r.err == nil {
 		return op.entry(), nil
@@ -118,6 +199,7 @@ func (tx *Tx) Get(key string) (*Entry, error) {
 // MultiGet is [Tx.Get] for many keys, which it reads together. It returns their entries in order.
 func (tx *Tx) MultiGet(keys []string) ([]*Entry, error) {
 	r := tx.run
+	defer r.enter()()
 	unread := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
 		_, isRead := r.reads[place{tx.client.keyspace, key}]
 		_, isWritten := r.writes[place{tx.client.keyspace, key}]
@@ -134,7 +216,7 @@ func (tx *Tx) MultiGet(keys []string) ([]*Entry, error) {
 	}
 	entries := make([]*Entry, len(keys))
 	for i, key := range keys {
-		entries[i], _ = tx.Get(key) // The run keeps the error.
+		entries[i], _ = tx.get(key) // The run keeps the error.
 	}
 	if r.err != nil {
 		return nil, r.err
@@ -148,15 +230,31 @@ func (tx *Tx) version() Version {
 	if r.version != 0 {
 		return r.version
 	}
-	r.version = max(Version(c.nowMs()<<logicalBits), Version(c.written.Load()), r.floor)
-	for at, first := range r.reads {
+	var nowMs uint64
+	if nowMs, r.err = c.checkedNowMs(r.ctx); r.err != nil {
+		return 0
+	}
+	r.version = max(Version(nowMs<<logicalBits), Version(c.written.Load()), r.floor)
+	for _, first := range r.reads {
 		r.version = max(r.version, versionOf(first))
-		again, err := tx.client.Keyspace(at.keyspace).Get(r.ctx, at.key, At(r.version))
-		if r.err = err; err == nil && versionOf(again) != versionOf(first) {
-			r.floor, r.err = r.version, refusal(TransactionConflict, "%q has changed", at.key)
+	}
+	r.err = tx.compare(At(r.version))
+	return r.version
+}
+
+// compare repeats the one read that was made without a version, and fails if it has changed.
+func (tx *Tx) compare(options ...ReadOption) error {
+	r := tx.run
+	for at, first := range r.reads {
+		again, err := tx.client.Keyspace(at.keyspace).Get(r.ctx, at.key, options...)
+		if err != nil {
+			return err
+		} else if versionOf(again) != versionOf(first) {
+			r.floor = r.version
+			return refusal(TransactionConflict, "%q has changed", at.key)
 		}
 	}
-	return r.version
+	return nil
 }
 
 func versionOf(entry *Entry) Version { return cmp.Or(entry, &Entry{}).Version }
@@ -173,6 +271,7 @@ func (op Op) entry() *Entry {
 // [Reverse]. If a key comes, changes or goes in the part that was read, the transaction runs again.
 func (tx *Tx) Scan(keys Range, options ...ReadOption) ([]*Entry, error) {
 	r, how := tx.run, readingOf(options)
+	defer r.enter()()
 	if r.err == nil {
 		tx.version()
 	}
@@ -182,7 +281,7 @@ func (tx *Tx) Scan(keys Range, options ...ReadOption) ([]*Entry, error) {
 	// Each own write may hide a stored key. One key beyond the maximum shows that it is exceeded.
 	limit := int(min(cmp.Or(how.limit, rangeKeysMax+1), rangeKeysMax+1))
 	stored, _, err := tx.client.collect(r.ctx, keys, At(r.version), Limit(limit+len(r.writes)),
-		func(r *reading) { r.reverse = how.reverse })
+		func(r *reading) { r.reverse, r.usesDeadline = how.reverse, true })
 	merged := map[string]*Entry{}
 	for _, entry := range stored {
 		merged[entry.Key] = entry
@@ -236,6 +335,7 @@ func (tx *Tx) Delete(key string, options ...WriteOption) { tx.Apply(Delete(key, 
 // [ConditionFailed].
 func (tx *Tx) Apply(op Op) {
 	r := tx.run
+	defer r.enter()()
 	op.keyspace = cmp.Or(op.keyspace, tx.client.keyspace)
 	if r.err = cmp.Or(r.err, op.err); op.late != nil {
 		r.pushes = append(r.pushes, op)
@@ -280,19 +380,27 @@ func (tx *Tx) commit() error {
 		ops = append(ops, op)
 	}
 	ops = append(ops, r.ranges...)
-	result, err := tx.client.Batch(r.ctx, append(ops, r.checks...)...)
+	result, err := tx.client.batch(r.ctx, &call{endsOnAbort: true}, append(ops, r.checks...))
 	if !errors.Is(err, ConditionFailed) {
 		return err
 	}
 	for i, op := range ops {
-		if result.Ops[i].ConditionFailed {
-			if r.version != 0 {
-				r.floor = max(r.floor, result.failedAt, versionOf(result.Ops[i].Current))
-			}
-			return refusal(TransactionConflict, "%q has changed", op.key())
+		if !result.Ops[i].ConditionFailed {
+			continue
 		}
+		var changed error = refusal(TransactionConflict, "%q has changed", op.key())
+		if r.version != 0 {
+			// A refusal within one entity does not tell when a key was deleted. The check does.
+			if r.floor = max(r.floor, result.failedAt, versionOf(result.Ops[i].Current)); r.floor <= r.version {
+				changed = cmp.Or(tx.validate(), changed)
+			}
+		}
+		return changed
 	}
 	// A refusal need not mark every failed condition, and a changed read may have set this one.
+	if r.version == 0 {
+		return cmp.Or(tx.compare(), err)
+	}
 	return cmp.Or(tx.validate(), err)
 }
 
@@ -302,7 +410,7 @@ func (tx *Tx) validate() error {
 	if r.version == 0 {
 		return nil
 	}
-	unchanged := func(how *reading) { how.wire.UnchangedSince = uint64(r.version) }
+	unchanged := func(how *reading) { how.wire.UnchangedSince, how.usesDeadline = uint64(r.version), true }
 	keys := map[string][]string{}
 	for at := range r.reads {
 		keys[at.keyspace] = append(keys[at.keyspace], at.key)

@@ -9,6 +9,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"slices"
+	"strconv"
 	"time"
 
 	v1 "coracle/v1"
@@ -233,6 +234,10 @@ func (c *Client) single(ctx context.Context, op Op) (Result, error) {
 		ops = []Op{{wire: get}, op}
 	}
 	result, err := c.Batch(ctx, ops...)
+	if errors.Is(err, ConditionFailed) && result.Ops[len(ops)-1].ValueLeftOut {
+		// A late retry has found the compared value gone. Nothing was written, so compare again.
+		result, err = c.Batch(ctx, ops...)
+	}
 	if len(result.Ops) == 0 {
 		return result, err
 	}
@@ -251,8 +256,14 @@ func (c *Client) single(ctx context.Context, op Op) (Result, error) {
 
 // Batch applies up to 1,000 operations on any keys atomically, at one version. If a condition is
 // false, it writes nothing and fails with [ConditionFailed]. It is cheapest within one entity.
-// Otherwise all entities but the first are locked meanwhile, so name the busiest one first.
+// Otherwise all entities but one are locked meanwhile. That one is the first queue pushed to, or
+// else the first entity, so name the busiest one first.
 func (c *Client) Batch(ctx context.Context, ops ...Op) (Result, error) {
+	return c.batch(ctx, &call{}, ops)
+}
+
+// batch is Batch for a call that may have settings already.
+func (c *Client) batch(ctx context.Context, call *call, ops []Op) (Result, error) {
 	if len(ops) == 0 {
 		return Result{}, refusal(InvalidArgument, "a batch needs at least one operation")
 	}
@@ -267,7 +278,11 @@ func (c *Client) Batch(ctx context.Context, ops ...Op) (Result, error) {
 			return Result{}, refusal(InvalidArgument, "Replaced fits only Client.Put and Client.Delete")
 		}
 		if op.keyspace = cmp.Or(op.keyspace, c.keyspace); op.late != nil {
-			op.wire = op.late(c.cluster.nowMs())
+			nowMs, err := c.cluster.checkedNowMs(ctx)
+			if err != nil {
+				return Result{}, err
+			}
+			op.wire = op.late(nowMs)
 		}
 		entity, _, isKnown := routes.entity(op.keyspace, op.key())
 		if i == 0 {
@@ -278,20 +293,20 @@ func (c *Client) Batch(ctx context.Context, ops ...Op) (Result, error) {
 			(!isKnown || bytes.Equal(entity, home))
 	}
 	if isLocal {
-		result, err := c.write(ctx, ops)
+		result, err := c.write(ctx, call, ops)
 		if !errors.Is(err, CrossEntity) || err.(*Error).Outcome != NotApplied {
 			return result, err
 		}
 	}
-	return c.commit(ctx, ops)
+	return c.commit(ctx, call, ops)
 }
 
-func (c *Client) write(ctx context.Context, ops []Op) (Result, error) {
+func (c *Client) write(ctx context.Context, call *call, ops []Op) (Result, error) {
 	write := &v1.WriteRequest{Keyspace: ops[0].keyspace}
 	for _, op := range ops {
 		write.Operations = append(write.Operations, op.wire)
 	}
-	call := &call{keyspace: write.Keyspace, key: ops[0].key(), isWrite: true}
+	call.keyspace, call.key, call.isWrite = write.Keyspace, ops[0].key(), true
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		write.RequestId = c.cluster.requestID(call)
 		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Write{Write: write}}
@@ -308,26 +323,42 @@ func (c *Client) write(ctx context.Context, ops []Op) (Result, error) {
 	return result, err
 }
 
-func (c *Client) commit(ctx context.Context, ops []Op) (Result, error) {
+func (c *Client) commit(ctx context.Context, call *call, ops []Op) (Result, error) {
+	// All producers share a queue, so it is the home, which is not locked. No other operation has
+	// the key of a push, so its place in the batch changes nothing else.
+	home := max(slices.IndexFunc(ops, func(op Op) bool { return op.late != nil }), 0)
 	commit := &v1.CommitRequest{}
 	for _, op := range ops {
 		item := &v1.CommitItem{Keyspace: op.keyspace, Kind: &v1.CommitItem_Operation{Operation: op.wire}}
 		if op.keys != nil {
 			item.Kind = &v1.CommitItem_RangeCheck{RangeCheck: op.keys}
 		}
-		commit.Items = append(commit.Items, item)
+		commit.Items, call.others = append(commit.Items, item), append(call.others, op.keyspace)
 	}
-	call := &call{keyspace: ops[0].keyspace, key: ops[0].key(), isWrite: true}
+	move(commit.Items, home, 0)
+	call.keyspace, call.key, call.isWrite = ops[home].keyspace, ops[home].key(), true
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		commit.RequestId = c.cluster.requestID(call)
 		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Commit{Commit: commit}}
 	})
-	if err != nil {
+	if e, ok := err.(*Error); ok {
+		if item := int(e.number("item")); e.Metadata["item"] != "" && item <= home {
+			e.Metadata["item"] = strconv.Itoa((item + home) % (home + 1))
+		}
 		return Result{}, err
+	}
+	if results := response.GetCommit().GetResults(); len(results) == len(ops) {
+		move(results, 0, home)
 	}
 	result, err := c.resultOf(ops, response.GetCommit())
 	result.failedAt = Version(response.GetCommit().GetFailedAt())
 	return result, err
+}
+
+// move moves one item to another index, and keeps the order of the others.
+func move[T any](items []T, from, to int) {
+	item := items[from]
+	_ = slices.Insert(slices.Delete(items, from, from+1), to, item)
 }
 
 type batchResponse interface {

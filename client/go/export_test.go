@@ -1,0 +1,40 @@
+// Gives the tests what they cannot cause, see or wait for from outside.
+
+package coracle
+
+import "time"
+
+// Suspend makes the client's monotonic clock stand still for a time, as on a suspended machine.
+func (c *Client) Suspend(span time.Duration) {
+	c.cluster.beganMs.Add(-span.Milliseconds())
+	c.cluster.knownJump.Add(-int64(span))
+}
+
+// NowMs returns the client's estimate of the cluster's time.
+func (c *Client) NowMs() uint64 { return c.cluster.nowMs() }
+
+// Calls returns how many calls the client has sent over pipelines since its last charged retry.
+func (c *Client) Calls() int { return int(c.cluster.budget.calls.Load()) }
+
+// SetWatchStall replaces watchStallMax.
+func (c *Client) SetWatchStall(span time.Duration) { c.cluster.stallMax = span }
+
+// Lines returns at how many keys callers hold or await a turn.
+func (c *Client) Lines() (count int) {
+	for _, t := range []*turns{&c.cluster.commitTurns, &c.cluster.lockTurns} {
+		t.mu.Lock()
+		count += len(t.lines)
+		t.mu.Unlock()
+	}
+	return count
+}
+
+// RequestIDs returns how many request ids the client has drawn.
+func (c *Client) RequestIDs() (count int) {
+	c.cluster.ids.mu.Lock()
+	defer c.cluster.ids.mu.Unlock()
+	for _, s := range c.cluster.ids.byShard {
+		count += int(s.next - 1)
+	}
+	return count
+}

@@ -1,0 +1,95 @@
+// Reads a streaming call, and opens it again on any node after a failure.
+
+package coracle
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+type receiver[T any] interface{ Recv() (T, error) }
+
+// resumable is a streaming call across any number of streams.
+type resumable[T any] struct {
+	cluster *cluster
+	call    call
+	// open starts a stream that continues after the last part.
+	open func(context.Context, grpc.ClientConnInterface) (receiver[T], error)
+	// patience is how long an open stream may stay silent.
+	patience time.Duration
+	// isReplaced reports whether the parts so far mean nothing in the current cluster.
+	isReplaced func(began, now *routes) bool
+	// usesDeadline lets one part take all the time of the context, not only the client's timeout.
+	usesDeadline bool
+
+	began   *routes
+	stream  receiver[T]
+	address string // Of the stream's node.
+	cancel  context.CancelFunc
+	isFirst bool // The last part was the first of its stream.
+	breaks  int  // Streams in a row that broke after their first part.
+}
+
+func (r *resumable[T]) close() {
+	if r.stream = nil; r.cancel != nil {
+		r.cancel()
+	}
+}
+
+// abandon closes the stream, and prefers another node for the next one.
+func (r *resumable[T]) abandon() {
+	r.close()
+	r.call.failed = []string{r.address}
+}
+
+// next returns the next part. Every call must pass a context with the same end.
+func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
+	if r.stream != nil {
+		timer := time.AfterFunc(r.patience, r.cancel)
+		part, err = r.stream.Recv()
+		if timer.Stop(); err == nil {
+			r.isFirst, r.breaks = false, 0
+			return part, nil
+		}
+		// Thousands of watches may break together, and a node may accept each and then fail it.
+		r.abandon()
+		r.breaks++
+		sleep(ctx, max(pauseAfter(r.breaks), statusError(err, r.address).RetryAfter))
+	}
+	limited := ctx
+	if !r.usesDeadline {
+		var cancel context.CancelFunc
+		limited, cancel = context.WithTimeout(ctx, r.cluster.timeout())
+		defer cancel()
+	}
+	err = r.cluster.retry(limited, &r.call, func(attempt context.Context, n *node) (err error) {
+		part, err = r.reopen(ctx, attempt, n)
+		return err
+	})
+	r.call.failed = nil
+	return part, err
+}
+
+// reopen opens a stream that ends with ctx, and returns its first part unless attempt ends before.
+func (r *resumable[T]) reopen(ctx, attempt context.Context, n *node) (part T, err error) {
+	r.close()
+	now := r.cluster.routes.Load()
+	if r.began != nil && r.isReplaced(r.began, now) {
+		return part, refusal(VersionGone, "another cluster has replaced the one where this began: start again")
+	}
+	streaming, cancel := context.WithCancel(ctx)
+	r.cancel = cancel
+	defer context.AfterFunc(attempt, cancel)()
+	stream, err := r.open(streaming, n.connectionFor(streaming))
+	if err == nil {
+		part, err = stream.Recv()
+	}
+	if err == nil {
+		r.stream, r.address, r.began, r.isFirst = stream, n.address, now, true
+	} else if streaming.Err() != nil {
+		return part, &Error{Kind: TimedOut, Outcome: Unknown, Message: "no answer from " + n.address + " in time"}
+	}
+	return part, err
+}
