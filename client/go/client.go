@@ -37,6 +37,11 @@ type Config struct {
 	Timeout time.Duration
 	// Traceparent returns the W3C traceparent of a call's context, or "" for none.
 	Traceparent func(context.Context) string
+	// StartSpan starts the span of a call, and returns its context and what ends it. The module
+	// coracleotel sets this and Traceparent for OpenTelemetry.
+	StartSpan func(context.Context, Span) (context.Context, func(error))
+	// CacheBytes is the memory for [Cached] reads. By default there is none.
+	CacheBytes int
 	// AddressMap replaces the addresses of seeds and nodes, as for tunnels.
 	AddressMap map[string]string
 	// UseProxy connects through the web proxy that $HTTPS_PROXY and $NO_PROXY name.

@@ -93,9 +93,10 @@ func TestOneNode(t *testing.T) {
 		"election": testElection, "queue": testQueue, "subscription": testSubscription,
 		"batch": testBatch, "transfers": testTransfers, "conflicts": testConflicts, "ranges": testRanges,
 		"multi-get": testMultiGetInATransaction, "mistakes": testMistakes, "one-read": testAConditionRestsOnOneRead,
-		"goroutines": testGoroutinesInATransaction, "rivals": testRivalsTakeTurns, "home": testAQueueIsTheHome,
+		"goroutines": testGoroutinesInATransaction, "rivals": testRivalsTakeTurns, "push": testAPushInABatch,
 		"waiters": testWaitersTakeTurns, "suspension": testSuspension, "streams": testManyWatches,
-		"relay": testFaultyConnections, "proxy": testAWebProxyIsOptional,
+		"relay": testFaultyConnections, "proxy": testAWebProxyIsOptional, "cache": testCachedReads,
+		"silent-cache": testACacheWithoutAnswers, "small-cache": testASmallCache,
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer func() {

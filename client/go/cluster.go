@@ -40,6 +40,7 @@ type cluster struct {
 	doubt    chan struct{} // Asks for a survey.
 	written  atomic.Uint64 // The version of a recent write of this client.
 	budget   budget
+	cache    *cache        // Nil unless the settings ask for one.
 	stallMax time.Duration // See watchStallMax.
 
 	secrets  atomic.Pointer[secrets] // Of new connections.
@@ -69,6 +70,9 @@ func connect(ctx context.Context, config Config, seeds []string) (*cluster, erro
 	c.doubt, c.called = make(chan struct{}, 1), make(chan struct{}, 1)
 	c.secrets.Store(first)
 	c.routes.Store(&routes{})
+	if config.CacheBytes > 0 {
+		c.cache = &cache{bytesMax: config.CacheBytes, keyspaces: map[string]*watched{}}
+	}
 	go c.followFiles()
 	if err := c.retry(ctx, &call{}, c.fetchMap); err != nil {
 		c.close()

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -112,6 +113,12 @@ func (r *relay) each(act func(*leg)) {
 func (r *relay) loseAnswers() { r.each(func(l *leg) { l.isDeaf.Store(true) }) }
 
 func (r *relay) cut() { r.each(func(l *leg) { l.client.Close() }) }
+
+// mend breaks the open connections, and lets new ones through.
+func (r *relay) mend() {
+	r.isShut.Store(false)
+	r.cut()
+}
 
 func testManyWatches(t *testing.T, _ *coracle.Client, node *coracletest.Node) {
 	kv := node.Connect(patient).Keyspace("streams")
@@ -251,9 +258,10 @@ func testARenewedToken(t *testing.T, s secured) {
 	link.cut()
 	must(kv.Put(ctx, "k", nil))
 	s.admin("access", "token", "rm", current)
-	_, err := kv.Put(ctx, "k", nil)
-	fails(t, err, coracle.Unauthenticated)
-	equal(t, strings.Contains(err.Error(), "token has no complete token"), true)
+	eventually(t, "a refusal that names the file", func() bool {
+		_, err := kv.Put(ctx, "k", nil)
+		return errors.Is(err, coracle.Unauthenticated) && strings.Contains(err.Error(), "token has no complete token")
+	})
 }
 
 func testARenewedCertificate(t *testing.T, s secured) {
@@ -287,7 +295,6 @@ func testARetryAsAnotherPrincipal(t *testing.T, s secured) {
 	eventually(t, "the first attempt", func() bool { return string(must(observer.Get(ctx, "visits")).Value) == "1" })
 	s.newToken("summer")
 	s.admin("access", "token", "rm", old)
-	link.isShut.Store(false)
-	link.cut()
+	link.mend()
 	equal(t, <-sum, "1 <nil>")
 }

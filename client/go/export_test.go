@@ -29,12 +29,7 @@ func (c *Client) Lines() (count int) {
 	return count
 }
 
-// RequestIDs returns how many request ids the client has drawn.
-func (c *Client) RequestIDs() (count int) {
-	c.cluster.ids.mu.Lock()
-	defer c.cluster.ids.mu.Unlock()
-	for _, s := range c.cluster.ids.byShard {
-		count += int(s.next - 1)
-	}
-	return count
+// CacheWithoutWatch opens the cache of a keyspace that has had no cached read, and starts no watch.
+func (c *Client) CacheWithoutWatch() {
+	c.cluster.cache.keyspaces[c.keyspace] = &watched{slots: map[string]*slot{}, isOpen: true}
 }

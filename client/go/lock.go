@@ -119,7 +119,7 @@ func payloadOf(holder *Entry) []byte {
 // poll reads a key whenever it may have changed or expired, until the context ends.
 func (c *Client) poll(ctx context.Context, key string) iter.Seq2[*Entry, error] {
 	return func(yield func(*Entry, error) bool) {
-		ctx, cancel := context.WithCancel(ctx)
+		ctx, cancel := context.WithCancel(withoutSpans(ctx))
 		defer cancel()
 		for w := (&waiter{client: c, keys: Key(key)}); ctx.Err() == nil; {
 			entry, err := c.Get(ctx, key)
@@ -177,7 +177,7 @@ func (c *Client) claim(ctx context.Context, name string, payload []byte, ttl tim
 
 func (l *Lock) put(ctx context.Context, condition WriteOption) (Result, error) {
 	sent := time.Now()
-	result, err := l.client.Put(ctx, l.key, l.value, TTL(l.ttl), condition)
+	result, err := l.client.Put(withoutSpans(ctx), l.key, l.value, TTL(l.ttl), condition)
 	if err == nil {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -236,6 +236,6 @@ func (l *Lock) Guard() Op { return Check(l.key, IfValue(l.value)).In(l.client.ke
 // [ConditionFailed] if the lock was lost. After any other error, the lock is left to expire.
 func (l *Lock) Release(ctx context.Context) error {
 	l.end()
-	_, err := l.client.Delete(context.WithoutCancel(ctx), l.key, IfValue(l.value))
+	_, err := l.client.Delete(withoutSpans(context.WithoutCancel(ctx)), l.key, IfValue(l.value))
 	return err
 }

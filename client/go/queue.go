@@ -197,6 +197,7 @@ func (q *Queue) take(ctx context.Context) (*Task, time.Duration, error) {
 	if err := checkName("queue", q.name, 64); err != nil {
 		return nil, 0, err
 	}
+	ctx = withoutSpans(ctx)
 	nowMs, err := q.client.cluster.checkedNowMs(ctx)
 	if err != nil {
 		return nil, 0, err

@@ -8,6 +8,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"hash/crc32"
+	"slices"
+	"strings"
 	"time"
 
 	v1 "coracle/v1"
@@ -35,6 +37,14 @@ func entryOf(key string, wire *v1.Entry) *Entry {
 	return entry
 }
 
+// clone returns a copy that shares no memory, or nil.
+func (e *Entry) clone() *Entry {
+	if e == nil {
+		return nil
+	}
+	return &Entry{strings.Clone(e.Key), slices.Clone(e.Value), e.Version, e.ExpiresAt}
+}
+
 // ReadOption changes a read. Without any, it sees every write that was acknowledged before it.
 type ReadOption func(*reading)
 
@@ -46,6 +56,7 @@ type reading struct {
 	reverse    bool
 	keysOnly   bool
 	resume     []byte
+	cacheBound time.Duration
 	err        error
 
 	usesDeadline bool // See the field of resumable.
@@ -120,24 +131,29 @@ func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (*E
 	}
 	if r.err != nil {
 		return nil, r.err
+	} else if r.cacheBound != 0 {
+		return c.getCached(ctx, key, r)
 	}
+	ctx, end := c.cluster.startSpan(ctx, Span{"get", c.keyspace, 1})
 	get := &v1.GetRequest{Keyspace: c.keyspace, Key: []byte(key), Read: r.wire}
 	var response *v1.PipelineResponse
+	var err error
 	if r.mark != "" && r.wire.AtVersion == 0 {
 		response = c.getAfter(ctx, get.Key, r.mark)
 	}
 	if response == nil {
-		var err error
 		call := &call{keyspace: c.keyspace, key: get.Key, anyReplica: r.anyReplica}
 		response, err = c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 			return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}}
 		})
-		if err != nil {
-			return nil, err
-		}
+	}
+	if end(err); err != nil {
+		return nil, err
 	}
 	c.cluster.observeTime(response.GetGet().GetServed().GetServerTimeMs())
-	return entryOf(key, response.GetGet().GetEntry()), nil
+	entry := entryOf(key, response.GetGet().GetEntry())
+	c.cluster.cache.observeRead(c.keyspace, key, entry)
+	return entry, nil
 }
 
 // getAfter asks the nearest replica once. It returns nil if the leader must serve the read.
@@ -195,6 +211,7 @@ func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*En
 		get.Keys = append(get.Keys, []byte(key))
 	}
 	call := &call{keyspace: c.keyspace, key: get.Keys[0], anyReplica: r.anyReplica}
+	call.span = Span{"batch_get", c.keyspace, len(keys)}
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		return &v1.PipelineRequest{Needs: r.needs(), Operation: &v1.PipelineRequest_BatchGet{BatchGet: get}}
 	})
@@ -208,6 +225,7 @@ func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*En
 	entries := make([]*Entry, len(keys))
 	for i, item := range items {
 		entries[i] = entryOf(keys[i], item.Entry)
+		c.cluster.cache.observeRead(c.keyspace, keys[i], entries[i])
 	}
 	return entries, nil
 }
@@ -215,10 +233,12 @@ func (c *Client) batchGet(ctx context.Context, keys []string, r *reading) ([]*En
 // Snapshot fixes a version that covers every acknowledged write of all keyspaces. Pass it to [At]
 // or [WatchOptions]. It stays readable for a keyspace's history, by default a minute.
 func (c *Client) Snapshot(ctx context.Context) (version Version, err error) {
+	ctx, end := c.cluster.startSpan(ctx, Span{"snapshot", c.keyspace, 1})
 	err = c.cluster.retry(ctx, &call{}, func(ctx context.Context, n *node) error {
 		response, err := v1.NewFeedServiceClient(n).Snapshot(ctx, &v1.SnapshotRequest{})
 		version = Version(response.GetVersion())
 		return err
 	})
+	end(err)
 	return version, err
 }

@@ -43,6 +43,11 @@ func runExamples(seeds string) {
 	page, cursor, err := kv.List(ctx, coracle.Prefix("user/"), 50, "")
 	fmt.Println(len(page), cursor, err)
 
+	near := must(coracle.Config{CacheBytes: 64 << 20}.Connect(ctx, seeds))
+	defer near.Close()
+	flag := must(near.Get(ctx, "dark-mode", coracle.Cached(time.Second)))
+	fmt.Println(flag != nil)
+
 	_, err = kv.Put(ctx, "email/ada@example.com", []byte("42"), coracle.IfAbsent())
 	var failure *coracle.Error
 	switch {

@@ -38,6 +38,7 @@ const (
 // call is the state of a call between its attempts.
 type call struct {
 	keyspace    string
+	span        Span
 	others      []string // The further keyspaces of a batch.
 	key         []byte   // Routes the call. Empty means any node.
 	anyReplica  bool
@@ -298,12 +299,14 @@ func (ids *requestIDs) close(call *call) {
 func (c *cluster) pipelined(
 	ctx context.Context, call *call, build func() *v1.PipelineRequest,
 ) (response *v1.PipelineResponse, err error) {
+	ctx, end := c.startSpan(ctx, call.span)
 	call.isPipelined = true
 	c.budget.calls.Add(1)
 	err = c.retryWithin(ctx, call, func(limit time.Duration, n *node) (err error) {
 		response, err = n.exchange(ctx, limit, c.traced(ctx, build()))
 		return err
 	})
+	end(err)
 	return response, err
 }
 

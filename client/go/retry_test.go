@@ -25,6 +25,11 @@ import (
 // silence is a step of a script that leaves its request unanswered.
 var silence = &v1.PipelineError{}
 
+// distant returns a map that gives each attempt over 3 s, so that none times out on a busy machine.
+func distant(keyspace string) *v1.ShardMap {
+	return &v1.ShardMap{ClusterId: "a", RoundTripMs: 400, Keyspaces: []*v1.Keyspace{{Name: keyspace}}}
+}
+
 type scripted struct {
 	v1.UnimplementedKvServiceServer
 	v1.UnimplementedClusterServiceServer
@@ -175,7 +180,7 @@ func TestALastAbortSaysWhetherAShardWasUnavailable(t *testing.T) {
 		// The node's delay outlasts the call, so that no attempt is cut short.
 		abort := fault(codes.Aborted, "TRANSACTION_ABORTED", coracle.NotApplied, "cause", cause)
 		abort.RetryAfterMs = uint64(time.Hour.Milliseconds())
-		kv := startScripted(t, &v1.ShardMap{ClusterId: "a"}, abort, abort).connect(t, patient)
+		kv := startScripted(t, distant("default"), abort, abort).connect(t, patient)
 		fails(t, errorOf(kv.Put(ctx, "k", nil)), kind)
 
 		// Two more runs of this length do not fit, so there is no second commit.
@@ -196,7 +201,7 @@ func TestALastAbortSaysWhetherAShardWasUnavailable(t *testing.T) {
 func TestTheBudgetEndsRetriesButNoWriteInDoubt(t *testing.T) {
 	t.Parallel()
 	overloaded := fault(codes.ResourceExhausted, "OVERLOADED", coracle.NotApplied)
-	node := startScripted(t, &v1.ShardMap{ClusterId: "a"}, overloaded)
+	node := startScripted(t, distant("default"), overloaded)
 	node.set(func() { node.repeats = true })
 	kv := node.connect(t, patient)
 	began := time.Now()
@@ -228,7 +233,7 @@ func TestACallThatMustWaitStaysWithTheLeader(t *testing.T) {
 	overloaded := fault(codes.ResourceExhausted, "OVERLOADED", coracle.NotApplied)
 	aborted := fault(codes.Aborted, "TRANSACTION_ABORTED", coracle.NotApplied)
 	noQuorum := fault(codes.Unavailable, "NO_QUORUM", coracle.NotApplied)
-	shardMap := &v1.ShardMap{ClusterId: "a", Keyspaces: []*v1.Keyspace{{Name: "default"}}}
+	shardMap := distant("default")
 	shardMap.Shards = []*v1.Shard{{}, {Id: 1, LeaderNode: 1}}
 	other := startScripted(t, &v1.ShardMap{ClusterId: "a"})
 	leader := startScripted(t, shardMap, limited, overloaded, aborted, noQuorum)
@@ -239,10 +244,16 @@ func TestACallThatMustWaitStaysWithTheLeader(t *testing.T) {
 	equal(t, []int{len(leader.seen()), len(other.seen())}, []int{4, 1})
 }
 
+func TestAQueueIsTheHomeOfABatch(t *testing.T) {
+	node := startScripted(t, distant("default"), fault(codes.ResourceExhausted, "DISK_FULL", coracle.NotApplied))
+	_, err := node.connect(t, patient).Batch(ctx, coracle.Put("a", nil), coracle.Push("mails", nil))
+	fails(t, err, coracle.DiskFull)
+	equal(t, node.seen()[0].GetCommit().Items[0].Keyspace, "queues")
+}
+
 func TestOneNodeDoesNotDecideThatAKeyspaceIsMissing(t *testing.T) {
 	missing := fault(codes.NotFound, "UNKNOWN_KEYSPACE", coracle.NotApplied)
-	shardMap := &v1.ShardMap{ClusterId: "a", Keyspaces: []*v1.Keyspace{{Name: "known"}}}
-	node := startScripted(t, shardMap, missing, missing, missing, missing, missing)
+	node := startScripted(t, distant("known"), missing, missing, missing, missing, missing)
 	kv := node.connect(t, patient)
 	_, err := kv.Keyspace("unknown").Put(ctx, "k", nil)
 	fails(t, err, coracle.NotFound)
@@ -253,7 +264,7 @@ func TestOneNodeDoesNotDecideThatAKeyspaceIsMissing(t *testing.T) {
 func TestAnAttemptThatIsCutShortKeepsTheEarlierCause(t *testing.T) {
 	t.Parallel()
 	noQuorum := fault(codes.Unavailable, "NO_QUORUM", coracle.NotApplied)
-	node := startScripted(t, &v1.ShardMap{ClusterId: "a", RoundTripMs: 400}, noQuorum, silence)
+	node := startScripted(t, distant("default"), noQuorum, silence)
 	limited, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
 	_, err := node.connect(t, patient).Put(limited, "k", nil)
@@ -266,9 +277,9 @@ func TestAnIdleClientWaitsBeforeItLooksForAMap(t *testing.T) {
 	t.Parallel()
 	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})
 	const clients = 20
-	var last *coracle.Client
+	var all []*coracle.Client
 	for range clients {
-		last = node.connect(t, patient)
+		all = append(all, node.connect(t, patient))
 	}
 	asked := func() (count int) {
 		node.set(func() { count, node.asked = node.asked, 0 })
@@ -280,8 +291,13 @@ func TestAnIdleClientWaitsBeforeItLooksForAMap(t *testing.T) {
 		return asked() < clients/2
 	})
 	node.set(func() { node.shardMap = &v1.ShardMap{ClusterId: "a", Nodes: node.shardMap.Nodes, ServerTimeMs: 1} })
-	must(last.Put(ctx, "k", nil))
-	eventually(t, "the new map", func() bool { return last.NowMs() < 1e9 })
+	// A call ends the wait. Otherwise half of the clients would take over 10 s.
+	together(clients, func(i int) { must(all[i].Put(ctx, "k", nil)) })
+	began := time.Now()
+	for _, kv := range all {
+		eventually(t, "the new map", func() bool { return kv.NowMs() < 1e9 })
+	}
+	equal(t, time.Since(began) < 10*time.Second, true)
 }
 
 func TestAWatchResumesWithItsArcsAfterABreakOrAStall(t *testing.T) {

@@ -105,6 +105,7 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 		scan.Start, scan.End, scan.Prefix = keys.bounds()
 		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
 		pages.patience, pages.isReplaced = 2*c.cluster.attemptTimeout(), hasSwitched
+		pages.call.span = Span{"scan", c.keyspace, 1}
 		pages.call.anyReplica, pages.usesDeadline = r.anyReplica, r.usesDeadline
 		pages.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.ScanResponse], error) {
 			if r.needs() != 0 {
@@ -113,11 +114,13 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 			return v1.NewKvServiceClient(conn).Scan(ctx, scan)
 		}
 		defer pages.close()
-		for {
+		for isFirst := true; ; isFirst = false {
 			part, err := pages.next(ctx)
 			if err != nil {
 				yield(Page{}, err)
 				return
+			} else if isFirst { // The version is fixed now, so later reads are as new as all pages.
+				c.cluster.cache.forgetRange(c.keyspace, keys)
 			}
 			scan.ResumeToken = part.ResumeToken
 			page := Page{Version: Version(part.Version), Token: part.ResumeToken, IsLast: part.Done}
@@ -222,10 +225,12 @@ func (c *Client) DeleteRangeSteps(ctx context.Context, keys Range, steps Steps) 
 			before = deleted.Keys
 			return v1.NewKvServiceClient(conn).DeleteRange(ctx, request)
 		}
+		parts.call.span = Span{"delete_range", c.keyspace, 1}
 		defer parts.close()
 		for !deleted.IsDone {
+			c.cluster.cache.forgetRange(c.keyspace, keys)
 			part, err := parts.next(ctx)
-			if err != nil {
+			if c.cluster.cache.forgetRange(c.keyspace, keys); err != nil {
 				yield(deleted, err)
 				return
 			}
@@ -251,7 +256,9 @@ func (c *Client) DeleteRangeAtomically(ctx context.Context, keys Range) (Deleted
 		return Deleted{IsDone: err == nil}, err
 	}
 	call := keys.call(c.keyspace)
-	call.isWrite, request.Atomic = true, true
+	call.isWrite, call.span, request.Atomic = true, Span{"delete_range", c.keyspace, 1}, true
+	c.cluster.cache.forgetRange(c.keyspace, keys)
+	defer c.cluster.cache.forgetRange(c.keyspace, keys)
 	response, err := c.cluster.pipelined(ctx, &call, func() *v1.PipelineRequest {
 		request.RequestId = c.cluster.requestID(&call)
 		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_DeleteRange{DeleteRange: request}}

@@ -46,6 +46,8 @@ func (r *resumable[T]) abandon() {
 
 // next returns the next part. Every call must pass a context with the same end.
 func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
+	ctx, end := r.cluster.startSpan(ctx, r.call.span)
+	defer func() { end(err) }()
 	if r.stream != nil {
 		timer := time.AfterFunc(r.patience, r.cancel)
 		part, err = r.stream.Recv()

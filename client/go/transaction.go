@@ -188,12 +188,10 @@ func (tx *Tx) get(key string) (*Entry, error) {
 			r.reads[at], r.err = tx.client.Get(r.ctx, key, options...)
 		}
 	}
-	if r.err != nil || r.reads[at] == nil {
+	if r.err != nil {
 		return nil, r.err
 	}
-	entry := *r.reads[at]
-	entry.Value = slices.Clone(entry.Value)
-	return &entry, nil
+	return r.reads[at].clone(), nil
 }
 
 // MultiGet is [Tx.Get] for many keys, which it reads together. It returns their entries in order.

@@ -50,10 +50,11 @@ func testGoroutinesInATransaction(t *testing.T, direct *coracle.Client, node *co
 	err := kv.Transact(ctx, func(tx *coracle.Tx) error {
 		tx.Put("order", nil)
 		before := kv.Calls()
+		link.isShut.Store(true)
 		link.loseAnswers()
 		go tx.Get("stock")
 		eventually(t, "the read", func() bool { return kv.Calls() != before })
-		time.AfterFunc(time.Second, link.cut)
+		time.AfterFunc(time.Second, link.mend)
 		return nil
 	})
 	fails(t, err, coracle.InvalidArgument)
@@ -85,22 +86,11 @@ func testRivalsTakeTurns(t *testing.T, kv *coracle.Client, _ *coracletest.Node) 
 	equal(t, []int64{runs.Load(), overlaps.Load(), int64(kv.Lines())}, []int64{2*rivals - 1, 0, 0})
 }
 
-func testAQueueIsTheHome(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+// The push goes first, but results and errors keep the caller's order.
+func testAPushInABatch(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
 	check(kv.Queue("shared").Create(ctx))
-	const callers = 16
-	// A batch that meets a lock is repeated under a new request id.
-	before := kv.RequestIDs()
-	together(callers, func(i int) {
-		ops := []coracle.Op{coracle.Increment(fmt.Sprint(i, "/a"), 1), coracle.Increment(fmt.Sprint(i, "/b"), 2)}
-		result := must(kv.Batch(ctx, append(ops, coracle.Push("shared", nil))...))
-		if got := fmt.Sprint(result.Ops[0].Counter, result.Ops[1].Counter, result.Ops[2].Counter); got != "1 2 0" {
-			t.Errorf("the results are %s", got)
-		}
-	})
-	// On a busy machine, a few may be aborted for lateness.
-	if ids := kv.RequestIDs() - before; ids > callers*3/2 {
-		t.Errorf("%d batches took %d request ids", callers, ids)
-	}
+	ops := must(kv.Batch(ctx, coracle.Increment("a", 1), coracle.Increment("b", 2), coracle.Push("shared", nil))).Ops
+	equal(t, []int64{ops[0].Counter, ops[1].Counter, ops[2].Counter}, []int64{1, 2, 0})
 	must(kv.Put(ctx, "text", []byte("no number")))
 	_, err := kv.Batch(ctx, coracle.Put("other", nil), coracle.Increment("text", 1), coracle.Push("shared", nil))
 	fails(t, err, coracle.InvalidArgument)

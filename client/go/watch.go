@@ -107,6 +107,8 @@ type feed struct {
 	ahead    []*v1.ArcVersion // The arcs that a response has last listed.
 	hasBegun bool             // The caller has got something, so the watch waits out outages.
 	stalled  time.Duration    // Spent waiting on this stream since it last showed progress.
+	// onOpen is optional. It runs on a goroutine for each stream, whose context it gets.
+	onOpen func(context.Context, v1.FeedService_WatchClient)
 }
 
 // newFeed returns a watch that opens at its first use. The caller must close it.
@@ -121,8 +123,9 @@ func (c *Client) newFeed(keys Range, request *v1.WatchRequest) *feed {
 			request.Arcs = arcs
 		}
 		stream, err := v1.NewFeedServiceClient(conn).Watch(ctx)
-		if err == nil {
-			_ = stream.Send(request) // Recv reports a failure.
+		// Recv reports a failure of Send.
+		if err == nil && stream.Send(request) == nil && f.onOpen != nil {
+			go f.onOpen(ctx, stream)
 		}
 		return stream, err
 	}
@@ -145,6 +148,7 @@ func (f *feed) next(ctx context.Context) (*v1.WatchResponse, error) {
 	if err != nil {
 		return nil, err
 	}
+	f.parts.cluster.cache.observeChanges(f.request.Keyspace, part.Changes)
 	hasNewArcs := len(part.Arcs) > 0 && !slices.EqualFunc(part.Arcs, f.ahead, func(a, b *v1.ArcVersion) bool {
 		return proto.Equal(a, b)
 	})

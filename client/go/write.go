@@ -292,6 +292,8 @@ func (c *Client) batch(ctx context.Context, call *call, ops []Op) (Result, error
 		isLocal = isLocal && op.keys == nil && op.keyspace == ops[0].keyspace &&
 			(!isKnown || bytes.Equal(entity, home))
 	}
+	c.cluster.cache.forget(ops)
+	defer c.cluster.cache.forget(ops)
 	if isLocal {
 		result, err := c.write(ctx, call, ops)
 		if !errors.Is(err, CrossEntity) || err.(*Error).Outcome != NotApplied {
@@ -307,6 +309,11 @@ func (c *Client) write(ctx context.Context, call *call, ops []Op) (Result, error
 		write.Operations = append(write.Operations, op.wire)
 	}
 	call.keyspace, call.key, call.isWrite = write.Keyspace, ops[0].key(), true
+	if call.span = (Span{"write", call.keyspace, len(ops)}); len(ops) == 1 && ops[0].wire.GetPut() != nil {
+		call.span.Operation = "put"
+	} else if len(ops) == 1 && ops[0].wire.GetDelete() != nil {
+		call.span.Operation = "delete"
+	}
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		write.RequestId = c.cluster.requestID(call)
 		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Write{Write: write}}
@@ -337,6 +344,7 @@ func (c *Client) commit(ctx context.Context, call *call, ops []Op) (Result, erro
 	}
 	move(commit.Items, home, 0)
 	call.keyspace, call.key, call.isWrite = ops[home].keyspace, ops[home].key(), true
+	call.span = Span{"commit", call.keyspace, len(ops)}
 	response, err := c.cluster.pipelined(ctx, call, func() *v1.PipelineRequest {
 		commit.RequestId = c.cluster.requestID(call)
 		return &v1.PipelineRequest{Operation: &v1.PipelineRequest_Commit{Commit: commit}}
