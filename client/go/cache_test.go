@@ -17,22 +17,28 @@ type cached struct {
 	*coracle.Client
 	t    *testing.T
 	link *relay
+	sent *int // The calls that went to the cluster.
 }
 
 func startCached(t *testing.T, node *coracletest.Node, keyspace string, bytes int) cached {
 	link := startRelay(t, node.Address)
 	config := link.config(coracle.Config{CacheBytes: bytes, Timeout: time.Minute})
-	return cached{node.Connect(config).Keyspace(keyspace), t, link}
+	sent := new(int)
+	config.StartSpan = func(ctx context.Context, _ coracle.Span) (context.Context, func(error)) {
+		*sent++
+		return ctx, func(error) {}
+	}
+	return cached{node.Connect(config).Keyspace(keyspace), t, link, sent}
 }
 
 // read returns a value, and whether it came from memory.
 func (c cached) read(key string, bound time.Duration) (value string, isHit bool) {
-	before := c.Calls()
+	before := *c.sent
 	if entry := must(c.Get(ctx, key, coracle.Cached(bound))); entry != nil {
 		value = string(entry.Value)
 		clear(entry.Value) // The caller owns its copy.
 	}
-	return value, c.Calls() == before
+	return value, *c.sent == before
 }
 
 func (c cached) value(key string) string {

@@ -44,8 +44,6 @@ type Config struct {
 	CacheBytes int
 	// AddressMap replaces the addresses of seeds and nodes, as for tunnels.
 	AddressMap map[string]string
-	// UseProxy connects through the web proxy that $HTTPS_PROXY and $NO_PROXY name.
-	UseProxy bool
 }
 
 // Client reads and writes the keys of one keyspace. It is safe for concurrent use.

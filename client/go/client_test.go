@@ -95,7 +95,7 @@ func TestOneNode(t *testing.T) {
 		"multi-get": testMultiGetInATransaction, "mistakes": testMistakes, "one-read": testAConditionRestsOnOneRead,
 		"goroutines": testGoroutinesInATransaction, "rivals": testRivalsTakeTurns, "push": testAPushInABatch,
 		"waiters": testWaitersTakeTurns, "suspension": testSuspension, "streams": testManyWatches,
-		"relay": testFaultyConnections, "proxy": testAWebProxyIsOptional, "cache": testCachedReads,
+		"relay": testFaultyConnections, "cache": testCachedReads,
 		"silent-cache": testACacheWithoutAnswers, "small-cache": testASmallCache,
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -50,6 +50,8 @@ type cluster struct {
 
 	commitTurns, lockTurns turns
 
+	prefersDirect atomic.Bool // The last connection that had a choice went around the web proxy.
+
 	calledAt atomic.Int64  // The time from began to the last attempt.
 	called   chan struct{} // Tells of an attempt.
 	watches  atomic.Int64  // Those in progress.

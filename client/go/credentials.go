@@ -118,10 +118,12 @@ type anyCluster struct{}
 type callHeaders struct {
 	cluster *cluster
 	secrets *secrets
+	dialer  *dialer
 }
 
-// GetRequestMetadata returns the headers of a gRPC call.
+// GetRequestMetadata returns the headers of a gRPC call. gRPC asks only once it is connected.
 func (h callHeaders) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	h.dialer.prove()
 	c, headers := h.cluster, map[string]string{}
 	if id := c.routes.Load().GetClusterId(); id != "" && ctx.Value(anyCluster{}) == nil {
 		headers["coracle-cluster"] = id

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -106,6 +107,11 @@ func (e *Error) number(name string) uint64 {
 
 // isAbort reports whether a commit or a check of reads was aborted, whatever the cause.
 func (e *Error) isAbort() bool { return e.Reason == "TRANSACTION_ABORTED" }
+
+// isFullOfWatches reports whether a node has all the watches that it allows. Only its words say so.
+func (e *Error) isFullOfWatches() bool {
+	return e.Kind == Overloaded && strings.Contains(e.Message, "watches already")
+}
 
 // addsLoad reports whether a retry would worsen what has caused the error. A lock passes by itself,
 // and a node that reports an unknown outcome waits for a quorum.

@@ -2,7 +2,31 @@
 
 package coracle
 
-import "time"
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// Hosts has the addresses of made-up names, as a []string.
+var Hosts sync.Map
+
+func init() {
+	system := lookupHost
+	lookupHost = func(ctx context.Context, name string) ([]string, error) {
+		if hosts, ok := Hosts.Load(name); ok {
+			return hosts.([]string), nil
+		}
+		return system(ctx, name)
+	}
+}
+
+// Spent returns how many tokens the retry budget lacked after its last charged retry.
+func (c *Client) Spent() float64 {
+	c.cluster.budget.mu.Lock()
+	defer c.cluster.budget.mu.Unlock()
+	return c.cluster.budget.spent
+}
 
 // Suspend makes the client's monotonic clock stand still for a time, as on a suspended machine.
 func (c *Client) Suspend(span time.Duration) {

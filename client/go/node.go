@@ -7,6 +7,7 @@ import (
 	"context"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,6 +37,8 @@ const (
 	// streamsMax limits the watches, scans and deletions on one connection; more get another. A node
 	// accepts 1,024 streams there. The rest are for other calls, and for streams that are closing.
 	streamsMax = 896
+	// userAgent names the client to nodes and proxies.
+	userAgent = "coracle-go"
 )
 
 // node is a connection. It serves as the grpc.ClientConnInterface of calls outside the pipeline.
@@ -62,6 +65,7 @@ type node struct {
 type shared struct {
 	*grpc.ClientConn
 	streams int
+	room    int // At most streamsMax, and less behind a gateway that has a lower limit.
 }
 
 // exchange is one attempt on a pipeline.
@@ -98,17 +102,19 @@ func newNode(c *cluster, address string) *node {
 	redial := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(n.secrets.transport()),
-		grpc.WithPerRPCCredentials(callHeaders{c, n.secrets}),
-		grpc.WithUserAgent("coracle-go"),
+		grpc.WithUserAgent(userAgent),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: redial, MinConnectTimeout: 3 * c.attemptTimeout()}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 	}
-	if !c.config.UseProxy {
-		options = append(options, grpc.WithNoProxy())
-	}
+	target := cmp.Or(c.config.AddressMap[address], address)
 	n.dial = func() *grpc.ClientConn {
-		conn, err := grpc.NewClient("passthrough:///"+cmp.Or(c.config.AddressMap[address], address), options...)
+		d := &dialer{prefersDirect: &c.prefersDirect}
+		options := append(slices.Clip(options), grpc.WithPerRPCCredentials(callHeaders{c, n.secrets, d}))
+		if !strings.HasPrefix(target, "unix:") { // gRPC opens the socket of a tunnel by itself.
+			options = append(options, grpc.WithContextDialer(d.dial))
+		}
+		conn, err := grpc.NewClient("passthrough:///"+target, options...)
 		if err != nil { // The address is malformed. A closed node fails every call.
 			conn, _ = grpc.NewClient("passthrough:///invalid", options...)
 			n.cancel()
@@ -117,7 +123,7 @@ func newNode(c *cluster, address string) *node {
 		return conn
 	}
 	n.ClientConn = n.dial()
-	n.shared = []*shared{{ClientConn: n.ClientConn}}
+	n.shared = []*shared{{ClientConn: n.ClientConn, room: streamsMax}}
 	go n.send()
 	return n
 }
@@ -131,12 +137,12 @@ func (n *node) close() {
 func (n *node) retire(grace time.Duration) { time.AfterFunc(grace, n.close) }
 
 // connectionFor returns a connection with room for one more stream, which must end with the context.
-func (n *node) connectionFor(ctx context.Context) *grpc.ClientConn {
+func (n *node) connectionFor(ctx context.Context) *shared {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	at := slices.IndexFunc(n.shared, func(s *shared) bool { return s.streams < streamsMax })
+	at := slices.IndexFunc(n.shared, func(s *shared) bool { return s.streams < s.room })
 	if at < 0 {
-		at, n.shared = len(n.shared), append(n.shared, &shared{ClientConn: n.dial()})
+		at, n.shared = len(n.shared), append(n.shared, &shared{ClientConn: n.dial(), room: streamsMax})
 	}
 	s := n.shared[at]
 	s.streams++
@@ -145,7 +151,14 @@ func (n *node) connectionFor(ctx context.Context) *grpc.ClientConn {
 		defer n.mu.Unlock()
 		s.streams--
 	})
-	return s.ClientConn
+	return s
+}
+
+// markFull sends further streams elsewhere, after one has waited in vain for room on a connection.
+func (n *node) markFull(s *shared) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	s.room = max(min(s.room, s.streams-1), 1)
 }
 
 // silence returns the time since the pipeline's last message.

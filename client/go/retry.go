@@ -80,14 +80,16 @@ func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Co
 func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time.Duration, *node) error) error {
 	began := time.Now() // Of the first attempt since the last abort.
 	deadline, hasDeadline := ctx.Deadline()
+	expiry := context.DeadlineExceeded // The context itself may notice it only later.
 	if !hasDeadline {
-		deadline = began.Add(c.timeout())
+		deadline, expiry = began.Add(c.timeout()), nil
 	}
 	defer c.ids.close(call)
 	var e *Error
 	var count tally
 	for now := began; ctx.Err() == nil && c.ctx.Err() == nil; now = time.Now() {
 		if e != nil && now.After(deadline) {
+			e.cause = expiry
 			break
 		} else if e != nil && e.isAbort() {
 			began = now
@@ -123,13 +125,12 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			if e.Kind == TimedOut && previous != nil && !previous.isAbort() && limit < c.attemptTimeout() {
 				e = previous
 			}
-			if hasDeadline {
-				e.cause = context.DeadlineExceeded
-			}
+			e.cause = expiry
 			break
 		}
 		// A write in doubt must learn its outcome, even without a token.
-		if call.isPipelined && e.addsLoad() && !isSilent && !c.budget.spend(time.Now()) && call.outcome == "" {
+		isCharged := call.isPipelined && e.addsLoad() && !isSilent && ctx.Err() == nil
+		if isCharged && !c.budget.spend(time.Now()) && call.outcome == "" {
 			break
 		}
 		sleep(ctx, max(min(pauseAfter(count.attempts), spare/2), e.RetryAfter))

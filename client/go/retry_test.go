@@ -10,6 +10,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -24,6 +25,9 @@ import (
 
 // silence is a step of a script that leaves its request unanswered.
 var silence = &v1.PipelineError{}
+
+// streamsMax limits the streams on a connection to a scripted node, as a gateway may.
+const streamsMax = 20
 
 // distant returns a map that gives each attempt over 3 s, so that none times out on a busy machine.
 func distant(keyspace string) *v1.ShardMap {
@@ -44,10 +48,12 @@ type scripted struct {
 	requests []*v1.PipelineRequest
 	asked    int                                    // The calls of GetMap.
 	watch    func(v1.FeedService_WatchServer) error // Serves each watch.
+	// answer is optional. It completes each response after the script's end.
+	answer func(*v1.PipelineRequest, *v1.PipelineResponse)
 }
 
 func startScripted(t *testing.T, shardMap *v1.ShardMap, script ...*v1.PipelineError) *scripted {
-	listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
+	listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(grpc.MaxConcurrentStreams(streamsMax))
 	s := &scripted{address: listener.Addr().String(), server: server, shardMap: shardMap, script: script}
 	shardMap.Nodes = []*v1.Node{{Id: 1, Address: s.address}}
 	v1.RegisterKvServiceServer(server, s)
@@ -104,11 +110,13 @@ func (s *scripted) Pipeline(stream v1.KvService_PipelineServer) error {
 				if len(s.script) > 1 || !s.repeats {
 					s.script = s.script[1:]
 				}
+			} else if s.answer != nil {
+				s.answer(request, response)
 			}
 			s.mu.Unlock()
 			if response.GetError() == silence {
 				continue
-			} else if response.GetWrite() == nil && response.GetError() == nil {
+			} else if failed, ok := response.Result.(*v1.PipelineResponse_Error); ok && failed.Error == nil {
 				return status.Error(codes.Unavailable, "a proxy has failed")
 			}
 			err = stream.Send(&v1.PipelineResponses{Responses: []*v1.PipelineResponse{response}})
@@ -132,6 +140,7 @@ func fault(code codes.Code, reason string, outcome coracle.Outcome, pairs ...str
 }
 
 func TestOutcomesAndRequestIDs(t *testing.T) {
+	t.Parallel()
 	unknown := fault(codes.DeadlineExceeded, "OUTCOME_UNKNOWN", coracle.Unknown)
 	noQuorum := fault(codes.Unavailable, "NO_QUORUM", coracle.NotApplied)
 	full := fault(codes.ResourceExhausted, "DISK_FULL", coracle.NotApplied)
@@ -158,7 +167,8 @@ func TestOutcomesAndRequestIDs(t *testing.T) {
 		"a stored rejection ends the doubt": {script{unknown, rejected}, 1, coracle.NotApplied},
 	} {
 		t.Run(name, func(t *testing.T) {
-			node := startScripted(t, &v1.ShardMap{ClusterId: "a"}, c.script...)
+			t.Parallel()
+			node := startScripted(t, distant("default"), c.script...)
 			kv := node.connect(t, patient)
 			var outcome coracle.Outcome
 			_, err := kv.Increment(ctx, "n", 1)
@@ -275,7 +285,7 @@ func TestAnAttemptThatIsCutShortKeepsTheEarlierCause(t *testing.T) {
 // The node has no WatchMap, so a busy client surveys it once a second.
 func TestAnIdleClientWaitsBeforeItLooksForAMap(t *testing.T) {
 	t.Parallel()
-	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a", ServerTimeMs: 2e9})
 	const clients = 20
 	var all []*coracle.Client
 	for range clients {
@@ -292,11 +302,11 @@ func TestAnIdleClientWaitsBeforeItLooksForAMap(t *testing.T) {
 	})
 	node.set(func() { node.shardMap = &v1.ShardMap{ClusterId: "a", Nodes: node.shardMap.Nodes, ServerTimeMs: 1} })
 	// A call ends the wait. Otherwise half of the clients would take over 10 s.
-	together(clients, func(i int) { must(all[i].Put(ctx, "k", nil)) })
 	began := time.Now()
-	for _, kv := range all {
-		eventually(t, "the new map", func() bool { return kv.NowMs() < 1e9 })
-	}
+	eventually(t, "the new map", func() bool {
+		together(clients, func(i int) { must(all[i].Put(ctx, "k", nil)) })
+		return !slices.ContainsFunc(all, func(kv *coracle.Client) bool { return kv.NowMs() > 1e9 })
+	})
 	equal(t, time.Since(began) < 10*time.Second, true)
 }
 
@@ -341,35 +351,129 @@ func TestAWatchResumesWithItsArcsAfterABreakOrAStall(t *testing.T) {
 	}
 }
 
-func TestOnlyAWatchThatHasBegunWaitsOutRefusals(t *testing.T) {
+func TestAWatchWaitsOutOutagesButNotForItsFirstStream(t *testing.T) {
 	t.Parallel()
-	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})
-	serve := func(resolved uint64) {
+	node := startScripted(t, distant("default"))
+	serve := func(resolved uint64, end error) {
 		node.set(func() {
 			node.watch = func(stream v1.FeedService_WatchServer) error {
 				if resolved != 0 {
 					_ = stream.Send(&v1.WatchResponse{ResolvedVersion: resolved})
 				}
-				return status.Error(codes.ResourceExhausted, "too many watches")
+				return end
 			}
 		})
 	}
+	full := status.Error(codes.ResourceExhausted, "this node serves 10000 watches already: try another node")
 	limited, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	watch := node.connect(t, coracle.Config{Timeout: 2 * time.Second}).Watch(limited, coracle.All(), coracle.WatchOptions{})
-	serve(0)
+	watch := node.connect(t, coracle.Config{Timeout: time.Second}).Watch(limited, coracle.All(), coracle.WatchOptions{})
+	serve(0, full)
 	for _, err := range watch {
 		fails(t, err, coracle.Overloaded)
 	}
 	check(limited.Err())
-	serve(1)
+	serve(0, status.Error(codes.Unavailable, "no quorum"))
+	time.AfterFunc(1500*time.Millisecond, func() { serve(1, full) })
 	for event, err := range watch {
 		if check(err); event.Resolved == 2 {
 			break
 		}
-		serve(0)
-		time.AfterFunc(3*time.Second, func() { serve(2) })
+		serve(0, full)
+		time.AfterFunc(1500*time.Millisecond, func() { serve(2, full) })
 	}
+}
+
+func TestWatchesBeyondTheLimitOfAGatewayGetAnotherConnection(t *testing.T) {
+	t.Parallel()
+	node := startScripted(t, &v1.ShardMap{ClusterId: "a"})
+	node.set(func() {
+		node.watch = func(stream v1.FeedService_WatchServer) error {
+			err := stream.Send(&v1.WatchResponse{ResolvedVersion: 1})
+			<-stream.Context().Done()
+			return err
+		}
+	})
+	kv := node.connect(t, patient)
+	must(kv.Put(ctx, "k", nil))
+	watching, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var open atomic.Int64
+	for range streamsMax + 5 {
+		go func() {
+			for range kv.Watch(watching, coracle.All(), coracle.WatchOptions{}) {
+				open.Add(1)
+				<-watching.Done()
+			}
+		}()
+	}
+	// The writes keep the first connection from being replaced as silent.
+	eventually(t, "all watches", func() bool {
+		must(kv.Put(ctx, "k", nil))
+		return open.Load() == streamsMax+5
+	})
+}
+
+func TestAWriteWhoseComparedValueIsGoneComparesAgain(t *testing.T) {
+	node := startScripted(t, distant("default"))
+	node.set(func() {
+		node.answer = func(request *v1.PipelineRequest, response *v1.PipelineResponse) {
+			result := &v1.OperationResult{ConditionFailed: true, Current: &v1.Entry{Version: 3}}
+			if result.ValueLeftOut = request.GetWrite().RequestId.Sequence == 1; !result.ValueLeftOut {
+				result.Current.Value = []byte("taken")
+			}
+			response.GetWrite().Applied, response.GetWrite().Results[0] = false, result
+		}
+	})
+	result, err := node.connect(t, patient).Put(ctx, "k", nil, coracle.IfAbsent())
+	fails(t, err, coracle.ConditionFailed)
+	equal(t, result.Current, &coracle.Entry{Key: "k", Value: []byte("taken"), Version: 3})
+}
+
+// The leader's clock is far ahead of the client's estimate, and a key is deleted at that time.
+func TestTheNextRunReadsAfterTheDeletionThatEndedTheLast(t *testing.T) {
+	const deletedAt = 1 << 60
+	shardMap := distant("other") // Without its keyspace, a batch goes as one entity.
+	shardMap.ServerTimeMs = 1
+	node := startScripted(t, shardMap)
+	node.set(func() {
+		node.answer = func(request *v1.PipelineRequest, response *v1.PipelineResponse) {
+			if get := request.GetBatchGet(); get == nil {
+				write := response.GetWrite()
+				write.Applied, write.Results = false, []*v1.OperationResult{{ConditionFailed: true}, {}}
+			} else if since := get.Read.UnchangedSince; since != 0 && since < deletedAt {
+				changed := fault(codes.Aborted, "TRANSACTION_ABORTED", coracle.NotApplied, "version", fmt.Sprint(deletedAt))
+				response.Result = &v1.PipelineResponse_Error{Error: changed}
+			} else {
+				items := []*v1.BatchGetItem{{}, {}}
+				if get.Read.AtVersion < deletedAt {
+					items[0].Entry = &v1.Entry{Version: 1}
+				}
+				response.Result = &v1.PipelineResponse_BatchGet{BatchGet: &v1.BatchGetResponse{Items: items}}
+			}
+		}
+	})
+	kv, runs := node.connect(t, patient), 0
+	check(kv.Transact(ctx, func(tx *coracle.Tx) error {
+		entries := must(tx.MultiGet([]string{"a/1", "a/2"}))
+		if runs++; entries[0] != nil {
+			equal(t, runs, 1)
+			tx.Delete("a/1")
+		}
+		return nil
+	}))
+	equal(t, runs, 2)
+}
+
+func TestACanceledCallCostsNoToken(t *testing.T) {
+	node := startScripted(t, distant("default"))
+	kv := node.connect(t, patient)
+	must(kv.Put(ctx, "k", nil))
+	node.set(func() { node.script = []*v1.PipelineError{silence} })
+	canceled, cancel := context.WithCancel(ctx)
+	time.AfterFunc(50*time.Millisecond, cancel)
+	fails(t, errorOf(kv.Put(canceled, "k", nil)), context.Canceled)
+	equal(t, kv.Spent(), 0)
 }
 
 func TestTheContextEndsAnAttempt(t *testing.T) {

@@ -7,7 +7,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 )
+
+// roomWaitMin is the shortest wait for a stream that shows a connection to be full.
+const roomWaitMin = 500 * time.Millisecond
 
 type receiver[T any] interface{ Recv() (T, error) }
 
@@ -84,9 +88,14 @@ func (r *resumable[T]) reopen(ctx, attempt context.Context, n *node) (part T, er
 	streaming, cancel := context.WithCancel(ctx)
 	r.cancel = cancel
 	defer context.AfterFunc(attempt, cancel)()
-	stream, err := r.open(streaming, n.connectionFor(streaming))
+	conn := n.connectionFor(streaming)
+	began, wasReady := time.Now(), conn.GetState() == connectivity.Ready
+	stream, err := r.open(streaming, conn)
 	if err == nil {
 		part, err = stream.Recv()
+	} else if wasReady && conn.GetState() == connectivity.Ready && time.Since(began) > roomWaitMin {
+		n.markFull(conn) // Opening needs no answer, so nothing else delays it.
+		return part, refusal(Overloaded, "the connection to %s has no room for another stream", n.address)
 	}
 	if err == nil {
 		r.stream, r.address, r.began, r.isFirst = stream, n.address, now, true

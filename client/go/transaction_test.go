@@ -120,7 +120,8 @@ func testWaitersTakeTurns(t *testing.T, _ *coracle.Client, node *coracletest.Nod
 		holders.Add(-1)
 		check(lock.Release(ctx))
 	})
-	if calls := kv.Calls(); calls > 8*waiters+4*int(time.Since(began).Seconds()) {
+	// A waiter makes about seven calls, and polls until its watch is open. A stampede costs each 40.
+	if calls := kv.Calls(); calls > 12*waiters+8*int(time.Since(began).Seconds()) {
 		t.Errorf("%d waiters made %d calls", waiters, calls)
 	}
 	equal(t, kv.Lines(), 0)

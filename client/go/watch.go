@@ -48,10 +48,10 @@ type Event struct {
 	Resolved      Version
 }
 
-// Watch yields the changes of a range, those of one entity in order. It fails if no node accepts it
-// within [Config.Timeout]. Once it has begun, it waits out outages. After one, changes above the last
-// resolved version may come again, and none is missing. It reads only as fast as the loop runs, and
-// ends with the loop or after an error, such as [VersionGone].
+// Watch yields the changes of a range, those of one entity in order. It waits out outages. After
+// one, changes above the last resolved version may come again, and none is missing. It reads only
+// as fast as the loop runs, and ends with the loop or after an error, such as [VersionGone]. It
+// fails with [Overloaded] if it cannot begin because the nodes have all the watches that they allow.
 func (c *Client) Watch(ctx context.Context, keys Range, options WatchOptions) iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) {
 		if err := c.watch(ctx, keys, options, func(e Event) bool { return yield(e, nil) }); err != nil {
@@ -105,7 +105,7 @@ type feed struct {
 	parts    resumable[*v1.WatchResponse]
 	request  *v1.WatchRequest // Continues after the last response, except on the arcs ahead.
 	ahead    []*v1.ArcVersion // The arcs that a response has last listed.
-	hasBegun bool             // The caller has got something, so the watch waits out outages.
+	hasBegun bool             // The caller has got something, so the watch waits for room on a node.
 	stalled  time.Duration    // Spent waiting on this stream since it last showed progress.
 	// onOpen is optional. It runs on a goroutine for each stream, whose context it gets.
 	onOpen func(context.Context, v1.FeedService_WatchClient)
@@ -142,8 +142,11 @@ func (f *feed) close() {
 func (f *feed) next(ctx context.Context) (*v1.WatchResponse, error) {
 	began := time.Now()
 	part, err := f.parts.next(ctx)
-	for f.hasBegun && isPassing(err) && sleep(ctx, max(pollInterval, err.(*Error).RetryAfter)) {
-		part, err = f.parts.next(ctx)
+	for isPassing(err) && (f.hasBegun || !err.(*Error).isFullOfWatches()) {
+		sleep(ctx, max(pollInterval, err.(*Error).RetryAfter))
+		if part, err = f.parts.next(ctx); ctx.Err() != nil {
+			break
+		}
 	}
 	if err != nil {
 		return nil, err
