@@ -308,7 +308,7 @@ async fn ls_and_changes_cover_both_sides_of_a_recovery() {
     let bucket = Location::open(&backup.location()).await.unwrap().bucket;
     let series = layout::series(START_MS + 3 * DAY_MS, CLUSTER);
     let (kept_upto, lost_before) = (version(2), version(3) + 1);
-    let recovery = Some(Recovery { series: series.clone(), kept_upto, lost_before });
+    let recovery = Some(Recovery { series: series.clone(), kept_upto, lost_before, lost: vec![2] });
     let marker = Successor { cluster_id: CLUSTER.to_owned(), recovery };
     marker.put(&*bucket, &backup.series, &backup.keys, [0; 32]).await.unwrap();
     // The last delta and base are from lost nodes.

@@ -222,7 +222,8 @@ mod tests {
 
     /// Ends a series by a recovery that begins the next one.
     async fn recover(origin: &Origin, number: u64, kept_upto: u64, lost_before: u64) {
-        let recovery = Some(Recovery { series: series(number + 1), kept_upto, lost_before });
+        let recovery =
+            Some(Recovery { series: series(number + 1), kept_upto, lost_before, lost: vec![2] });
         let marker = Successor { cluster_id: "east".to_owned(), recovery };
         marker.put(&*origin.bucket, &series(number), &origin.keys, [0; 32]).await.unwrap();
     }

@@ -313,7 +313,12 @@ async fn a_recovery_keeps_the_old_moments_and_lost_nodes_add_none() {
     let fixture = Fixture::new().await;
     history(&fixture).await;
     let (three, lost_before) = (end(&fixture, 3), end(&fixture, 3) + 9);
-    let recovery = Recovery { series: fixture.series(4), kept_upto: end(&fixture, 2), lost_before };
+    let recovery = Recovery {
+        series: fixture.series(4),
+        kept_upto: end(&fixture, 2),
+        lost_before,
+        lost: vec![2],
+    };
     fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery: Some(recovery) }).await;
     fixture.add_delta(4, both(), &[change(end(&fixture, 4), "stray", Some("x"))]).await;
     fixture.add_base(4, users(1, "stray"));
@@ -349,7 +354,8 @@ async fn the_erasures_of_every_series_count() {
     // The recovery loses this erasure, and the next base has its keys again.
     fixture.add_delta(2, State { erasures: erasing("0", 2).erasures, ..both() }, &[]).await;
     let (kept_upto, lost_before) = (end(&fixture, 1), end(&fixture, 3));
-    let recovery = Some(Recovery { series: fixture.series(3), kept_upto, lost_before });
+    let recovery =
+        Some(Recovery { series: fixture.series(3), kept_upto, lost_before, lost: vec![2] });
     fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery }).await;
     fixture.begun.set(3);
     fixture.add_base(4, users(30, "a"));
