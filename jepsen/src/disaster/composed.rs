@@ -7,6 +7,7 @@
 //! - A moment that was restorable stays restorable, with the same content, until it is pruned.
 //! - Two clusters never both acknowledge writes once the old one could know.
 //! - A promotion whose dry run has passed succeeds, and one that is refused changes nothing.
+//! - The plan of a recovery says so if the backup has writes that the survivor lacks.
 //! - A follower deletes no acknowledged write.
 
 mod operator;
@@ -31,18 +32,21 @@ use story::Story;
 pub(crate) const MAIN_EVENTS: [&str; 3] = ["recovery", "return", "moment checked"];
 
 /// The further counts that a large sweep must reach.
-pub(crate) const RARE_EVENTS: [&str; 13] = [
+pub(crate) const RARE_EVENTS: [&str; 16] = [
     "recovery that loses writes",
+    "loss announced",
     "second recovery",
     "interrupted recovery",
     "switchover",
     "failover",
     "interrupted promotion",
     "aborted promotion",
+    "overtaken promotion",
     "refused promotion",
     "stale standby refused",
     "follower stopped",
     "damaged object",
+    "damaged marker",
     "moment from an older base",
     "moment pruned",
 ];

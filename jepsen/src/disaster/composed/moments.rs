@@ -20,6 +20,9 @@ use crate::disaster::text;
 
 const RULE: &str = "a moment that was restorable stays restorable, with the same content";
 
+/// The name of the object that ends a series.
+pub(super) const MARKER: &str = "successor.crb";
+
 /// The moments that were restorable, and the damage to their objects.
 pub(super) struct Moments {
     buckets: Arc<MemoryBuckets>,
@@ -124,17 +127,20 @@ impl Moments {
         Ok(base.filter(|_| is_intact(&coracle_backup::layout::deltas(series))))
     }
 
-    /// Flips a bit in an object of a base or in a delta, or removes the former. Returns its URL. No
-    /// delta is removed, because nothing shows that the newest is missing.
+    /// Flips a bit in a marker, a delta or an object of a base, or removes the last. Returns its URL.
+    /// The others are not removed, because nothing shows that they are missing.
     pub(super) fn damage(&mut self, url: &str, rng: &mut SeededRng) -> Option<String> {
-        let is_base = !rng.one_in(3);
-        let folder = if is_base { "/base/" } else { "/delta/" };
         let mut objects = Vec::from_iter(self.buckets.objects());
-        objects.retain(|(name, _)| {
-            name.starts_with(url) && name.contains(folder) && !self.damaged.contains_key(name)
-        });
+        objects.retain(|(name, _)| name.starts_with(url) && !self.damaged.contains_key(name));
+        let has_marker = objects.iter().any(|(name, _)| name.ends_with(MARKER));
+        let kind = match rng.below(4) {
+            0 if has_marker => MARKER,
+            1 => "/delta/",
+            _ => "/base/",
+        };
+        objects.retain(|(name, _)| name.contains(kind));
         let (name, bytes) = objects.get(rng.below(objects.len().max(1) as u64) as usize)?.clone();
-        if is_base && rng.one_in(2) {
+        if kind == "/base/" && rng.one_in(2) {
             self.buckets.remove(&name);
         } else {
             let mut flipped = bytes.to_vec();

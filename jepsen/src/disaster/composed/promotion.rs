@@ -1,11 +1,12 @@
 //! Has the steps that promote a standby. A promotion may meet an obstacle, or be killed and then
-//! repeated or aborted.
+//! repeated or aborted. In between, the other standby may try to take over.
 
 use std::time::Duration;
 
 use coracle_proto::v1::ClusterRole;
 use tokio::time::sleep;
 
+use super::moments::MARKER;
 use super::sites::Site;
 use super::story::{BACKUP, BUCKET, Story};
 
@@ -17,6 +18,8 @@ const DECISION_TIME: Duration = Duration::from_millis(2_500);
 
 /// About the time that a failover takes.
 const FAILOVER_TIME: Duration = Duration::from_secs(13);
+
+const ONLY_ONE: &str = "only one standby takes over from a primary";
 
 /// A kind of promotion.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -43,6 +46,8 @@ struct Attempt {
     kind: Promotion,
     obstacle: Option<Obstacle>,
     site: Site,
+    /// The primary's other standby.
+    rival: Option<Site>,
     /// The command, without `--dry-run` or a confirmation.
     line: String,
     /// Whether nothing justifies a refusal.
@@ -50,7 +55,7 @@ struct Attempt {
 }
 
 impl Story<'_> {
-    /// Tries to promote a standby of the primary. Afterwards one of the two must serve.
+    /// Tries to promote a standby of the primary. Afterwards exactly one cluster must serve.
     pub(super) async fn promote(&mut self, kind: Promotion) -> Result<(), String> {
         let at = self.draw_standby(false);
         let (site, obstacle) = (self.standbys[at].site.clone(), self.draw_obstacle(kind));
@@ -74,9 +79,27 @@ impl Story<'_> {
             self.sites.crash(&self.primary.machines);
         }
         self.write_to(&site)?;
-        self.attempt(&Attempt { kind, obstacle, site: site.clone(), line, is_sound }).await?;
+        let other = self.standbys.iter().find(|it| !it.is_stale && it.site.name != site.name);
+        let rival = other.map(|it| it.site.clone());
+        let attempt = Attempt { kind, obstacle, site, rival, line, is_sound };
+        self.attempt(&attempt).await?;
         self.deny_puts(false);
-        if self.sites.state(&site).await?.role() == ClusterRole::Primary {
+        let Attempt { site, rival, .. } = attempt;
+        let is_promoted = self.is_primary(&site).await?;
+        if let Some(rival) = rival
+            && self.is_primary(&rival).await?
+        {
+            if is_promoted {
+                return Err(format!("{ONLY_ONE}: {} and {} have", site.name, rival.name));
+            }
+            // Its promotion can never end, so it is wiped.
+            self.stop(&site);
+            self.standbys.retain(|it| it.site.name != site.name && it.site.name != rival.name);
+            self.count("overtaken promotion", 1);
+            let url = format!("{BUCKET}/{}/{BACKUP}", rival.name);
+            return self.succeed(Promotion::Failover, Site { url, ..rival }).await;
+        }
+        if is_promoted {
             self.standbys.remove(at);
             return self.succeed(kind, Site { url: format!("{to}/{BACKUP}"), ..site }).await;
         }
@@ -88,15 +111,28 @@ impl Story<'_> {
     pub(super) async fn promote_stale(&mut self) -> Result<(), String> {
         let at = self.draw_standby(true);
         let site = self.standbys.remove(at).site;
-        let (Site { name, url, id, .. }, endpoints) = (&site, self.sites.endpoints(&site));
-        let line = format!("standby promote {url} --lost --to {BUCKET}/{name} --yes-i-mean {id}");
-        let ended = self.operator.run(&format!("{line} --endpoints {endpoints}")).await;
-        if ended.is_ok() || self.sites.state(&site).await?.role() != ClusterRole::Standby {
-            return Err(format!("only one standby takes over from a primary: {name} has too"));
+        if self.fail_over(&site).await? || self.is_primary(&site).await? {
+            return Err(format!("{ONLY_ONE}: {} has too", site.name));
         }
         self.stop(&site);
         self.count("stale standby refused", 1);
         Ok(())
+    }
+
+    /// Runs a failover without a dry run. Returns whether the command has succeeded.
+    async fn fail_over(&mut self, site: &Site) -> Result<bool, String> {
+        self.write_to(site)?;
+        let (Site { name, url, id, .. }, endpoints) = (site, self.sites.endpoints(site));
+        let line = format!("standby promote {url} --lost --to {BUCKET}/{name} --yes-i-mean {id}");
+        let ended = self.operator.run(&format!("{line} --endpoints {endpoints}")).await;
+        if ended.is_err() {
+            self.writers.remove(name);
+        }
+        Ok(ended.is_ok())
+    }
+
+    async fn is_primary(&self, site: &Site) -> Result<bool, String> {
+        Ok(self.sites.state(site).await?.role() == ClusterRole::Primary)
     }
 
     fn draw_standby(&mut self, is_stale: bool) -> usize {
@@ -159,6 +195,10 @@ impl Story<'_> {
         }
         self.count("interrupted promotion", 1);
         sleep(self.draw_time(DECISION_TIME)).await;
+        let is_overtaken = match &attempt.rival {
+            Some(rival) if self.rng.one_in(2) => self.fail_over(rival).await?,
+            _ => false,
+        };
         if self.rng.one_in(2) {
             let mut abort =
                 format!("standby abort --endpoints {}", self.sites.endpoints(&attempt.site));
@@ -171,7 +211,8 @@ impl Story<'_> {
                 return Ok(());
             }
         }
-        self.operator.run(line).await.map(drop)
+        let ended = self.operator.run(line).await;
+        if is_overtaken { Ok(()) } else { ended.map(drop) }
     }
 
     /// Runs a command whose dry run was refused. It may succeed, because time has passed.
@@ -199,7 +240,7 @@ impl Story<'_> {
         }
         // A recovery's marker may come at any time.
         let objects = self.sites.cluster.buckets.objects().into_keys();
-        roles.extend(objects.filter(|it| it.ends_with("successor.crb") && !self.is_recovering));
+        roles.extend(objects.filter(|it| it.ends_with(MARKER) && !self.is_recovering));
         Ok(roles)
     }
 

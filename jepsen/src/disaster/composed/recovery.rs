@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::operator;
 use super::story::Story;
-use crate::disaster::eventually;
+use crate::disaster::{eventually, text};
 
 /// Shortest time for which a lagging survivor is down: a failover and a delta.
 const LAG_MIN: Duration = Duration::from_secs(5);
@@ -26,6 +27,9 @@ const MARKER_TIME: Duration = Duration::from_secs(4);
 /// Time for which returned nodes run at least: enough to elect leaders and to write a delta.
 const RETURN_TIME: Duration = Duration::from_secs(6);
 
+const ANNOUNCES: &str = "the plan of a recovery says so if the backup has writes that the survivor \
+                         lacks";
+
 impl Story<'_> {
     /// Loses two of the primary's three nodes, and recovers the third, which mostly lags.
     pub(super) async fn recover(&mut self) -> Result<(), String> {
@@ -41,22 +45,30 @@ impl Story<'_> {
         }
         self.sites.crash(&lost);
         self.writers.remove(&self.primary.name);
-        self.look().await?;
+        let mut backed_up = self.look().await?;
         self.sites.boot(&[survivor]).await?;
 
         let acknowledged = self.writes.of(&self.primary.name);
+        // The newest moment may be older than the last recovery or promotion.
+        backed_up.retain(|key| acknowledged.contains(key));
         let lost = self.sites.part(&self.primary, lost);
         self.primary = self.sites.part(&self.primary, vec![survivor]);
         self.inherited.clear();
         self.is_recovering = true;
         self.standbys.iter_mut().for_each(|standby| standby.may_be_ahead = true);
-        self.run_recover(&names.join(",")).await?;
+        let plan = self.run_recover(&names.join(",")).await?;
         self.writes.replace(&lost.name, Instant::now() + MARKER_TIME);
         // Lost nodes that reach a remaining one exit, and so do no harm.
         self.sites.isolate(&lost, [operator::HOST, &self.primary.name]);
         self.former.push(lost);
         self.write_to(&self.primary.clone())?;
         let (_, kept) = self.check_primary().await?;
+        if let Some(key) = backed_up.difference(&kept).next() {
+            if !announces_loss(&plan) {
+                return Err(format!("{ANNOUNCES}: {key} is only in the backup, but {plan}"));
+            }
+            self.count("loss announced", 1);
+        }
         let is_repeated = self.former.iter().filter(|it| it.id == self.primary.id).count() > 1;
         self.count("recovery", 1);
         self.count("second recovery", u64::from(is_repeated));
@@ -64,22 +76,24 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Runs `coracle recover`. Every third time, it is killed and repeated.
-    async fn run_recover(&mut self, lost: &str) -> Result<(), String> {
+    /// Runs `coracle recover`. Every third time, it is killed and repeated. Returns its plan.
+    async fn run_recover(&mut self, lost: &str) -> Result<Value, String> {
         let endpoints = self.sites.endpoints(&self.primary);
         let line = format!("recover --lost {lost} --endpoints {endpoints}");
-        self.operator.insist("a recovery can be planned", &format!("{line} --dry-run")).await?;
+        let dry_run = format!("{line} --dry-run --output json");
+        let plan = self.operator.insist("a recovery can be planned", &dry_run).await?;
+        let plan = serde_json::from_str(&plan.data).map_err(text)?;
         let line = format!("{line} --yes-i-mean {}", self.primary.id);
         if self.rng.one_in(3) {
             let time = self.draw_time(RECOVER_TIME);
             match self.operator.run_for(&line, time).await {
-                Some(Ok(_)) => return Ok(()),
+                Some(Ok(_)) => return Ok(plan),
                 Some(Err(_)) => {}
                 None => self.count("interrupted recovery", 1),
             }
             sleep(self.draw_time(REPEAT_PAUSE_MAX)).await;
         }
-        self.operator.insist("a recovery completes", &line).await.map(drop)
+        self.operator.insist("a recovery completes", &line).await.map(|_| plan)
     }
 
     /// Adds two nodes to a primary of one, and waits until every group has three voters.
@@ -116,4 +130,10 @@ impl Story<'_> {
         sleep(RETURN_TIME).await;
         Ok(())
     }
+}
+
+/// Returns whether a plan counts later writes in a backup, or admits that it has not counted them.
+fn announces_loss(plan: &Value) -> bool {
+    let backups = plan["backups"].as_array().expect("a plan lists the backups that it compares");
+    backups.is_empty() || backups.iter().any(|backup| backup["laterWrites"].as_u64() != Some(0))
 }

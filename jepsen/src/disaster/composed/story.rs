@@ -9,7 +9,7 @@ use coracle_jepsen_check::trace::Trace;
 use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::{Instant, sleep};
 
-use super::moments::Moments;
+use super::moments::{MARKER, Moments};
 use super::operator::Operator;
 use super::sites::{Site, Sites};
 use super::standby::Standby;
@@ -179,6 +179,7 @@ impl<'a> Story<'a> {
         if let Some(object) = self.moments.damage(&self.primary.url, &mut self.rng) {
             self.trace.event(format_args!("{object} is damaged"));
             self.count("damaged object", 1);
+            self.count("damaged marker", u64::from(object.ends_with(MARKER)));
         }
     }
 
@@ -214,9 +215,11 @@ impl<'a> Story<'a> {
     }
 
     /// Remembers the newest moment of the primary's backup, if it has one, and checks the standbys.
-    pub(super) async fn look(&mut self) -> Result<(), String> {
-        let _ = self.moments.remember(&self.operator, &self.primary.url, "latest").await;
-        self.check_standbys().await
+    /// Returns the moment's keys.
+    pub(super) async fn look(&mut self) -> Result<Keys, String> {
+        let latest = self.moments.remember(&self.operator, &self.primary.url, "latest").await;
+        self.check_standbys().await?;
+        Ok(latest.map(|(_, keys)| keys).unwrap_or_default())
     }
 
     async fn check_standbys(&mut self) -> Result<(), String> {
