@@ -295,15 +295,18 @@ def parse_part(part: Json) -> tuple[int, bytes, bytes, int, int]:
 
 def erasures(backup: Backup, base: str, manifest: Json, keyspace: Json) -> Erased:
     """Collects the erasures of a keyspace from its base, and from each series' newest one."""
-    bases, newest = backup.bases(), {}
-    for newer in reversed(bases[bases.index(base) + 1 :]):
+    own, newest = series_of(base), {}
+    for other in reversed(backup.bases()):
+        series = series_of(other)
+        # After a recovery, any other series of the cluster may list an erasure that this one lacks.
+        knows_more = other[-20:] > base[-20:] or (series[0] == own[0] and series != own)
         try:
-            if series_of(newer) not in newest:
-                newest[series_of(newer)] = backup.manifest(newer)["erasures"]
+            if knows_more and series not in newest:
+                newest[series] = backup.manifest(other)["erasures"]
         except Unreadable as error:
             print(f"warning: {error}; keys that it lists as erased may appear", file=sys.stderr)
     erased: Erased = {}
-    for (cluster_id, _), listed in [(series_of(base), manifest["erasures"]), *newest.items()]:
+    for (cluster_id, _), listed in [(own, manifest["erasures"]), *newest.items()]:
         for erasure in (it for it in listed if it["keyspace"]):
             scope, at_ms = erasure["keyspace"], int(erasure["erased_at_ms"])
             if at_ms >= int(manifest["taken_at_ms"]):

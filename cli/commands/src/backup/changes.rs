@@ -132,8 +132,12 @@ async fn stretches(backup: &Location, cluster_id: &str) -> Result<Vec<Stretch>, 
     {
         own.entry(series).or_default().push(*version);
     }
-    let mut stretches = Vec::new();
+    let mut stretches = Vec::<Stretch>::new();
     for (folder, bases) in own {
+        // Without a readable marker, this alone ends the deltas that lost nodes add.
+        if let Some(previous) = stretches.last_mut() {
+            previous.end = previous.end.min(bases[0]);
+        }
         let series = Series::new(backup.bucket.clone(), folder, backup.keys.clone());
         let Some(newest) = series.newest().await? else { continue };
         let end = newest.to.min(backup.markers.last_version(folder));

@@ -9,7 +9,9 @@
 //! | before the base | the very keyspace of the base | keys that are older than the erasure |
 //!
 //! The name counts because a restored keyspace has a new id. The second row is for a base that was
-//! taken while an erasure was still deleting; what was written after an erasure stays.
+//! taken while an erasure was still deleting, after a recovery had lost it, or by nodes that had
+//! been replaced; what was written after an erasure stays. In the standby that has taken over, the
+//! keyspace of the same name counts as the very keyspace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,15 +42,19 @@ pub(crate) struct Known {
 }
 
 /// The erasures that are known beside one base.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Erasures {
     /// The base's cluster.
     cluster_id: String,
+    /// The cluster that has taken over from it.
+    pub(super) standby: Option<String>,
     /// When the version of the base, or of the moment after it, was fixed.
     pub(super) taken_at_ms: u64,
     known: BTreeSet<Known>,
     /// Why newer manifests could not be read.
     pub(super) unread: Vec<Error>,
+    /// The same for series that ended before the base's. Their key may be long out of use.
+    pub(super) unread_earlier: Vec<Error>,
     /// The cluster and the encoded access policy of each newer manifest that was read, oldest
     /// series first. Like an erasure, a revocation holds for older bases too.
     pub(crate) newer_policies: Vec<(String, Bytes)>,
@@ -76,8 +82,7 @@ pub(crate) fn version_ms(version: u64) -> u64 {
 impl Erasures {
     /// Returns an empty set for a base of this cluster and time.
     pub(crate) fn new(cluster_id: &str, taken_at_ms: u64) -> Erasures {
-        let (cluster_id, known, unread) = (cluster_id.to_owned(), BTreeSet::new(), Vec::new());
-        Erasures { cluster_id, taken_at_ms, known, unread, newer_policies: Vec::new() }
+        Erasures { cluster_id: cluster_id.to_owned(), taken_at_ms, ..Erasures::default() }
     }
 
     /// Adds the erasures of a series' newest readable manifest above the version `base`, and of its
@@ -157,7 +162,7 @@ impl Erasures {
         let line = |error: &Error| {
             format!("warning: {error}; an erasure that only this object lists is not repeated")
         };
-        self.unread.iter().map(line).collect()
+        self.unread.iter().chain(&self.unread_earlier).map(line).collect()
     }
 
     /// Lists the erasures that concern a keyspace of the base. `new_name` is the name under which
@@ -165,6 +170,9 @@ impl Erasures {
     pub(crate) fn concerning(&self, keyspace: &v1::Keyspace, new_name: Option<&str>) -> Vec<Known> {
         let concerns = |known: &&Known| match known.erased_at_ms >= self.taken_at_ms {
             true => known.keyspace == keyspace.name || Some(known.keyspace.as_str()) == new_name,
+            false if self.standby.as_ref() == Some(&known.cluster_id) => {
+                known.keyspace == keyspace.name
+            }
             false => known.cluster_id == self.cluster_id && known.keyspace_id == keyspace.id,
         };
         self.known.iter().filter(concerns).cloned().collect()

@@ -40,13 +40,16 @@ impl Markers {
 
     /// Returns the last version of a series that its cluster can have written before a recovery
     /// ended it, or `u64::MAX`.
-    pub(super) fn last_version(&self, series: &str) -> u64 {
+    pub(crate) fn last_version(&self, series: &str) -> u64 {
         self.recovery(series).map_or(u64::MAX, |it| it.lost_before.saturating_sub(1))
     }
 
-    /// Returns the id of the standby that has taken over from a cluster.
-    pub(super) fn standby_of(&self, cluster_id: &str) -> Option<&str> {
-        let own = self.0.iter().filter(|it| layout::parse_series(it.0) == Some(cluster_id));
+    /// Returns the id of the standby that has taken over from the writer of a series, there or in a
+    /// later one. A cluster that begins a series after the marker may be the one in use.
+    pub(super) fn standby_of(&self, series: &str) -> Option<&str> {
+        let cluster_id = layout::parse_series(series);
+        let later = self.0.iter().filter(|it| it.0.as_str() >= series);
+        let own = later.filter(|it| layout::parse_series(it.0) == cluster_id);
         let mut markers = own.filter_map(|(_, marker)| marker.as_ref().ok());
         markers.find(|it| it.recovery.is_none()).map(|it| it.cluster_id.as_str())
     }
@@ -59,6 +62,6 @@ impl Markers {
         };
         base.is_stray(bases)
             || base.version > self.last_version(&base.series)
-            || self.standby_of(&base.cluster_id).is_some_and(has_begun)
+            || self.standby_of(&base.series).is_some_and(has_begun)
     }
 }

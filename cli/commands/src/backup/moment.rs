@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use coracle_backup::Error;
 use coracle_backup::base::Base;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Chain, Change, DeltaName, Series, State};
 use coracle_backup::manifest::Manifest;
+use coracle_backup::{Error, layout};
 use coracle_proto::utc::rfc3339;
 use coracle_proto::v1;
 use prost::Message;
@@ -229,7 +229,7 @@ impl Moment {
                 time(*base)
             ));
         }
-        if wanted.is_none() && end == self.last && self.newest > end {
+        if wanted.is_none() && !args.is_base_alone() && self.newest > self.last {
             warnings.push(format!(
                 "lost nodes ran again after the recovery, and what they wrote then is left out; \
                  their last state is --base {} {}",
@@ -342,16 +342,25 @@ impl Moment {
         let mut erasures = Erasures::new(&base.cluster_id, manifest.taken_at_ms);
         erasures.add_manifest(base);
         erasures.add_manifest(manifest);
+        let own = self.series.folder();
+        let standby = backup.markers.standby_of(own);
+        erasures.standby = standby.map(str::to_owned);
         for series in Series::all(&backup.bucket, &backup.keys).await? {
-            let folder = series.folder();
-            if folder < self.series.folder() && backup.markers.recovery(folder).is_some() {
-                // The recovery may have lost an erasure. An old key is no reason to fail.
-                erasures.add_series(backup, &series, 0, 0).await?;
-                continue;
+            let (folder, cluster_id) = (series.folder(), layout::parse_series(series.folder()));
+            let is_same_cluster = cluster_id == layout::parse_series(own);
+            // Replaced nodes may have gone on beside their successors, and a recovery may have lost
+            // an erasure. So versions do not tell which of these series knows more.
+            let (above_base, above) = match is_same_cluster || cluster_id == standby {
+                true if folder != own => (0, 0),
+                _ => (base.version, manifest.version),
+            };
+            let read = erasures.add_series(backup, &series, above_base, above).await?;
+            if !is_same_cluster || folder >= own {
+                erasures.newer_policies.extend(read.policies);
+                erasures.unread.extend(read.unread);
+            } else if backup.markers.of(folder).is_some() {
+                erasures.unread_earlier.extend(read.unread);
             }
-            let read = erasures.add_series(backup, &series, base.version, manifest.version).await?;
-            erasures.newer_policies.extend(read.policies);
-            erasures.unread.extend(read.unread);
         }
         Ok(erasures)
     }

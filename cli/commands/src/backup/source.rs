@@ -176,9 +176,10 @@ impl Location {
     /// Says why a selected base may not lead to the state that the user means.
     pub fn warnings(&self, base: &BaseName, args: &SourceArgs) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let Some(previous) = self.before(base.version).filter(|_| args.base.is_none())
+        let previous = self.before(base.version).filter(|_| args.base.is_none());
+        if let Some(previous) = previous
             && previous.cluster_id != base.cluster_id
-            && self.markers.standby_of(&previous.cluster_id).is_none()
+            && self.markers.standby_of(&previous.series).is_none()
         {
             warnings.push(format!(
                 "this is the first base of cluster {}; the last state of cluster {} is --base {} \
@@ -188,6 +189,27 @@ impl Location {
         }
         // A version names a moment on purpose, as when it brings back lost writes.
         let is_latest = args.at.and_then(At::version).is_none() && !args.is_base_alone();
+        if let Some(previous) = previous.filter(|it| is_latest && it.series != base.series)
+            && self
+                .markers
+                .recovery(&previous.series)
+                .is_some_and(|it| it.kept_upto < it.lost_before)
+        {
+            warnings.push(format!(
+                "this is the first base after a recovery, and lacks any writes that it lost; the \
+                 last state before it is --base {} --at latest",
+                previous.version
+            ));
+        }
+        if let Some(newest) = self.bases.iter().rfind(|it| it.complete)
+            && (is_latest && args.base.is_none() && newest.version > base.version)
+        {
+            warnings.push(format!(
+                "skipping a newer base from nodes that a standby or a recovery had replaced by \
+                 then; their last state is --base {} --at latest",
+                newest.version
+            ));
+        }
         warnings.extend(match self.markers.of(&base.series) {
             _ if self.is_stale(base) => Some(format!(
                 "base {} is from nodes that a standby or a recovery had replaced by then",
@@ -251,7 +273,7 @@ impl Location {
             name.version < manifest.version
                 && name.cluster_id != manifest.cluster_id
                 && name.cluster_id != manifest.continues
-                && self.markers.standby_of(&name.cluster_id).is_none()
+                && self.markers.standby_of(&name.series).is_none()
                 // The names of series sort by time.
                 && layout::series(name.time_ms(), "") > *first_series
         };

@@ -106,13 +106,18 @@ impl Fixture {
 
     /// Writes the delta that ends with a day. It puts the key `day<day>` into `users` at its end.
     pub(crate) async fn add_delta(&self, day: u64) {
-        let (key, value) = (format!("day{day}").into(), Some("v".into()));
+        self.add_delta_with(day, Vec::new()).await;
+    }
+
+    /// The same, but with erasures it deletes that key.
+    pub(crate) async fn add_delta_with(&self, day: u64, erasures: Vec<v1::Erasure>) {
+        let (key, value) = (format!("day{day}").into(), erasures.is_empty().then(|| "v".into()));
         let (version, mut inline) = (version(day), Vec::new());
         delta::encode(&Change { keyspace: 2, key, value, version, expires_at_ms: 0 }, &mut inline);
         let entity_rule = Some(EntityRule::Whole.into());
         let users = v1::Keyspace { id: 2, name: "users".into(), entity_rule, ..Default::default() };
         let logged = vec![Logged { keyspace: 2, since: 0 }];
-        let state = State { keyspaces: vec![users], logged, ..State::default() };
+        let state = State { keyspaces: vec![users], logged, erasures, ..State::default() };
         let name = DeltaName { from: version - (DAY_MS << 16), to: version };
         let new = NewDelta { name, state, inline: inline.into(), ..NewDelta::default() };
         let bucket = Location::open(&self.location()).await.unwrap().bucket;

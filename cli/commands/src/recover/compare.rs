@@ -1,11 +1,12 @@
 //! Compares a recovery's survivors with the backups and the standby, which may hold later writes.
 //! What it cannot read is reported, and never prevents a recovery.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_backup::Error;
 use coracle_backup::delta::{Batch, Chain, Change, Series, State};
+use coracle_backup::manifest::Manifest;
 use coracle_client::{Admin, EntityRule};
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::{ring, v1};
@@ -15,6 +16,7 @@ use tokio::time::timeout;
 
 use super::survey::Survey;
 use crate::args::{Global, LocationArgs, RecoverArgs};
+use crate::backup::erasures::{Erased, Erasures};
 use crate::backup::source::{self, Location, parse_url, words};
 use crate::context::{EnvVars, resolve};
 use crate::failure::Failure;
@@ -60,6 +62,14 @@ pub(super) struct BackupView {
     pub(super) later_writes: Option<u64>,
     /// The keyspaces of those writes.
     pub(super) keyspaces: BTreeSet<String>,
+    /// How many of them delete an erased key.
+    pub(super) later_erased: u64,
+    /// The survivors' arcs that lack, or may lack, one of its writes.
+    #[serde(skip)]
+    pub(super) arcs: Vec<ring::Arc>,
+    /// Whether deltas lead to `version`, which is a base's otherwise.
+    #[serde(skip)]
+    pub(super) has_deltas: bool,
     /// Why it was not compared, or its writes not counted.
     pub(super) error: Option<String>,
 }
@@ -102,13 +112,17 @@ impl Kept {
         self.arcs.iter().map(|(_, clock)| *clock).min().unwrap_or(u64::MAX)
     }
 
-    /// Returns the name of a change's keyspace, if its survivor has not applied it.
-    fn lacks<'a>(&self, change: &Change, state: &'a State) -> Option<&'a String> {
+    /// Returns a change's keyspace and arc, if its survivor has not applied it.
+    fn lacks<'a>(
+        &self,
+        change: &Change,
+        state: &'a State,
+    ) -> Option<(&'a v1::Keyspace, ring::Arc)> {
         let keyspace = state.keyspaces.iter().find(|it| it.id == change.keyspace)?;
         let rule = EntityRule::from_request(keyspace.entity_rule.as_ref()).ok()?;
         let position = ring::position(state.hash_seed, keyspace.id, rule.entity(&change.key));
-        let (_, clock) = self.arcs.iter().find(|(arc, _)| arc.contains(position))?;
-        (change.version > *clock).then_some(&keyspace.name)
+        let (arc, clock) = self.arcs.iter().find(|(arc, _)| arc.contains(position))?;
+        (change.version > *clock).then_some((keyspace, *arc))
     }
 }
 
@@ -185,37 +199,49 @@ async fn fill(view: &mut BackupView, location: &LocationArgs, kept: &Kept) -> Re
         let base = own.rfind(|base| base.version <= kept.last);
         let base = base.ok_or_else(|| Failure::failed("it has no base of this cluster"))?;
         let series = Series::new(backup.bucket.clone(), &base.series, backup.keys.clone());
-        let chain = series.chain(base.version, kept.last).await.map_err(failed)?;
+        // An earlier recovery may have ended the series.
+        let last = kept.last.min(backup.markers.last_version(&base.series));
+        let chain = series.chain(base.version, last).await.map_err(failed)?;
         Ok::<_, Failure>((series, chain))
     };
     let (series, chain) = timeout(READ_TIMEOUT, listing).await.map_err(too_slow)??;
-    view.version = Some(chain.end);
-    let counting = timeout(READ_TIMEOUT, count(&series, &chain, kept));
-    let (writes, keyspaces) = counting.await.map_err(too_slow)?.map_err(failed)?;
-    (view.later_writes, view.keyspaces) = (Some(writes), keyspaces);
-    Ok(())
+    (view.version, view.has_deltas) = (Some(chain.end), !chain.links.is_empty());
+    let behind = kept.arcs.iter().filter(|(_, clock)| *clock < chain.end);
+    view.arcs = behind.map(|(arc, _)| *arc).collect();
+    let counting = timeout(READ_TIMEOUT, count(view, &series, &chain, kept));
+    counting.await.map_err(too_slow)?.map_err(|error| match error {
+        Error::Invalid(why) => Failure::failed(why),
+        other => failed(other),
+    })
 }
 
-/// Counts the writes that the survivors lack, and names their keyspaces. `last` leads from the last
-/// base to the last moment. Fails instead of counting none if the deltas do not show all writes.
+/// Counts the writes that the survivors lack, and narrows the arcs to theirs. `last` leads from the
+/// last base to the last moment. Fails instead of counting none if the deltas lack some writes.
 async fn count(
+    view: &mut BackupView,
     series: &Series,
     last: &Chain,
     kept: &Kept,
-) -> Result<(u64, BTreeSet<String>), Error> {
-    let (mut writes, mut keyspaces, after) = (0, BTreeSet::new(), kept.version());
-    let incomplete = || Error::Invalid("they lack changes since the survivors' last".to_owned());
-    let (chain, mut unknown) =
-        (series.chain(after.min(last.end), last.end).await?, last.hole.clone());
+) -> Result<(), Error> {
+    let (mut writes, mut arcs, after) = (0, Vec::new(), kept.version());
+    let incomplete = || Error::Invalid("no deltas show what has changed since theirs".to_owned());
+    let chain = series.chain(after.min(last.end), last.end).await?;
     if chain.end < last.end {
         return Err(incomplete());
     }
-    let mut batches = series.changes(&chain, None);
+    let (mut batches, mut unknown) = (series.changes(&chain, None), last.hole.clone());
     while let Some(Batch { changes, state, .. }) = batches.next().await? {
-        for name in changes.iter().filter_map(|change| kept.lacks(change, &state)) {
+        let mut erased = BTreeMap::new();
+        for change in &changes {
+            let Some((keyspace, arc)) = kept.lacks(change, &state) else { continue };
+            let erased = erased.entry(keyspace.id).or_insert_with(|| {
+                view.keyspaces.insert(keyspace.name.clone());
+                erased_in(&state, keyspace)
+            });
             writes += 1;
-            if !keyspaces.contains(name) {
-                keyspaces.insert(name.clone());
+            view.later_erased += u64::from(change.value.is_none() && erased.covers(&change.key, 0));
+            if !arcs.contains(&arc) {
+                arcs.push(arc);
             }
         }
         // A base also holds the keyspaces that have a gap or no change log.
@@ -224,7 +250,20 @@ async fn count(
             unknown = Some(incomplete());
         }
     }
-    unknown.filter(|_| writes == 0).map_or(Ok((writes, keyspaces)), Err)
+    match unknown {
+        Some(error) if writes == 0 => return Err(error),
+        Some(_) => {}
+        None => view.arcs.retain(|arc| arcs.contains(arc)),
+    }
+    view.later_writes = Some(writes);
+    Ok(())
+}
+
+/// Returns the erased prefixes that a delta lists for a keyspace.
+fn erased_in(state: &State, keyspace: &v1::Keyspace) -> Erased {
+    let mut erasures = Erasures::default();
+    erasures.add_manifest(&Manifest { erasures: state.erasures.clone(), ..Manifest::default() });
+    erasures.of(keyspace, None)
 }
 
 /// Writes a version as a string, like all versions in JSON.

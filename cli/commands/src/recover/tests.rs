@@ -1,7 +1,8 @@
 //! Tests which answers make a survey, which survivors a plan takes, and how the plan is shown.
 
 use clap::Parser;
-use coracle_proto::v1;
+use coracle_proto::credentials::Sha256;
+use coracle_proto::{ring, v1};
 
 use super::compare::{StandbyView, compare};
 use super::survey::Answers;
@@ -329,13 +330,32 @@ async fn the_plan_says_what_the_backup_and_the_standby_hold_beyond_the_survivors
     assert!(plan.contains("HOLDS 2 writes") && plan.contains("west standby promote"), "{plan}");
     let outcome = RecoveryView { state: State::Recovered, ..lagging }.outcome();
     let (url, kept, last) = (backup.location().url, version(2), version(4));
-    for command in [
-        format!("coracle backup changes {url} -k users --after {kept} --before {last}"),
-        format!("coracle restore {url} --all --in-place --arc 0-0 --at {last}"),
-    ] {
-        assert!(outcome.contains(&command), "{outcome}");
-        Cli::try_parse_from(command.split(' ')).unwrap();
+    let changes = format!("coracle backup changes {url} -k users --after {kept} --before {last}");
+    assert!(outcome.contains(&changes) && !outcome.contains("erased"), "{outcome}");
+    for command in outcome.lines().filter(|line| line.starts_with("  coracle")) {
+        Cli::try_parse_from(command.split_whitespace()).unwrap();
     }
+
+    // Only the arc that lacks a write gets back the keys that were deleted since.
+    let is_low = ring::position(0, 2, b"day4").0 < 1 << 63;
+    let arc = if is_low { "0-8000000000000000" } else { "8000000000000000-0" };
+    let one = RecoveryView { state: State::Recovered, ..compared(&backup, version(3)).await };
+    let restore = format!("coracle restore {url} --all --in-place --arc {arc} --at {last}");
+    assert!(one.outcome().contains(&restore), "{}", one.outcome());
+}
+
+#[tokio::test]
+async fn a_recovery_that_loses_the_deletions_of_an_erasure_says_so() {
+    let backup = Fixture::new(&[1]);
+    let erasure = v1::Erasure {
+        keyspace: Some(v1::KeyspaceRef { name: "users".to_owned(), id: 2 }),
+        prefix_length: 3,
+        prefix_hash: Sha256::of(b"day").0.to_vec().into(),
+        erased_at_ms: version(2) >> 16,
+    };
+    backup.add_delta_with(2, vec![erasure]).await;
+    let view = RecoveryView { state: State::Recovered, ..compared(&backup, version(1)).await };
+    assert!(view.outcome().contains("1 erased key may be BACK"), "{}", view.outcome());
 }
 
 #[test]

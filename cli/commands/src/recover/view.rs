@@ -256,7 +256,8 @@ impl RecoveryView {
             format!(
                 "Standby {name} has all writes up to {time}, and MAY BE NEWER than the survivors."
             ),
-            "A failover keeps those, and loses what the other shards have taken since:".to_owned(),
+            "A failover keeps those, and loses what the other shards have taken since.".to_owned(),
+            "To fail over instead, stop the remaining nodes, and run:".to_owned(),
             format!(
                 "  coracle {flag} {} standby promote {} --lost --to URL2",
                 shell_word(name),
@@ -293,26 +294,37 @@ impl RecoveryView {
 
     fn way_back(&self, backup: &BackupView) -> Vec<String> {
         let BackupView { url, words, keyspaces, .. } = backup;
-        let Some(version) = backup.version else {
+        let Some(version) = backup.version.filter(|_| !backup.arcs.is_empty()) else {
             return vec![
-                format!("Backup {url} was not compared. For the moment that may hold lost writes:"),
+                format!(
+                    "Backup {url} could not be read. For the moment that may hold lost writes:"
+                ),
                 format!("  coracle backup ls {}", shell_word(url)),
             ];
         };
-        let mut lines = vec![format!("Backup {url} may hold lost writes. To list them:")];
-        let after = self.kept.version().max(VERSION_MIN);
-        let unknown = keyspaces.is_empty().then_some("NAME");
-        for name in keyspaces.iter().map(String::as_str).chain(unknown) {
-            lines.push(format!(
-                "  coracle backup changes {words} -k {name} --after {after} --before {version}"
-            ));
+        let mut lines = vec![format!("Backup {url} may hold lost writes.")];
+        if backup.has_deltas || !keyspaces.is_empty() {
+            lines[0].push_str(" To list them:");
+            let after = self.kept.version().max(VERSION_MIN);
+            let unknown = keyspaces.is_empty().then_some("NAME");
+            lines.extend(keyspaces.iter().map(String::as_str).chain(unknown).map(|name| {
+                format!(
+                    "  coracle backup changes {words} -k {name} --after {after} --before {version}"
+                )
+            }));
         }
         lines.push("To bring back the keys that are absent, also those deleted since:".to_owned());
-        let arcs = arc_words(self.kept.arcs.iter().map(|(arc, _)| *arc));
+        let arcs = arc_words(&backup.arcs);
         lines.push(format!(
             "  coracle restore {words} --all --in-place --arc {arcs} --at {version}"
         ));
         lines.push("For lost overwrites and deletions, see docs/disaster.md".to_owned());
+        if backup.later_erased > 0 {
+            let keys = count_of(backup.later_erased, "erased key");
+            lines.push(format!(
+                "{keys} may be BACK in the cluster: repeat the latest coracle erase."
+            ));
+        }
         lines
     }
 
@@ -324,7 +336,7 @@ impl RecoveryView {
 }
 
 /// Formats ascending arcs as `--arc` takes them, and joins neighbours.
-fn arc_words(arcs: impl Iterator<Item = Arc>) -> String {
+fn arc_words(arcs: &[Arc]) -> String {
     let mut joined: Vec<(u64, u64)> = Vec::new();
     for arc in arcs {
         match joined.last_mut().filter(|last| last.1 == arc.start().0) {

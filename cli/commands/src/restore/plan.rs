@@ -233,7 +233,8 @@ impl Plan {
         let options = &self.options;
         // A distance from now stays the same command, although it means another time.
         let at = options.source.at.and_then(|at| match at {
-            At::Latest => None,
+            // With a base, it differs from that base alone.
+            At::Latest => options.source.base.map(|_| u64::MAX),
             At::Version(number) | At::Time(number) | At::Ago { span_ms: number, .. } => {
                 Some(number)
             }

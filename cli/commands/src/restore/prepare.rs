@@ -114,9 +114,10 @@ async fn read_deltas(plan: &mut Plan, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns a restore in place whose moment may lie within the mistake that it is to undo.
+/// Warns a restore in place whose moment may lie within the mistake that it is to undo. One of arcs
+/// undoes the loss of shards, for which the last moment is the best.
 pub(super) async fn earlier_deletions(plan: &Plan, backup: &Location) -> Option<String> {
-    if plan.options.mode == Mode::Closed {
+    if plan.options.mode == Mode::Closed || !plan.options.arcs.is_empty() {
         return None;
     }
     let is_selected = |it: &Change| plan.index_of_record(it.keyspace, &it.key).is_some();
@@ -150,7 +151,7 @@ async fn find_unfinished(
             Ok(_) | Err(_) => continue,
         };
         let mut commands = vec![options.clone()];
-        if source.base == Some(version) || source.at == Some(At::Version(version)) {
+        if source.is_base_alone() || source.at == Some(At::Version(version)) {
             // Naming the version also continues a restore that took it as the newest.
             let source = SourceArgs { base: None, at: None, ..source.clone() };
             commands.push(Options { source, ..options.clone() });

@@ -313,12 +313,8 @@ async fn a_recovery_keeps_the_old_moments_and_lost_nodes_add_none() {
     let fixture = Fixture::new().await;
     history(&fixture).await;
     let (three, lost_before) = (end(&fixture, 3), end(&fixture, 3) + 9);
-    let recovery = Recovery {
-        series: fixture.series(4),
-        kept_upto: end(&fixture, 2),
-        lost_before,
-        lost: vec![2],
-    };
+    let (series, kept_upto) = (fixture.series(4), end(&fixture, 2));
+    let recovery = Recovery { series, kept_upto, lost_before, lost: vec![2] };
     fixture.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery: Some(recovery) }).await;
     fixture.add_delta(4, both(), &[change(end(&fixture, 4), "stray", Some("x"))]).await;
     fixture.add_base(4, users(1, "stray"));
@@ -336,6 +332,10 @@ async fn a_recovery_keeps_the_old_moments_and_lost_nodes_add_none() {
     fixture.add_base(6, users(1, "stray"));
     let (first, at_four) = (end(&fixture, 1), format!("--at {}", end(&fixture, 4)));
     assert_eq!(restored(String::new()).await.unwrap(), "00=new");
+    let text = warnings(&fixture, "").await;
+    for base in [first, end(&fixture, 6)] {
+        assert!(text.contains(&format!("--base {base} --at latest")), "{text}");
+    }
     assert_eq!(restored(format!("--at {three}")).await.unwrap(), "00=c 01=d 02=a");
     let next = restored(at_four.clone()).await.unwrap_err().next.unwrap();
     assert!(next.contains(&end(&fixture, 5).to_string()), "{next}");
@@ -362,9 +362,49 @@ async fn the_erasures_of_every_series_count() {
     assert_eq!(fixture.restore("--all --dry-run").await.unwrap().counts.erased, 10);
     fixture.add_base_with(5, users(1, "a"), erasing("1", 5));
     fixture.begun.set(0);
-    fixture.add_base_with(6, users(1, "stray"), erasing("0", 2));
-    let first = format!("--all --dry-run --base {kept_upto}");
-    assert_eq!(fixture.restore(&first).await.unwrap().counts.erased, 20);
+    fixture.add_base_with(6, users(30, "stray"), erasing("0", 2));
+    for base in [kept_upto, end(&fixture, 6)] {
+        let flags = format!("--all --dry-run --base {base}");
+        assert_eq!(fixture.restore(&flags).await.unwrap().counts.erased, 20, "{flags}");
+    }
+}
+
+#[tokio::test]
+async fn the_erasures_of_a_standby_count_for_what_its_old_primary_wrote_later() {
+    let fixture = Fixture::new().await;
+    fixture.add_base(1, users(30, "a"));
+    fixture.supersede(Successor::standby("west")).await;
+    let (cluster_id, erasures) = ("west".to_owned(), vec![erasure("1", fixture.hour(2))]);
+    fixture.add_base_with(
+        2,
+        users(1, "b"),
+        Manifest { cluster_id, erasures, ..Manifest::default() },
+    );
+    for hour in [2, 3] {
+        fixture.add_delta(hour, both(), &[]).await;
+    }
+    let flags = format!("--all --dry-run --base {} --at latest", end(&fixture, 1));
+    assert_eq!(fixture.restore(&flags).await.unwrap().counts.erased, 10);
+
+    // The promotion was a drill, and the primary has begun its backup anew.
+    fixture.begun.set(4);
+    fixture.add_base(4, users(1, "current"));
+    assert!(fixture.restore("--all").await.unwrap_err().what.starts_with("two clusters"));
+}
+
+#[tokio::test]
+async fn a_base_with_its_deltas_does_not_continue_a_restore_without_them() {
+    for has_base in [true, false] {
+        let fixture = Fixture::new().await;
+        fixture.add_base(1, users(3, "a"));
+        let base = format!("--base {}", end(&fixture, 1));
+        fixture.interrupt_at.set(Some(RestoreStep::Progress));
+        let first = format!("-k users --replace {}", if has_base { base.as_str() } else { "" });
+        fixture.restore(&first).await.unwrap_err();
+        fixture.add_delta(2, both(), &[]).await;
+        let second = fixture.prepare(&format!("-k users --replace {base} --at latest")).await;
+        assert_eq!(second.unwrap().plan.version(), end(&fixture, 2));
+    }
 }
 
 #[tokio::test]
