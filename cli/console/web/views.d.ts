@@ -629,7 +629,7 @@ export interface Backup {
 export interface Standby {
   clusterId: string;
   role: "primary" | "standby" | "retired";
-  /** serving, following, unattended, stopped, promoting, decided, switching or superseded. */
+  /** serving, following, unattended, stopped, outdated, promoting, decided, switching or superseded. */
   state: string;
   standbyOf: string | null;
   continues: string | null;

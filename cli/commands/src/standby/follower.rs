@@ -167,8 +167,11 @@ impl<'a> Follower<'a> {
     }
 
     fn report_of(&self, position: &Position) -> v1::ProgressStep {
+        let record = decide::record_of(&self.standby);
         v1::ProgressStep {
-            position: position.encode_after(&decide::record_of(&self.standby)).into(),
+            position: position.encode_after(&record).into(),
+            // It stays outdated, in case the promotion is aborted.
+            outdated: if self.accepts_outdated { record.outdated } else { String::new() },
             applied: position.applied,
             base: position.base,
             ..self.activity.report()

@@ -28,6 +28,8 @@ struct Markers {
     recovered: Option<String>,
     /// The version up to which all recoveries have kept the writes; `None` if none has lost any.
     kept_upto: Option<u64>,
+    /// A version above all writes before the first recovery.
+    lost_before: Option<u64>,
 }
 
 /// What a standby may import.
@@ -51,6 +53,7 @@ impl Markers {
                 Some(it) => {
                     let lossy = (it.kept_upto < it.lost_before).then_some(it.kept_upto);
                     self.kept_upto = self.kept_upto.into_iter().chain(lossy).min();
+                    self.lost_before.get_or_insert(it.lost_before);
                     (self.series, self.recovered) = (it.series.clone(), Some(it.series));
                 }
                 None if cluster_id == own => self.is_own = true,
@@ -116,7 +119,13 @@ impl Origin {
         let markers = self.markers(own, position).await?;
         let outdated = match (&markers.rival, markers.lost_after(position)) {
             (Some(rival), _) => taken_over(rival),
-            (None, Some(kept_upto)) => self.has_lost_writes(position, kept_upto),
+            (None, Some(kept_upto)) => {
+                let last = markers.lost_before.map_or(u64::MAX, |it| it.saturating_sub(1));
+                // The backup may have more of the lost writes than the standby.
+                let series = self.series(&position.series);
+                let end = fetch(|| series.chain(position.reach, last)).await?.end;
+                self.has_lost_writes(kept_upto, end.min(last))
+            }
             (None, None) => return Ok(markers.route(position)),
         };
         match accepts {
@@ -138,18 +147,25 @@ impl Origin {
         markers.rival.map_or(Ok(()), |rival| Err(Stop::Outdated(taken_over(&rival))))
     }
 
+    /// Returns whether the bucket shows that a standby other than `own` has taken over.
+    pub(super) async fn has_rival(&self, own: &str, position: &Position) -> bool {
+        self.markers(own, position).await.is_ok_and(|it| it.rival.is_some())
+    }
+
     async fn markers(&self, own: &str, position: &Position) -> Result<Markers, Stop> {
-        let newest = self.newest_series().await?;
+        let all = self.all_series().await?;
         let mut first = position.series.clone();
         if first.is_empty() {
             let base = self.bases().await?.into_iter().rfind(|base| base.complete);
-            first = base.map_or_else(|| newest.clone(), |base| base.series);
+            first = base.map_or_else(|| all[0].clone(), |base| base.series);
         }
         let mut markers = Markers::default();
         markers.add(&first, self.read_markers(&first).await?, own);
         // No marker leads to the series of a backup that was ended and created again.
-        if newest > markers.series {
-            markers.add(&newest, self.read_markers(&newest).await?, own);
+        for series in &all {
+            if *series > markers.series {
+                markers.add(series, self.read_markers(series).await?, own);
+            }
         }
         Ok(markers)
     }
@@ -164,7 +180,8 @@ impl Origin {
         }
     }
 
-    fn has_lost_writes(&self, position: &Position, kept_upto: u64) -> Failure {
+    /// Creates the stop after a recovery. `version` is the backup's last before it.
+    fn has_lost_writes(&self, kept_upto: u64, version: u64) -> Failure {
         let what = format!(
             "the primary was recovered, and may have lost writes after {} that this standby has",
             time_of(kept_upto)
@@ -173,10 +190,9 @@ impl Origin {
         let next = format!(
             "nothing was deleted. For each keyspace, coracle backup changes {url} -k NAME --after \
              {kept_upto} --before {version} lists the writes, and on the primary coracle restore \
-             {url} -k NAME --in-place --at {version} brings back the keys. Then wipe this standby, \
-             and set it up again. To give up all writes since the recovery instead: coracle \
-             standby promote --lost --accept-outdated",
-            version = position.reach
+             {url} -k NAME --in-place --at {version} brings back the absent keys; see Lost writes \
+             in docs/disaster.md. Then wipe this standby, and set it up again. To give up all \
+             writes since the recovery instead: coracle standby promote --lost --accept-outdated"
         );
         Failure::new(Exit::Unhealthy, what).next(printable(&next))
     }
@@ -262,7 +278,8 @@ mod tests {
         for position in [at(30, Some(26)), at(30, None)] {
             let Failure { exit, next, .. } = outdated(&origin, &position).await;
             assert_eq!(exit, Exit::Unhealthy);
-            assert!(next.unwrap().contains("coracle restore /b/main -k NAME --in-place --at 30 "));
+            assert!(next.unwrap().contains("coracle restore /b/main -k NAME --in-place --at 40 "));
+            assert!(!origin.has_rival("west", &position).await);
             assert_eq!(allowed(&origin, &position, true).await, (40, vec![10, 70]));
         }
 
@@ -283,6 +300,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_recovery_counts_although_the_backup_was_created_again_before_it() {
+        let origin = origin().await;
+        add_base(&origin, 2, 45).await;
+        recover(&origin, 2, 25, 50).await;
+        add_base(&origin, 3, 60).await;
+        assert!(outdated(&origin, &at(30, Some(30))).await.what.contains("was recovered"));
+        assert_eq!(allowed(&origin, &at(20, Some(20)), false).await, (20, vec![60]));
+    }
+
+    #[tokio::test]
     async fn the_first_marker_outdates_other_standbys_and_follows_a_recovery() {
         let (origin, position) = (origin().await, at(20, Some(20)));
         recover(&origin, 1, 25, 50).await;
@@ -294,6 +321,7 @@ mod tests {
         assert!(origin.route("north", &position, false).await.is_ok());
         for position in [position, Position::default()] {
             assert!(outdated(&origin, &position).await.what.ends_with("cluster north"));
+            assert!(origin.has_rival("west", &position).await);
             assert!(matches!(origin.put_marker("west", &position).await, Err(Stop::Outdated(_))));
         }
     }

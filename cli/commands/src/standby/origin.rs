@@ -1,19 +1,25 @@
 //! Reads the part of a backup that a standby's primary has written.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName};
 use coracle_backup::delta::{DeltaName, Series, State};
 use coracle_backup::{Bucket, BucketUrl, Keys, layout};
 use coracle_proto::v1;
+use tokio::time::timeout;
 
 use crate::backup::source::{self, Location};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::quote::printable;
 
 use super::decide::{self, Position};
 use super::stop::{Stop, fetch};
+
+/// Wait for a second listing of a bucket that could not be opened. One that hangs has taken two
+/// minutes by then, while no cluster serves. Beyond: the first failure stands.
+const SECOND_LISTING_WAIT: Duration = Duration::from_secs(10);
 
 /// The part of a backup that one primary has written.
 #[derive(Clone)]
@@ -38,17 +44,23 @@ impl Origin {
         Ok(Origin { bucket, keys, cluster_id, gone: None })
     }
 
-    /// Returns the backup that the standby has followed, if it is gone. A mistyped URL or a missing
-    /// key does not count.
-    pub(super) async fn if_gone(url: &BucketUrl, standby: &v1::StandbyState) -> Option<Origin> {
+    /// Returns the backup that the standby has followed, if the `failure` to open it means that it
+    /// is gone. A mistyped URL or a missing key does not count.
+    pub(super) async fn if_gone(
+        url: &BucketUrl,
+        standby: &v1::StandbyState,
+        failure: &Failure,
+    ) -> Option<Origin> {
         if decide::record_of(standby).url != url.to_string() {
             return None;
         }
         let (bucket, cluster_id) = (crate::world::open_bucket(url).ok()?, primary_of(standby));
-        let why = match catalog::list(&*bucket).await {
-            Ok(bases) if bases.iter().any(|base| base.cluster_id == cluster_id) => return None,
-            Ok(_) => format!("{url} has no base of the primary"),
-            Err(error) => error.to_string(),
+        let why = match timeout(SECOND_LISTING_WAIT, catalog::list(&*bucket)).await {
+            Ok(Ok(bases)) if bases.iter().any(|base| base.cluster_id == cluster_id) => return None,
+            Ok(Ok(_)) => format!("{url} has no base of the primary"),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) if failure.exit == Exit::Unreachable => failure.what.clone(),
+            Err(_) => return None,
         };
         Some(Origin { bucket, keys: Keys::default(), cluster_id, gone: Some(why) })
     }
@@ -63,10 +75,18 @@ impl Origin {
         Series::new(self.bucket.clone(), folder, self.keys.clone())
     }
 
+    /// Lists the folders of the primary's series, oldest first. Fails if there is none.
+    pub(super) async fn all_series(&self) -> Result<Vec<String>, Stop> {
+        let all = fetch(|| catalog::series_of(&*self.bucket, &self.cluster_id)).await?;
+        if all.is_empty() {
+            return Err(Stop::gap(format!("the backup at {} is gone", self.bucket.url())));
+        }
+        Ok(all)
+    }
+
     /// Returns the folder of the series that the primary has begun last.
     pub(super) async fn newest_series(&self) -> Result<String, Stop> {
-        let newest = fetch(|| catalog::series_of(&*self.bucket, &self.cluster_id)).await?.pop();
-        newest.ok_or_else(|| Stop::gap(format!("the backup at {} is gone", self.bucket.url())))
+        Ok(self.all_series().await?.pop().expect("there is a series"))
     }
 
     /// Lists the primary's bases by series, oldest first.

@@ -23,7 +23,7 @@ use super::origin::Origin;
 use super::own_backup::OwnBackup;
 use super::plan::{NO_MARKER, Plan};
 use super::status::show;
-use super::stop::{Stop, change, refusal, state_of, with_next};
+use super::stop::{Stop, change, check, refusal, state_of, with_next};
 
 /// Time in which a primary that still runs sees the marker, retires and puts a last delta.
 const LAST_DELTA_WAIT: Duration = Duration::from_secs(10);
@@ -48,6 +48,11 @@ struct Promotion<'a> {
     attempt: u64,
     /// Whether the confirmed plan named damage or a gap.
     expects_obstacle: bool,
+    /// The name of the primary's backup.
+    backup_name: String,
+    /// Whether a failure before the decision aborts. If an earlier run may have retired the
+    /// primary, the operator chooses how to go on.
+    may_abort: bool,
 }
 
 /// Runs `coracle standby promote`.
@@ -104,13 +109,14 @@ pub(super) async fn run(
     let is_new = record.attempt == 0;
     let attempt = if is_new { crate::world::random_id().max(2) } else { record.attempt };
     let activity = Activity::new(output);
-    let mut follower = Follower::begin(&client, &origin, &activity, &standby, attempt).await?;
+    let begun = Follower::begin(&client, &origin, &activity, &standby, attempt).await;
+    let next = if is_decided { DECIDED } else { UNDECIDED };
+    let mut follower = begun.map_err(|stop| with_next(stop, next))?;
     follower.accepts_outdated = accepts;
-    let expects_obstacle = plan.obstacle.is_some();
-    let promotion = Promotion { args, follower, attempt, expects_obstacle };
-    // An earlier run may have retired the primary, and then the operator chooses how to go on.
+    let (expects_obstacle, backup_name) = (plan.obstacle.is_some(), backup.settings.name.clone());
     let may_abort = if primary.is_some() { !was_retired } else { is_new };
-    let promoted = promotion.complete(primary.as_ref(), may_abort).await?;
+    let promotion = Promotion { args, follower, attempt, expects_obstacle, backup_name, may_abort };
+    let promoted = promotion.complete(primary.as_ref()).await?;
     backup.start(&client, &promoted, output).await?;
     show(&promoted, output)
 }
@@ -126,7 +132,7 @@ async fn open_origin(
         Ok(origin) => return Ok(origin),
         Err(failure) => failure,
     };
-    match Origin::if_gone(url, standby).await {
+    match Origin::if_gone(url, standby, &failure).await {
         Some(origin) if args.without_bucket => Ok(origin),
         Some(_) => Err(failure.next(
             "bring back the bucket, which may have later writes; if it is lost with the primary, \
@@ -152,18 +158,17 @@ async fn put_late_marker(args: &PromoteArgs, promoted: &v1::StandbyState, output
 }
 
 impl Promotion<'_> {
-    /// Takes the promotion to its end. If it fails before the decision, it `may_abort`.
-    async fn complete(
-        mut self,
-        primary: Option<&Client>,
-        may_abort: bool,
-    ) -> Result<v1::StandbyState, Failure> {
+    /// Takes the promotion to its end.
+    async fn complete(mut self, primary: Option<&Client>) -> Result<v1::StandbyState, Failure> {
         if record_of(&self.follower.standby).decided_ms == 0
             && let Err(stop) = self.decide(primary).await
         {
             // The primary may not have seen yet that another standby has taken over.
-            let primary = primary.filter(|_| !matches!(stop, Stop::Outdated(_)));
-            let next = if may_abort { self.abort(primary).await } else { UNDECIDED };
+            let Follower { origin, standby, position, .. } = &self.follower;
+            let is_replaced = matches!(stop, Stop::Outdated(_))
+                && origin.has_rival(&standby.cluster_id, position).await;
+            let primary = primary.filter(|_| !is_replaced);
+            let next = if self.may_abort { self.abort(primary).await } else { UNDECIDED };
             return Err(with_next(stop, next));
         }
         self.open().await.map_err(|stop| with_next(stop, DECIDED))?;
@@ -204,6 +209,10 @@ impl Promotion<'_> {
         self.check_applied().await?;
         let mut step = v1::DecideStep { final_version: 0, lost: true };
         if let Some(primary) = primary {
+            if self.may_abort {
+                // The confirmation and the import may have taken hours.
+                check(primary, "switch over", Step::CheckRetire(self.backup_name.clone())).await?;
+            }
             self.note("retiring the primary");
             let final_version = self.retire(primary).await?;
             self.note("importing its last writes");

@@ -94,7 +94,7 @@ function backup(it) {
 
 /** @param {Standby} it */
 function following(it) {
-  const tone = ["unattended", "stopped"].includes(it.state)
+  const tone = ["unattended", "stopped", "outdated"].includes(it.state)
     ? "warning"
     : it.state === "following"
       ? "good"

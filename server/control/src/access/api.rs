@@ -87,13 +87,15 @@ impl AccessControl {
             return Ok(());
         }
         let nodes = self.usage_of_nodes(&own).await;
-        new.into_iter().try_for_each(|key| check_unused(&nodes, key)).map_err(|fault| {
-            let message = format!(
-                "the primary has revoked a certificate, and the standby's {}",
-                fault.message
-            );
-            Fault::new(fault.reason, message)
-        })
+        let refuse = |reason, why: &str| {
+            let message = format!("the primary has revoked a certificate, and the standby's {why}");
+            Fault::new(reason, message)
+        };
+        for key in new {
+            check_unused(&nodes, key).map_err(|fault| refuse(fault.reason, &fault.message))?;
+            check_replaced(&nodes, key).map_err(|why| refuse(Reason::NoQuorum, &why))?;
+        }
+        Ok(())
     }
 
     /// Replaces the policy with that of a standby's primary, and sends it to the nodes. Keys that
@@ -185,10 +187,7 @@ impl AccessControl {
                 let nodes = self.usage_of_nodes(before).await;
                 check_unused(&nodes, key).map_err(refusal)?;
                 // Without a reason, the calling node retries this.
-                if let Some(node) = nodes.iter().find(|it| it.previous_key_hash == key.key_hash) {
-                    let id = node.node;
-                    return Err(refused(format!("n{id} is replacing its connections: try again")));
-                }
+                check_replaced(&nodes, key).map_err(refused)?;
                 if nodes.iter().any(|node| node.trusted.contains(&key.key_hash)) {
                     let warning = "this is the key of a CA, whose certificates stay valid: replace \
                                    it with coracle cert rotate";
@@ -250,6 +249,14 @@ fn check_unused(nodes: &[v1::NodeUsage], key: &v1::RevokedKey) -> Result<(), Fau
         user.node
     );
     Err(Fault::new(Reason::Conflict, message))
+}
+
+/// Refuses a key while a node's connections still use it, which ends soon after a renewal.
+fn check_replaced(nodes: &[v1::NodeUsage], key: &v1::RevokedKey) -> Result<(), String> {
+    match nodes.iter().find(|node| node.previous_key_hash == key.key_hash) {
+        Some(user) => Err(format!("n{} is replacing its connections: try again", user.node)),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

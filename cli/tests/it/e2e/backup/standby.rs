@@ -1,6 +1,7 @@
 //! Fills a standby from a folder, and switches over to it while a client stays connected. On the
 //! way, switchovers are refused and aborted, and a delta is damaged. Also fails over after a
-//! missing delta, which outdates a second standby, and opens that one without the bucket.
+//! missing delta, which outdates a second standby, and opens that one without the bucket. A third
+//! standby keeps the writes that a recovery of its primary loses.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -124,6 +125,72 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     Records::parse(&exported).assert_equals(&first_users);
     second.stop().await;
     site.bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_keeps_the_writes_that_a_recovery_loses_and_opens_without_the_bucket() {
+    let mut site = Site::start(3, Encryption::Off, &[]).await;
+    let standby = empty_node(&site, &[]);
+    let (west, url) = (standby.nodes()[0].address(), site.url.clone());
+    site.back_up(" --continuous").await;
+    let id = make_standby(&site, &west).await;
+    recover_without_a_write(&mut site, &west).await;
+    site.expect("get 1/lost -k users", 3).await;
+    let is_complete = |base: &&Value| base["state"] == "complete";
+    let has_base = async || {
+        site.items(&format!("backup ls {url}")).await.iter().filter(is_complete).count() > 1
+    };
+    until("the recovered cluster has a base", TIMEOUT, has_base).await;
+
+    let followed = run_on(&site, &west, &format!("standby follow {url} --once")).await;
+    let said = assert_fails(followed, 4, "was recovered");
+    let restore = said.split_once("coracle restore ").and_then(|it| it.1.split_once(" brings"));
+    site.expect(&format!("restore {}", restore.unwrap().0.replace("NAME", "users")), 0).await;
+    site.expect("get 1/lost -k users", 0).await;
+
+    site.bench.cluster.kill(0);
+    site.bench.cluster.reap(0).await;
+    let away = format!("{url}.away");
+    fs::rename(&url, &away).unwrap();
+    let promote = format!("standby promote {url} --lost --without-bucket --no-backup");
+    let promote = format!("{promote} --yes-i-mean {id}");
+    assert_fails(run_on(&site, &west, &promote).await, 8, "--accept-outdated");
+    let promote = format!("{promote} --accept-outdated");
+    succeeded("promote", run_on(&site, &west, &promote).await);
+    succeeded("get", run_on(&site, &west, "get 1/lost -k users").await);
+
+    fs::rename(&away, &url).unwrap();
+    succeeded("put the marker", run_on(&site, &west, &promote).await);
+    site.bench.cluster.restart(&[0]).await.unwrap();
+    let is_superseded = async || {
+        let status = run_on(&site, &site.bench.endpoints(), "standby status").await;
+        String::from_utf8_lossy(&status.stdout).contains("retired (superseded)")
+    };
+    until("the recovered cluster retires", TIMEOUT, is_superseded).await;
+    standby.stop().await;
+    site.bench.stop().await;
+}
+
+/// Lets the standby at `west` import the key `1/lost` while the primary's first node is down. Then
+/// loses the other two, and recovers from the first.
+async fn recover_without_a_write(site: &mut Site, west: &str) {
+    let (survivor, status) =
+        (site.bench.cluster.nodes()[0].address(), site.json("standby status").await);
+    let nodes = site.items("node ls").await;
+    let others = nodes.iter().filter(|it| it["address"] != survivor);
+    let lost = others.map(|it| format!("n{}", it["id"])).collect::<Vec<_>>().join(",");
+    site.bench.cluster.kill(0);
+    site.bench.cluster.reap(0).await;
+    let put = site.json("put 1/lost 1 -k users --timeout 30s").await;
+    delta_reaching(site, put["version"].as_str().unwrap().parse().unwrap()).await;
+    succeeded("follow", run_on(site, west, &format!("standby follow {} --once", site.url)).await);
+    for node in [1, 2] {
+        site.bench.cluster.kill(node);
+        site.bench.cluster.reap(node).await;
+    }
+    site.bench.cluster.restart(&[0]).await.unwrap();
+    let id = status["clusterId"].as_str().unwrap();
+    site.expect(&format!("recover --lost {lost} --yes-i-mean {id}"), 0).await;
 }
 
 /// Lets the standby at `north` find another's marker. Then loses the bucket, and opens it.

@@ -12,7 +12,7 @@ use super::*;
 /// The fence of the standby's follower.
 const FENCE: u64 = 10;
 
-/// Peers that execute every command, and whose certificates have the key `own`.
+/// Peers that execute every command, and whose certificates have the key `own` instead of `old`.
 struct Certified;
 
 impl PeerCommands for Certified {
@@ -24,7 +24,8 @@ impl PeerCommands for Certified {
     ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
         let mut done = peer::CommandDone::default();
         if let Kind::AccessUpdate(_) = command {
-            let usage = v1::NodeUsage { key_hash: "own".into(), ..Default::default() };
+            let (key_hash, previous_key_hash) = ("own".into(), "old".into());
+            let usage = v1::NodeUsage { key_hash, previous_key_hash, ..Default::default() };
             let usage = usage.encode_to_vec().into();
             done.body = peer::AccessReport { usage, ..Default::default() }.encode_to_vec().into();
         }
@@ -75,6 +76,7 @@ async fn a_standby_adopts_no_revocation_of_its_own_nodes() {
     perform(&controller, check("other")).await.unwrap();
     let refusal = perform(&controller, check("own")).await.unwrap_err();
     assert!(refusal.message.contains("n2 still uses this certificate"), "{refusal}");
+    assert_eq!(perform(&controller, check("old")).await.unwrap_err().reason, Reason::NoQuorum);
     // A command of 0.3.0 checks nothing first.
     controller.access.adopt_policy(revoking("own"), [].into()).await.unwrap_err();
     assert!(controller.records.load_policy().await.unwrap().0.revoked.is_empty());
