@@ -110,7 +110,9 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
 
 fn for_disk(view: &View<'_>, draft: Draft, problem: Problem, node: u64) -> Draft {
     let repair = match problem {
-        Problem::DiskFull => format!("free disk space on n{node}"),
+        Problem::DiskFull => {
+            format!("free disk space on n{node} (after deletes: coracle shard compact SHARD)")
+        }
         _ => format!("stop other programs that use the disk of n{node}, or replace it"),
     };
     if view.members_in(NodeState::Decommissioning).any(|leaving| leaving == node) {

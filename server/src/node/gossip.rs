@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::peer::{KnownNode, Memory, NodeFacts};
 use coracle_proto::reason::{Fault, Reason, metadata};
@@ -42,8 +43,9 @@ use disk_space::{Disk, PACE_INTERVAL, Pacer};
 use rollback::RollbackDetector;
 use stalled::StalledShards;
 
-/// How long a free-space reading is cached.
-const SPACE_TTL: Duration = Duration::from_secs(1);
+/// How long a free-space reading is cached. The writes of this time must fit into half of the
+/// smallest reserve.
+const SPACE_TTL: Duration = Duration::from_millis(100);
 /// Interval at which a node with a critically full disk checks for leaderships to transfer.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// Least pause between attempts to free space on a full disk.
@@ -80,7 +82,8 @@ pub(crate) struct Gossip {
     host: OnceCell<Arc<Host>>,
     space: Mutex<Option<(Instant, (Space, u64))>>,
     pacer: Mutex<Pacer>,
-    peer_disk_full: Mutex<BTreeMap<NodeId, bool>>,
+    /// For each connected peer, its spare bytes if its disk is full.
+    peer_disks: Mutex<BTreeMap<NodeId, Option<u64>>>,
     stalled: Mutex<StalledShards>,
     rollback: Arc<RollbackDetector>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
@@ -114,7 +117,7 @@ impl Gossip {
             host: OnceCell::new(),
             space: Mutex::default(),
             pacer: Mutex::default(),
-            peer_disk_full: Mutex::default(),
+            peer_disks: Mutex::default(),
             stalled: Mutex::default(),
             rollback,
             on_fatal,
@@ -150,6 +153,12 @@ impl Gossip {
         let reading = (self.fs.space(&self.dir).ok()?, unflushed_bytes);
         *space = Some((Instant::now(), reading));
         Some(reading)
+    }
+
+    /// Returns the free space that the pending flushes will leave.
+    fn spare_bytes(&self) -> Option<u64> {
+        let (space, unflushed_bytes) = self.space_and_unflushed()?;
+        Some(space.free_bytes.saturating_sub(unflushed_bytes))
     }
 
     /// Returns the disk space to keep free.
@@ -189,7 +198,7 @@ impl Gossip {
     }
 
     fn is_any_peer_full(&self) -> bool {
-        self.peer_disk_full.lock().values().any(|full| *full)
+        self.peer_disks.lock().values().any(Option::is_some)
     }
 
     fn is_critically_full(&self) -> bool {
@@ -202,10 +211,13 @@ impl Gossip {
     /// Returns the disk state of each voter of `shard`.
     fn voter_disks(&self, shard: ShardId) -> Vec<(NodeId, Disk)> {
         let local = self.data_dir.node_identity().map(|local| local.node);
-        let full = self.peer_disk_full.lock();
+        let peers = self.peer_disks.lock();
         let disk = |node: NodeId| {
-            let is_full =
-                if Some(node) == local { Some(self.disk_full()) } else { full.get(&node).copied() };
+            let is_full = if Some(node) == local {
+                Some(self.disk_full())
+            } else {
+                peers.get(&node).map(Option::is_some)
+            };
             match is_full {
                 Some(true) => Disk::Full,
                 Some(false) => Disk::HasSpace,
@@ -256,7 +268,7 @@ impl Gossip {
 impl PeerEvents for Gossip {
     fn on_disconnect(&self, node: NodeId) {
         // Its disk status is now stale, and a majority may exist without it.
-        self.peer_disk_full.lock().remove(&node);
+        self.peer_disks.lock().remove(&node);
         if let Some(host) = self.host.get() {
             host.peer_lost(node);
         }
@@ -268,7 +280,7 @@ impl PeerEvents for Gossip {
     }
 
     fn on_removed(&self, node: NodeId) {
-        self.peer_disk_full.lock().remove(&node);
+        self.peer_disks.lock().remove(&node);
         self.clocks.forget(node);
         self.round_trips.lock().forget(node);
         let data_dir = self.data_dir.clone();
@@ -279,7 +291,8 @@ impl PeerEvents for Gossip {
         let stamped = self.round_trips.lock().stamp(Instant::now());
         NodeFacts {
             wall_ms: self.clocks.now_ms(),
-            disk_free_bytes: self.space().map_or(0, |space| space.free_bytes),
+            // Leaders pace writes by it.
+            disk_free_bytes: self.spare_bytes().unwrap_or(0),
             disk_full: self.disk_full(),
             map_epoch: self.map.current().map_or(0, |map| map.epoch().0),
             elected: self.map.leader_changes(),
@@ -300,7 +313,7 @@ impl PeerEvents for Gossip {
         let round_trip = self.round_trips.lock().receive(at, ends, &facts);
         self.clocks.record(at, node, facts.wall_ms, round_trip.or_else(|| self.backlog_age()));
         self.clocks.observe_cluster_time(facts.shards_ms);
-        self.peer_disk_full.lock().insert(node, facts.disk_full);
+        self.peer_disks.lock().insert(node, facts.disk_full.then_some(facts.disk_free_bytes));
         self.stalled.lock().record(at, &facts.stalled);
         self.map.observe_leaders(&facts.elected);
     }
@@ -355,7 +368,7 @@ impl WriteGate for Gossip {
             };
         }
         if growth != Growth::Adds {
-            return self.pace(growth);
+            return self.pace(growth, &voters);
         }
         let full = voters.iter().filter(|(_, disk)| *disk == Disk::Full);
         let full: Vec<String> = full.map(|(node, _)| format!("n{node}")).collect();
@@ -373,9 +386,13 @@ impl WriteGate for Gossip {
 
 impl Gossip {
     /// Slows down the writes that pass a full disk, once they could prevent their own flush.
-    fn pace(&self, growth: Growth) -> Result<(), Fault> {
-        let Some((space, unflushed_bytes)) = self.space_and_unflushed() else { return Ok(()) };
-        let spare_bytes = space.free_bytes.saturating_sub(unflushed_bytes);
+    /// The fullest voter decides, because a replica that cannot flush frees no space either.
+    fn pace(&self, growth: Growth, voters: &[(NodeId, Disk)]) -> Result<(), Fault> {
+        let own = self.spare_bytes().unwrap_or(u64::MAX);
+        let spare_bytes = {
+            let peers = self.peer_disks.lock();
+            voters.iter().filter_map(|(node, _)| *peers.get(node)?).fold(own, u64::min)
+        };
         if self.pacer.lock().admits(growth, (spare_bytes, self.reserve_bytes), Instant::now()) {
             return Ok(());
         }
@@ -401,6 +418,12 @@ impl Gossip {
                     host.age_history().await;
                 }
                 let is_futile = remaining > 0 && host.free_disk_space().await == Collected::InVain;
+                // Workers wait for the space of their finished tasks, even if that is too little of
+                // the backlog for a garbage scan.
+                let queues = self.map.current().and_then(|map| Some(map.keyspace(QUEUES)?.id));
+                if let Some(queues) = queues.filter(|_| self.disk_full()) {
+                    host.reclaim_keyspace(queues.0);
+                }
                 let least = if is_futile { pause * 2 } else { FREE_SPACE_INTERVAL };
                 pause = least.min(FUTILE_PAUSE_MAX).max(began.elapsed() * FREE_SPACE_PAUSE_FACTOR);
             }

@@ -94,9 +94,11 @@ fn problems(state: &Diagnostics) -> Vec<NodeProblem> {
         let mib = |bytes: u64| bytes >> 20;
         let (free, reserve) = (mib(space.free_bytes), mib(state.reserve_bytes));
         let detail = format!("{free} MiB of disk free, under the reserve of {reserve} MiB");
+        let free_space =
+            format!("free disk space on n{node} (after deletes: coracle shard compact SHARD)");
         let next = match state.has_no_spare {
-            true => format!("free disk space on n{node}, or add a node: replicas then move there"),
-            false => format!("free disk space on n{node}, or: coracle node decommission n{node}"),
+            true => format!("{free_space}, or add a node: replicas then move there"),
+            false => format!("{free_space}, or: coracle node decommission n{node}"),
         };
         found.push(problem("disk_full", detail, next));
     } else if state.disk_stalled {
@@ -341,6 +343,7 @@ mod tests {
         let cases = [
             (Diagnostics { stalled_applies, ..healthy() }, "replica_stalled", "shards of n7"),
             (Diagnostics { space, ..healthy() }, "disk_full", "coracle node decommission n7"),
+            (Diagnostics { space, ..healthy() }, "disk_full", "coracle shard compact"),
             (Diagnostics { space, has_no_spare: true, ..healthy() }, "disk_full", "or add a node"),
             (Diagnostics { disk_stalled: true, ..healthy() }, "disk_slow", "replace the disk"),
             (Diagnostics { clock_offset_ms: 86_400_000, ..healthy() }, "clock_skew", "NTP"),

@@ -157,6 +157,11 @@ async fn node_of_another_cluster_is_rejected() {
 async fn a_full_disk_refuses_writes_and_recovers() {
     let mut bench = Testbed::start(1).await;
     bench.expect(&["put", "kept", "1"], 0).await;
+    bench.expect(&["queue", "create", "mail"], 0).await;
+    let queue = bench.cluster.client().queue("mail");
+    for _ in 0..20 {
+        queue.push("task").await.unwrap();
+    }
     bench.cluster.process(0).stop(Duration::from_secs(40)).await;
     // Simulate a full disk with a reserve that is larger than the disk.
     bench.cluster.set(0, "storage.disk_reserve_bytes=15TiB");
@@ -165,6 +170,12 @@ async fn a_full_disk_refuses_writes_and_recovers() {
     assert!(err.contains("DISK_FULL"), "{err}");
     assert_eq!(bench.expect(&["get", "kept"], 0).await.0, "1");
     bench.expect(&["delete", "kept"], 0).await;
+    bench.expect(&["queue", "push", "mail", "new"], 9).await;
+    let tasks = queue.try_take(20).await.unwrap();
+    assert_eq!(tasks.len(), 20, "workers drain a queue on a full disk");
+    for task in tasks {
+        assert!(task.done().await.unwrap());
+    }
     bench.cluster.process(0).stop(Duration::from_secs(40)).await;
     bench.cluster.set(0, "storage.disk_reserve_bytes=64MiB");
     bench.cluster.restart(&[0]).await.unwrap_or_else(|failure| panic!("{failure:?}"));

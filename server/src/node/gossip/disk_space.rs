@@ -20,45 +20,46 @@ const PROBE_PERIOD: Duration = Duration::from_secs(10);
 /// its group commits without it. If so, it falls behind and keeps rejecting them.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Free space, beyond that for all unflushed data, below which range deletes are paced. They write
-/// tombstones, and free nothing until a flush after their history has passed.
+/// Spare space below which rewrites wait, unless half of the reserve is less: two log segments of the
+/// default size. A large reserve must not stop the workers that could empty the disk.
+const REWRITES_WAIT_BELOW_BYTES: u64 = 128 << 20;
+/// Spare space below which range deletes are paced. They write tombstones, and free nothing until a
+/// flush after their history has passed.
 const PACED_BELOW_BYTES: u64 = 16 << 20;
-/// Interval between a node's paced writes. At this rate, range deletes take minutes to use up
+/// Interval between a node's paced range deletes. At this rate, they take minutes to use up
 /// [`PACED_BELOW_BYTES`].
 pub(super) const PACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limit on the writes that pass a full disk, so that they leave room for their own flush.
 #[derive(Default)]
 pub(super) struct Pacer {
-    /// Time of the last paced write.
+    /// Time of the last paced range delete.
     last: Option<Instant>,
 }
 
 impl Pacer {
     /// Returns whether a write may proceed in a shard whose disks are full, and counts it.
-    /// `spare_bytes` is this node's free space less its unflushed data.
+    /// `spare_bytes` is the least free space among the voters, less their unflushed data.
     pub(super) fn admits(
         &mut self,
         growth: Growth,
         (spare_bytes, reserve_bytes): (u64, u64),
         now: Instant,
     ) -> bool {
-        let is_paced = match growth {
-            Growth::Adds => return false,
-            Growth::Rewrites if is_critically_full(spare_bytes, reserve_bytes) => return false,
-            // Then the full disks are those of followers, which report no more than that.
-            Growth::Rewrites => spare_bytes >= reserve_bytes,
-            Growth::DeletesRange => spare_bytes < PACED_BELOW_BYTES,
-            Growth::Deletes => false,
-        };
-        if !is_paced {
-            return true;
+        match growth {
+            Growth::Adds => false,
+            Growth::Rewrites => {
+                spare_bytes >= REWRITES_WAIT_BELOW_BYTES.min(reserve_bytes / CRITICAL_DIVISOR)
+            }
+            Growth::DeletesRange if spare_bytes < PACED_BELOW_BYTES => {
+                let is_due = self.last.is_none_or(|last| now >= last + PACE_INTERVAL);
+                if is_due {
+                    self.last = Some(now);
+                }
+                is_due
+            }
+            Growth::DeletesRange | Growth::Deletes => true,
         }
-        let is_due = self.last.is_none_or(|last| now >= last + PACE_INTERVAL);
-        if is_due {
-            self.last = Some(now);
-        }
-        is_due
     }
 }
 
@@ -129,19 +130,21 @@ mod tests {
     fn writes_that_pass_a_full_disk_leave_room_for_their_flush() {
         use Growth::{Adds, Deletes, DeletesRange, Rewrites};
         // Of 100 writes in each of two intervals.
-        let admitted = |growth, spare_mib: u64| {
+        let admitted = |growth, space: (u64, u64)| {
             let (mut pacer, now) = (Pacer::default(), Instant::now());
             let times = [now, now + PACE_INTERVAL].into_iter().flat_map(|at| [at; 100]);
-            times.filter(|at| pacer.admits(growth, (spare_mib * MIB, 64 * MIB), *at)).count()
+            times.filter(|at| pacer.admits(growth, space, *at)).count()
         };
-        for (spare_mib, expected) in [
-            (64, [0, 2, 200, 200]),
-            (32, [0, 200, 200, 200]),
-            (31, [0, 0, 200, 200]),
-            (15, [0, 0, 2, 200]),
+        for (spare_mib, reserve_mib, expected) in [
+            (32, 64, [0, 200, 200, 200]),
+            (31, 64, [0, 0, 200, 200]),
+            (15, 64, [0, 0, 2, 200]),
+            (128, 16 << 20, [0, 200, 200, 200]),
+            (127, 1_024, [0, 0, 200, 200]),
         ] {
-            let found = [Adds, Rewrites, DeletesRange, Deletes].map(|it| admitted(it, spare_mib));
-            assert_eq!(found, expected, "{spare_mib} MiB");
+            let space = (spare_mib * MIB, reserve_mib * MIB);
+            let found = [Adds, Rewrites, DeletesRange, Deletes].map(|it| admitted(it, space));
+            assert_eq!(found, expected, "{spare_mib} of {reserve_mib} MiB");
         }
     }
 

@@ -211,6 +211,11 @@ async fn load(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseErro
             "{when}: no write reported it within {FILL_MAX:?}"
         )));
     }
+    // Full nodes shrink their logs, which may end the outage. Another program takes that space.
+    scenario.run_for(DURATION).await?;
+    for at in 0..3 {
+        leave_free(scenario, at, LOW_BYTES)?;
+    }
     scenario.wait_serving(when, (true, false), RESUME_MAX).await?;
     for at in 0..3 {
         scenario.check_reported(at, "disk_full").await?;
