@@ -47,6 +47,7 @@ mod testing;
 mod tests;
 
 pub use feed::{ChangeFeed, FeedPlace, KeyspaceArc};
+pub(crate) use record::Backups;
 pub(crate) use series::Loss;
 pub use state::BackupControl;
 pub(crate) use store::begin_all_series;

@@ -37,6 +37,7 @@ struct State {
 enum Right {
     Read,
     Write,
+    Replace,
     Delete,
 }
 
@@ -69,6 +70,11 @@ impl MemoryBuckets {
     /// Denies or allows puts.
     pub fn deny_writes(&self, denied: bool) {
         self.deny(Right::Write, denied);
+    }
+
+    /// Denies or allows puts of objects that exist.
+    pub fn deny_replacing(&self, denied: bool) {
+        self.deny(Right::Replace, denied);
     }
 
     /// Denies or allows deletes.
@@ -170,6 +176,9 @@ impl Bucket for MemoryBucket {
         Box::pin(async move {
             self.url.check_name(name)?;
             self.call(Right::Write, name, bytes.len() as u64, |state, object| {
+                if state.denied.contains(&Right::Replace) && state.objects.contains_key(&object) {
+                    return Err(Error::Denied { object, why: "it exists".into() });
+                }
                 state.objects.insert(object.clone(), bytes);
                 if state.put_answers_to_lose == 0 {
                     return Ok(());

@@ -16,7 +16,7 @@ use crate::object::{Kind, Reader, seal};
 /// The marker's name within a series' folder.
 const NAME: &str = "successor.crb";
 
-/// Maximum stored size of a marker, which holds two names. Beyond: it is damaged.
+/// Maximum stored size of a marker, which holds two names and some ids. Beyond: it is damaged.
 const BYTES_MAX: u64 = 64 << 10;
 
 /// The cluster that takes over.
@@ -72,6 +72,11 @@ impl Successor {
         Ok(markers)
     }
 
+    /// Returns whether `series` has a marker, readable or not. It costs one listing.
+    pub async fn exists(bucket: &dyn Bucket, series: &str) -> Result<bool, Error> {
+        Ok(bucket.list(series).await?.objects.iter().any(|(name, _)| name == NAME))
+    }
+
     /// Reads the marker of `series`, a name from [`layout::series`]. Without a marker it
     /// costs one listing, since some buckets deny reading an object that is missing.
     pub async fn read(
@@ -79,7 +84,7 @@ impl Successor {
         series: &str,
         keys: &Keys,
     ) -> Result<Option<Successor>, Error> {
-        if !bucket.list(series).await?.objects.iter().any(|(name, _)| name == NAME) {
+        if !Successor::exists(bucket, series).await? {
             return Ok(None);
         }
         let name = format!("{series}/{NAME}");

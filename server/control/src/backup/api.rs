@@ -51,8 +51,8 @@ impl BackupControl {
         let created = self.change_backups(|backups| {
             let is_new = !backups.entries.contains_key(&valid.settings.name);
             let created = jobs::create(backups, &creation, id, now_ms);
-            if let Some(entry) = backups.entries.get_mut(&valid.settings.name).filter(|_| is_new) {
-                entry.marker = series::owed_by_new(losses.as_ref());
+            if is_new {
+                series::inherit_marker(backups, &valid.settings.name, losses.as_ref());
             }
             created
         });
@@ -121,11 +121,14 @@ impl BackupControl {
     }
 
     /// Returns a copy of the record whose running jobs include the nodes' latest reports,
-    /// and whose backups say why their latest delta failed.
+    /// and whose backups say why their latest delta or their marker failed.
     pub(super) fn with_progress(&self, backups: &Backups) -> Backups {
         let (mut backups, progress) = (backups.clone(), self.progress.lock());
-        for (name, Entry { job, delta_error, .. }) in &mut backups.entries {
+        for (name, Entry { job, delta_error, marker, .. }) in &mut backups.entries {
             *delta_error = self.delta_errors.lock().get(name).cloned().unwrap_or_default();
+            if marker.is_some() && job.state() == v1::OperationState::Running {
+                job.message.clone_from(delta_error);
+            }
             if let Some(progress) = progress.get(&job.id) {
                 jobs::add_progress(job, progress);
             }

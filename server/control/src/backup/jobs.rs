@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
+use coracle_raft::clock::HybridTime;
 use v1::OperationState;
 
 use super::record::{AttemptId, Backups, Entry};
@@ -20,6 +21,8 @@ const BACKUPS_MAX: usize = 32;
 const CONTINUOUS_MAX: usize = 2;
 /// Ended jobs to keep, besides each backup's latest and complete one. Older ones are dropped.
 const ENDED_MAX: usize = 16;
+/// Ended backups whose marker is still due. Beyond: the oldest marker is never put.
+const OWING_MAX: usize = 8;
 /// Request ids kept for each backup. Retries come within seconds, and each request starts a base.
 const REQUESTS_MAX: usize = 8;
 /// Attempts of one job. Their pauses add up to half a minute, which outlasts a node's restart.
@@ -130,6 +133,11 @@ pub(super) fn create(
     }
     let entry = backups.entries.entry(valid.settings.name.clone());
     let entry = entry.or_insert_with(|| Entry { created_ms, ..Entry::default() });
+    // A single base from before a recovery lies in another series than the deltas will.
+    if valid.settings.continuous && !entry.settings.continuous {
+        let created_ms = entry.created_ms;
+        entry.complete.take_if(|job| HybridTime(job.version).ms() < created_ms);
+    }
     entry.settings = valid.settings.clone();
     entry.job.url = valid.url.to_string();
     entry.failures = 0;
@@ -266,12 +274,21 @@ pub(super) fn cancel(backups: &mut Backups, id: u64, now_ms: u64) -> Option<v1::
     backups.jobs().into_iter().find(|job| job.id == id)
 }
 
-/// Removes a backup and cancels its running base. Returns the backup.
+/// Removes a backup and cancels its running base. Its marker stays due. Returns the backup.
 pub(super) fn end(backups: &mut Backups, name: &str, now_ms: u64) -> Option<v1::Backup> {
     let mut entry = backups.entries.remove(name)?;
     interrupt(&mut entry, &mut backups.ended, &format!("backup {name} was ended"), now_ms);
     entry.next_ms = 0;
-    Some(entry.to_backup())
+    let backup = entry.to_backup();
+    if entry.marker.as_ref().is_some_and(|due| !due.series.is_empty()) {
+        // A standby may now be promoted as a drill, which must not retire the cluster.
+        (entry.settings.continuous, entry.chain) = (false, peer::DeltaChain::default());
+        entry.job.ended_ms = now_ms;
+        backups.owing.retain(|it| it.job.url != entry.job.url);
+        backups.owing.push(entry);
+        keep_last(&mut backups.owing, OWING_MAX);
+    }
+    Some(backup)
 }
 
 /// Cancels a backup's base if one runs.

@@ -21,6 +21,8 @@ pub(crate) struct Backups {
     pub entries: BTreeMap<String, Entry>,
     /// Recently ended bases, oldest first.
     pub ended: Vec<v1::Job>,
+    /// Ended backups whose marker is still due, oldest first. They are stored under their own key.
+    pub owing: Vec<Entry>,
     /// The version at which the record was read; 0 if the cluster never had a backup.
     pub version: u64,
 }
@@ -69,9 +71,16 @@ impl Backups {
         }
     }
 
-    /// Decodes the record that was read at `version`.
+    /// Encodes [`Backups::owing`].
+    pub(crate) fn owing_to_proto(&self) -> peer::BackupRecords {
+        let backups = self.owing.iter().map(Entry::to_proto).collect();
+        peer::BackupRecords { backups, ended: Vec::new() }
+    }
+
+    /// Decodes the records that were read at `version`.
     pub(crate) fn from_proto(
         record: peer::BackupRecords,
+        owing: peer::BackupRecords,
         version: u64,
     ) -> Result<Self, prost::DecodeError> {
         let mut entries = BTreeMap::new();
@@ -80,7 +89,8 @@ impl Backups {
             entries.insert(entry.settings.name.clone(), entry);
         }
         let ended = record.ended.into_iter().map(v1::Job::decode).collect::<Result<_, _>>()?;
-        Ok(Self { entries, ended, version })
+        let owing = owing.backups.into_iter().map(Entry::from_proto).collect::<Result<_, _>>()?;
+        Ok(Self { entries, ended, owing, version })
     }
 
     /// Returns the backups whose base runs.
@@ -106,6 +116,11 @@ impl Entry {
     /// Returns whether a base runs, or waits for its next attempt.
     pub(crate) fn is_running(&self) -> bool {
         self.job.state() == v1::OperationState::Running
+    }
+
+    /// Returns whether the backup has a base to write, now or later.
+    pub(crate) fn writes(&self) -> bool {
+        self.settings.continuous || self.settings.every_ms > 0 || self.is_running()
     }
 
     /// Returns the folder to which the backup writes.

@@ -14,6 +14,8 @@ use coracle_storage_env::Mutant;
 use super::jobs;
 use super::record::{Backups, Entry};
 
+/// Stands for the cluster in a marker that cannot be read.
+pub(super) const UNKNOWN: &str = "unknown";
 /// Resolution of the time in the name of a series.
 pub(super) const NAME_STEP_MS: u64 = 1_000;
 /// Series that wait for one marker. Each takes a recovery while the bucket is away. Beyond: a
@@ -25,6 +27,17 @@ const UNMARKED_MAX: usize = 8;
 pub(crate) struct Loss {
     pub kept_upto: u64,
     pub lost_before: u64,
+}
+
+/// What a marker means to the cluster that finds it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It is of a recovery from which the cluster has come, or of a drill.
+    Harmless,
+    /// Another cluster has taken over.
+    Superseded,
+    /// Nodes that the cluster has lost were recovered too, but later. It goes on serving.
+    Rival,
 }
 
 /// Moves a backup to a new series, and starts a base as job `id`. A single base that has ended
@@ -39,7 +52,7 @@ pub(super) fn begin(
     if entry.is_superseded() || Mutant::RecoveryKeepsSeries.enabled() {
         return;
     }
-    let writes = entry.settings.continuous || entry.settings.every_ms > 0 || entry.is_running();
+    let writes = entry.writes();
     jobs::interrupt(entry, &mut backups.ended, "a recovery began a new series", now_ms);
     let mut marker = also_mark_own(entry, cluster_id);
     let is_first = marker.lost_before == 0;
@@ -64,12 +77,20 @@ pub(super) fn begin(
     }
 }
 
-/// Returns the marker that a new backup owes if its cluster has lost writes. The recovery may not
-/// have known an earlier backup at the same URL, so the marker names no series.
-pub(super) fn owed_by_new(losses: Option<&v1::Losses>) -> Option<peer::DueMarker> {
-    let losses = losses.filter(|it| it.lost_before != 0 && !it.nodes.is_empty())?;
-    let (kept_upto, lost_before) = (losses.kept_upto, losses.lost_before);
-    Some(peer::DueMarker { kept_upto, lost_before, ..Default::default() })
+/// Gives a new backup the marker that is due at its URL. If there is none but the cluster has lost
+/// writes, the recovery may not have known an earlier backup there, so the marker names no series.
+pub(super) fn inherit_marker(backups: &mut Backups, name: &str, losses: Option<&v1::Losses>) {
+    let Some(entry) = backups.entries.get_mut(name) else { return };
+    let is_earlier = |it: &Entry| it.job.url == entry.job.url && !it.is_superseded();
+    if let Some(at) = backups.owing.iter().position(is_earlier) {
+        let earlier = backups.owing.remove(at);
+        entry.created_ms = entry.created_ms.max(earlier.created_ms);
+        // The nodes have just checked the folder, so an empty one lacks no mount.
+        entry.marker = earlier.marker.map(|due| peer::DueMarker { has_base: false, ..due });
+    } else if let Some(losses) = losses.filter(|it| it.lost_before != 0 && !it.nodes.is_empty()) {
+        let (kept_upto, lost_before) = (losses.kept_upto, losses.lost_before);
+        entry.marker = Some(peer::DueMarker { kept_upto, lost_before, ..Default::default() });
+    }
 }
 
 /// Stops the backups that would write or prune by themselves. A single base remains possible, as
@@ -82,7 +103,8 @@ pub(super) fn supersede(backups: &mut Backups, cluster_id: &str, successor: &str
         }
         jobs::interrupt(entry, &mut backups.ended, "the cluster is superseded", now_ms);
         // A recovered cluster marks the series itself, since only it knows where each goes on.
-        entry.marker = (successor != cluster_id).then(|| also_mark_own(entry, cluster_id));
+        let is_standby = successor != cluster_id && successor != UNKNOWN;
+        entry.marker = is_standby.then(|| also_mark_own(entry, cluster_id));
         (entry.superseded_by, entry.next_ms) = (successor.to_owned(), 0);
         entry.prune_error.clear();
     }
@@ -142,16 +164,23 @@ pub(super) fn forgotten(
     listed
 }
 
-/// Returns whether a marker ends a cluster whose recoveries have `lost` these nodes. That of a
-/// recovery does unless the cluster has come from it, which no clock could tell.
-pub(super) fn supersedes(marker: &Successor, entry: &Entry, lost: &[u64]) -> bool {
-    match &marker.recovery {
-        Some(recovery) => recovery.lost.iter().any(|node| !lost.contains(node)),
+/// Returns what a marker means to a cluster with these `losses`. The lost nodes show which cluster
+/// has come from which. Only between two recoveries of the same nodes do clocks decide.
+pub(super) fn judge(marker: &Successor, entry: &Entry, losses: &v1::Losses) -> Verdict {
+    let due = entry.marker.as_ref();
+    let Some(recovery) = &marker.recovery else {
         // In any other series, the promotion may have been a drill.
-        None => {
-            entry.settings.continuous
-                && entry.marker.as_ref().is_none_or(|it| !it.series.is_empty())
-        }
+        let is_followed = entry.settings.continuous && due.is_none_or(|it| !it.series.is_empty());
+        return if is_followed { Verdict::Superseded } else { Verdict::Harmless };
+    };
+    let has_all = |all: &[u64], some: &[u64]| some.iter().all(|node| all.contains(node));
+    let own_lost_before = losses.lost_before.max(due.map_or(0, |it| it.lost_before));
+    if has_all(&losses.nodes, &recovery.lost) {
+        Verdict::Harmless
+    } else if has_all(&recovery.lost, &losses.nodes) || recovery.lost_before < own_lost_before {
+        Verdict::Superseded
+    } else {
+        Verdict::Rival
     }
 }
 
@@ -165,7 +194,7 @@ pub(super) fn creation_ms(now_ms: u64, listed: &[String]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::testing::{FIRST, NOW, created, plan};
+    use crate::backup::testing::{FIRST, NOW, created, plan, settings};
 
     fn recover(backups: &mut Backups, kept_upto: u64, lost_ms: u64) {
         let loss = Loss { kept_upto, lost_before: HybridTime::at_ms(lost_ms).0 };
@@ -190,8 +219,16 @@ mod tests {
 
         let marker = successor(entry, due, "c", vec![2, 3]);
         assert_eq!(marker.recovery.as_ref().map(|it| it.kept_upto), Some(5));
-        assert!(supersedes(&marker, entry, &[]) && supersedes(&marker, entry, &[1, 3]));
-        assert!(!supersedes(&marker, entry, &[2, 3, 4]));
+        let verdict = |nodes: &[u64], lost_ms| {
+            let lost_before = HybridTime::at_ms(lost_ms).0;
+            let losses = v1::Losses { nodes: nodes.to_vec(), lost_before, kept_upto: 0 };
+            judge(&marker, &Entry::default(), &losses)
+        };
+        assert_eq!(verdict(&[], 0), Verdict::Superseded);
+        assert_eq!(verdict(&[3], NOW), Verdict::Superseded);
+        assert_eq!(verdict(&[2, 3, 4], NOW), Verdict::Harmless);
+        assert_eq!(verdict(&[1, 3], NOW + 90_000), Verdict::Superseded);
+        assert_eq!(verdict(&[1, 3], NOW), Verdict::Rival);
         assert_eq!(creation_ms(NOW, std::slice::from_ref(&own)), NOW + 61_000);
         assert_eq!(creation_ms(NOW + 60_500, &[own]), NOW + 60_500);
     }
@@ -204,6 +241,10 @@ mod tests {
         let entry = &single.entries["main"];
         assert!(!entry.is_running() && entry.complete.is_some() && entry.marker.is_some());
         assert_eq!(entry.series("c"), series(NOW + 60_000));
+        let mut valid = settings("main", 0);
+        valid.settings.continuous = true;
+        let creation = jobs::Creation { valid: &valid, request: 0, created_ms: 0 };
+        assert_eq!(jobs::create(&mut single, &creation, 9, NOW).unwrap().complete, None);
 
         let mut superseded = created(1_000);
         supersede(&mut superseded, "c", "west", NOW);

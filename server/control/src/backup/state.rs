@@ -38,7 +38,7 @@ pub struct BackupControl {
     pub(super) data_plane: OnceLock<Arc<dyn DataPlane>>,
     /// Empty while the node is still starting.
     pub(super) feed: OnceLock<Arc<dyn ChangeFeed>>,
-    /// Why the latest delta failed, by the backup's name.
+    /// Why the latest delta or the due marker failed, by the backup's name.
     pub(super) delta_errors: Mutex<BTreeMap<String, String>>,
     /// The cluster that has taken over, once a backup's work has met its marker.
     pub(super) met_successor: OnceLock<String>,

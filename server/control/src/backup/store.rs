@@ -3,11 +3,13 @@
 //! | key | value |
 //! |---|---|
 //! | `backups` | `coracle.peer.v1.BackupRecords` |
+//! | `markers` | the same, with the ended backups whose marker is still due |
 //! | `base/`, job id, attempt | `coracle.peer.v1.BasePlan` |
 //! | `base/`, job id, attempt, shard | a complete arc's entry for the manifest, as JSON |
 //!
 //! Plans and arcs have keys of their own, because with many shards and keyspaces they exceed one
-//! value. They are written only together with `backups`, conditional on its version.
+//! value. So does `markers`, which older releases must not take for backups. All are written only
+//! together with `backups`, conditional on its version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use super::state::BackupControl;
 use crate::records::{self, CONFLICTS_MAX, RESTORES, Records, put, unreadable};
 
 const BACKUPS: &[u8] = b"backups";
+const MARKERS: &[u8] = b"markers";
 const BASE_PREFIX: &[u8] = b"base/";
 /// Timeout of a read without a quorum. Beyond it, a recovery is planned without the backups.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,6 +106,9 @@ impl BackupControl {
             };
             let mut operations = writes.clone();
             operations.push(put(Bytes::from_static(BACKUPS), &after.to_proto(), Some(condition)));
+            if after.owing != before.owing {
+                operations.push(put(Bytes::from_static(MARKERS), &after.owing_to_proto(), None));
+            }
             if self.records.commit(operations).await? {
                 log_changes(&before, &after);
                 // If this fails, the loops see the change at the next periodic read.
@@ -203,7 +209,8 @@ pub(super) fn planned_keyspaces(plan: &peer::BasePlan) -> Result<Vec<v1::Keyspac
 
 fn read_backups(state: &ReadView) -> Result<Backups, RecordsError> {
     let (record, version) = get(state, BACKUPS)?;
-    Backups::from_proto(record, version).map_err(|error| unreadable(&error))
+    let (owing, _) = get(state, MARKERS)?;
+    Backups::from_proto(record, owing, version).map_err(|error| unreadable(&error))
 }
 
 /// Reads a record and its version. A missing one is empty, and has version 0.

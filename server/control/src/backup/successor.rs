@@ -1,10 +1,12 @@
 //! Reads and puts the markers that end a series, and stops the backups of a superseded cluster.
 //! `series` decides which.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_backup::successor::Successor;
-use coracle_backup::{Bucket, Error, catalog};
+use coracle_backup::{Bucket, Error, catalog, layout};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardMap;
 use coracle_proto::v1::ClusterRole;
@@ -16,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::jobs::same_backup;
 use super::record::{Backups, Entry};
-use super::series::{self, Loss};
+use super::series::{self, Loss, UNKNOWN, Verdict};
 use super::state::BackupControl;
 
 /// Time for which work waits for the search for a marker: a connection, credentials and two calls.
@@ -24,17 +26,29 @@ use super::state::BackupControl;
 pub(crate) const MARKER_WAIT: Duration = Duration::from_secs(3);
 /// Pause before a backup is searched again while another's bucket hangs.
 const REPEAT_PAUSE: Duration = Duration::from_secs(2);
-/// Stands for the cluster in a marker that cannot be read.
-const UNKNOWN: &str = "unknown";
+/// Time after its backup's end for which a marker stays due. Beyond it, the bucket counts as gone.
+const OWED_MS_MAX: u64 = 7 * 24 * 3_600_000;
+
+/// What a look into a series has shown.
+enum Found {
+    Nothing,
+    /// The bucket refuses to list the series, for this reason.
+    Hidden(String),
+    /// A marker that does not concern the cluster.
+    Harmless,
+    /// A marker that names the cluster which has taken over.
+    Successor(String),
+    /// A marker that stops the backup, for this reason, until an operator acts.
+    Obstacle(String),
+}
 
 impl BackupControl {
     /// Returns the cluster that a marker in any continuous backup names, or that another backup's
     /// work has met. Without a continuous backup it reads nothing.
-    pub(crate) async fn find_successor(&self) -> Result<Option<String>, Fault> {
+    pub(crate) async fn find_successor(&self, backups: &Backups) -> Result<Option<String>, Fault> {
         if let Some(successor) = self.met_successor.get() {
             return Ok(Some(successor.clone()));
         }
-        let backups = self.cached();
         let watched: Vec<&Entry> =
             backups.entries.values().filter(|it| it.settings.continuous).collect();
         let search = |at: usize, is_repeat: bool| {
@@ -43,7 +57,7 @@ impl BackupControl {
                 if is_repeat {
                     sleep(REPEAT_PAUSE).await;
                 }
-                (at, is_repeat, self.read_successor(entry).await)
+                (at, is_repeat, self.search(entry).await)
             }
         };
         let mut searches = FuturesUnordered::new();
@@ -55,9 +69,11 @@ impl BackupControl {
             && let Some((at, is_repeat, found)) = searches.next().await
         {
             match found {
-                Ok(Some(successor)) => return Ok(Some(successor)),
-                Ok(None) => {}
-                Err(why) => result = Err(Fault::new(Reason::BucketUnusable, why)),
+                Ok(Found::Successor(successor)) => return Ok(Some(successor)),
+                Ok(Found::Nothing | Found::Harmless) => {}
+                Ok(Found::Hidden(why) | Found::Obstacle(why)) | Err(why) => {
+                    result = Err(Fault::new(Reason::BucketUnusable, why));
+                }
             }
             unanswered -= usize::from(!is_repeat);
             // A bucket that hangs must not hide a marker that arrives in another.
@@ -69,47 +85,90 @@ impl BackupControl {
     /// Refuses to change a backup whose series has ended, and makes the controller retire the
     /// cluster. It may not have noticed yet, and watches only continuous backups.
     pub(super) async fn check_series(&self, entry: &Entry) -> Result<(), String> {
-        let Ok(Ok(Some(successor))) = timeout(MARKER_WAIT, self.read_successor(entry)).await else {
-            return Ok(());
-        };
-        self.met_successor.get_or_init(|| successor);
-        Err(entry.superseded_message())
+        match timeout(MARKER_WAIT, self.search(entry)).await {
+            Ok(Ok(found)) => self.check_found(entry, found),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_found(&self, entry: &Entry, found: Found) -> Result<(), String> {
+        match found {
+            Found::Successor(successor) => {
+                self.met_successor.get_or_init(|| successor);
+                Err(entry.superseded_message())
+            }
+            Found::Obstacle(why) => Err(why),
+            Found::Nothing | Found::Hidden(_) | Found::Harmless => Ok(()),
+        }
     }
 
     /// Looks in a backup's series, and in those that it has left without marking them yet.
-    async fn read_successor(&self, entry: &Entry) -> Result<Option<String>, String> {
-        let Some(map) = self.map.current() else { return Ok(None) };
-        let (bucket, keys) = (self.open_bucket(entry)?, self.uploader.keys());
-        let own = entry.series(map.cluster_id());
-        let mut all = vec![own.clone()];
+    async fn search(&self, entry: &Entry) -> Result<Found, String> {
+        let Some(map) = self.map.current() else { return Ok(Found::Nothing) };
+        let (bucket, own) = (self.open_bucket(entry)?, entry.series(map.cluster_id()));
+        let mut all = Vec::new();
         if let Some(due) = &entry.marker {
-            all.extend(ended_series(&*bucket, entry, due, map.cluster_id()).await?);
+            all = ended_series(&*bucket, entry, due, map.cluster_id()).await?;
         }
         for folder in all {
-            match Successor::read(&*bucket, &folder, &keys).await {
-                Ok(None) => {}
-                Ok(Some(marker)) => {
-                    let lost = self.lost_nodes().await?;
-                    if series::supersedes(&marker, entry, &lost) {
-                        return Ok(Some(marker.cluster_id));
-                    }
-                }
-                // A cluster never marks the series that it writes.
-                Err(Error::NoKey { .. } | Error::Damaged { .. }) => {
-                    if folder == own && entry.settings.continuous {
-                        return Ok(Some(UNKNOWN.to_owned()));
-                    }
-                }
-                Err(error) => return Err(error.to_string()),
+            match self.look_into(&*bucket, entry, &folder, false).await? {
+                Found::Nothing | Found::Harmless => {}
+                found => return Ok(found),
             }
         }
-        Ok(None)
+        self.look_into(&*bucket, entry, &own, true).await
     }
 
-    /// Reads the nodes that recoveries took for lost. The cached map may lack the latest.
-    async fn lost_nodes(&self) -> Result<Vec<u64>, String> {
+    /// Reads the marker of one series, which `is_own` if the backup writes to it.
+    async fn look_into(
+        &self,
+        bucket: &dyn Bucket,
+        entry: &Entry,
+        folder: &str,
+        is_own: bool,
+    ) -> Result<Found, String> {
+        match Successor::exists(bucket, folder).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(Found::Nothing),
+            Err(error @ (Error::Denied { .. } | Error::Missing { .. })) => {
+                return Ok(Found::Hidden(error.to_string()));
+            }
+            Err(error) => return Err(error.to_string()),
+        }
+        let keys = self.uploader.keys();
+        let marker = match Successor::read(bucket, folder, &keys).await {
+            Ok(Some(marker)) => marker,
+            Ok(None) => return Ok(Found::Nothing),
+            Err(error @ (Error::Unavailable { .. } | Error::Missing { .. })) => {
+                return Err(error.to_string());
+            }
+            // A cluster never marks the series that it writes.
+            Err(_) if is_own && entry.settings.continuous => {
+                return Ok(Found::Successor(UNKNOWN.to_owned()));
+            }
+            Err(error) => {
+                return Ok(Found::Obstacle(format!(
+                    "another cluster may have taken over, but {error}: make it readable, or delete \
+                     it if these nodes are the ones to go on"
+                )));
+            }
+        };
+        Ok(match series::judge(&marker, entry, &self.recorded_losses().await?) {
+            Verdict::Harmless => Found::Harmless,
+            Verdict::Superseded => Found::Successor(marker.cluster_id),
+            Verdict::Rival => Found::Obstacle(format!(
+                "nodes that this cluster has lost were recovered too, and have ended {}: stop and \
+                 wipe them, create a backup under another name, and then: coracle backup end {}",
+                bucket.url().object(folder),
+                entry.settings.name
+            )),
+        })
+    }
+
+    /// Reads what recoveries took for lost. The cached map may lack the latest.
+    async fn recorded_losses(&self) -> Result<v1::Losses, String> {
         let records = self.records.load().await.map_err(|error| error.to_string())?;
-        Ok(records.map.losses.unwrap_or_default().nodes)
+        Ok(records.map.losses.unwrap_or_default())
     }
 
     /// Puts the marker that a backup owes, and records that.
@@ -131,6 +190,17 @@ impl BackupControl {
         self.change_backups(record).await
     }
 
+    /// Puts the marker that an ended backup owes, and forgets the backup.
+    pub(super) async fn put_last_marker(&self, entry: &Entry) -> Result<(), Fault> {
+        let map = self.map.current().ok_or(RecordsError::NoMap)?;
+        let is_owed = self.records.now_ms() < entry.job.ended_ms + OWED_MS_MAX;
+        if let Some(due) = entry.marker.as_ref().filter(|_| is_owed) {
+            let marked = self.mark_all(entry, due, &map).await;
+            marked.map_err(|why| Fault::new(Reason::BucketUnusable, why))?;
+        }
+        self.change_backups(|backups| backups.owing.retain(|it| it != entry)).await
+    }
+
     async fn mark_all(
         &self,
         entry: &Entry,
@@ -139,28 +209,47 @@ impl BackupControl {
     ) -> Result<(), String> {
         self.check_key(entry)?;
         let (bucket, cluster_id) = (self.open_bucket(entry)?, map.cluster_id());
-        let (keys, lost) = (self.uploader.keys(), self.lost_nodes().await?);
-        let marker = series::successor(entry, due, cluster_id, lost.clone());
+        let marker = series::successor(entry, due, cluster_id, self.recorded_losses().await?.nodes);
         // Oldest first: nodes that an earlier recovery took for lost must not mark its series.
         for folder in ended_series(&*bucket, entry, due, cluster_id).await? {
-            match Successor::read(&*bucket, &folder, &keys).await {
-                Ok(Some(found))
-                    if !entry.is_superseded() && series::supersedes(&found, entry, &lost) =>
-                {
-                    self.met_successor.get_or_init(|| found.cluster_id);
-                    return Err(entry.superseded_message());
+            let put = match self.look_into(&*bucket, entry, &folder, false).await? {
+                Found::Nothing => self.put_marker(&*bucket, &folder, &marker).await,
+                Found::Hidden(_) => self.put_marker_unseen(&*bucket, &folder, &marker).await,
+                _ if entry.is_superseded() => Ok(()),
+                found => {
+                    self.check_found(entry, found)?;
+                    Ok(())
                 }
-                Ok(Some(_))
-                | Err(Error::NoKey { .. } | Error::Damaged { .. } | Error::Invalid(_)) => {}
-                // Nodes may have only the right to create objects.
-                Ok(None) | Err(Error::Denied { .. } | Error::Missing { .. }) => {
-                    let put = marker.put(&*bucket, &folder, &keys, self.uploader.salt()).await;
-                    put.map_err(|error| error.to_string())?;
-                }
-                Err(error) => return Err(error.to_string()),
-            }
+            };
+            put.map_err(|error| error.to_string())?;
         }
         Ok(())
+    }
+
+    async fn put_marker(
+        &self,
+        bucket: &dyn Bucket,
+        folder: &str,
+        marker: &Successor,
+    ) -> Result<(), Error> {
+        let (keys, salt) = (self.uploader.keys(), self.uploader.salt());
+        marker.put(bucket, folder, &keys, salt).await
+    }
+
+    /// Puts a marker with only the right to create objects, which may exclude replacing one.
+    async fn put_marker_unseen(
+        &self,
+        bucket: &dyn Bucket,
+        folder: &str,
+        marker: &Successor,
+    ) -> Result<(), Error> {
+        // If the bucket takes this, it refuses the marker only because it has one.
+        let probe = layout::probe(folder, self.records.new_request_id(), 0);
+        bucket.put(&probe, Bytes::new()).await?;
+        match self.put_marker(bucket, folder, marker).await {
+            Err(Error::Denied { .. }) => Ok(()),
+            put => put,
+        }
     }
 
     /// Begins a new series if the map has a recovery that the chain of deltas began before. Returns
@@ -181,20 +270,22 @@ impl BackupControl {
         self.change_backups(begin).await.map(|()| true)
     }
 
-    /// Reads the record, and makes the map say whether there is a continuous backup. Afterwards the
-    /// cached map is current, if there is or was one.
-    pub(crate) async fn record_has_deltas(&self) -> Result<(), Fault> {
-        self.load_backups().await?;
-        let has_deltas = self.writes_deltas();
+    /// Returns the record, and makes the map say whether there is a continuous backup. Afterwards
+    /// the cached map is current, if there is or was one.
+    pub(crate) async fn record_has_deltas(&self) -> Result<Arc<Backups>, Fault> {
+        let backups = self.load_backups().await?;
+        let has_deltas = backups.entries.values().any(|entry| entry.settings.continuous);
         if !has_deltas && !self.map.current().is_some_and(|map| map.has_deltas()) {
-            return Ok(());
+            return Ok(backups);
         }
         let set = |map: &mut v1::ShardMap, _: &mut peer::IdCounters| -> Result<bool, String> {
             Ok(std::mem::replace(&mut map.has_deltas, has_deltas) != has_deltas)
         };
         let map = self.records.change(set).await?.map;
         let cached = self.map.update_from_proto(&map);
-        cached.map_err(|error| Fault::new(Reason::Internal, format!("not a shard map: {error}")))
+        cached
+            .map_err(|error| Fault::new(Reason::Internal, format!("not a shard map: {error}")))?;
+        Ok(backups)
     }
 
     /// Stops the backups, because `successor` has taken over.

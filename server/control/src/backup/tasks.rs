@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 use std::time::Duration;
 
-use coracle_proto::reason::Fault;
+use coracle_proto::reason::{Fault, Reason};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending, poll_fn};
 use tokio::time::sleep;
 
-use super::record::{AttemptId, Backups};
+use super::record::{AttemptId, Backups, Entry};
 use super::state::BackupControl;
 
 /// Pause before a task runs again, if the record still calls for it.
 const REPEAT_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum of that pause for a failed pruning, or a marker that nothing waits for. It doubles,
-/// because a pruning reads many objects, and the nodes may lack the right to list for good.
-const PRUNE_PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
+/// Maximum of that pause for work that nothing waits for. It doubles, because a pruning reads many
+/// objects, and the nodes may lack the right to list for good.
+const SLOW_PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Work for one backup. A change of any field restarts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,9 +41,11 @@ enum Work {
     FollowVerifications,
     /// Puts the marker that is due.
     Mark {
-        /// Whether a continuous backup waits for it.
+        /// Whether a base waits for it.
         is_urgent: bool,
     },
+    /// Looks for a marker in the series of a backup that has only scheduled bases.
+    Look,
     /// Continues the chain of deltas that began at this version.
     WriteDeltas {
         began: u64,
@@ -58,6 +60,8 @@ enum Task {
         created_ms: u64,
         work: Work,
     },
+    /// Puts the marker that the ended backup at this URL owes.
+    MarkEnded { url: String },
     /// Deletes the records of ended attempts. Its fields change whenever an attempt ends.
     Sweep { running: Vec<AttemptId>, last_ended: u64 },
 }
@@ -67,10 +71,10 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
     let mut tasks = BTreeSet::new();
     for (name, entry) in &backups.entries {
         let (job, settings) = (&entry.job, &entry.settings);
-        let mark = entry.marker.as_ref().map(|_| Work::Mark { is_urgent: settings.continuous });
+        let mark = entry.marker.as_ref().map(|_| Work::Mark { is_urgent: entry.writes() });
         let next = match entry.is_running() {
-            // A follower must learn of a recovery before it can import the next base.
-            _ if entry.is_superseded() || (mark.is_some() && settings.continuous) => None,
+            // Followers and lost nodes must learn of a recovery before they meet the next base.
+            _ if entry.is_superseded() || mark.is_some() => None,
             true if job.version == 0 => Some(Work::Begin(entry.attempt())),
             true => (job.parts_done == job.parts_all).then_some(Work::Finish(entry.attempt())),
             false if entry.needs_base() => Some(Work::Renew { after: job.id }),
@@ -81,11 +85,14 @@ fn due_tasks(backups: &Backups) -> BTreeSet<Task> {
         let is_due = entry.prune_due || !entry.prune_error.is_empty();
         let prune = (is_due && keep_ms > 0 && !entry.is_superseded()).then_some(prune);
         let follow = entry.complete.is_some().then_some(Work::FollowVerifications);
+        let is_unwatched = settings.every_ms > 0 && !settings.continuous && !entry.is_superseded();
+        let look = is_unwatched.then_some(Work::Look);
         let began = entry.chain.began;
         let deltas = (began != 0).then_some(Work::WriteDeltas { began });
         let task = |work| Task::Backup { name: name.clone(), created_ms: entry.created_ms, work };
-        tasks.extend([next, prune, follow, mark, deltas].into_iter().flatten().map(task));
+        tasks.extend([next, prune, follow, mark, look, deltas].into_iter().flatten().map(task));
     }
+    tasks.extend(backups.owing.iter().map(|it| Task::MarkEnded { url: it.job.url.clone() }));
     if backups.version != 0 {
         let running = backups.running().map(|entry| entry.attempt()).collect();
         tasks.insert(Task::Sweep {
@@ -105,9 +112,10 @@ impl BackupControl {
         loop {
             let backups = changes.borrow_and_update().clone();
             self.unreadable.lock().retain(|name, _| backups.entries.contains_key(name));
-            let is_continuous =
-                |name: &str| backups.entries.get(name).is_some_and(|it| it.settings.continuous);
-            self.delta_errors.lock().retain(|name, _| is_continuous(name));
+            let may_fail = |it: &Entry| it.settings.continuous || it.marker.is_some();
+            self.delta_errors
+                .lock()
+                .retain(|name, _| backups.entries.get(name).is_some_and(may_fail));
             let due = due_tasks(&backups);
             running.retain(|task, _| due.contains(task));
             for task in due {
@@ -132,21 +140,35 @@ impl BackupControl {
                 tracing::info!(?task, %fault, "a step of a backup failed, and is repeated");
             }
             sleep(pause).await;
-            if let Task::Backup { work, .. } = &task
-                && matches!(
+            let is_slow = match &task {
+                Task::Backup { work, .. } => matches!(
                     work,
-                    Work::Prune { is_retry: true, .. } | Work::Mark { is_urgent: false }
-                )
-            {
-                pause = (pause * 2).min(PRUNE_PAUSE_MAX);
+                    Work::Prune { is_retry: true, .. }
+                        | Work::Mark { is_urgent: false }
+                        | Work::Look
+                ),
+                Task::MarkEnded { .. } => true,
+                Task::Sweep { .. } => false,
+            };
+            if is_slow {
+                pause = (pause * 2).min(SLOW_PAUSE_MAX);
             }
         }
     }
 
     async fn run_task(&self, task: &Task) -> Result<(), Fault> {
-        let Task::Backup { name, work, .. } = task else {
-            self.records.sweep_attempts().await?;
-            return pending().await;
+        let (name, work) = match task {
+            Task::Backup { name, work, .. } => (name, work),
+            Task::MarkEnded { url } => {
+                let backups = self.load_backups().await?;
+                let entry = backups.owing.iter().find(|it| it.job.url == *url);
+                let Some(entry) = entry else { return Ok(()) };
+                return self.put_last_marker(entry).await;
+            }
+            Task::Sweep { .. } => {
+                self.records.sweep_attempts().await?;
+                return pending().await;
+            }
         };
         // The task's last run may have succeeded without an answer.
         let backups = self.load_backups().await?;
@@ -160,6 +182,9 @@ impl BackupControl {
             Work::Finish(_) => self.finish_base(entry).await,
             Work::Prune { .. } => self.prune_bases(entry).await,
             Work::Mark { .. } => self.put_due_marker(entry).await,
+            Work::Look => {
+                self.check_series(entry).await.map_err(|why| Fault::new(Reason::Conflict, why))
+            }
             Work::FollowVerifications => self.follow_verifications(entry).await,
         }
     }
@@ -174,7 +199,7 @@ mod tests {
     fn works(backups: &Backups) -> Vec<Work> {
         let work = |task| match task {
             Task::Backup { work, .. } => Some(work),
-            Task::Sweep { .. } => None,
+            Task::MarkEnded { .. } | Task::Sweep { .. } => None,
         };
         due_tasks(backups).into_iter().filter_map(work).collect()
     }
@@ -188,21 +213,21 @@ mod tests {
     fn the_record_alone_determines_the_next_work() {
         let mut backups = created(1_000);
         backups.entries.get_mut("main").unwrap().settings.keep_ms = 5;
-        assert_eq!(works(&backups), [Work::Begin(FIRST)]);
+        assert_eq!(works(&backups), [Work::Begin(FIRST), Work::Look]);
         jobs::fix(&mut backups, FIRST, VERSION, &plan());
         jobs::add_arcs(&mut backups, FIRST, 0, Totals { arcs: 2, ..Totals::default() });
-        assert!(works(&backups).is_empty(), "an arc is missing");
+        assert_eq!(works(&backups), [Work::Look], "an arc is missing");
         jobs::add_arcs(&mut backups, FIRST, 2, Totals { arcs: 1, ..Totals::default() });
-        assert_eq!(works(&backups), [Work::Finish(FIRST)]);
+        assert_eq!(works(&backups), [Work::Finish(FIRST), Work::Look]);
         jobs::complete(&mut backups, FIRST, &plan(), NOW);
         let next = Work::Schedule { after: FIRST.job };
         let prune = |is_retry| Work::Prune { keep_ms: 5, keep_monthly: 0, is_retry };
-        assert_eq!(works(&backups), [next, prune(false), Work::FollowVerifications]);
+        assert_eq!(works(&backups), [next, prune(false), Work::FollowVerifications, Work::Look]);
         let denied = Err("denied".to_owned());
         jobs::pruned(backups.entries.get_mut("main").unwrap(), FIRST.job, &denied, NOW);
-        assert_eq!(works(&backups), [next, prune(true), Work::FollowVerifications]);
+        assert_eq!(works(&backups), [next, prune(true), Work::FollowVerifications, Work::Look]);
         jobs::pruned(backups.entries.get_mut("main").unwrap(), FIRST.job, &Ok(()), NOW);
-        assert_eq!(works(&backups), [next, Work::FollowVerifications]);
+        assert_eq!(works(&backups), [next, Work::FollowVerifications, Work::Look]);
     }
 
     #[test]

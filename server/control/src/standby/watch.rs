@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::roles;
-use crate::backup::MARKER_WAIT;
+use crate::backup::{Backups, MARKER_WAIT};
 use crate::controller::Controller;
 
 /// Interval between rounds. It bounds how long a primary serves after a failover has begun.
@@ -104,14 +104,14 @@ impl Controller {
         if !self.leads_meta() || self.cached_role().is_none_or(|it| it == ClusterRole::Standby) {
             return Ok(());
         }
-        self.backup.record_has_deltas().await?;
+        let backups = self.backup.record_has_deltas().await?;
         let recorded = match self.cached_role() {
             Some(ClusterRole::Retired) => self.records.load_standby().await?.1.retirement,
             _ => None,
         };
         let successor = match recorded.filter(|it| it.superseded) {
             Some(retirement) => Some(retirement.successor),
-            None => self.search_buckets().await?,
+            None => self.search_buckets(&backups).await?,
         };
         match successor {
             Some(successor) => self.retire_for_good(&successor).await,
@@ -120,9 +120,9 @@ impl Controller {
     }
 
     /// Searches for a marker. Lets the nodes serve unless it finds one in time.
-    async fn search_buckets(&self) -> Result<Option<String>, Fault> {
+    async fn search_buckets(&self, backups: &Backups) -> Result<Option<String>, Fault> {
         let (cleared_at, mut search) =
-            (&self.standby.cleared_at, pin!(self.backup.find_successor()));
+            (&self.standby.cleared_at, pin!(self.backup.find_successor(backups)));
         let found = loop {
             match timeout(MARKER_WAIT, &mut search).await {
                 Ok(found) => break found,

@@ -262,7 +262,7 @@ fn the_largest_record_fits_half_a_value_and_survives_encoding() {
     assert_eq!(backups.jobs().len(), 2 * BACKUPS_MAX, "no backup loses its jobs to the others");
     let record = backups.to_proto();
     assert!(record.encoded_len() < VALUE_BYTES_MAX / 2, "{}", record.encoded_len());
-    assert_eq!(Backups::from_proto(record, 0).unwrap(), backups);
+    assert_eq!(Backups::from_proto(record, backups.owing_to_proto(), 0).unwrap(), backups);
 }
 
 #[test]

@@ -91,7 +91,7 @@ pub(super) fn continuous(name: &str) -> v1::BackupSettings {
 }
 
 /// Raises the active version, and creates the keyspace.
-async fn finalize(controller: &Controller) {
+pub(super) async fn finalize(controller: &Controller) {
     let changed = controller.records.change(|map, _| {
         map.active_version = formats::FULLER_RECORDS;
         let kind = Some(v1::entity_rule::Kind::Whole(v1::WholeKey {}));

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::{ALLOWED, Nodes, next_controller, start};
-use super::continuous::{backed_up, chain, continuous, soon};
-use super::{backup, complete, create, run_until, single};
+use super::continuous::{backed_up, chain, continuous, finalize, soon};
+use super::{backup, complete, create, latest, run_until, single};
 use crate::backup::record::{Backups, Entry};
 use crate::controller::Controller;
 use crate::recovery::Plan;
@@ -55,6 +55,19 @@ async fn watch_until(controller: &Controller, reached: impl AsyncFn() -> bool) {
         () = controller.watch_role(&stop) => panic!("the loop never ends"),
         () = run_until(controller, reached) => {}
     }
+}
+
+async fn successor(controller: &Controller) -> Option<String> {
+    let backups = controller.backup.load_backups().await.unwrap();
+    controller.backup.find_successor(&backups).await.unwrap()
+}
+
+async fn end(controller: &Controller) {
+    controller.backup.end_backup(v1::EndBackupRequest { name: "main".to_owned() }).await.unwrap();
+}
+
+fn scheduled() -> v1::BackupSettings {
+    v1::BackupSettings { every_ms: 3_600_000, keep_ms: 86_400_000, ..single() }
 }
 
 fn role(controller: &Controller) -> ClusterRole {
@@ -106,16 +119,25 @@ async fn a_recovery_of_lost_nodes_retires_them_and_not_the_recovered_cluster() {
 #[tokio::test]
 async fn lost_nodes_with_only_bases_retire_instead_of_writing_the_next() {
     let (controller, nodes) = start().await;
-    let scheduled = v1::BackupSettings { every_ms: 3_600_000, keep_ms: 86_400_000, ..single() };
-    create(&controller, scheduled).await.unwrap();
+    create(&controller, scheduled()).await.unwrap();
     recover_elsewhere(&controller, &nodes).await;
     watch_until(&controller, async || entry(&controller, "main").await.is_superseded()).await;
     assert_eq!(catalog::list(&*bucket(&nodes, "main")).await.unwrap(), []);
 }
 
 #[tokio::test]
+async fn lost_nodes_with_only_bases_retire_long_before_the_next() {
+    let (controller, nodes) = start().await;
+    create(&controller, scheduled()).await.unwrap();
+    run_until(&controller, async || backup(&controller).await.pruned_ms != 0).await;
+    recover_elsewhere(&controller, &nodes).await;
+    watch_until(&controller, async || role(&controller) == ClusterRole::Retired).await;
+}
+
+#[tokio::test]
 async fn a_backup_that_the_recovery_did_not_know_is_marked_when_it_is_created_again() {
     let (controller, nodes) = start().await;
+    finalize(&controller).await;
     let old = layout::series(1_000, controller.map.current().unwrap().cluster_id());
     let manifest = layout::manifest(&layout::base(&old, 5));
     bucket(&nodes, "main").put(&manifest, Bytes::new()).await.unwrap();
@@ -129,7 +151,15 @@ async fn nodes_that_may_only_create_objects_mark_the_old_series_and_go_on() {
     let (controller, nodes, _feed) = backed_up().await;
     let old = series_of(&controller, "main").await;
     nodes.buckets.deny_reads(true);
+    nodes.buckets.deny_replacing(true);
     recover(&controller, &nodes).await;
+    let due = entry(&controller, "main").await;
+    nodes.buckets.deny_writes(true);
+    assert!(controller.backup.put_due_marker(&due).await.is_err());
+    nodes.buckets.deny_writes(false);
+    controller.backup.put_due_marker(&due).await.unwrap();
+    // As if the first answer had been lost.
+    controller.backup.put_due_marker(&due).await.unwrap();
     complete(&controller).await;
     nodes.buckets.deny_reads(false);
     assert!(marker(&nodes, "main", &old).await.is_some());
@@ -138,9 +168,61 @@ async fn nodes_that_may_only_create_objects_mark_the_old_series_and_go_on() {
 #[tokio::test]
 async fn a_marker_that_cannot_be_read_ends_the_series_too() {
     let (controller, nodes, _feed) = backed_up().await;
+    create(&controller, continuous("north")).await.unwrap();
     let name = format!("{}/successor.crb", series_of(&controller, "main").await);
     bucket(&nodes, "main").put(&name, "damaged".into()).await.unwrap();
-    assert!(controller.backup.find_successor().await.unwrap().is_some());
+    watch_until(&controller, async || entry(&controller, "north").await.is_superseded()).await;
+    assert_eq!(role(&controller), ClusterRole::Retired);
+    assert_eq!(entry(&controller, "north").await.marker, None, "it may be a recovery's");
+    let north = series_of(&controller, "north").await;
+    assert_eq!(marker(&nodes, "north", &north).await, None);
+}
+
+#[tokio::test]
+async fn a_recovery_marks_nothing_beyond_a_marker_that_it_cannot_read() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let name = format!("{}/successor.crb", series_of(&controller, "main").await);
+    bucket(&nodes, "main").put(&name, "damaged".into()).await.unwrap();
+    recover(&controller, &nodes).await;
+    let is_blocked = async || latest(&controller).await.message.contains("make it readable");
+    watch_until(&controller, is_blocked).await;
+    assert_eq!(role(&controller), ClusterRole::Primary);
+    bucket(&nodes, "main").delete(&name).await.unwrap();
+    complete(&controller).await;
+}
+
+#[tokio::test]
+async fn a_later_recovery_of_lost_nodes_that_marks_first_stops_only_the_backup() {
+    let (controller, nodes) = start().await;
+    create(&controller, scheduled()).await.unwrap();
+    let old = series_of(&controller, "main").await;
+    let lost_before = recover(&controller, &nodes).await + 1;
+    let recovery = Some(Recovery { lost_before, lost: vec![1, 3], ..Recovery::default() });
+    put_marker(&nodes, &old, &Successor { cluster_id: "c".to_owned(), recovery }).await;
+    let is_blocked = async || latest(&controller).await.message.contains("were recovered too");
+    watch_until(&controller, is_blocked).await;
+    assert_eq!(successor(&controller).await, None);
+    assert_eq!(latest(&controller).await.version, 0);
+}
+
+#[tokio::test]
+async fn the_marker_of_an_ended_backup_stays_due() {
+    for is_created_again in [false, true] {
+        let (controller, nodes, _feed) = backed_up().await;
+        let old = series_of(&controller, "main").await;
+        recover(&controller, &nodes).await;
+        end(&controller).await;
+        if is_created_again {
+            create(&controller, single()).await.unwrap();
+            let due = entry(&controller, "main").await.marker.unwrap();
+            assert_eq!(due.series, std::slice::from_ref(&old));
+        }
+        let is_paid = async || {
+            controller.backup.load_backups().await.unwrap().owing.is_empty()
+                && marker(&nodes, "main", &old).await.is_some()
+        };
+        run_until(&controller, is_paid).await;
+    }
 }
 
 #[tokio::test]
@@ -168,7 +250,7 @@ async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next
     assert_eq!(contents(&nodes, &old), before);
     let bases = catalog::list(&*bucket(&nodes, "main")).await.unwrap();
     assert_eq!(bases.into_iter().map(|it| it.series).collect::<Vec<_>>(), [old, new]);
-    assert_eq!(controller.backup.find_successor().await.unwrap(), None);
+    assert_eq!(successor(&controller).await, None);
 }
 
 #[tokio::test]
@@ -251,7 +333,7 @@ async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_br
         assert!(controller.answer_look().is_ok(), "a node that restarts now would wait");
     }
 
-    controller.backup.end_backup(v1::EndBackupRequest { name: "main".to_owned() }).await.unwrap();
+    end(&controller).await;
     watch_until(&controller, async || !controller.map.current().unwrap().has_deltas()).await;
     controller.hold_requests();
     assert!(serves().await);
