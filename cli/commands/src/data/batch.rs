@@ -290,6 +290,12 @@ fn with_flags(
         return Err("push takes no keyspace or condition".to_owned());
     }
     if let Some(keyspace) = flags.keyspace {
+        // The cluster would take it for the keyspace `default`.
+        if keyspace.is_empty() {
+            return Err("--keyspace is empty: give it a value or leave it out; in a script, look \
+                        for a variable that is not set"
+                .to_owned());
+        }
         operation = operation.keyspace(keyspace);
     }
     if let Some(ttl) = flags.ttl {
@@ -404,6 +410,8 @@ mod tests {
             ("increment a 1.5", "64-bit integer"),
             ("check a", "--if-version"),
             ("delete a -k", "needs a value"),
+            ("delete a -k ''", "--keyspace is empty"),
+            ("put a b --keyspace=", "--keyspace is empty"),
             ("push mails a --if-absent", "no keyspace or condition"),
         ] {
             let failure = from_lines(&format!("put a b\r\n\n{line}\n"), Encoding::Utf8);
