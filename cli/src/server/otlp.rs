@@ -36,6 +36,9 @@ pub(super) fn start(
     stop: watch::Receiver<()>,
 ) -> Result<(), String> {
     let settings = Settings::read(variables)?;
+    for remedy in &settings.ignored {
+        tracing::warn!("a wrong OpenTelemetry variable is ignored: {remedy}");
+    }
     tracing::info!(collector = %settings.address, sampler = ?settings.sampler, "exporting traces");
     tokio::spawn(run(node.trace(settings.sampler), settings, stop));
     Ok(())
@@ -156,19 +159,38 @@ async fn check(response: Response<hyper::body::Incoming>, is_grpc: bool) -> Resu
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use coracle_proto::shard_map::NodeId;
     use coracle_proto::trace_context::TraceContext;
     use coracle_server_base::spans::Work;
 
     use super::*;
 
+    fn span() -> Span {
+        let context = TraceContext { trace_id: [1; 16], span_id: [2; 8], sampled: true };
+        let work = Work::step("read", None, tokio::time::Instant::now(), Duration::ZERO);
+        Span { context, parent: None, node: NodeId(7), work }
+    }
+
+    #[test]
+    fn the_instance_is_the_node_unless_a_variable_names_another() {
+        let name = "service.instance.id";
+        let instances = |resource: BTreeMap<String, String>| {
+            let encoded = message::encode(&resource, &[span()]);
+            let text = String::from_utf8_lossy(&encoded).into_owned();
+            // Four bytes of tags and lengths precede the value.
+            text.split(name).skip(1).map(|rest| rest[4..6].to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(instances(BTreeMap::new()), ["n7"]);
+        assert_eq!(instances([(name.to_owned(), "db".to_owned())].into()), ["db"]);
+    }
+
     #[tokio::test]
     async fn a_stop_hands_over_the_waiting_spans_and_then_ends() {
         let (sink, spans) = tokio::sync::mpsc::channel(SPANS_MAX);
         let mut queue = SpanQueue { spans, dropped: Default::default() };
-        let context = TraceContext { trace_id: [1; 16], span_id: [2; 8], sampled: true };
-        let work = Work::step("read", None, tokio::time::Instant::now(), Duration::ZERO);
-        sink.try_send(Span { context, parent: None, node: NodeId(1), work }).unwrap();
+        sink.try_send(span()).unwrap();
         let (stop, mut stopped) = watch::channel(());
         stop.send_replace(());
         for expected in [1, 0] {

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 const KIND_INTERNAL: i32 = 1;
 const KIND_SERVER: i32 = 2;
 const STATUS_ERROR: i32 = 2;
+const INSTANCE: &str = "service.instance.id";
 
 #[derive(Message)]
 struct Export {
@@ -100,7 +101,10 @@ pub(super) fn encode(resource: &BTreeMap<String, String>, recorded: &[spans::Spa
     };
     let scope = Some(Scope { name: "coracle".to_owned() });
     let scope_spans = vec![ScopeSpans { scope, spans: recorded.iter().map(to_span).collect() }];
-    let attributes = resource.iter().map(|(name, value)| text(name, value)).collect();
+    let mut attributes: Vec<_> = resource.iter().map(|(name, value)| text(name, value)).collect();
+    // A node has no id yet when it first starts.
+    let node = recorded.last().filter(|_| !resource.contains_key(INSTANCE));
+    attributes.extend(node.map(|span| text(INSTANCE, &format!("n{}", span.node))));
     let resource = Some(Resource { attributes });
     Export { resource_spans: vec![ResourceSpans { resource, scope_spans }] }.encode_to_vec()
 }

@@ -1,5 +1,6 @@
-//! Reads the exporter's settings from OpenTelemetry's variables. Errors never quote an endpoint or
-//! a header, which may hold a secret.
+//! Reads the exporter's settings from OpenTelemetry's variables. As its specification asks, a
+//! wrong number or choice gives way to the default. A wrong endpoint, header or CA is an error,
+//! which never quotes the first two: they may hold a secret.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,9 @@ use tokio_rustls::TlsConnector;
 
 /// OpenTelemetry's default timeout of an export.
 const TIMEOUT_MS: u64 = 10_000;
+/// The values of `OTEL_TRACES_EXPORTER` that ask for something other than this exporter.
+const OTHER_EXPORTERS: [&str; 6] =
+    ["none", "zipkin", "jaeger", "console", "logging", "otlp/stdout"];
 const GRPC_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 /// Returns a variable, unless it is unset or empty.
@@ -36,6 +40,8 @@ pub(super) struct Settings {
     pub(super) timeout: Duration,
     /// The attributes that describe this process.
     pub(super) resource: BTreeMap<String, String>,
+    /// For each variable that was ignored, what it should be.
+    pub(super) ignored: Vec<&'static str>,
 }
 
 impl Settings {
@@ -44,14 +50,15 @@ impl Settings {
         let otlp = |name: &str| {
             of_traces(name).or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
         };
-        let exporters = variable("OTEL_TRACES_EXPORTER").unwrap_or_else(|| "otlp".to_owned());
-        if !exporters.split(',').any(|name| name.trim().eq_ignore_ascii_case("otlp")) {
-            return Err("set OTEL_TRACES_EXPORTER to otlp or none".to_owned());
-        }
-        let is_grpc = match otlp("PROTOCOL").as_deref() {
+        let mut ignored = Vec::new();
+        check_exporters(variable, &mut ignored)?;
+        let is_grpc = match otlp("PROTOCOL").map(|name| name.to_ascii_lowercase()).as_deref() {
             None | Some("http/protobuf") => false,
             Some("grpc") => true,
-            _ => return Err("set OTEL_EXPORTER_OTLP_PROTOCOL to http/protobuf or grpc".to_owned()),
+            _ => {
+                ignored.push("set OTEL_EXPORTER_OTLP_PROTOCOL to http/protobuf or grpc");
+                false
+            }
         };
         let bad_url = || "give the endpoint as a URL such as http://collector:4318".to_owned();
         let url: Uri = otlp("ENDPOINT").and_then(|url| url.parse().ok()).ok_or_else(bad_url)?;
@@ -68,32 +75,45 @@ impl Settings {
             (false, None) => format!("{}/v1/traces", url.path().trim_end_matches('/')),
         };
         let tls = (scheme == "https").then(|| tls(authority.host(), otlp("CERTIFICATE"), is_grpc));
-        let timeout_ms = otlp("TIMEOUT").map_or(Ok(TIMEOUT_MS), |text| text.parse::<u64>());
-        let timeout_ms = timeout_ms.ok().filter(|ms| *ms > 0);
-        let timeout_ms = timeout_ms.ok_or("give OTEL_EXPORTER_OTLP_TIMEOUT in milliseconds")?;
-        let mut resource = BTreeMap::from([
-            ("service.name".to_owned(), "coracle".to_owned()),
-            ("service.version".to_owned(), env!("CARGO_PKG_VERSION").to_owned()),
-        ]);
-        let given = pairs(variable("OTEL_RESOURCE_ATTRIBUTES"));
-        resource.extend(given.ok_or("give OTEL_RESOURCE_ATTRIBUTES as NAME=VALUE,NAME=VALUE")?);
-        resource.extend(variable("OTEL_SERVICE_NAME").map(|it| ("service.name".to_owned(), it)));
+        let timeout = match otlp("TIMEOUT").map_or(Ok(TIMEOUT_MS), |text| text.parse::<u64>()) {
+            Ok(0) => Duration::MAX,
+            Ok(timeout_ms) => Duration::from_millis(timeout_ms),
+            Err(_) => {
+                ignored.push("give OTEL_EXPORTER_OTLP_TIMEOUT in milliseconds");
+                Duration::from_millis(TIMEOUT_MS)
+            }
+        };
         let headers = headers(otlp("HEADERS"));
         Ok(Settings {
-            sampler: sampler(variable)?,
+            sampler: sampler(variable, &mut ignored),
             is_grpc,
             address: format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(port)),
             authority: authority.to_string(),
             target: target.parse().map_err(|_| bad_url())?,
             tls: tls.transpose()?,
             headers: headers.ok_or("give OTEL_EXPORTER_OTLP_HEADERS as NAME=VALUE,NAME=VALUE")?,
-            timeout: Duration::from_millis(timeout_ms),
-            resource,
+            timeout,
+            resource: resource(variable, &mut ignored),
+            ignored,
         })
     }
 }
 
-fn sampler(variable: Variables<'_>) -> Result<Sampler, String> {
+/// Fails if spans are meant for another exporter only.
+fn check_exporters(variable: Variables<'_>, ignored: &mut Vec<&'static str>) -> Result<(), String> {
+    const REMEDY: &str = "set OTEL_TRACES_EXPORTER to otlp or none";
+    let Some(names) = variable("OTEL_TRACES_EXPORTER") else { return Ok(()) };
+    let has = |wanted: &str| names.split(',').any(|name| name.trim().eq_ignore_ascii_case(wanted));
+    if !has("otlp") {
+        if OTHER_EXPORTERS.into_iter().any(has) {
+            return Err(REMEDY.to_owned());
+        }
+        ignored.push(REMEDY);
+    }
+    Ok(())
+}
+
+fn sampler(variable: Variables<'_>, ignored: &mut Vec<&'static str>) -> Sampler {
     let name = variable("OTEL_TRACES_SAMPLER").map(|name| name.to_ascii_lowercase());
     let name = name.as_deref().unwrap_or("parentbased_always_off");
     let root = name.strip_prefix("parentbased_");
@@ -103,10 +123,34 @@ fn sampler(variable: Variables<'_>) -> Result<Sampler, String> {
         "traceidratio" => variable("OTEL_TRACES_SAMPLER_ARG")
             .map_or(Some(1.0), |text| text.parse::<f64>().ok())
             .filter(|ratio| (0.0..=1.0).contains(ratio))
-            .ok_or("set OTEL_TRACES_SAMPLER_ARG to a number from 0 to 1")?,
-        _ => return Err(format!("OTEL_TRACES_SAMPLER {name} is unknown: see docs/tracing.md")),
+            .unwrap_or_else(|| {
+                ignored.push("set OTEL_TRACES_SAMPLER_ARG to a number from 0 to 1");
+                1.0
+            }),
+        _ => {
+            ignored.push("set OTEL_TRACES_SAMPLER to a sampler of docs/tracing.md");
+            return Sampler { follows_parent: true, ratio: 0.0 };
+        }
     };
-    Ok(Sampler { follows_parent: root.is_some(), ratio })
+    Sampler { follows_parent: root.is_some(), ratio }
+}
+
+fn resource(variable: Variables<'_>, ignored: &mut Vec<&'static str>) -> BTreeMap<String, String> {
+    let version = env!("CARGO_PKG_VERSION");
+    let defaults = [
+        ("service.name", "coracle"),
+        ("service.version", version),
+        ("telemetry.sdk.name", "coracle"),
+        ("telemetry.sdk.language", "rust"),
+        ("telemetry.sdk.version", version),
+    ];
+    let mut resource = BTreeMap::from(defaults.map(|(name, it)| (name.to_owned(), it.to_owned())));
+    match pairs(variable("OTEL_RESOURCE_ATTRIBUTES")) {
+        Some(given) => resource.extend(given),
+        None => ignored.push("give OTEL_RESOURCE_ATTRIBUTES as NAME=VALUE,NAME=VALUE"),
+    }
+    resource.extend(variable("OTEL_SERVICE_NAME").map(|it| ("service.name".to_owned(), it)));
+    resource
 }
 
 /// Trusts the CAs in the file `ca`, or else those of the system.
@@ -199,13 +243,33 @@ mod tests {
     }
 
     #[test]
+    fn a_wrong_number_or_choice_gives_way_to_the_default() {
+        let chosen = |it: Settings| (it.is_grpc, it.timeout, it.sampler, it.resource);
+        let ratio = ("TRACES_SAMPLER", "traceidratio");
+        for (wrong, others) in [
+            (("EXPORTER_OTLP_TIMEOUT", "10s"), vec![]),
+            (("EXPORTER_OTLP_PROTOCOL", "http/json"), vec![]),
+            (("TRACES_EXPORTER", "otpl"), vec![]),
+            (("TRACES_SAMPLER", "xray"), vec![]),
+            (("TRACES_SAMPLER_ARG", "10%"), vec![ratio]),
+            (("RESOURCE_ATTRIBUTES", "team=shop,canary"), vec![]),
+        ] {
+            let settings = read(&[vec![wrong], others.clone()].concat()).unwrap();
+            assert!(matches!(settings.ignored[..], [why] if why.contains(wrong.0)), "{wrong:?}");
+            assert_eq!(chosen(settings), chosen(read(&others).unwrap()), "{wrong:?}");
+        }
+        let odd = [("EXPORTER_OTLP_TIMEOUT", "0"), ("EXPORTER_OTLP_PROTOCOL", "GRPC")];
+        let odd = read(&odd).unwrap();
+        assert_eq!((odd.timeout, odd.is_grpc, odd.ignored.len()), (Duration::MAX, true, 0));
+    }
+
+    #[test]
     fn a_wrong_variable_is_refused_without_its_secret() {
         for wrong in [
             ("EXPORTER_OTLP_ENDPOINT", "http://user:secret@collector"),
             ("EXPORTER_OTLP_ENDPOINT", "collector:4317"),
             ("EXPORTER_OTLP_HEADERS", "secret"),
-            ("EXPORTER_OTLP_PROTOCOL", "http/json"),
-            ("TRACES_SAMPLER", "xray"),
+            ("TRACES_EXPORTER", "zipkin"),
         ] {
             assert!(read(&[wrong]).is_err_and(|why| !why.contains("secret")), "{wrong:?}");
         }
