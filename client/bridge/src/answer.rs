@@ -40,6 +40,8 @@ pub enum Answer {
     Acquired(Option<Grant>),
     /// Whether the lock ended before the timeout.
     Lost(bool),
+    /// Whether the lock was still this holder's.
+    Released(bool),
     /// The leader's value; `None` if nobody leads.
     Leader(Option<Bytes>),
     /// The number of the transaction, which is that of the call.

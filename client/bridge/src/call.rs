@@ -46,7 +46,8 @@ pub enum Kind {
     Acquire(Acquire),
     /// Waits until the lock with this number has ended, without a default timeout. Answers `Lost`.
     WaitLost(u64),
-    /// Releases the lock with this number, unless it has ended. Answers `Done`.
+    /// Releases the lock with this number, and answers `Released`. Answers `Done` if it was given
+    /// up before.
     Release(u64),
     /// Reads the leader of the election with this name. Answers `Leader`.
     Leader(Bytes),

@@ -16,7 +16,7 @@ use crate::settings::{Settings, Target};
 use crate::worker::Worker;
 
 /// One client. It connects at its first call, and again after an idle time or a fork. Dropping the
-/// handle closes the client once its pending calls have ended.
+/// handle closes the client once its pending calls and its locks have ended.
 pub struct Handle {
     local: PerProcess<Local>,
     target: Scope,
@@ -160,7 +160,8 @@ impl Handle {
     }
 }
 
-/// A garbage collector may free a client while the program still awaits its calls.
+/// A garbage collector may free a client while the program still awaits its calls, or works under
+/// its lock.
 impl Drop for Local {
     fn drop(&mut self) {
         self.calls.close_when_empty();

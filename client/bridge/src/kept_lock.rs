@@ -9,17 +9,25 @@ use tokio::sync::Notify;
 pub(crate) struct KeptLock {
     pub(crate) lock: Lock,
     given_up: Notify,
+    /// Whether a release has begun.
+    is_releasing: AtomicBool,
     /// Whether the cluster has answered a release.
     is_released: AtomicBool,
 }
 
 impl KeptLock {
     pub(crate) fn new(lock: Lock) -> KeptLock {
-        KeptLock { lock, given_up: Notify::new(), is_released: AtomicBool::new(false) }
+        let (is_releasing, is_released) = (AtomicBool::new(false), AtomicBool::new(false));
+        KeptLock { lock, given_up: Notify::new(), is_releasing, is_released }
     }
 
     pub(crate) fn is_held(&self) -> bool {
         self.lock.is_held()
+    }
+
+    /// Returns whether the lock has ended without a release.
+    pub(crate) fn is_lost(&self) -> bool {
+        !self.is_held() && !self.is_releasing.load(Ordering::Relaxed)
     }
 
     /// Has the lock released in the background. Any thread may call this.
@@ -32,11 +40,16 @@ impl KeptLock {
         self.given_up.notified().await;
     }
 
-    pub(crate) async fn release(&self) -> Result<(), Error> {
-        if !self.is_released.load(Ordering::Relaxed) {
-            self.lock.release().await?;
-            self.is_released.store(true, Ordering::Relaxed);
+    /// Returns whether the lock was held until this call. The loss of a lock matters more than a
+    /// failure to delete its key, which expires anyway.
+    pub(crate) async fn release(&self) -> Result<bool, Error> {
+        if self.is_released.load(Ordering::Relaxed) {
+            return Ok(false);
         }
-        Ok(())
+        let was_held = self.is_held();
+        self.is_releasing.store(true, Ordering::Relaxed);
+        let released = self.lock.release().await;
+        self.is_released.fetch_or(released.is_ok(), Ordering::Relaxed);
+        if was_held { released } else { Ok(false) }
     }
 }

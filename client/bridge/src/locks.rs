@@ -15,7 +15,7 @@ use crate::call::Acquire;
 use crate::deadline::Deadline;
 use crate::failure::Failure;
 use crate::kept_lock::KeptLock;
-use crate::pending::{Caller, Holding};
+use crate::pending::{Caller, Holding, PendingCalls};
 
 /// Pause of a waiter after a failed attempt, which the client has already retried.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -39,7 +39,8 @@ pub(crate) async fn acquire(
     let acquiring = async {
         loop {
             let (answer, answered) = oneshot::channel();
-            tokio::spawn(keep(named.clone(), caller.id, answer, caller.calls.keepers.subscribe()));
+            let keeper = caller.calls.keepers.subscribe();
+            tokio::spawn(keep(named.clone(), caller.calls.clone(), caller.id, answer, keeper));
             match answered.await.map_err(|_| Failure::closed(Outcome::NotApplied))? {
                 Ok(Some((holding, grant))) => {
                     caller.calls.hold(caller.id, holding)?;
@@ -92,8 +93,7 @@ pub(crate) async fn release(caller: Caller<'_>, number: u64) -> Result<Answer, F
     let Some(kept) = caller.calls.kept_lock(number) else { return Ok(Answer::Done) };
     let result = kept.release().await;
     caller.calls.give_up(number);
-    result?;
-    Ok(Answer::Done)
+    Ok(Answer::Released(result?))
 }
 
 /// Runs [`Kind::Leader`](crate::Kind::Leader).
@@ -120,6 +120,7 @@ pub(crate) async fn next_leader(
 /// too. `_keeper` makes a closing client wait for this task.
 async fn keep(
     named: NamedLock,
+    calls: Arc<PendingCalls>,
     number: u64,
     answer: oneshot::Sender<Attempt>,
     _keeper: watch::Receiver<()>,
@@ -135,7 +136,20 @@ async fn keep(
     let grant = Grant { number, token: lock.token(), key: lock.name().clone(), value };
     let kept = Arc::new(KeptLock::new(lock));
     drop(answer.send(Ok(Some((Holding::Lock(kept.clone()), grant)))));
-    kept.given_up().await;
+    tokio::select! {
+        biased;
+        () = kept.given_up() => {}
+        () = kept.lock.lost() => {
+            // The worker of a dropped handle may have waited only for this lock.
+            calls.changed.notify_one();
+            kept.given_up().await;
+        }
+    }
+    // Without a release, the language has no occasion to report the loss.
+    if kept.is_lost() {
+        let name = kept.lock.name().escape_ascii();
+        tracing::warn!("the lock \"{name}\" was lost, so another holder may have had it since");
+    }
     if let Err(error) = kept.release().await {
         tracing::debug!(%error, "a lock was not released, and is left to expire");
     }

@@ -136,7 +136,8 @@ impl PendingCalls {
     /// Moves the oldest queued calls to `taken`.
     pub(crate) fn take(&self, taken: &mut Vec<Queued>) -> Next {
         let mut state = lock(&self.state);
-        if state.is_closed && state.calls.is_empty() {
+        let is_held = |it: &Holding| matches!(it, Holding::Lock(kept) if kept.is_held());
+        if state.is_closed && state.calls.is_empty() && !state.holdings.values().any(is_held) {
             return Next::End;
         }
         let count = state.queue.len().min(START_MAX);
@@ -273,7 +274,7 @@ impl PendingCalls {
         drop(wake_ups);
     }
 
-    /// Lets the worker end after the last pending call.
+    /// Lets the worker end once no call is pending and no lock is held.
     pub(crate) fn close_when_empty(&self) {
         lock(&self.state).is_closed = true;
         self.changed.notify_one();

@@ -16,6 +16,7 @@ class Lock {
   #grant;
   #keyspace;
   #ended = new AbortController();
+  #isReleasing = false;
 
   /**
    * Not for applications: use `lock()` or `campaign()`.
@@ -27,7 +28,6 @@ class Lock {
     this.#keyspace = keyspace;
     this.#handle = handle;
     this.#grant = grant;
-    // This call also keeps the garbage collector from closing the client.
     const lost = mailbox().sendInBackground(handle, { kind: "waitLost", number: grant.number });
     lost.then(() => this.#end("is no longer held"));
   }
@@ -77,16 +77,28 @@ class Lock {
   }
 
   /**
-   * Releases the lock, unless it has ended. If this rejects, the lock expires after its TTL.
-   * @returns {Promise<void>}
+   * Releases the lock. One that was lost causes a process warning. If this rejects, the lock
+   * expires after its TTL.
+   * @returns {Promise<boolean>} Whether it was still held.
    */
   async release() {
-    const { number } = this.#grant;
+    if (this.#isReleasing) return false;
+    this.#isReleasing = true;
+    const { number, key, token } = this.#grant;
     this.#end("has been released");
     try {
-      unwrap(await mailbox().send(this.#handle, { kind: "release", number }, true));
+      const wasHeld = unwrap(await mailbox().send(this.#handle, { kind: "release", number }, true));
+      // Only a warning, because programs for 0.3.0 expect no rejection here.
+      if (wasHeld === false) {
+        process.emitWarning(
+          `the lock ${JSON.stringify(key.toString())} with the token ${token} was lost before ` +
+            "its release: another holder may have had it, so check that your work took effect",
+        );
+      }
+      return wasHeld === true;
     } catch (error) {
       if (Object(error).kind !== "Closed") throw error;
+      return false;
     } finally {
       this.#handle.cancel(number);
     }

@@ -2,6 +2,8 @@
 // another run follows.
 "use strict";
 
+// Not the global, which a test's fake timers replace.
+const { setImmediate } = require("node:timers/promises");
 const { RULES, bytes, list, text, withOptions } = require("./checks.js");
 const { invalid } = require("./errors.js");
 const { mailbox, unwrap } = require("./mailbox.js");
@@ -21,6 +23,7 @@ class Run {
   #writes = [];
   /** The number of writes that the native module is known to have. */
   #delivered = 0;
+  #openReads = 0;
   #hasEnded = false;
 
   /**
@@ -48,9 +51,25 @@ class Run {
   async read(fields) {
     this.#checkRunning();
     const delivered = this.#writes.length;
-    const entries = unwrap(await this.#send(fields, false));
-    this.#delivered = delivered;
-    return entries;
+    this.#openReads += 1;
+    try {
+      const entries = unwrap(await this.#send(fields, false));
+      this.#delivered = delivered;
+      return entries;
+    } finally {
+      this.#openReads -= 1;
+    }
+  }
+
+  /** Fails the run if a part of it still reads, since its writes would miss the commit. */
+  async refuseOpenReads() {
+    // A part that has just got its answer runs on to its next read or its end.
+    if (this.#openReads === 0) await setImmediate();
+    if (this.#openReads === 0) return;
+    throw invalid(
+      "the transaction's function returned while it still read, so nothing was written: await " +
+        "all uses of tx, with for…of or Promise.all instead of forEach",
+    );
   }
 
   /**
@@ -189,6 +208,7 @@ async function transact(handle, begin, body) {
       let result;
       try {
         result = await body(new Transaction(run, begin.keyspace));
+        await run.refuseOpenReads();
       } catch (error) {
         if (await run.finish(true)) continue;
         throw error;

@@ -51,7 +51,7 @@ impl Encode for Answer {
             Answer::Acquired(grant) => grant.encode(out),
             Answer::Leader(value) => value.encode(out),
             Answer::Begun(number) => number.encode(out),
-            Answer::Lost(flag) | Answer::Again(flag) => flag.encode(out),
+            Answer::Lost(flag) | Answer::Released(flag) | Answer::Again(flag) => flag.encode(out),
             Answer::Value(value) => value.encode(out),
         }
     }

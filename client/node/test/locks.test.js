@@ -5,7 +5,7 @@ const assert = require("node:assert/strict");
 const { once } = require("node:events");
 const { test } = require("node:test");
 const { Client, Put } = require("coracle-kv");
-const { inMemory, realNode, runModule, until } = require("./support.js");
+const { inMemory, project, realNode, runModule, until } = require("./support.js");
 
 /** Returns a keyspace in memory whose entities end at a slash. */
 function orders(t) {
@@ -46,6 +46,26 @@ test("a transaction that fails or is aborted writes nothing", async (t) => {
   const aborted = after(() => controller.abort(), { signal: controller.signal });
   await assert.rejects(aborted, { kind: "Aborted", outcome: "not_applied" });
   assert.equal(await kv.get("7/a"), null);
+});
+
+test("a function that returns while it still reads commits nothing", async (t) => {
+  const kv = orders(t);
+  await kv.put("7/stock", 5);
+  const lower = async (tx) => tx.put("7/stock", Number(await tx.get("7/stock")) - 1);
+  const later = async (tx) => {
+    for (let turn = 0; turn < 20; turn++) await null;
+    await lower(tx);
+  };
+  for (const part of [lower, later]) {
+    let stray;
+    const order = (tx) => {
+      tx.put("7/order", "tea");
+      stray = part(tx).catch(() => {});
+    };
+    await assert.rejects(kv.transact(order), { kind: "InvalidArgument", message: /await all/ });
+    await stray;
+    assert.deepEqual([await kv.get("7/order"), (await kv.get("7/stock")).text], [null, "5"]);
+  }
 });
 
 test("a transaction spans keyspaces, scans and pushes", async (t) => {
@@ -90,6 +110,30 @@ test("a lock is renewed while the event loop is blocked, and signals its loss", 
   assert.ok(lock.isHeld);
   await Promise.all([once(lock.signal, "abort"), lock.lost(), kv.delete("lock")]);
   assert.ok(!lock.isHeld);
+});
+
+test("a release tells whether the lock was held, and warns of a loss", async (t) => {
+  const { kv } = inMemory(t);
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  const held = await kv.lock("lock");
+  assert.deepEqual(await Promise.all([held.release(), held.release()]), [true, false]);
+  assert.equal(warnings.calls.length, 0);
+  const lost = await kv.lock("lock", { ttlMs: 3_600_000 });
+  await kv.delete("lock");
+  assert.equal(await lost.release(), false);
+  assert.match(warnings.calls[0].arguments[0], /"lock" .* was lost/);
+});
+
+test("a lock outlasts the garbage collection of its client", async (t) => {
+  const source = `
+    import { MemoryCluster } from "coracle-kv/testing";
+    const cluster = new MemoryCluster();
+    const { token } = await cluster.client().tryLock("lock", { ttlMs: 5_000 });
+    const kv = cluster.client();
+    while ((await kv.get("lock")).version === token) gc();
+    console.log("renewed");
+  `;
+  assert.equal((await runModule(project(t), source, ["--expose-gc"])).stdout, "renewed\n");
 });
 
 test("neither an aborted wait nor a closed client leaves a lock", async (t) => {

@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import os
+import warnings
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from typing import Any, Self, TypeAlias, cast
 
@@ -22,6 +23,7 @@ class _BaseLock:
     def __init__(self, calls: Calls, call: Call[Any], grant: _Grant) -> None:
         self._calls, self._call, self._process = calls, call, os.getpid()
         self._token, self._key, self._value = grant
+        self._is_releasing = False
 
     @property
     def token(self) -> int:
@@ -40,6 +42,23 @@ class _BaseLock:
         """Returns a check that fails once the lock has passed on, for a batch or a transaction."""
         return Check(self._key, if_value=self._value, keyspace=self._calls.name)
 
+    def _begin_release(self) -> bool:
+        """Returns whether this is the holder's first release, which alone makes a call."""
+        was_releasing, self._is_releasing = self._is_releasing, True
+        return not was_releasing and self._process == os.getpid()
+
+    def _report(self, was_held: bool | None) -> bool:
+        """Warns of a loss. `None` stands for a lock that the program's exit has released."""
+        if was_held is False:
+            # Only a warning, because programs for 0.3.0 expect no exception here.
+            warnings.warn(
+                f"the lock {self._key!r} with the token {self._token} was lost before its release: "
+                "another holder may have had it, so check that your work took effect",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+        return bool(was_held)
+
     def __repr__(self) -> str:
         state = "held" if self.is_held() else "not held"
         return f"<{type(self).__name__} {self._key!r}, token {self._token}, {state}>"
@@ -51,8 +70,8 @@ class _BaseLock:
 class Lock(_BaseLock):
     """An acquired lock. `with` releases it.
 
-    It is renewed until it is released, its client is closed or the program ends. After a fork,
-    only the parent holds it.
+    It is renewed until it is released, its client is closed or the program ends, even if nothing
+    refers to either. After a fork, only the parent holds it.
     """
 
     def wait_lost(self, *, timeout: Duration | None = None) -> bool:
@@ -62,12 +81,21 @@ class Lock(_BaseLock):
             return not self.is_held() or wait(call)
         return True
 
-    def release(self) -> None:
-        """Releases the lock, unless it has ended. If this fails, the lock expires after its TTL."""
+    def release(self) -> bool:
+        """Releases the lock, and returns whether it was still held.
+
+        A lock that was lost also causes a `RuntimeWarning`. If this call fails, the lock expires
+        after its TTL.
+        """
+        return self._release()
+
+    def _release(self) -> bool:
+        if not self._begin_release():
+            return False
         try:
-            if self._process == os.getpid():
-                with contextlib.suppress(ClosedError):
-                    wait(self._calls.release(self._call.id))
+            return self._report(wait(self._calls.release(self._call.id)))
+        except ClosedError:
+            return False
         finally:
             self._call.cancel()
 
@@ -77,7 +105,7 @@ class Lock(_BaseLock):
     def __exit__(self, *exception: object) -> None:
         # An error here would hide the result of the work, and the TTL frees the lock anyway.
         with contextlib.suppress(CoracleError):
-            self.release()
+            self._release()
 
 
 class AsyncLock(_BaseLock):
@@ -90,12 +118,17 @@ class AsyncLock(_BaseLock):
             return not self.is_held() or await answer(call)
         return True
 
-    async def release(self) -> None:
-        """Releases the lock, unless it has ended. If this fails, the lock expires after its TTL."""
+    async def release(self) -> bool:
+        """Releases the lock, and returns whether it was still held. See `Lock.release`."""
+        return await self._release()
+
+    async def _release(self) -> bool:
+        if not self._begin_release():
+            return False
         try:
-            if self._process == os.getpid():
-                with contextlib.suppress(ClosedError):
-                    await answer(self._calls.release(self._call.id))
+            return self._report(await answer(self._calls.release(self._call.id)))
+        except ClosedError:
+            return False
         finally:
             self._call.cancel()
 
@@ -104,7 +137,7 @@ class AsyncLock(_BaseLock):
 
     async def __aexit__(self, *exception: object) -> None:
         with contextlib.suppress(CoracleError):
-            await self.release()
+            await self._release()
 
 
 class PendingLock(Coroutine[Any, Any, AsyncLock]):

@@ -1,8 +1,10 @@
 """Runs the functions of transactions. The native thread keeps each run's reads, and decides whether
 another run follows."""
 
+import asyncio
+import contextlib
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Generator, Iterable
 from typing import Any, Self, TypeVar, cast
 
 from ._base import batch_part, key_list
@@ -14,6 +16,10 @@ from ._types import Data, Duration
 
 T = TypeVar("T")
 
+# Turns of the event loop between the return of a function and its commit. A task that it has not
+# awaited needs one to start and reach its first read, and one more for each `gather` on the way.
+SETTLING_TURNS = 3
+
 
 class _Run:
     """One run of a function. Its writes travel with its next call."""
@@ -22,7 +28,8 @@ class _Run:
         self._calls, self._number = calls, number
         self._writes: list[tuple[Any, ...]] = []
         # The number of writes that the native thread is known to have.
-        self.delivered = 0
+        self._delivered = 0
+        self._open_reads: set[object] = set()
         self.has_ended = False
 
     def add(self, calls: Calls, operation: Operation) -> None:
@@ -32,19 +39,25 @@ class _Run:
         self._calls.batch([part], None)
         self._writes.append(_copied(part))
 
-    def read(self, calls: Calls, keys: list[Data]) -> tuple[Call[list[Entry | None]], int]:
-        """Prepares a read. Also returns the value of `delivered` after its answer."""
-        self._check_running()
-        skipped, writes = self._undelivered()
-        return calls.read_in(self._number, skipped, writes, keys), skipped + len(writes)
+    @contextlib.contextmanager
+    def reading(self) -> Generator[tuple[int, int, list[tuple[Any, ...]]], None, None]:
+        """Encloses a read, and yields the first arguments of its call."""
+        self._open_reads.add(read := object())
+        try:
+            self._check_running()
+            skipped, writes = self._undelivered()
+            yield self._number, skipped, writes
+            self._delivered = skipped + len(writes)
+        finally:
+            self._open_reads.discard(read)
 
-    def scan(
-        self, calls: Calls, bounds: tuple[object, ...], options: tuple[object, ...]
-    ) -> tuple[Call[list[Item]], int]:
-        """Prepares a scan as `read` prepares a read."""
-        self._check_running()
-        skipped, writes = self._undelivered()
-        return calls.scan_in(self._number, skipped, writes, bounds, options), skipped + len(writes)
+    def refuse_open_reads(self) -> None:
+        """Fails the run if a part of it still reads, since its writes would miss the commit."""
+        if self._open_reads:
+            raise InvalidArgumentError(
+                "the transaction's function returned while it still read, so nothing was written: "
+                "await every task and join every thread that uses tx"
+            )
 
     def finish(self, *, has_failed: bool) -> Call[bool]:
         """Prepares the call that ends the run, and answers whether another follows."""
@@ -54,7 +67,7 @@ class _Run:
 
     def _undelivered(self) -> tuple[int, list[tuple[Any, ...]]]:
         # Each attribute is read once, because the function's other threads may change both.
-        skipped = self.delivered
+        skipped = self._delivered
         return skipped, self._writes[skipped:]
 
     def _check_running(self) -> None:
@@ -106,10 +119,9 @@ class Transaction(_BaseTransaction):
 
     def multi_get(self, keys: Iterable[Data]) -> list[Entry | None]:
         """Reads many keys concurrently, and returns their entries in the same order."""
-        call, delivered = self._run.read(self._calls, key_list(keys))
-        entries = wait(call)
-        self._run.delivered = delivered
-        return entries
+        listed = key_list(keys)
+        with self._run.reading() as step:
+            return wait(self._calls.read_in(*step, listed))
 
     def scan(
         self,
@@ -121,10 +133,8 @@ class Transaction(_BaseTransaction):
         reverse: bool = False,
     ) -> list[Item]:
         """Reads a range within one entity. A key that appears in it starts another run."""
-        call, delivered = self._run.scan(self._calls, (start, end, prefix), (limit, reverse))
-        items = wait(call)
-        self._run.delivered = delivered
-        return items
+        with self._run.reading() as step:
+            return wait(self._calls.scan_in(*step, (start, end, prefix), (limit, reverse)))
 
 
 class AsyncTransaction(_BaseTransaction):
@@ -136,10 +146,9 @@ class AsyncTransaction(_BaseTransaction):
 
     async def multi_get(self, keys: Iterable[Data]) -> list[Entry | None]:
         """Reads many keys concurrently, and returns their entries in the same order."""
-        call, delivered = self._run.read(self._calls, key_list(keys))
-        entries = await answer(call)
-        self._run.delivered = delivered
-        return entries
+        listed = key_list(keys)
+        with self._run.reading() as step:
+            return await answer(self._calls.read_in(*step, listed))
 
     async def scan(
         self,
@@ -151,10 +160,8 @@ class AsyncTransaction(_BaseTransaction):
         reverse: bool = False,
     ) -> list[Item]:
         """Reads a range within one entity. A key that appears in it starts another run."""
-        call, delivered = self._run.scan(self._calls, (start, end, prefix), (limit, reverse))
-        items = await answer(call)
-        self._run.delivered = delivered
-        return items
+        with self._run.reading() as step:
+            return await answer(self._calls.scan_in(*step, (start, end, prefix), (limit, reverse)))
 
 
 def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object) -> T:
@@ -166,6 +173,7 @@ def transact(calls: Calls, function: Callable[[Transaction], T], timeout: object
             run = _Run(calls, begin.id)
             try:
                 result = function(Transaction(run, calls))
+                run.refuse_open_reads()
             except Exception:
                 if not wait(run.finish(has_failed=True)):
                     raise
@@ -190,6 +198,9 @@ async def transact_async(
             run = _Run(calls, begin.id)
             try:
                 result = await _require_awaitable(function(AsyncTransaction(run, calls)))
+                for _ in range(SETTLING_TURNS):
+                    await asyncio.sleep(0)
+                    run.refuse_open_reads()
             except Exception:
                 if not await answer(run.finish(has_failed=True)):
                     raise

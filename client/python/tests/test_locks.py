@@ -1,6 +1,7 @@
 """Checks transactions, locks and elections, and how their ends free what they hold."""
 
 import asyncio
+import gc
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 
@@ -74,6 +75,41 @@ def test_mistakes_in_a_transaction_are_named(coracle, kv):
     assert kv.multi_get(["7/a", "8/a"]) == [None, None]
 
 
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_task_that_nobody_awaits_commits_nothing(coracle, has_started):
+    kv, tasks = coracle.async_client(), []
+
+    async def lower(tx):
+        [stock] = await asyncio.gather(tx.get("stock"))
+        tx.put("stock", str(int(stock) - 1))
+
+    async def order(tx):
+        tx.put("order", "tea")
+        tasks.append(asyncio.create_task(lower(tx)))
+        if has_started:
+            await asyncio.sleep(0)
+
+    async def main():
+        await kv.put("stock", "5")
+        with pytest.raises(InvalidArgumentError, match="await every task"):
+            await kv.transact(order)
+        await asyncio.gather(*tasks, return_exceptions=True)
+        assert await kv.get("order") is None
+
+    asyncio.run(main())
+
+
+def test_a_read_that_the_function_has_cancelled_is_not_open(coracle):
+    async def write(tx):
+        read = asyncio.create_task(tx.get("a"))
+        await asyncio.sleep(0)
+        read.cancel()
+        tx.put("b", "x")
+
+    asyncio.run(coracle.async_client().transact(write))
+    assert coracle.client().get("b")
+
+
 def test_a_transaction_spans_keyspaces_scans_and_pushes(coracle, kv):
     coracle.create_keyspace("queues", "delimiter:/")
     kv.put("7/a", "1")
@@ -94,6 +130,7 @@ def test_a_transaction_spans_keyspaces_scans_and_pushes(coracle, kv):
     assert asyncio.run(coracle.async_client().transact(first)) == ["7/a"]
 
 
+@pytest.mark.filterwarnings("error")
 def test_a_lock_excludes_others_and_its_guard_ends_with_it(kv):
     with kv.lock("7/lock") as first:
         assert first.is_held() and kv.try_lock("7/lock") is None
@@ -105,7 +142,7 @@ def test_a_lock_excludes_others_and_its_guard_ends_with_it(kv):
             pickle.dumps(first)
     assert not first.is_held() and first.wait_lost()
     with kv.lock("7/lock") as second:
-        first.release()
+        assert first.release() is False
         assert second.token > first.token and kv.get("7/lock")
         with pytest.raises(ConditionFailedError, match="7/lock"):
             kv.transact(lambda tx: (tx.check(first.guard()), tx.put("7/a", "stale")))
@@ -116,12 +153,40 @@ def test_a_lock_excludes_others_and_its_guard_ends_with_it(kv):
 
 def test_a_lock_is_renewed_without_calls_until_its_key_goes(coracle):
     kv, holder = coracle.client(), coracle.client(idle_timeout=0.05)
-    with holder.lock("lock", ttl=5) as lock:
-        until(lambda: kv.get("lock").version > lock.token)
-        kv.delete("lock")
+    lock = holder.lock("lock", ttl=5)
+    until(lambda: kv.get("lock").version > lock.token)
+    kv.delete("lock")
+    with pytest.warns(RuntimeWarning, match="was lost"), lock:
         assert lock.wait_lost(timeout=60) and not lock.is_held()
 
 
+def test_a_release_tells_whether_the_lock_was_held(coracle):
+    kv = coracle.client()
+    assert kv.lock("lock").release() is True
+    lock = kv.lock("lock", ttl=3600)
+    kv.delete("lock")
+    with pytest.warns(RuntimeWarning, match="was lost") as warned:
+        assert lock.release() is False
+    assert warned[0].filename == __file__
+
+    async def lose():
+        async with coracle.async_client().lock("lock", ttl=3600):
+            kv.delete("lock")
+
+    with pytest.warns(RuntimeWarning, match="was lost"):
+        asyncio.run(lose())
+
+
+def test_a_lock_keeps_its_client_until_it_is_lost(coracle, capfd):
+    token = coracle.client().try_lock("lock", ttl=5).token
+    gc.collect()
+    kv, printed = coracle.client(), []
+    until(lambda: kv.get("lock").version > token)
+    kv.delete("lock")
+    until(lambda: printed.append(capfd.readouterr().err) or "was lost" in "".join(printed))
+
+
+@pytest.mark.filterwarnings("error")
 def test_closing_releases_locks_and_ends_waits(coracle):
     kv, other = coracle.client(), coracle.client()
     with ThreadPoolExecutor() as pool, kv.lock("lock") as lock:
