@@ -38,6 +38,7 @@ fn main() -> ExitCode {
     };
     let output = Output::new(&cli.global);
     match slips::check(&parser, &matches, &words, &cli.global, &EnvVars::read()) {
+        Ok(_) if lock::is_holder() => {}
         Ok(warnings) => warnings.iter().for_each(|text| output.note(text)),
         Err(failure) => {
             output.failure(&failure);

@@ -1,17 +1,33 @@
 //! Implements `coracle lock`, which runs a program while it holds a named lock.
+//!
+//! It takes two processes, and each stops the command if the other is killed:
+//!
+//! ```text
+//! coracle lock        the front: passes on signals and the exit code
+//!   coracle lock      the holder: takes and renews the lock
+//!     COMMAND …       with all its descendants
+//! ```
+//!
+//! While the command runs, the holder is in a session of its own. So Ctrl-Z, or a signal to the
+//! caller's process group, does not end the renewals.
 
-use std::ffi::OsString;
+mod process_tree;
+
+use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal};
-use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::pin::pin;
+use std::process::{Command, ExitCode, ExitStatus};
 use std::task::Poll;
 use std::time::Duration;
 
-use coracle_client::Lock;
+use bytes::Bytes;
+use coracle_client::{Keyspace, Lock};
 use futures_util::future::LocalBoxFuture;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use tokio::process::{Child, Command};
+use rustix::process::{Signal, setsid};
 use tokio::signal::unix::{self, SignalKind};
+use tokio::time::sleep;
 
 use crate::args::{Global, LockArgs};
 use crate::context::{EnvVars, resolve};
@@ -19,46 +35,86 @@ use crate::data::{decode, keyspace_name};
 use crate::encoding::escape;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
+use process_tree::ProcessTree;
 
 /// The variable in which the program gets the fencing token.
 const TOKEN_VARIABLE: &str = "CORACLE_LOCK_TOKEN";
 
-/// Time between SIGTERM and SIGKILL. A holder that cannot renew gives up 2 s before the lock
-/// expires, and the program must be gone by then.
-const STOP_GRACE: Duration = Duration::from_secs(1);
+/// The variable in which the program gets the value of the lock's key, for a guard.
+const VALUE_VARIABLE: &str = "CORACLE_LOCK_VALUE";
+
+/// The variable that makes a process the holder. It has the process id of the front.
+const FRONT_VARIABLE: &str = "CORACLE_LOCK_FRONT";
+
+/// How often the holder checks that the front is alive.
+const FRONT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a wait for the lock may last before the user is told of it.
+const SILENT_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// What messages say of a lock whose key has no expiry.
+const LASTING: &str = "whose key never expires and so belongs to no holder";
 
 /// The signals that are passed on to the program.
 const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
 /// Acquires the lock, runs the program, releases the lock, and returns the program's exit code.
+///
+/// The holder is this program with the same arguments, so only `main` may call this.
 pub fn run<'a>(
     args: LockArgs,
     global: &'a Global,
     output: &'a Output,
 ) -> LocalBoxFuture<'a, Result<ExitCode, Failure>> {
-    Box::pin(run_unboxed(args, global, output))
+    if is_holder() { Box::pin(hold(args, global, output)) } else { Box::pin(front()) }
 }
 
-async fn run_unboxed(
-    args: LockArgs,
-    global: &Global,
-    output: &Output,
-) -> Result<ExitCode, Failure> {
+/// Returns whether another `coracle lock` has started this process, and has printed the warnings
+/// about its command line.
+pub fn is_holder() -> bool {
+    std::env::var_os(FRONT_VARIABLE).is_some()
+}
+
+/// Runs the holder, and stops its command if it is killed.
+async fn front() -> Result<ExitCode, Failure> {
+    let failure = |error: io::Error| Failure::io("start", "the lock's holder", &error);
+    let mut signals = listen().map_err(failure)?;
+    let mut command = Command::new(std::env::current_exe().map_err(failure)?);
+    command.args(std::env::args_os().skip(1)).env(FRONT_VARIABLE, std::process::id().to_string());
+    let mut holder = ProcessTree::start(&mut command).map_err(failure)?;
+    let status = loop {
+        tokio::select! {
+            biased;
+            status = holder.program_ended() => break status,
+            signal = next_signal(&mut signals) => holder.signal_program(signal),
+        }
+    };
+    if status.signal().is_some() && holder.has_processes() {
+        holder.stop().await;
+        let what = format!("the lock's holder ended with {status}, so the command was stopped");
+        return Err(Failure::new(Exit::Precondition, what).next("the lock is free after its --ttl"));
+    }
+    Ok(ExitCode::from(exit_code(status)))
+}
+
+/// Completes once the front has been killed.
+async fn front_gone() {
+    let front = std::env::var(FRONT_VARIABLE).ok().and_then(|id| id.parse::<u32>().ok());
+    while front == Some(std::os::unix::process::parent_id()) {
+        sleep(FRONT_CHECK_INTERVAL).await;
+    }
+}
+
+async fn hold(args: LockArgs, global: &Global, output: &Output) -> Result<ExitCode, Failure> {
     let key = decode(&args.addressing, "the name", &args.name)?;
     let name = format!("the lock \"{}\"", escape(&key));
-    let target = resolve(global, &EnvVars::read())?;
-    let client = target.client(global).await?;
-    let keyspace = client.keyspace(keyspace_name(&target, args.addressing.keyspace.as_deref()));
-    let named = keyspace.lock(key, args.ttl);
-    let acquired = match args.wait {
-        Some(wait) => named.acquire_within(wait).await,
-        None => named.acquire().await.map(Some),
-    };
-    let acquired = acquired.map_err(|error| Failure::call(format!("acquire {name}"), &error))?;
-    let Some(lock) = acquired else {
-        let what = format!("{name} is held by another process, so the command was not run");
-        return Err(Failure::new(Exit::Precondition, what).next("raise --wait, or omit it"));
+    let lock = tokio::select! {
+        biased;
+        () = front_gone() => {
+            return Err(Failure::failed("coracle lock was killed, so the command was not run"));
+        }
+        lock = acquire(&args, key, &name, global, output) => lock?,
     };
     let ended = supervise(&args.command, &lock).await;
     // A lost lock is gone or about to expire, and the cluster may not answer.
@@ -78,78 +134,101 @@ async fn run_unboxed(
     Ok(ExitCode::from(exit_code(status)))
 }
 
-/// Runs the program until it ends, and stops it if the lock is lost.
+/// Waits for the lock as long as `--wait` allows, and says what is in the way.
+async fn acquire(
+    args: &LockArgs,
+    key: Bytes,
+    name: &str,
+    global: &Global,
+    output: &Output,
+) -> Result<Lock, Failure> {
+    let target = resolve(global, &EnvVars::read())?;
+    let client = target.client(global).await?;
+    let keyspace = client.keyspace(keyspace_name(&target, args.addressing.keyspace.as_deref()));
+    let named = keyspace.lock(key.clone(), args.ttl);
+    let mut acquiring = pin!(async {
+        match args.wait {
+            Some(wait) => named.acquire_within(wait).await,
+            None => named.acquire().await.map(Some),
+        }
+    });
+    let waiting = async {
+        sleep(SILENT_WAIT_MAX).await;
+        match lasting_key(&keyspace, &key).await {
+            Some(remedy) => format!("waiting for {name}, {LASTING}: {remedy}"),
+            None => format!("waiting for {name}"),
+        }
+    };
+    let acquired = tokio::select! {
+        biased;
+        acquired = &mut acquiring => acquired,
+        text = waiting => {
+            output.note(&text);
+            acquiring.await
+        }
+    };
+    let acquired = acquired.map_err(|error| Failure::call(format!("acquire {name}"), &error))?;
+    if let Some(lock) = acquired {
+        return Ok(lock);
+    }
+    let (what, next) = match lasting_key(&keyspace, &key).await {
+        Some(remedy) => (format!("the command was not run under {name}, {LASTING}"), remedy),
+        None => (
+            format!("{name} is held by another process, so the command was not run"),
+            "raise --wait, or omit it".to_owned(),
+        ),
+    };
+    Err(Failure::new(Exit::Precondition, what).next(next))
+}
+
+/// Returns the remedy if the key exists without an expiry, which that of a lock never does.
+async fn lasting_key(keyspace: &Keyspace, key: &Bytes) -> Option<String> {
+    let entry = keyspace.get(key.clone()).await.ok()??;
+    entry.expires_at_ms.is_none().then(|| {
+        let keyspace = keyspace.name();
+        format!("choose another name, or remove the key with coracle delete NAME -k {keyspace}")
+    })
+}
+
+/// Runs the command until it has ended. Stops it if the lock is lost or the front is killed.
 async fn supervise(words: &[OsString], lock: &Lock) -> Result<ExitStatus, Failure> {
     let Some((path, arguments)) = words.split_first() else {
         return Err(Failure::usage("no command follows --"));
     };
     let failure = |error: io::Error| Failure::io("run", path, &error);
     let mut signals = listen().map_err(failure)?;
+    let value = lock.guard().required_value().cloned().unwrap_or_default();
     let mut command = Command::new(path);
-    command.args(arguments).env(TOKEN_VARIABLE, lock.token().to_string());
-    let mut program = Program::start(command).map_err(failure)?;
+    command.args(arguments).env_remove(FRONT_VARIABLE);
+    command.env(TOKEN_VARIABLE, lock.token().to_string());
+    command.env(VALUE_VARIABLE, OsStr::from_bytes(&value));
+    // Only the caller's group may read from the terminal.
+    if !io::stdin().is_terminal() {
+        command.process_group(0);
+    }
+    let mut tree = ProcessTree::start(&mut command).map_err(failure)?;
+    // This fails only for the leader of a group, which the front has not made this process.
+    let _ = setsid();
+    let mut is_interrupted = false;
     loop {
         tokio::select! {
             biased;
-            () = lock.lost() => return program.stop().await.map_err(failure),
-            status = program.child.wait() => return status.map_err(failure),
-            signal = next_signal(&mut signals) => program.forward(signal),
+            () = lock.lost() => break,
+            () = front_gone() => break,
+            signal = next_signal(&mut signals) => {
+                is_interrupted |= signal != Signal::USR1 && signal != Signal::USR2;
+                tree.forward(signal);
+            }
+            status = tree.ended() => {
+                // Only a command that has run to its end can have meant to leave daemons behind.
+                if !is_interrupted && status.signal().is_none() {
+                    return Ok(status);
+                }
+                break;
+            }
         }
     }
-}
-
-/// The running program.
-struct Program {
-    child: Child,
-    /// Its own process group, through which signals also reach its children. It has none if it
-    /// reads from a terminal, which only the foreground group may do.
-    group: Option<Pid>,
-}
-
-impl Program {
-    fn start(mut command: Command) -> io::Result<Program> {
-        let has_group = !io::stdin().is_terminal();
-        if has_group {
-            command.process_group(0);
-        }
-        let child = command.kill_on_drop(true).spawn()?;
-        let group = pid_of(&child).filter(|_| has_group);
-        Ok(Program { child, group })
-    }
-
-    fn forward(&self, signal: Signal) {
-        // The terminal sends these to the whole foreground group, and many programs take a second
-        // one as an order to skip their cleanup.
-        let is_from_terminal = signal == Signal::INT || signal == Signal::QUIT;
-        if self.group.is_some() || !is_from_terminal {
-            self.send(signal);
-            // A program that has stopped, as after a prompt from the background, would keep the
-            // signal pending and the lock held.
-            self.send(Signal::CONT);
-        }
-    }
-
-    async fn stop(&mut self) -> io::Result<ExitStatus> {
-        self.send(Signal::TERM);
-        // Children may outlive the program, so SIGKILL follows even if it ends in time.
-        let _ = tokio::time::timeout(STOP_GRACE, self.child.wait()).await;
-        self.send(Signal::KILL);
-        self.child.wait().await
-    }
-
-    fn send(&self, signal: Signal) {
-        // An error means that nobody is left whom this process may signal.
-        let _ = match (self.group, pid_of(&self.child)) {
-            (Some(group), _) => kill_process_group(group, signal),
-            (None, Some(pid)) => kill_process(pid, signal),
-            (None, None) => Ok(()),
-        };
-    }
-}
-
-/// Returns `None` once the child has been reaped.
-fn pid_of(child: &Child) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(child.id()?).ok()?)
+    Ok(tree.stop().await)
 }
 
 /// Catches the forwarded signals. Those that are ignored, as under `nohup`, stay so for both

@@ -13,9 +13,10 @@ use super::data::Addressing;
 #[command(after_help = "Examples:\n  \
     coracle lock migration -- ./migrate.sh\n  \
     coracle lock nightly --wait 0s -- ./report.sh       skip it if it runs elsewhere\n\nThe \
-    command gets the fencing token in CORACLE_LOCK_TOKEN, and its exit code is returned.\nIf the \
-    lock is lost, the command gets SIGTERM, and SIGKILL a second later. Exits with code 8\nif the \
-    lock was lost or --wait has passed. See docs/transactions.md")]
+    command gets the fencing token in CORACLE_LOCK_TOKEN, and the value for a guard in\n\
+    CORACLE_LOCK_VALUE. The lock is held until all its processes have ended, and its exit code \
+    is\nreturned. If the lock is lost, they get SIGTERM, and SIGKILL a second later. Exits with \
+    code 8\nif the lock was lost or --wait has passed. See docs/transactions.md")]
 pub struct LockArgs {
     /// Name of the lock, which is its key
     pub name: String,
