@@ -330,7 +330,12 @@ async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_br
         controller.hold_requests();
         assert!(!serves().await);
         watch_until(&controller, async || serves().await).await;
-        assert!(controller.answer_look().is_ok(), "a node that restarts now would wait");
+        let began = Instant::now();
+        let has_searched_again = async || {
+            assert!(controller.answer_look().is_ok(), "a node that restarts now would wait");
+            began.elapsed() > Duration::from_millis(2_500)
+        };
+        watch_until(&controller, has_searched_again).await;
     }
 
     end(&controller).await;
