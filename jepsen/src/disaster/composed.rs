@@ -32,16 +32,18 @@ use story::Story;
 pub(crate) const MAIN_EVENTS: [&str; 3] = ["recovery", "return", "moment checked"];
 
 /// The further counts that a large sweep must reach.
-pub(crate) const RARE_EVENTS: [&str; 16] = [
+pub(crate) const RARE_EVENTS: [&str; 18] = [
     "recovery that loses writes",
     "loss announced",
     "second recovery",
     "interrupted recovery",
     "switchover",
     "failover",
+    "failover despite damage",
     "interrupted promotion",
     "aborted promotion",
     "overtaken promotion",
+    "rival refused",
     "refused promotion",
     "stale standby refused",
     "follower stopped",
@@ -52,7 +54,7 @@ pub(crate) const RARE_EVENTS: [&str; 16] = [
 ];
 
 /// The fewest and the most steps of a seed.
-const STEPS: (u64, u64) = (3, 6);
+const STEPS: (u64, u64) = (3, 5);
 
 /// Machines of a run. Each boots in one site only, and a step takes at most three.
 const MACHINES: usize = 30;
@@ -138,12 +140,13 @@ async fn tell(story: &mut Story<'_>) -> Result<(), String> {
 /// Draws one of the steps that are possible now. Those that need an earlier one weigh more.
 fn draw(story: &mut Story<'_>) -> Step {
     let current = story.standbys.iter().filter(|it| !it.is_stale).count();
+    let has_former = !story.former.is_empty();
     let weights = [
-        (Step::Recover, 5, true),
-        (Step::Return, 8, !story.former.is_empty()),
+        (Step::Recover, 4, true),
+        (Step::Return, if story.returned < story.former.len() { 8 } else { 1 }, has_former),
         (Step::Damage, 3, true),
         (Step::AddStandby, 3, current < STANDBYS_MAX),
-        (Step::Promote(Promotion::Switchover), 4, current > 0),
+        (Step::Promote(Promotion::Switchover), 6, current > 0),
         (Step::Promote(Promotion::Failover), 4, current > 0),
         (Step::PromoteStale, 4, current < story.standbys.len()),
         (Step::RestartFollower, 1, !story.standbys.is_empty()),

@@ -65,24 +65,29 @@ impl Moments {
         Ok((version, keys))
     }
 
-    /// Fails unless the newest moment of a backup is at `version` or later.
-    pub(super) async fn reaches(
-        &self,
+    /// Remembers the moment at `version` and returns its keys, or `None` if the newest series begins
+    /// later. Fails until the backup has come that far.
+    pub(super) async fn reach(
+        &mut self,
         operator: &Operator<'_>,
         url: &str,
         version: u64,
-    ) -> Result<(), String> {
-        let newest = export(operator, &self.copy(true), url, "latest").await?.version;
-        if newest < version { Err(format!("its newest moment is {newest}")) } else { Ok(()) }
-    }
-
-    /// Returns whether the newest series of a backup has a complete base up to `version`.
-    pub(super) async fn has_base_upto(&self, url: &str, version: u64) -> Result<bool, String> {
-        let bases = bases(&self.copy(true), url).await?;
-        let newest = bases.iter().map(|it| &it.series).max();
-        Ok(bases
+    ) -> Result<Option<Keys>, String> {
+        let intact = self.copy(true);
+        let newest = export(operator, &intact, url, "latest").await?.version;
+        if newest < version {
+            return Err(format!("its newest moment is {newest}"));
+        }
+        let bases = bases(&intact, url).await?;
+        let series = bases.iter().map(|it| &it.series).max();
+        if !bases
             .iter()
-            .any(|it| it.complete && Some(&it.series) == newest && it.version <= version))
+            .any(|it| it.complete && Some(&it.series) == series && it.version <= version)
+        {
+            return Ok(None);
+        }
+        // A base may have overtaken the deltas, and then this fails until the next of them.
+        Ok(Some(self.remember(operator, url, &version.to_string()).await?.1))
     }
 
     /// Exports every moment again. Returns their number, and how many needed an older base.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use coracle_proto::v1::ClusterRole;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::moments::MARKER;
 use super::sites::Site;
@@ -13,11 +13,14 @@ use super::story::{BACKUP, BUCKET, Story};
 /// Time after which the status of a backup shows that its deltas fail.
 const FAILURE_SHOWS_AFTER: Duration = Duration::from_secs(4);
 
-/// About the time that a promotion takes until its decision, and a switchover in all.
-const DECISION_TIME: Duration = Duration::from_millis(2_500);
+/// About the time that a switchover takes after its checks.
+const SWITCHOVER_TIME: Duration = Duration::from_millis(1_500);
 
-/// About the time that a failover takes.
-const FAILOVER_TIME: Duration = Duration::from_secs(13);
+/// The same for a failover.
+const FAILOVER_TIME: Duration = Duration::from_secs(11);
+
+/// Longest pause after a killed command.
+const KILL_PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 const ONLY_ONE: &str = "only one standby takes over from a primary";
 
@@ -162,11 +165,14 @@ impl Story<'_> {
         }
         let dry_run = format!("{} --dry-run", attempt.line);
         let line = format!("{} --yes-i-mean {}", attempt.line, attempt.site.id);
-        if attempt.is_sound {
+        let began = Instant::now();
+        if self.operator.run(&dry_run).await.is_err() {
+            if !attempt.is_sound {
+                return self.expect_refusal(&attempt.site, &line).await;
+            }
             self.operator.insist("a sound standby can be promoted", &dry_run).await?;
-        } else if self.operator.run(&dry_run).await.is_err() {
-            return self.expect_refusal(&attempt.site, &line).await;
         }
+        let checks = began.elapsed();
         let is_late = attempt.obstacle == Some(Obstacle::DeniedLater);
         if is_late {
             self.deny_puts(true);
@@ -180,34 +186,47 @@ impl Story<'_> {
             return Ok(());
         }
         let ended = match self.rng.one_in(2) {
-            true => self.interrupt(attempt, &line).await,
+            true => self.interrupt(attempt, &line, checks).await,
             false => self.operator.run(&line).await.map(drop),
         };
         ended.map_err(|why| format!("a promotion whose dry run has passed succeeds: {why}"))
     }
 
-    /// Kills the command at a random time, and then aborts the promotion or repeats the command.
-    async fn interrupt(&mut self, attempt: &Attempt, line: &str) -> Result<(), String> {
-        let is_long = attempt.kind == Promotion::Failover && self.rng.one_in(2);
-        let time = self.draw_time(if is_long { FAILOVER_TIME } else { DECISION_TIME });
+    /// Kills the command at a random time after its `checks`, and then aborts the promotion or
+    /// repeats the command.
+    async fn interrupt(
+        &mut self,
+        attempt: &Attempt,
+        line: &str,
+        checks: Duration,
+    ) -> Result<(), String> {
+        let rest = match attempt.kind {
+            Promotion::Switchover => SWITCHOVER_TIME,
+            Promotion::Failover if self.rng.one_in(3) => FAILOVER_TIME,
+            // It puts its marker within about as many calls as its checks make.
+            Promotion::Failover => checks,
+        };
+        let time = checks + self.draw_time(rest);
         if let Some(ended) = self.operator.run_for(line, time).await {
             return ended.map(drop);
         }
         self.count("interrupted promotion", 1);
-        sleep(self.draw_time(DECISION_TIME)).await;
-        let is_overtaken = match &attempt.rival {
-            Some(rival) if self.rng.one_in(2) => self.fail_over(rival).await?,
-            _ => false,
-        };
+        sleep(self.draw_time(KILL_PAUSE_MAX)).await;
+        let mut is_overtaken = false;
+        if let Some(rival) = attempt.rival.as_ref().filter(|_| !self.rng.one_in(4)) {
+            is_overtaken = self.fail_over(rival).await?;
+            self.count("rival refused", u64::from(!is_overtaken));
+        }
         if self.rng.one_in(2) {
             let mut abort =
                 format!("standby abort --endpoints {}", self.sites.endpoints(&attempt.site));
             if attempt.kind == Promotion::Switchover {
                 abort = format!("{abort} --from {}", self.sites.endpoints(&self.primary));
             }
+            let record = self.sites.state(&attempt.site).await?.record.unwrap_or_default();
             // It is refused once the promotion is decided.
             if self.operator.run(&abort).await.is_ok() {
-                self.count("aborted promotion", 1);
+                self.count("aborted promotion", u64::from(record.attempt != 0));
                 return Ok(());
             }
         }
@@ -252,6 +271,8 @@ impl Story<'_> {
             Promotion::Failover => self.inherited.clear(),
         }
         self.count(if kind == Promotion::Switchover { "switchover" } else { "failover" }, 1);
+        let is_damaged = kind == Promotion::Failover && self.moments.has_damage();
+        self.count("failover despite damage", u64::from(is_damaged));
         self.is_recovering = false;
         self.standbys.iter_mut().for_each(|standby| standby.is_stale = true);
         self.check_primary().await?;

@@ -118,9 +118,14 @@ impl Story<'_> {
         node.expect("the primary's nodes run between steps").id
     }
 
-    /// Starts a former site again, together with an application that writes to it.
+    /// Starts a former site again, together with an application that writes to it. Each returns
+    /// once before any returns again.
     pub(super) async fn bring_back(&mut self) -> Result<(), String> {
-        let at = self.draw_index(self.former.len());
+        let at = match self.returned < self.former.len() {
+            true => self.returned,
+            false => self.draw_index(self.former.len()),
+        };
+        self.returned = self.returned.max(at + 1);
         let site = self.former[at].clone();
         self.trace.event(format_args!("{} returns", site.name));
         self.stop(&site);

@@ -50,6 +50,8 @@ pub(super) struct Story<'a> {
     pub(super) standbys: Vec<Standby>,
     /// Former primaries and lost nodes.
     pub(super) former: Vec<Site>,
+    /// The number of former sites, oldest first, that have returned.
+    pub(super) returned: usize,
     /// The clients that write, by their sites' names.
     pub(super) writers: BTreeMap<String, Writer>,
     /// How often each event has happened.
@@ -66,9 +68,11 @@ impl<'a> Story<'a> {
         let (mut rng, sites) = (rng::of(seed, "story"), Sites::new(cluster, seed));
         cluster.buckets.set_delay(Duration::from_millis(1 + rng.below(BUCKET_DELAY_MS_MAX)));
         let (operator, to) = (Operator::new(cluster, seed, trace), format!("{BUCKET}/first"));
-        let mut primary = sites.start(3, &format!("{to}/{BACKUP}")).await?;
+        let nodes = draw_nodes(&mut rng, 3);
+        let mut primary = sites.start(nodes, &format!("{to}/{BACKUP}")).await?;
         let (endpoints, shards) = (sites.endpoints(&primary), 1 + u64::from(rng.one_in(3)));
-        operator.run(&format!("init --nodes 3 --shards {shards} --endpoints {endpoints}")).await?;
+        let init = format!("init --nodes {nodes} --shards {shards} --endpoints {endpoints}");
+        operator.run(&init).await?;
         primary.id = sites.state(&primary).await?.cluster_id;
         ledger::set_up(&sites.client(&primary)?).await?;
         let mut story = Story {
@@ -83,6 +87,7 @@ impl<'a> Story<'a> {
             is_recovering: false,
             standbys: Vec::new(),
             former: Vec::new(),
+            returned: 0,
             writers: BTreeMap::new(),
             counts: RefCell::default(),
         };
@@ -125,10 +130,10 @@ impl<'a> Story<'a> {
         self.sites.crash(&site.machines);
     }
 
-    /// Stops each former site that runs with a chance of one half.
+    /// Stops each former site that runs with a chance of two thirds.
     pub(super) fn stop_some_former(&mut self) {
         for site in self.former.clone() {
-            if self.rng.one_in(2) {
+            if !self.rng.one_in(3) {
                 self.stop(&site);
             }
         }
@@ -136,7 +141,7 @@ impl<'a> Story<'a> {
 
     /// Sets up a standby, mostly of one node. Only damage may prevent that.
     pub(super) async fn add_standby(&mut self) -> Result<(), String> {
-        let nodes = if self.rng.one_in(8) { 3 } else { 1 };
+        let nodes = draw_nodes(&mut self.rng, 16);
         let mut site = self.sites.start(nodes, &self.primary.url).await?;
         let (url, endpoints) = (&site.url, self.sites.endpoints(&site));
         let line =
@@ -205,13 +210,12 @@ impl<'a> Story<'a> {
     pub(super) async fn check(&mut self, settles: bool) -> Result<(), String> {
         let (version, keys) = self.check_primary().await?;
         self.look().await?;
-        if settles {
-            self.settle(version, &keys).await?;
-        }
+        // A lost moment is graver than a backup that does not catch up, and may explain it.
+        let settled = if settles { self.settle(version, &keys).await } else { Ok(()) };
         let (checked, detours) = self.moments.check(&self.operator).await?;
         self.count("moment checked", checked);
         self.count("moment from an older base", detours);
-        self.writes.check()
+        self.writes.check().and(settled)
     }
 
     /// Remembers the newest moment of the primary's backup, if it has one, and checks the standbys.
@@ -254,22 +258,19 @@ impl<'a> Story<'a> {
     async fn settle(&mut self, version: u64, keys: &Keys) -> Result<(), String> {
         let (url, deadline) = (self.primary.url.clone(), Instant::now() + SETTLE_TIMEOUT);
         let failed = |why| format!("the backup equals the primary: at {version}, {why}");
-        loop {
+        let exact = loop {
             sleep(SETTLE_PAUSE).await;
-            match self.moments.reaches(&self.operator, &url, version).await {
-                Ok(()) => break,
+            match self.moments.reach(&self.operator, &url, version).await {
+                Ok(exact) => break exact,
                 Err(why) if Instant::now() >= deadline => return Err(failed(why)),
                 Err(_) => {}
             }
-        }
+        };
         self.is_recovering = false;
         let (_, latest) = self.moments.remember(&self.operator, &url, "latest").await?;
         require(keys, &latest).map_err(failed)?;
-        // The first base of a series may be newer than the write.
-        if self.moments.has_base_upto(&url, version).await? {
-            let at = version.to_string();
-            let moment = self.moments.remember(&self.operator, &url, &at).await;
-            require_same(keys, &moment.map_err(failed)?.1).map_err(failed)?;
+        if let Some(exact) = exact {
+            require_same(keys, &exact).map_err(failed)?;
         }
         // Damage holds up a follower until the next base, which may never come.
         while !self.moments.has_damage() {
@@ -284,4 +285,9 @@ impl<'a> Story<'a> {
         }
         Ok(())
     }
+}
+
+/// Draws the size of a site: three nodes in one of `times` cases, and else one, which costs less.
+fn draw_nodes(rng: &mut SeededRng, times: u64) -> usize {
+    if rng.one_in(times) { 3 } else { 1 }
 }
