@@ -54,6 +54,15 @@ impl Markers {
         markers.find(|it| it.recovery.is_none()).map(|it| it.cluster_id.as_str())
     }
 
+    /// Returns whether a standby or a recovery has replaced one of these nodes, whose cluster wrote
+    /// `series` last.
+    pub(crate) fn replaces(&self, series: &str, nodes: &[u64]) -> bool {
+        let own =
+            self.0.keys().filter(|it| layout::parse_series(it) == layout::parse_series(series));
+        let mut lost = own.filter_map(|it| self.recovery(it)).flat_map(|it| &it.lost);
+        self.standby_of(series).is_some() || lost.any(|node| nodes.contains(node))
+    }
+
     /// Returns whether a base was written by nodes that had been replaced by then.
     pub(super) fn is_stale(&self, base: &BaseName, bases: &[BaseName]) -> bool {
         let has_begun = |standby: &str| {

@@ -1,8 +1,6 @@
 //! Finds a moment of a backup: a base, and the deltas that lead from it to a version. Refuses a
 //! moment that the backup does not hold, and names the nearest ones that it does.
 
-use std::collections::BTreeSet;
-
 use coracle_backup::base::Base;
 use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Chain, Change, DeltaName, Series, State};
@@ -317,15 +315,7 @@ impl Moment {
         after: u64,
         is_selected: impl Fn(&Change) -> bool,
     ) -> Option<(u64, u64)> {
-        let own = backup.bases.iter().filter(|it| it.complete && it.series == self.series.folder());
-        let mut chain = Chain::default();
-        // The deltas may begin at any of the series' bases.
-        for start in own.map(|it| it.version.max(after)).collect::<BTreeSet<u64>>() {
-            chain = self.series.chain(start, self.version()).await.ok()?;
-            if chain.end >= self.version() {
-                break;
-            }
-        }
+        let chain = backup.chain_to(&self.series, after, self.version()).await.ok()?;
         let (mut batches, mut count, mut first) = (self.series.changes(&chain, None), 0, u64::MAX);
         while let Ok(Some(batch)) = batches.next().await {
             for change in batch.changes.iter().filter(|it| it.value.is_none() && is_selected(it)) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_backup::base::Base;
 use coracle_backup::catalog::{self, BaseName, Choice};
+use coracle_backup::delta::{Chain, Series};
 use coracle_backup::successor::Successor;
 use coracle_backup::{Bucket, BucketUrl, Error, Key, Keys, layout};
 
@@ -134,6 +135,21 @@ impl Location {
     /// Returns the last usable base below a version.
     pub fn before(&self, version: u64) -> Option<&BaseName> {
         self.usable().rfind(|base| base.version < version)
+    }
+
+    /// Returns the longest chain that reaches the version `end`, from `after` or from a later base
+    /// of the series. It has no links if there is none.
+    pub async fn chain_to(&self, series: &Series, after: u64, end: u64) -> Result<Chain, Error> {
+        let mut start = after;
+        loop {
+            let chain = series.chain(start.min(end), end).await?;
+            if chain.end >= end {
+                return Ok(chain);
+            }
+            let mut own =
+                self.bases.iter().filter(|it| it.complete && it.series == series.folder());
+            start = own.find(|it| it.version > chain.end).map_or(end, |it| it.version);
+        }
     }
 
     /// Selects a complete base, and prints its [warnings](Location::warnings).

@@ -125,6 +125,12 @@ impl Fixture {
         DeltaWriter::new(series).put(&new, [0; 32]).await.unwrap();
     }
 
+    /// Puts a marker into the series.
+    pub(crate) async fn supersede(&self, marker: Successor) {
+        let bucket = Location::open(&self.location()).await.unwrap().bucket;
+        marker.put(&*bucket, &self.series, &self.keys, [0; 32]).await.unwrap();
+    }
+
     /// Returns the keys that `backup changes` lists.
     async fn changes(&self, flags: &str) -> Result<Vec<String>, Failure> {
         let output = Output::capturing(Format::Table);
@@ -310,12 +316,10 @@ async fn changes_after_a_date_include_that_day_and_none_follow_the_deltas() {
 #[tokio::test]
 async fn ls_and_changes_cover_both_sides_of_a_recovery() {
     let mut backup = Fixture::new(&[1]);
-    let bucket = Location::open(&backup.location()).await.unwrap().bucket;
     let series = layout::series(START_MS + 3 * DAY_MS, CLUSTER);
     let (kept_upto, lost_before) = (version(2), version(3) + 1);
     let recovery = Some(Recovery { series: series.clone(), kept_upto, lost_before, lost: vec![2] });
-    let marker = Successor { cluster_id: CLUSTER.to_owned(), recovery };
-    marker.put(&*bucket, &backup.series, &backup.keys, [0; 32]).await.unwrap();
+    backup.supersede(Successor { cluster_id: CLUSTER.to_owned(), recovery }).await;
     // The last delta and base are from lost nodes.
     for day in [2, 3, 4] {
         backup.add_delta(day).await;

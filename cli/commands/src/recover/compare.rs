@@ -16,10 +16,11 @@ use tokio::time::timeout;
 
 use super::survey::Survey;
 use crate::args::{Global, LocationArgs, RecoverArgs};
-use crate::backup::erasures::{Erased, Erasures};
+use crate::backup::erasures::{Erased, Erasures, version_ms};
 use crate::backup::source::{self, Location, parse_url, words};
 use crate::context::{EnvVars, resolve};
 use crate::failure::Failure;
+use crate::output::timestamp;
 
 /// Time for listing a backup, and again for counting its writes, while shards are out of service.
 /// Beyond: it is reported as not compared, or its writes as not counted.
@@ -32,6 +33,10 @@ const COUNTER_BITS: u32 = 16;
 #[derive(Debug)]
 pub(super) struct Kept {
     cluster_id: String,
+    /// The remaining nodes.
+    nodes: Vec<u64>,
+    /// The names of the keyspaces that they know.
+    keyspaces: BTreeSet<String>,
     /// The arc of each survivor, and the version up to which it has every write. Arcs that begin
     /// empty are left out.
     pub(super) arcs: Vec<(ring::Arc, u64)>,
@@ -62,7 +67,9 @@ pub(super) struct BackupView {
     pub(super) later_writes: Option<u64>,
     /// The keyspaces of those writes.
     pub(super) keyspaces: BTreeSet<String>,
-    /// How many of them delete an erased key.
+    /// Its keyspaces that the remaining nodes do not know.
+    pub(super) lost_keyspaces: Vec<String>,
+    /// How many of its later writes delete an erased key.
     pub(super) later_erased: u64,
     /// The survivors' arcs that lack, or may lack, one of its writes.
     #[serde(skip)]
@@ -70,6 +77,8 @@ pub(super) struct BackupView {
     /// Whether deltas lead to `version`, which is a base's otherwise.
     #[serde(skip)]
     pub(super) has_deltas: bool,
+    /// Whether it says that a standby or another recovery has replaced the remaining nodes.
+    pub(super) superseded: bool,
     /// Why it was not compared, or its writes not counted.
     pub(super) error: Option<String>,
 }
@@ -102,6 +111,8 @@ impl Kept {
         let lost_until_ms = plan.time_ms + 2 * CLOCK_BOUND.as_millis() as u64;
         Kept {
             cluster_id: survey.map.cluster_id.clone(),
+            nodes: survey.nodes.keys().copied().collect(),
+            keyspaces: survey.map.keyspaces.iter().map(|it| it.name.clone()).collect(),
             arcs: arcs.collect(),
             last: (lost_until_ms << COUNTER_BITS) - 1,
         }
@@ -195,20 +206,21 @@ async fn fill(view: &mut BackupView, location: &LocationArgs, kept: &Kept) -> Re
     // Names are enough for the last moment, so that needs no key.
     let listing = async {
         let backup = Location::open(location).await?;
-        let mut own = backup.usable().filter(|base| base.cluster_id == kept.cluster_id);
-        let base = own.rfind(|base| base.version <= kept.last);
+        let base =
+            backup.usable().rfind(|it| it.cluster_id == kept.cluster_id && it.version <= kept.last);
         let base = base.ok_or_else(|| Failure::failed("it has no base of this cluster"))?;
         let series = Series::new(backup.bucket.clone(), &base.series, backup.keys.clone());
+        view.superseded = backup.markers.replaces(&base.series, &kept.nodes);
         // An earlier recovery may have ended the series.
         let last = kept.last.min(backup.markers.last_version(&base.series));
         let chain = series.chain(base.version, last).await.map_err(failed)?;
-        Ok::<_, Failure>((series, chain))
+        Ok::<_, Failure>((backup, series, chain))
     };
-    let (series, chain) = timeout(READ_TIMEOUT, listing).await.map_err(too_slow)??;
+    let (backup, series, chain) = timeout(READ_TIMEOUT, listing).await.map_err(too_slow)??;
     (view.version, view.has_deltas) = (Some(chain.end), !chain.links.is_empty());
     let behind = kept.arcs.iter().filter(|(_, clock)| *clock < chain.end);
     view.arcs = behind.map(|(arc, _)| *arc).collect();
-    let counting = timeout(READ_TIMEOUT, count(view, &series, &chain, kept));
+    let counting = timeout(READ_TIMEOUT, count(view, (&backup, &series), &chain, kept));
     counting.await.map_err(too_slow)?.map_err(|error| match error {
         Error::Invalid(why) => Failure::failed(why),
         other => failed(other),
@@ -219,17 +231,14 @@ async fn fill(view: &mut BackupView, location: &LocationArgs, kept: &Kept) -> Re
 /// last base to the last moment. Fails instead of counting none if the deltas lack some writes.
 async fn count(
     view: &mut BackupView,
-    series: &Series,
+    (backup, series): (&Location, &Series),
     last: &Chain,
     kept: &Kept,
 ) -> Result<(), Error> {
     let (mut writes, mut arcs, after) = (0, Vec::new(), kept.version());
-    let incomplete = || Error::Invalid("no deltas show what has changed since theirs".to_owned());
-    let chain = series.chain(after.min(last.end), last.end).await?;
-    if chain.end < last.end {
-        return Err(incomplete());
-    }
-    let (mut batches, mut unknown) = (series.changes(&chain, None), last.hole.clone());
+    let chain = backup.chain_to(series, after, last.end).await?;
+    // Only a base holds the writes up to this version. An idle shard's clock may lie before it.
+    let (mut batches, mut unlisted) = (series.changes(&chain, None), chain.after);
     while let Some(Batch { changes, state, .. }) = batches.next().await? {
         let mut erased = BTreeMap::new();
         for change in &changes {
@@ -247,16 +256,24 @@ async fn count(
         // A base also holds the keyspaces that have a gap or no change log.
         let is_partial = |it: &v1::Keyspace| state.since(it.id).is_none_or(|since| since > after);
         if last.after > after && state.keyspaces.iter().any(is_partial) {
-            unknown = Some(incomplete());
+            unlisted = unlisted.max(last.after);
+        }
+        let names = state.keyspaces.iter().map(|it| &it.name);
+        view.lost_keyspaces = names.filter(|it| !kept.keyspaces.contains(*it)).cloned().collect();
+    }
+    let behind = kept.arcs.iter().filter(|(arc, clock)| *clock < unlisted || arcs.contains(arc));
+    view.arcs = behind.map(|(arc, _)| *arc).collect();
+    match &last.hole {
+        Some(hole) if writes == 0 => Err(hole.clone()),
+        None if writes == 0 && !view.arcs.is_empty() => Err(Error::Invalid(format!(
+            "no deltas show whether a survivor was idle or absent before {}",
+            timestamp(version_ms(unlisted))
+        ))),
+        _ => {
+            view.later_writes = Some(writes);
+            Ok(())
         }
     }
-    match unknown {
-        Some(error) if writes == 0 => return Err(error),
-        Some(_) => {}
-        None => view.arcs.retain(|arc| arcs.contains(arc)),
-    }
-    view.later_writes = Some(writes);
-    Ok(())
 }
 
 /// Returns the erased prefixes that a delta lists for a keyspace.

@@ -1,6 +1,7 @@
 //! Tests which answers make a survey, which survivors a plan takes, and how the plan is shown.
 
 use clap::Parser;
+use coracle_backup::successor::{Recovery, Successor};
 use coracle_proto::credentials::Sha256;
 use coracle_proto::{ring, v1};
 
@@ -322,7 +323,8 @@ async fn the_plan_says_what_the_backup_and_the_standby_hold_beyond_the_survivors
     let current = compared(&backup, version(4)).await;
     assert_eq!(current.plan().matches("no write that a survivor lacks").count(), 2);
     assert!(!RecoveryView { state: State::Recovered, ..current }.outcome().contains("restore"));
-    assert!(compared(&backup, version(0)).await.plan().contains("MAY HOLD"), "before the deltas");
+    assert!(compared(&backup, version(0)).await.plan().contains("HOLDS 3"), "before the deltas");
+    assert!(compared(&Fixture::new(&[1]), version(0)).await.plan().contains("MAY HOLD"));
     assert!(compared(&Fixture::new(&[]), version(2)).await.plan().contains("was not compared"));
 
     let lagging = compared(&backup, version(2)).await;
@@ -331,6 +333,7 @@ async fn the_plan_says_what_the_backup_and_the_standby_hold_beyond_the_survivors
     let outcome = RecoveryView { state: State::Recovered, ..lagging }.outcome();
     let (url, kept, last) = (backup.location().url, version(2), version(4));
     let changes = format!("coracle backup changes {url} -k users --after {kept} --before {last}");
+    assert!(outcome.contains(&format!("coracle restore {url} -k users --at {last}")), "{outcome}");
     assert!(outcome.contains(&changes) && !outcome.contains("erased"), "{outcome}");
     for command in outcome.lines().filter(|line| line.starts_with("  coracle")) {
         Cli::try_parse_from(command.split_whitespace()).unwrap();
@@ -342,6 +345,32 @@ async fn the_plan_says_what_the_backup_and_the_standby_hold_beyond_the_survivors
     let one = RecoveryView { state: State::Recovered, ..compared(&backup, version(3)).await };
     let restore = format!("coracle restore {url} --all --in-place --arc {arc} --at {last}");
     assert!(one.outcome().contains(&restore), "{}", one.outcome());
+}
+
+#[tokio::test]
+async fn the_plan_says_if_the_remaining_nodes_were_replaced() {
+    let recovery = |lost| Successor {
+        cluster_id: CLUSTER.to_owned(),
+        recovery: Some(Recovery {
+            lost: vec![lost],
+            lost_before: version(2),
+            ..Recovery::default()
+        }),
+    };
+    let other = *lost().first().unwrap();
+    let markers =
+        [(Successor::standby("west"), true), (recovery(1), true), (recovery(other), false)];
+    for (marker, is_replaced) in markers {
+        let backup = Fixture::new(&[1]);
+        backup.supersede(marker).await;
+        backup.add_delta(2).await;
+        backup.add_delta(3).await;
+        let view = compared(&backup, version(1)).await;
+        assert_eq!(view.plan().contains("REPLACED"), is_replaced, "{}", view.plan());
+        if !is_replaced {
+            assert_eq!(view.comparison.backups[0].version, Some(version(2) - 1));
+        }
+    }
 }
 
 #[tokio::test]

@@ -201,6 +201,13 @@ impl RecoveryView {
     fn compared(&self) -> Vec<String> {
         let Comparison { backups, standby } = &self.comparison;
         let mut lines: Vec<String> = backups.iter().map(|it| self.backup_line(it)).collect();
+        lines.extend(backups.iter().filter(|it| it.superseded).map(|it| {
+            format!(
+                "Backup {} says that a standby or another recovery has REPLACED these nodes, so \
+                 they may retire. See docs/disaster.md",
+                it.url
+            )
+        }));
         if backups.is_empty() {
             lines.push(
                 "No backup was compared. One may hold later writes: pass --backup URL.".into(),
@@ -314,6 +321,9 @@ impl RecoveryView {
             }));
         }
         lines.push("To bring back the keys that are absent, also those deleted since:".to_owned());
+        for name in &backup.lost_keyspaces {
+            lines.push(format!("  coracle restore {words} -k {name} --at {version}"));
+        }
         let arcs = arc_words(&backup.arcs);
         lines.push(format!(
             "  coracle restore {words} --all --in-place --arc {arcs} --at {version}"
