@@ -57,7 +57,10 @@ impl PeerCommands for Certified {
 
 async fn start_standby() -> Controller {
     let (role, active_version) = (ClusterRole::Standby.into(), formats::FULLER_RECORDS);
-    start_with(v1::ShardMap { role, active_version, ..first_map() }, Arc::new(Certified)).await.0
+    let map = v1::ShardMap { role, active_version, ..first_map() };
+    let (controller, _) = start_with(map.clone(), Arc::new(Certified)).await;
+    controller.map.update_from_proto(&map).expect("a valid map");
+    controller
 }
 
 async fn perform(controller: &Controller, step: Step) -> Result<v1::ChangeStandbyResponse, Fault> {
