@@ -89,6 +89,9 @@ fn of_cluster(problem: Problem, reported: &NodeProblem, nodes: &[u64]) -> Draft 
         Problem::BackupGap => {
             draft.advice("wait for the next base, whose progress coracle backup status shows")
         }
+        Problem::StandbyBehind if detail.starts_with("the standby is outdated") => draft.advice(
+            "it gets no more writes, whatever its follower does; see coracle standby status",
+        ),
         Problem::StandbyBehind => draft.advice(
             "keep coracle standby follow running, and check the primary's backup; see coracle \
              standby status",
