@@ -95,6 +95,11 @@ async fn front() -> Result<ExitCode, Failure> {
         let what = format!("the lock's holder ended with {status}, so the command was stopped");
         return Err(Failure::new(Exit::Precondition, what).next("the lock is free after its --ttl"));
     }
+    if let Some(signal) = status.signal() {
+        // A script stops at Ctrl-C only if its command dies of it. This process catches the signal,
+        // and the program that replaces it does not.
+        let _ = Command::new("/bin/sh").arg("-c").arg(format!("kill -{signal} $$")).exec();
+    }
     Ok(ExitCode::from(exit_code(status)))
 }
 

@@ -2,6 +2,7 @@
 //! Also tests that its nodes serve a transaction's reads from one state.
 
 use std::cell::Cell;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -232,10 +233,13 @@ async fn a_waiter_names_a_key_that_never_expires_and_a_guard_outlasts_renewals()
     bench.expect(&["delete", "job"], 0).await;
     pid_in(&bench, "step").await;
 
-    let mut waiter = start(&bench, &[], "touch ran");
-    until_said(&mut waiter, "waiting for the lock \"job\"").await;
-    kill_process(pid_of(&waiter), Signal::KILL).unwrap();
-    timeout(LIMIT, waiter.wait_with_output()).await.expect("its holder ends too").unwrap();
+    for signal in [Signal::KILL, Signal::TERM] {
+        let mut waiter = start(&bench, &[], "touch ran");
+        until_said(&mut waiter, "waiting for the lock \"job\"").await;
+        kill_process(pid_of(&waiter), signal).unwrap();
+        let ended = timeout(LIMIT, waiter.wait_with_output()).await.expect("its holder ends too");
+        assert_eq!(ended.unwrap().status.signal(), Some(signal.as_raw()));
+    }
 
     until_renewed(&bench).await;
     std::fs::write(bench.home.path().join("go"), "").unwrap();
