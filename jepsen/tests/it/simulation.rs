@@ -125,17 +125,18 @@ fn composed_disasters_lose_nothing_and_repeat_exactly() {
         }
         text
     };
-    passes("1", &["recovery that loses writes", "failover 1", "return "]);
+    passes("10", &["recovery that loses writes", "second recovery", "return 2"]);
+    passes("7", &["failover 1", "stale standby refused", "return 1"]);
     let events = ["damaged object", "switchover 1"];
-    assert_eq!(passes("2", &events), passes("2", &events));
+    assert_eq!(passes("14", &events), passes("14", &events));
 }
 
 #[test]
 fn composed_disasters_find_a_mutant_of_each_mechanism() {
     for (mutant, seed, rule) in [
-        ("recovery-keeps-series", "3", "a moment that was restorable stays restorable"),
+        ("recovery-keeps-series", "10", "two clusters never both acknowledge writes"),
         ("serves-before-looking", "1", "two clusters never both acknowledge writes"),
-        ("promotes-unchecked", "11", "a promotion whose dry run has passed succeeds"),
+        ("promotes-unchecked", "215", "a promotion whose dry run has passed succeeds"),
     ] {
         let output = composed(seed, &["--mutant", mutant]);
         let text = text(&output);
