@@ -147,9 +147,9 @@ impl Origin {
         markers.rival.map_or(Ok(()), |rival| Err(Stop::Outdated(taken_over(&rival))))
     }
 
-    /// Returns whether the bucket shows that a standby other than `own` has taken over.
-    pub(super) async fn has_rival(&self, own: &str, position: &Position) -> bool {
-        self.markers(own, position).await.is_ok_and(|it| it.rival.is_some())
+    /// Returns false only if the bucket shows that no standby other than `own` has taken over.
+    pub(super) async fn may_have_rival(&self, own: &str, position: &Position) -> bool {
+        self.markers(own, position).await.ok().is_none_or(|it| it.rival.is_some())
     }
 
     async fn markers(&self, own: &str, position: &Position) -> Result<Markers, Stop> {

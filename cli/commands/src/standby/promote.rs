@@ -166,7 +166,7 @@ impl Promotion<'_> {
             // The primary may not have seen yet that another standby has taken over.
             let Follower { origin, standby, position, .. } = &self.follower;
             let is_replaced = matches!(stop, Stop::Outdated(_))
-                && origin.has_rival(&standby.cluster_id, position).await;
+                && origin.may_have_rival(&standby.cluster_id, position).await;
             let primary = primary.filter(|_| !is_replaced);
             let next = if self.may_abort { self.abort(primary).await } else { UNDECIDED };
             return Err(with_next(stop, next));

@@ -146,6 +146,10 @@ impl BackupControl {
             Err(_) if is_own && entry.settings.continuous => {
                 return Ok(Found::Successor(UNKNOWN.to_owned()));
             }
+            // A new backup only completes old series, whose key may have been dropped since.
+            Err(_) if !is_own && entry.marker.as_ref().is_some_and(|due| due.series.is_empty()) => {
+                return Ok(Found::Harmless);
+            }
             Err(error) => {
                 return Ok(Found::Obstacle(format!(
                     "another cluster may have taken over, but {error}: make it readable, or delete \
