@@ -279,7 +279,7 @@ mod tests {
             let Failure { exit, next, .. } = outdated(&origin, &position).await;
             assert_eq!(exit, Exit::Unhealthy);
             assert!(next.unwrap().contains("coracle restore /b/main -k NAME --in-place --at 40 "));
-            assert!(!origin.has_rival("west", &position).await);
+            assert!(!origin.may_have_rival("west", &position).await);
             assert_eq!(allowed(&origin, &position, true).await, (40, vec![10, 70]));
         }
 
@@ -321,7 +321,7 @@ mod tests {
         assert!(origin.route("north", &position, false).await.is_ok());
         for position in [position, Position::default()] {
             assert!(outdated(&origin, &position).await.what.ends_with("cluster north"));
-            assert!(origin.has_rival("west", &position).await);
+            assert!(origin.may_have_rival("west", &position).await);
             assert!(matches!(origin.put_marker("west", &position).await, Err(Stop::Outdated(_))));
         }
     }
