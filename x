@@ -351,7 +351,7 @@ case "$command" in
     build --bin coracle
     # Without a terminal the tour runs unattended and ends with a verdict and an exit code.
     if [[ ! -t 0 || ! -t 1 ]] && [[ $# -eq 0 ]]; then set -- --script tour; fi
-    # This build serves about 600 operations a second on two cores. The tour saturates it.
+    # This build serves a few hundred operations a second on two cores. The tour saturates it.
     [[ "$*" == *--load* ]] || set -- "$@" --load 100
     say "the demo's build is not optimized; docs/performance.md has the real rates and latencies"
     exec "$out/coracle" demo "$@"
