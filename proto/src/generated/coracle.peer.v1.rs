@@ -149,10 +149,10 @@ pub struct NodeFacts {
     /// Wall clock in milliseconds.
     #[prost(uint64, tag = "1")]
     pub wall_ms: u64,
-    /// Free bytes on the data directory's file system.
+    /// Free bytes on the data directory's file system, less the stores' unflushed data.
     #[prost(uint64, tag = "2")]
     pub disk_free_bytes: u64,
-    /// Free space is below the reserve, so leaders reject writes other than deletes.
+    /// Free space is below the reserve, so leaders reject writes that add data.
     #[prost(bool, tag = "3")]
     pub disk_full: bool,
     /// Epoch of its shard map.

@@ -57,6 +57,8 @@ const FUTILE_PAUSE_MAX: Duration = Duration::from_secs(120);
 const FREE_SPACE_EXTRA_ATTEMPTS: u32 = 6;
 /// Multiple of an attempt's duration that the next one waits, because each samples all stores.
 const FREE_SPACE_PAUSE_FACTOR: u32 = 2;
+/// Least pause between sweeps of finished tasks on a full disk. One that fails reads all queues again.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(30);
 /// Intervals to wait first for the controller, which can choose better leaders.
 const SHED_AFTER: usize = 5;
 /// Maximum concurrent leadership transfers.
@@ -406,6 +408,7 @@ impl Gossip {
     pub(crate) async fn free_space(self: Arc<Self>, stop: CancellationToken) {
         let attempts = async {
             let (mut pause, mut remaining) = (FREE_SPACE_INTERVAL, 0_u32);
+            let mut reclaim_at = Instant::now();
             loop {
                 tokio::time::sleep(pause).await;
                 let Some(host) = self.host.get() else { continue };
@@ -421,8 +424,9 @@ impl Gossip {
                 // Workers wait for the space of their finished tasks, even if that is too little of
                 // the backlog for a garbage scan.
                 let queues = self.map.current().and_then(|map| Some(map.keyspace(QUEUES)?.id));
-                if let Some(queues) = queues.filter(|_| self.disk_full()) {
+                if let Some(queues) = queues.filter(|_| self.disk_full() && began >= reclaim_at) {
                     host.reclaim_keyspace(queues.0);
+                    reclaim_at = Instant::now() + RECLAIM_INTERVAL;
                 }
                 let least = if is_futile { pause * 2 } else { FREE_SPACE_INTERVAL };
                 pause = least.min(FUTILE_PAUSE_MAX).max(began.elapsed() * FREE_SPACE_PAUSE_FACTOR);

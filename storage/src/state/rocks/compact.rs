@@ -38,7 +38,14 @@ impl RocksEngine {
             .and_then(|()| self.merge_levels(range.as_ref()));
         match (merged, &self.space) {
             (Err(Error::Full { .. }), Some(space)) => {
-                let newest = self.prepare_compaction()?;
+                let newest = match self.prepare_compaction() {
+                    // The garbage in the existing files may make room for the flush.
+                    Err(Error::Full { .. }) => {
+                        self.rewrite_files(space, range.as_ref(), self.newest_file()?)?;
+                        self.prepare_compaction()?
+                    }
+                    newest => newest?,
+                };
                 self.rewrite_files(space, range.as_ref(), newest)
             }
             (merged, _) => merged,
@@ -140,6 +147,11 @@ impl RocksEngine {
             self.write_ops(&mut deferred, ops)?;
         }
         self.flush()?;
+        self.newest_file()
+    }
+
+    /// Returns the highest number of a live file.
+    fn newest_file(&self) -> Result<u64, Error> {
         let files = self.map_err(self.db.live_files())?;
         Ok(files.iter().map(file_number).max().unwrap_or(0))
     }
