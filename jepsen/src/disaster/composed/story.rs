@@ -33,6 +33,9 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two looks at whether they have.
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
 
+/// About the time that a base takes.
+const BASE_TIME: Duration = Duration::from_secs(2);
+
 /// The state of a run.
 pub(super) struct Story<'a> {
     pub(super) trace: &'a Trace,
@@ -199,6 +202,12 @@ impl<'a> Story<'a> {
     /// Repairs all damage, and prunes the primary's backup as far as the command allows.
     pub(super) async fn prune(&mut self) -> Result<(), String> {
         self.moments.repair();
+        // The newest two bases always stay, so the known moments need two after them.
+        for _ in 0..2 {
+            self.make_base().await?;
+            sleep(BASE_TIME).await;
+            self.look().await?;
+        }
         let line = format!("backup prune {} --keep 1s", self.primary.url);
         self.operator.insist("a backup can be pruned", &line).await?;
         let pruned = self.moments.forget_pruned(&self.primary.url).await?;
