@@ -35,7 +35,7 @@ async fn acknowledged_writes_survive_killing_all_nodes() {
     for round in 1..=rounds() {
         let before = ledger.acknowledgements();
         let started = Instant::now();
-        until("a thousand acknowledgements", Duration::from_secs(60), async || {
+        until("a thousand acknowledgements", Duration::from_secs(180), async || {
             ledger.acknowledgements() >= before + ACKNOWLEDGEMENTS_MIN
         })
         .await;

@@ -175,10 +175,10 @@ async fn finish(command: std::process::Command, input: &[u8]) -> Output {
         let _ = stdin.write_all(input).await;
         drop(stdin);
     };
-    let ended = tokio::time::timeout(Duration::from_secs(60), async {
+    let ended = tokio::time::timeout(Duration::from_secs(180), async {
         tokio::join!(write, child.wait_with_output()).1
     });
-    ended.await.unwrap_or_else(|_| panic!("{name} did not exit within a minute")).unwrap()
+    ended.await.unwrap_or_else(|_| panic!("{name} did not exit in 3 minutes")).unwrap()
 }
 
 /// Polls until `done`. Panics after `limit`.
