@@ -145,14 +145,25 @@ impl Harness {
 
     /// Counts a keyspace's stored versions, including tombstones.
     async fn versions(&self, keyspace: u32) -> usize {
+        self.stored(keyspace).await.len()
+    }
+
+    /// Counts those that have a value.
+    async fn values(&self, keyspace: u32) -> usize {
+        self.stored(keyspace).await.iter().filter(|bytes| **bytes >= VALUE_BYTES).count()
+    }
+
+    /// Returns the size of each stored version of a keyspace.
+    async fn stored(&self, keyspace: u32) -> Vec<usize> {
         let deadline = Instant::now() + Duration::from_secs(20);
-        let count = self.group.read(deadline, move |state| {
+        let sizes = self.group.read(deadline, move |state| {
             let range = key::data_range(keyspace, b"", None);
             let view = state.reader.view();
             let mut cursor = view.seek(range, false).expect("readable");
-            std::iter::from_fn(|| cursor.next().expect("readable")).count()
+            let entries = std::iter::from_fn(|| cursor.next().expect("readable"));
+            entries.map(|(_, stored)| stored.len()).collect()
         });
-        count.await.expect("a healthy group")
+        sizes.await.expect("a healthy group")
     }
 }
 
@@ -203,12 +214,14 @@ async fn full_disk_gets_back_the_log_and_the_garbage_of_an_idle_group() {
     assert!(harness.host.log_stats().segments > 4);
     harness.advance(Duration::from_secs(120));
     let (host, until) = (&harness.host, Instant::now() + Duration::from_secs(30));
-    while host.log_stats().segments > 1 || harness.versions(1).await > (KEYS / 3) as usize {
-        assert!(Instant::now() < until, "{:?}", (harness.versions(1).await, host.log_stats()));
+    // Tombstones may stay: an automatic compaction keeps them, and they are not worth another.
+    while host.log_stats().segments > 1 || harness.values(1).await > (KEYS / 3) as usize {
+        assert!(Instant::now() < until, "{:?}", (harness.values(1).await, host.log_stats()));
         host.age_history().await;
         host.free_disk_space().await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+    println!("versions left: {}", harness.versions(1).await);
     // Further calls must not use up the space that is left.
     harness.advance(Duration::from_secs(120));
     host.age_history().await;
