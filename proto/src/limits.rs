@@ -112,8 +112,13 @@ pub const DELETE_RANGE_STEP_KEYS: usize = 1_000;
 /// `atomic`, or wait for compaction.
 pub const DELETE_RANGE_EXAMINED_MAX: usize = 131_072;
 
-/// Maximum bytes of those versions, values included. Beyond: as for [`DELETE_RANGE_EXAMINED_MAX`].
+/// Maximum bytes of the live versions among those. Beyond: as for [`DELETE_RANGE_EXAMINED_MAX`].
 pub const DELETE_RANGE_EXAMINED_BYTES_MAX: usize = 64 * MIB;
+
+/// Maximum bytes of the deleted, expired and overwritten versions among those. Apply copies none of
+/// them, but may have to read their blocks, which takes about a second. Beyond: as for
+/// [`DELETE_RANGE_EXAMINED_MAX`].
+pub const DELETE_RANGE_SKIPPED_BYTES_MAX: usize = 1024 * MIB;
 
 /// Maximum active arcs in a delete token: four times the step concurrency, to allow for splits.
 /// Beyond: adjacent lanes merge and resume from the lower key.

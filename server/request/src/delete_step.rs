@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use coracle_proto::limits::{
     DELETE_RANGE_EXAMINED_BYTES_MAX, DELETE_RANGE_EXAMINED_MAX, DELETE_RANGE_KEYS_MAX,
-    DELETE_RANGE_STEP_KEYS,
+    DELETE_RANGE_SKIPPED_BYTES_MAX, DELETE_RANGE_STEP_KEYS,
 };
 use coracle_proto::reason::{Fault, Reason, metadata};
 use coracle_proto::ring::{Arc, Position};
@@ -21,20 +21,58 @@ use coracle_raft::command::{self, Change, DeleteRange, KeyHashing, NO_FENCE};
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
 use coracle_storage::Error as StorageError;
-use coracle_storage::state::value::Value;
+use coracle_storage::state::value::{decode_header, is_absent_at};
 use coracle_storage::state::{View, key};
 use tokio::time::Instant;
 
 use super::error::ServeError;
 use super::request_ids::required_id;
 
-/// Stored versions examined after which a step ends, for deleted and live keys alike. The same as
-/// for a scan page.
-const STEP_EXAMINED_MAX: usize = 32_768;
-/// Key and value bytes examined after which a step ends.
-const STEP_EXAMINED_BYTES_MAX: usize = 16 << 20;
+/// The work after which a step ends. The same as for a scan page.
+const STEP_WORK_MAX: Work = Work { versions: 32_768, live_bytes: 16 << 20, dead_bytes: 16 << 20 };
+/// The work above which an atomic delete-range, or the range checks of an entity, are refused.
+const ATOMIC_WORK_MAX: Work = Work {
+    versions: DELETE_RANGE_EXAMINED_MAX,
+    live_bytes: DELETE_RANGE_EXAMINED_BYTES_MAX,
+    dead_bytes: DELETE_RANGE_SKIPPED_BYTES_MAX,
+};
 /// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
+
+/// What apply examines in a range.
+#[derive(Clone, Copy, Debug, Default)]
+struct Work {
+    /// Stored versions, of deleted and live keys alike.
+    versions: usize,
+    live_bytes: usize,
+    /// Bytes of deleted, expired and overwritten versions.
+    dead_bytes: usize,
+}
+
+impl Work {
+    fn exceeds(&self, max: &Work) -> bool {
+        self.versions > max.versions
+            || self.live_bytes > max.live_bytes
+            || self.dead_bytes > max.dead_bytes
+    }
+
+    /// Builds the error for work above [`ATOMIC_WORK_MAX`], which apply must not count. Like any
+    /// rejection, it says nothing about a pending earlier attempt with the same id.
+    fn refusal(&self, what: &str, remedy: &str) -> Fault {
+        let max = ATOMIC_WORK_MAX;
+        let wait = ", or wait until they have left the keyspace's history and are compacted";
+        let (excess, wait) = if self.live_bytes > max.live_bytes {
+            (format!("{} MiB of keys and values", max.live_bytes >> 20), "")
+        } else if self.dead_bytes > max.dead_bytes {
+            (format!("{} MiB of deleted, expired or replaced values", max.dead_bytes >> 20), wait)
+        } else {
+            (format!("{} versions, deleted and replaced ones included", max.versions), wait)
+        };
+        let message = format!("{what} covers more than {excess}: {remedy}{wait}");
+        // Released clients know only this name for all three limits.
+        range_too_large("DELETE_RANGE_EXAMINED_MAX", max.versions as u64, message)
+    }
+}
 
 /// An atomic delete-range, or one step of a non-atomic one.
 #[derive(Clone, Debug)]
@@ -133,13 +171,6 @@ impl RangeSpec {
         token.settle(lane_start, arc, (!is_done).then_some(next)).then_some(Some(token))
     }
 
-    fn examined_max(&self) -> (usize, usize) {
-        match self.atomic {
-            true => (DELETE_RANGE_EXAMINED_MAX, DELETE_RANGE_EXAMINED_BYTES_MAX),
-            false => (STEP_EXAMINED_MAX, STEP_EXAMINED_BYTES_MAX),
-        }
-    }
-
     /// Builds the write to propose, with the end key that the leader chose.
     fn to_write(&self, epoch: u64, end: Option<Bytes>) -> command::Write {
         let range = DeleteRange {
@@ -178,17 +209,16 @@ pub(crate) async fn prepare(
         });
         let descriptor =
             descriptor.ok_or_else(|| ServeError::StaleRoute(view.descriptor.clone()))?;
-        Ok::<_, ServeError>(range.scan_extent(
-            view.reader.view(),
-            descriptor,
-            view.clock,
-            &mut (0, 0),
-        )?)
+        let mut work = Work::default();
+        let extent = range.scan_extent(view.reader.view(), descriptor, view.clock, &mut work)?;
+        Ok::<_, ServeError>((extent, work))
     };
     let end = match group.read_local(0, deadline, read_fn).await?? {
-        ScanExtent::Whole => spec.end.clone(),
-        ScanExtent::UpTo(key) if !spec.atomic => Some(key),
-        ScanExtent::UpTo(_) => return stored_or_too_large(group, spec, deadline).await,
+        (ScanExtent::Whole, _) => spec.end.clone(),
+        (ScanExtent::UpTo(key), _) if !spec.atomic => Some(key),
+        (ScanExtent::UpTo(_), work) => {
+            return stored_or_too_large(group, spec, work, deadline).await;
+        }
     };
     Ok(PreparedStep::Propose(spec.to_write(epoch, end)))
 }
@@ -219,16 +249,13 @@ pub(crate) async fn check_ranges(
     }
     let read_fn = move |view: &ReadView| -> Result<(), ServeError> {
         let descriptor = view.descriptor.as_ref().ok_or(ServeError::StaleRoute(None))?;
-        let mut used = (0, 0);
+        let mut work = Work::default();
         for range in &ranges {
             let extent =
-                range.scan_extent(view.reader.view(), descriptor, view.clock, &mut used)?;
+                range.scan_extent(view.reader.view(), descriptor, view.clock, &mut work)?;
             if extent != ScanExtent::Whole {
-                let message = "the checked ranges of an entity hold too many or too large \
-                               versions, deleted ones included: check less, or wait for compaction";
-                let max = DELETE_RANGE_EXAMINED_MAX as u64;
-                let fault = range_too_large("DELETE_RANGE_EXAMINED_MAX", max, message.to_owned());
-                return Err(fault.into());
+                let what = "what the transaction has scanned in one entity";
+                return Err(work.refusal(what, "scan a smaller range").into());
             }
         }
         Ok(())
@@ -241,6 +268,7 @@ pub(crate) async fn check_ranges(
 async fn stored_or_too_large(
     group: &Group,
     spec: &RangeSpec,
+    work: Work,
     deadline: Instant,
 ) -> Result<PreparedStep, ServeError> {
     let id = spec.id;
@@ -248,21 +276,12 @@ async fn stored_or_too_large(
     let read_fn = move |view: &ReadView| apply::stored_range_reply(view.reader.view(), &id);
     match group.read(deadline, read_fn).await? {
         Ok(Some(reply)) => Ok(PreparedStep::Stored(reply)),
-        Ok(None) => Err(too_many_versions().into()),
+        Ok(None) => Err(work.refusal("the atomic delete-range", "delete without atomic").into()),
         Err(error) => {
             let message = format!("failed to read the stored result: {error}");
             Err(Fault::new(Reason::Internal, message).into())
         }
     }
-}
-
-/// Builds the error for too many stored versions, which apply must not count. Like any rejection,
-/// it says nothing about a pending earlier attempt with the same id.
-fn too_many_versions() -> Fault {
-    let message = format!(
-        "the range holds too many or too large versions, deleted ones included, for an atomic delete-range ({DELETE_RANGE_EXAMINED_MAX} versions, DELETE_RANGE_EXAMINED_MAX; {DELETE_RANGE_EXAMINED_BYTES_MAX} bytes, DELETE_RANGE_EXAMINED_BYTES_MAX): without atomic it is deleted in steps"
-    );
-    range_too_large("DELETE_RANGE_EXAMINED_MAX", DELETE_RANGE_EXAMINED_MAX as u64, message)
 }
 
 /// Extent of the leader's scan.
@@ -275,48 +294,52 @@ enum ScanExtent {
 }
 
 impl RangeSpec {
-    /// Scans the range, and adds the versions and bytes that it examines to `used`.
+    /// Scans the range, and adds what it examines to `work`.
     fn scan_extent(
         &self,
         view: &dyn View,
         descriptor: &Descriptor,
         clock: u64,
-        used: &mut (usize, usize),
+        work: &mut Work,
     ) -> Result<ScanExtent, StorageError> {
-        let (examined_max, bytes_max) = self.examined_max();
+        let work_max = if self.atomic { ATOMIC_WORK_MAX } else { STEP_WORK_MAX };
         if self.end.as_ref().is_some_and(|end| *end <= self.start) {
             return Ok(ScanExtent::Whole);
         }
         let range = key::data_range(self.keyspace, &self.start, self.end.as_deref());
         let mut cursor = view.seek(range, false)?;
-        let ((examined, bytes), mut live) = (used, 0);
-        let mut prefix = Bytes::new();
-        let mut versions = 0;
-        while let Some((physical, stored)) = cursor.next()? {
-            *examined += 1;
-            *bytes += physical.len() + stored.len();
+        let (mut prefix, mut older, mut live) = (Vec::new(), 0, 0);
+        while let Some((physical, stored)) = cursor.entry()? {
+            let bytes = physical.len() + stored.len();
+            work.versions += 1;
             if !prefix.is_empty() && physical.starts_with(&prefix) {
-                versions += 1;
-                if versions == STEPS_BEFORE_SEEK {
-                    *examined += STEPS_BEFORE_SEEK;
+                work.dead_bytes += bytes;
+                older += 1;
+                if older == STEPS_BEFORE_SEEK {
+                    work.versions += STEPS_BEFORE_SEEK;
                     cursor.seek_to(&key::data_prefix_end(&prefix))?;
+                } else {
+                    cursor.advance();
                 }
                 continue;
             }
             let (key_prefix, version) =
-                key::split_data(&physical).ok_or_else(|| corruption(&physical))?;
-            prefix = physical.slice_ref(key_prefix);
-            versions = 0;
+                key::split_data(physical).ok_or_else(|| corruption(physical))?;
+            (prefix, older) = (key_prefix.to_vec(), 0);
             let (_, user_key) = key::decode_prefix(&prefix).ok_or_else(|| corruption(&prefix))?;
+            let (tombstone, expires_at) =
+                decode_header(stored).map_err(|_| corruption(physical))?;
+            let is_absent = is_absent_at(tombstone, expires_at, clock);
+            *(if is_absent { &mut work.dead_bytes } else { &mut work.live_bytes }) += bytes;
             // For an atomic delete, apply enforces the key limit and stops at the first excess key.
             let full = !self.atomic && live >= self.limit;
             // Never stop at the first key: every step must make progress.
-            if full || (*examined > 1 && (*examined > examined_max || *bytes > bytes_max)) {
+            if full || (work.versions > 1 && work.exceeds(&work_max)) {
                 return Ok(ScanExtent::UpTo(user_key.into()));
             }
-            let value = Value::decode(&stored).map_err(|_| corruption(&physical))?;
-            let is_live = version <= self.fence() && !value.is_absent_at(clock);
+            let is_live = version <= self.fence() && !is_absent;
             live += u32::from(is_live && self.owns(descriptor, &user_key));
+            cursor.advance();
         }
         Ok(ScanExtent::Whole)
     }

@@ -38,6 +38,8 @@ const EXAMINED_BYTES_MAX: usize = 16 << 20;
 /// Deleted or expired keys in one page from which their range is compacted early: milliseconds of
 /// work for every scan.
 const DEAD_KEYS_MIN: usize = 4_096;
+/// Bytes of their values that count as one more such key, because they take as long to read.
+const DEAD_KEY_BYTES: usize = 2 << 10;
 /// Versions of one key to step over before seeking past the rest; about the cost of a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
 /// Allocation chunk sizes for keys and values. Larger items get the size they need.
@@ -96,6 +98,7 @@ pub(crate) struct Page {
 /// The deleted and expired keys that a page skipped.
 #[derive(Clone, Copy, Debug, Default)]
 struct DeadKeys {
+    /// Their number, with large ones counted several times.
     count: usize,
     /// The version from which all of them are dead.
     since: u64,
@@ -421,7 +424,7 @@ impl<'a> KeyIter<'a> {
     /// Returns the next key with its version at the scan's, if any. That may be absent.
     fn next(&mut self) -> Result<Option<(Bytes, Option<VisibleVersion>)>, StorageError> {
         let mut found = None;
-        let mut steps = 0;
+        let (mut steps, bytes_before) = (0, self.examined_bytes);
         while let Some((physical, stored)) = self.cursor.entry()? {
             let (prefix, version) = split(physical)?;
             if steps == 0 {
@@ -453,7 +456,7 @@ impl<'a> KeyIter<'a> {
             return Ok(None);
         }
         if let Some(dead) = found.filter(|found| found.absent) {
-            self.dead.count += 1;
+            self.dead.count += 1 + (self.examined_bytes - bytes_before) / DEAD_KEY_BYTES;
             self.dead.since = self.dead.since.max(dead.version).max(dead.expires_at);
         }
         let keyspace = key::decode_prefix_into(&self.prefix, &mut self.keys);

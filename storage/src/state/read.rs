@@ -12,6 +12,7 @@ use crate::state::engine::{Cursor, View};
 use crate::state::filter::ArcFilter;
 use crate::state::key::{self, Kind};
 use crate::state::row_cache::ViewedRows;
+use crate::state::value::{decode_header, is_absent_at};
 use crate::state::versioned::{Versioned, damaged, versioned};
 
 /// Versions of one key that a scan iterates before it seeks past the rest. A seek costs about this
@@ -189,8 +190,6 @@ pub struct Scan<'a> {
     cursor: Box<dyn Cursor + 'a>,
     reverse: bool,
     version_max: u64,
-    /// Lookahead: the first entry of the next key, if already read.
-    lookahead: Option<(Bytes, Bytes)>,
 }
 
 impl<'a> Scan<'a> {
@@ -200,99 +199,43 @@ impl<'a> Scan<'a> {
         reverse: bool,
         version_max: u64,
     ) -> Result<Scan<'a>, Error> {
-        Ok(Scan { view, cursor: view.seek(range, reverse)?, reverse, version_max, lookahead: None })
+        Ok(Scan { view, cursor: view.seek(range, reverse)?, reverse, version_max })
     }
 
     /// Returns the data prefix and version of the next visible key.
     fn next_visible(&mut self) -> Result<Option<(Bytes, Versioned)>, Error> {
-        loop {
-            let Some((prefix, newest)) =
-                (if self.reverse { self.previous_key()? } else { self.next_key()? })
-            else {
-                return Ok(None);
-            };
-            if let Some(newest) = newest.filter(|newest| !newest.is_absent_at(self.version_max)) {
-                return Ok(Some((prefix, newest)));
+        while let Some((physical, _)) = self.cursor.entry()? {
+            let prefix = Bytes::copy_from_slice(split(physical)?.0);
+            if let Some(visible) = self.consume(&prefix)? {
+                return Ok(Some((prefix, visible)));
             }
         }
+        Ok(None)
     }
 
-    /// Consumes all versions of the next key, newest first.
-    fn next_key(&mut self) -> Result<Option<(Bytes, Option<Versioned>)>, Error> {
-        let Some((physical, stored)) = self.next_entry()? else {
-            return Ok(None);
-        };
-        let prefix = prefix_of(&physical)?;
-        let mut newest = None;
-        let mut entry = (physical, stored);
-        for steps in 0.. {
-            let found = versioned(&entry.0, &entry.1)?;
-            if newest.is_none() && found.version <= self.version_max {
-                newest = Some(found);
+    /// Consumes all versions of the cursor's key, and returns the visible one. Going forward it
+    /// copies no other value, so that large deleted ones delay apply as little as possible.
+    fn consume(&mut self, prefix: &[u8]) -> Result<Option<Versioned>, Error> {
+        let (mut visible, mut is_final) = (None, false);
+        for _ in 0..=STEPS_BEFORE_SEEK {
+            let entry = self.cursor.entry()?.filter(|(physical, _)| physical.starts_with(prefix));
+            let Some((physical, stored)) = entry else { return Ok(visible) };
+            // Versions sort newest first: the first match wins going forward, the last in reverse.
+            if !is_final && split(physical)?.1 <= self.version_max {
+                visible = present(physical, stored, self.version_max)?;
+                is_final = !self.reverse;
             }
-            if steps >= STEPS_BEFORE_SEEK {
-                if newest.is_none() {
-                    let first =
-                        self.view.first(&key::data_at(&prefix, self.version_max), &prefix)?;
-                    newest = first
-                        .map(|(physical, stored)| versioned(&physical, &stored))
-                        .transpose()?;
-                }
-                self.cursor.seek_to(&key::data_prefix_end(&prefix))?;
-                break;
-            }
-            match self.cursor.next()? {
-                Some(next) if next.0.starts_with(&prefix) => entry = next,
-                other => {
-                    self.lookahead = other;
-                    break;
-                }
-            }
+            self.cursor.advance();
         }
-        Ok(Some((prefix, newest)))
-    }
-
-    /// Consumes all versions of the previous key, oldest first.
-    fn previous_key(&mut self) -> Result<Option<(Bytes, Option<Versioned>)>, Error> {
-        let Some((physical, stored)) = self.next_entry()? else {
-            return Ok(None);
-        };
-        let prefix = prefix_of(&physical)?;
-        let mut newest = None;
-        let mut entry = (physical, stored);
-        for steps in 0.. {
-            let found = versioned(&entry.0, &entry.1)?;
-            let too_new = found.version > self.version_max;
-            if !too_new {
-                newest = Some(found);
-            }
-            if too_new || steps >= STEPS_BEFORE_SEEK {
-                if !too_new {
-                    let first =
-                        self.view.first(&key::data_at(&prefix, self.version_max), &prefix)?;
-                    newest = first
-                        .map(|(physical, stored)| versioned(&physical, &stored))
-                        .transpose()?;
-                }
-                // The prefix is not an entry and sorts before all its versions.
-                self.cursor.seek_to(&prefix)?;
-                break;
-            }
-            match self.cursor.next()? {
-                Some(next) if next.0.starts_with(&prefix) => entry = next,
-                other => {
-                    self.lookahead = other;
-                    break;
-                }
-            }
+        // The prefix is not an entry and sorts before all its versions.
+        let past = if self.reverse { prefix.to_vec() } else { key::data_prefix_end(prefix) };
+        self.cursor.seek_to(&past)?;
+        if is_final {
+            return Ok(visible);
         }
-        Ok(Some((prefix, newest)))
-    }
-
-    fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
-        match self.lookahead.take() {
-            Some(entry) => Ok(Some(entry)),
-            None => self.cursor.next(),
+        match self.view.first(&key::data_at(prefix, self.version_max), prefix)? {
+            Some((physical, stored)) => present(&physical, &stored, self.version_max),
+            None => Ok(None),
         }
     }
 }
@@ -315,10 +258,17 @@ impl Iterator for Scan<'_> {
     }
 }
 
-fn prefix_of(physical: &Bytes) -> Result<Bytes, Error> {
-    let (prefix, _) =
-        key::split_data(physical).ok_or_else(|| damaged(physical, "not a data key"))?;
-    Ok(physical.slice_ref(prefix))
+fn split(physical: &[u8]) -> Result<(&[u8], u64), Error> {
+    key::split_data(physical).ok_or_else(|| damaged(physical, "not a data key"))
+}
+
+/// Copies a stored version, unless it is deleted or expired at `version`.
+fn present(physical: &[u8], stored: &[u8], version: u64) -> Result<Option<Versioned>, Error> {
+    let (tombstone, expires_at) = decode_header(stored).map_err(|why| damaged(physical, why))?;
+    if is_absent_at(tombstone, expires_at, version) {
+        return Ok(None);
+    }
+    versioned(physical, &Bytes::copy_from_slice(stored)).map(Some)
 }
 
 /// 64-bit FNV-1a over length-prefixed parts. Stable across releases; detects accidental differences

@@ -4,8 +4,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_proto::formats::CHANGE_LOG;
-use coracle_proto::limits::COMMIT_ENTITIES_MAX;
+use coracle_proto::limits::{COMMIT_ENTITIES_MAX, DELETE_RANGE_EXAMINED_BYTES_MAX};
 use coracle_proto::reason::{AbortCause, Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
@@ -123,6 +124,31 @@ async fn a_false_condition_or_range_check_changes_nothing() {
         unlocked(&nodes).await;
         assert_eq!(balances(&nodes).await, [applies.then_some(-5), applies.then_some(5)]);
     }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_live_values_count_against_the_bytes_of_a_range_check() {
+    let nodes = Nodes::start().await;
+    let value = Bytes::from(vec![b'v'; 900_000]);
+    let keys = DELETE_RANGE_EXAMINED_BYTES_MAX / value.len() + 1;
+    let mut version = 0;
+    for number in 0..keys {
+        let row = v1::PutRequest { keyspace: "rows".to_owned(), ..put(&format!("a/{number}"), "") };
+        version =
+            nodes.one.put(v1::PutRequest { value: value.clone(), ..row }).await.unwrap().version;
+    }
+    let check = |keys| batch(vec![range("a/", keys, version), add(&key_on(1), 1)]);
+    let fault = commit(&nodes.one, check(keys as u32)).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::TooLarge, "{fault}");
+    assert!(fault.to_string().contains("64 MiB of keys and values"), "{fault}");
+
+    for number in 0..keys {
+        let (keyspace, key) = ("rows".to_owned(), format!("a/{number}").into());
+        let delete = v1::DeleteRequest { keyspace, key, ..Default::default() };
+        nodes.one.execute(Operation::Delete(delete)).await.unwrap();
+    }
+    assert!(commit(&nodes.one, check(0)).await.unwrap().applied);
     nodes.stop().await;
 }
 
