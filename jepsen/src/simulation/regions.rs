@@ -57,8 +57,8 @@ const MOVE_ELECTIONS_MAX: u64 = 4;
 /// Leases in the operation timeout of a transaction's client: too few for some failovers, so that
 /// outcomes stay unknown.
 const TRANSACTION_LEASES: u32 = 3;
-/// Leases in which all locks end, once the clients have stopped.
-const LOCK_LEASES: u32 = 12;
+/// Leases in which all locks end, once the clients have stopped: the longest span, and a recovery.
+const LOCK_LEASES: u32 = 24;
 
 /// The numbers of the clients. None of the first two may see an error.
 const SURVIVING: [u32; 2] = [1, 2];

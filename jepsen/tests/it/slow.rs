@@ -21,7 +21,7 @@ use coracle_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 use coracle_raft::group::Group;
 use coracle_storage_env::fs::faulty::Loss;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::clocks::{host, led_by};
 
@@ -192,6 +192,16 @@ impl Scenario {
         }
     }
 
+    /// Applies batches over three entities, one after the other.
+    async fn assert_commits(&self, batches: u32) {
+        for number in 0..batches {
+            let puts = || ["p", "q", "r"].map(|key| Operation::put(key, number.to_string()));
+            let written = retry_overloaded(|| self.client.batch(puts())).await;
+            let _ = written.unwrap_or_else(|error| panic!("batch {number}: {error}"));
+            self.say("a batch over three entities is acknowledged");
+        }
+    }
+
     /// Makes n1 slow under steady writes. The others must take its groups within 5 s, for good.
     async fn assert_first_is_replaced(&self, slowness: Slowness, value_bytes: usize) {
         self.slow_down(slowness, &[0]);
@@ -229,6 +239,8 @@ fn nodes_with_slow_syncs_serve_and_elect() {
         let leader = (0..3).find(|at| it.replica(*at).leads()).unwrap_or(0);
         it.restart(leader).await;
         it.assert_serves(2).await;
+        let batches = timeout(PATIENCE, it.assert_commits(8)).await;
+        batches.expect("a batch takes a few slow commits");
     });
 }
 
@@ -253,6 +265,33 @@ fn largest_entry_crosses_thin_links() {
         let all_have_it = || (0..3).all(|at| it.applied(at) >= newest);
         it.until("every replica has the batch", TRANSFER_TIMEOUT, all_have_it).await;
     });
+}
+
+#[test]
+fn largest_batch_over_two_entities_crosses_thin_links() {
+    for is_home_large in [false, true] {
+        run(async |it| {
+            let entity_rule = EntityRule::Delimiter(b'/');
+            let keyspace = NewKeyspace { entity_rule, ..NewKeyspace::new("large") };
+            it.client.admin().create_keyspace(keyspace).await.expect("a healthy cluster");
+            let large = it.client.keyspace("large");
+            large.put("e/0", "v").await.expect("a healthy cluster");
+            it.slow_down(Slowness::ThinLinks, &[0, 1, 2]);
+            let value = vec![7_u8; VALUE_BYTES_MAX - 256];
+            let put = |number: usize| Operation::put(format!("e/{number}"), value.clone());
+            let mut puts: Vec<_> = (0..BATCH_BYTES_MAX / VALUE_BYTES_MAX).map(put).collect();
+            let at = if is_home_large { puts.len() } else { 0 };
+            puts.insert(at, Operation::put("index/e", "4"));
+            let batch = || large.batch(puts.clone()).timeout(TRANSFER_TIMEOUT);
+            let written = retry_overloaded(batch).await;
+            let _ = written.unwrap_or_else(|error| panic!("the batch: {error}"));
+            it.say("the batch is acknowledged");
+            for (key, value) in [("index/e", &b"4"[..]), ("e/0", &value[..])] {
+                let entry = retry_overloaded(|| large.get(key)).await.ok().flatten();
+                assert!(entry.is_some_and(|entry| entry.value == value), "{key}");
+            }
+        });
+    }
 }
 
 #[test]
@@ -296,6 +335,7 @@ fn late_answers_cost_no_leader_its_quorum() {
         }
         it.restart(0).await;
         it.assert_serves(3).await;
+        it.assert_commits(3).await;
     });
 }
 
@@ -306,6 +346,7 @@ fn starved_nodes_serve_and_elect() {
         it.assert_serves(8).await;
         it.restart(0).await;
         it.assert_serves(3).await;
+        it.assert_commits(3).await;
     });
 }
 

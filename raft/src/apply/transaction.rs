@@ -3,7 +3,7 @@
 //! When the commit is applied, all that the batch depends on is locked or checked by that entry, so
 //! the batch takes effect at that version. Four rules keep it so:
 //!
-//! - A step that meets a conflicting lock fails at once, so batches cannot deadlock.
+//! - A step that meets a conflicting lock fails at once, so it never holds up the log.
 //! - A commit lies below the deadline of every lock, and a deadline at or below the expiry of every
 //!   key that was checked. An inquiry lies above the deadline, so its answer is final.
 //! - Only the home uses the dedup table, and stores failures too. A late prepare may therefore lock
@@ -25,8 +25,8 @@ use super::history::COUNTER_BITS;
 use super::reply::{ApplyError, EntryContext};
 use super::result::Invalid;
 use crate::command::{
-    Action, Cause, Change, Committed, Decision, Entity, FailedCondition, Operation, Prepared,
-    Refusal, StepOutcome, TransactionRecord, Vote, Write, put_operation,
+    Action, Cause, Change, Committed, Decision, Entity, FailedCondition, Prepared, Refusal,
+    StepOutcome, TransactionRecord, Vote, Write, put_operation,
 };
 use crate::locks::{LOCKS_MAX, Lock, Locks, PROVISIONAL_BYTES_MAX, ProvisionalWrite, record_name};
 
@@ -50,8 +50,7 @@ pub(super) fn invalid_reason(request: &Write, action: &Action) -> Option<&'stati
 
 /// Returns whether a lock keeps out operations on one entity at `version`.
 pub(super) fn meets_lock(locks: &Locks, request: &Write, version: u64) -> bool {
-    let only_checks = |it: &Operation| matches!(it.change, Change::Check | Change::CheckRange(_));
-    locks.on(request.entity()).any(|lock| match request.operations.iter().all(only_checks) {
+    locks.on(request.entity()).any(|lock| match request.only_checks() {
         true if Mutant::SharesExpiredChecks.enabled() => lock.is_write(),
         true => lock.blocks(version),
         false => lock.is_write() || !Mutant::ChecksDoNotLock.enabled(),

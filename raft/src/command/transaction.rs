@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use coracle_storage_env::Mutant;
 
-use super::{RequestId, Write};
+use super::{Change, RequestId, Write};
 
 /// An entity, as steps and locks name it. Entities that share a position count as one.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -193,6 +193,11 @@ impl Write {
     /// Returns the entity that it writes.
     pub fn entity(&self) -> Entity {
         Entity { keyspace: self.keyspace, position: self.position }
+    }
+
+    /// Returns whether it has only checks, and so can share a check lock.
+    pub fn only_checks(&self) -> bool {
+        self.operations.iter().all(|it| matches!(it.change, Change::Check | Change::CheckRange(_)))
     }
 }
 

@@ -4,6 +4,7 @@
 use std::slice;
 use std::time::Duration;
 
+use coracle_proto::limits::DEADLINE_MAX;
 use coracle_storage_env::Mutant;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -48,15 +49,19 @@ impl Group {
     /// Proposes a step above [`Action::above`] and waits until it is applied. Fails with
     /// [`GroupError::ClockOutOfBound`] if that version is still too far ahead at `deadline`. The
     /// caller must have checked the active version.
+    ///
+    /// The wait for a slow entry may outlast [`DEADLINE_MAX`], but no step is proposed after that
+    /// time. Closing a keyspace relies on it.
     pub async fn step(&self, step: Step, deadline: Instant) -> Result<Written, GroupError> {
-        self.wait_for_clock(step.action.above(), deadline).await?;
+        let propose_by = deadline.min(Instant::now() + DEADLINE_MAX);
+        self.wait_for_clock(step.action.above(), propose_by).await?;
         if let Some(refused) = self.yield_to_writers(&step) {
             return Ok(refused);
         }
         if !step.action.is_cleanup() {
             self.count_writes(slice::from_ref(&step.write));
         }
-        self.proposer.step(step, deadline).await
+        self.proposer.step(step, propose_by, deadline).await
     }
 
     /// Returns the reply that a commit of `home` would get from its id's stored result. `None`

@@ -34,10 +34,16 @@ impl Proposer {
         self.waiter(id, receiver).result(deadline).await
     }
 
-    /// Like [`Proposer::write`], for a step whose version the clock allows.
-    pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<Written, GroupError> {
+    /// Like [`Proposer::write`], for a step whose version the clock allows. It expires in the queue
+    /// at `propose_by`.
+    pub(crate) async fn step(
+        &self,
+        step: Step,
+        propose_by: Instant,
+        deadline: Instant,
+    ) -> Result<Written, GroupError> {
         let (id, now, is_cleanup) = (step.write.id, Instant::now(), step.action.is_cleanup());
-        let (mut write, receiver) = pending(step.write, now, deadline);
+        let (mut write, receiver) = pending(step.write, now, propose_by);
         write.bytes += step.action.size();
         write.action = step.action;
         // A refused cleanup would keep others waiting, and add to the load.

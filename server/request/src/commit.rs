@@ -2,15 +2,18 @@
 //!
 //! 1. `authorize` checks, charges and audits each keyspace on the node that the batch enters.
 //! 2. `batch` divides it by entity. The router sends it to the leader of the first, the *home*.
-//! 3. `coordinator` has the other entities prepare, and then proposes the commit at the home.
+//! 3. `coordinator` has `ballot` prepare the other entities, and then proposes the commit.
 //! 4. `recovery` resolves the participants of every record, and ends locks past their deadline.
 //!
-//! `step` carries the messages between leaders, and `decision` builds the response. `locked` lets
-//! other writes wait for a lock. The effects of the steps are in `coracle_raft::apply`.
+//! `step` carries the messages between leaders, `pace` sets their timeouts, and `decision` builds
+//! the response. `locked` lets writes wait for a lock. The effects of the steps are in
+//! `coracle_raft::apply`.
 
 pub(crate) mod batch;
 mod decision;
 pub(crate) mod step;
+mod pace;
+mod ballot;
 mod coordinator;
 mod recovery;
 pub(crate) mod locked;
@@ -29,6 +32,9 @@ use tokio::time::Instant;
 
 use crate::router::Router;
 
+/// Pause before a prepare or a commit that has failed is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
 /// A batch's home, and the client, sequence and creation time of its id.
 type BatchName = (Entity, [u64; 3]);
 
@@ -40,14 +46,15 @@ pub(crate) struct Transactions {
     running: Mutex<BTreeMap<BatchName, coordinator::Pending>>,
     /// The records and locks that have a task. The shards' limits on those bound it.
     tended: Mutex<BTreeSet<recovery::Chore>>,
+    pace: Mutex<pace::Pace>,
     /// The start of the first period at whose end records are deleted.
     started: Instant,
 }
 
 impl Transactions {
     pub(crate) fn new(router: Weak<Router>) -> Transactions {
-        let (running, tended) = Default::default();
-        Transactions { router, running, tended, started: Instant::now() }
+        let (running, tended, pace) = Default::default();
+        Transactions { router, running, tended, pace, started: Instant::now() }
     }
 }
 
@@ -56,6 +63,11 @@ impl Router {
     /// the clock bound, because deadlines are compared across clocks.
     fn leases(&self, count: u32) -> Duration {
         self.parts.lease.max(CLOCK_BOUND) * count
+    }
+
+    /// Returns the timeouts for steps with `bytes` of operations in all.
+    fn timeouts(&self, bytes: usize) -> pace::Timeouts {
+        self.transactions.pace.lock().timeouts(self.leases(1), bytes, Instant::now())
     }
 
     /// Runs a task until it ends or the node shuts down. Another leader then continues its work.

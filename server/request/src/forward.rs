@@ -46,7 +46,11 @@ impl Router {
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
         let (began, timing) = (Instant::now(), self.timing());
-        let limit = timing.stretch(FORWARD_TIMEOUT, 4) * (1u32 << (*late).min(DOUBLINGS_MAX));
+        let limit = match operation {
+            // Unlike a write, a step that is sent again does not join its first attempt.
+            Operation::Step(_) => Duration::MAX,
+            _ => timing.stretch(FORWARD_TIMEOUT, 4) * (1u32 << (*late).min(DOUBLINGS_MAX)),
+        };
         let remaining = ctx.remaining().min(limit);
         let margin = if remaining == limit { ATTEMPT_MARGIN } else { FORWARD_MARGIN };
         // The leader may be near, so a short deadline is still worth an attempt, unless the response

@@ -147,6 +147,10 @@ impl Router {
             let ctx = RequestContext::forwarded(request.timeout_ms).with_features(request.needs);
             let ctx = RequestContext { keyspace_id: request.keyspace_id, ..ctx };
             let ctx = ctx.with_trace(&request.trace_context);
+            let ctx = match request.operation {
+                Some(Operation::Step(_)) => step::forwarded(ctx, request.timeout_ms),
+                _ => ctx,
+            };
             let result = match request.operation {
                 // The requests that fill this node may all be waiting for the lock that it ends.
                 Some(operation) if step::is_cleanup(&operation) => {

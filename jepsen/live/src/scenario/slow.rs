@@ -2,8 +2,9 @@
 //!
 //! Each case has its own cluster of three nodes with the default timeouts and one shard, which n1
 //! leads. The slowness lasts until the last request has ended, so that its end lets none succeed.
-//! No request may fail, except with `OVERLOADED`, and writes must not pause for long. Meanwhile
-//! `coracle doctor` must name the cause first, and never a clock.
+//! No request may fail, except with `OVERLOADED`, and writes must not pause for long. Batches
+//! over several entities must commit too. Meanwhile `coracle doctor` must name the cause first, and
+//! never a clock.
 
 mod faults;
 mod row;
@@ -21,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::operator::Operator;
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
 use crate::testbed::{conclude, in_directory};
-use cases::{CASES, Case};
+use cases::{CASES, Case, commit_batches};
 use faults::Testbed;
 use row::Row;
 
@@ -104,7 +105,10 @@ async fn measure(
     let (sender, mut diagnoses) = watch::channel(Diagnoses::default());
     let mut doctor = JoinSet::new();
     doctor.spawn(keep_diagnosing(testbed.operator.clone(), sender));
-    let steps = (case.steps)(testbed).await;
+    let mut steps = (case.steps)(testbed).await;
+    if steps.is_ok() {
+        steps = commit_batches(testbed).await;
+    }
     sleep(lasts).await;
     let is_named = |said: &Diagnoses| {
         case.cause.is_none_or(|cause| said.first.iter().any(|first| first == cause))

@@ -4,42 +4,39 @@
 //! request id counts, because another coordinator may be at work on the same batch. So an abort is
 //! reported, and provisional writes are discarded, only once that result is a failure. Every other
 //! case is left to a retry, which takes over the prepares, or to `recovery`.
+//!
+//! A retry sends all bytes again. So the coordinator waits for its commit as long as `pace` allows
+//! for that size, and briefly repeats a commit that the home is too busy to queue.
 
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::apply::{Outcome, Reply};
-use coracle_raft::command::{Action, Cause, Entity, Refusal, Step, StepOutcome, Vote, Write};
+use coracle_raft::command::{Action, Cause, Entity, Refusal, Step, StepOutcome, Vote};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
 use coracle_raft::types::Position;
 use coracle_storage_env::Mutant;
 use coracle_storage_env::failpoint::Failpoint;
-use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::ballot::Ballot;
 use super::batch::{Batch, Part, check_open};
-use super::{batch_name, decision};
+use super::{RETRY_PAUSE, batch_name, decision};
 use crate::context::{Origin, RequestContext};
 use crate::error::{self, ServeError};
 use crate::growth::growth_of;
 use crate::router::Router;
 
-/// Leases in which all participants must prepare: enough for one election.
-const PREPARE_LEASES: u32 = 3;
-/// Leases from a prepare to its commit deadline. They cover the other prepares, the commit, and the
-/// difference of two clocks. If the coordinator dies, the entity stays locked this long.
-const LOCK_LEASES: u32 = 6;
-/// Leases for which discards are tried. Recovery ends the locks that they miss.
-const DISCARD_LEASES: u32 = 2;
-/// Pause before a prepare is sent again, after the router has given up on it.
-const PREPARE_PAUSE: Duration = Duration::from_millis(50);
+/// Leases for which a commit is repeated while the home is overloaded and participants are locked.
+/// After a slow prepare on the home's own shard, the entries behind it are overdue for a moment.
+const OVERLOADED_LEASES: u32 = 2;
 /// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
 const PART_BYTES: usize = 4 << 10;
 
@@ -97,36 +94,41 @@ impl Router {
         let bytes: usize = batch.parts.iter().map(|part| part.write.size() + PART_BYTES).sum();
         let reserved = self.admission().force_reserve(bytes as u64);
         self.spawn("coordinator", move |router| async move {
-            let (reply, discards) = router.coordinate(&group, &batch, trace).await;
+            let mut ballot = Ballot::new(&router, &batch, trace);
+            let (reply, is_aborted) = router.coordinate(&group, &batch, &mut ballot, trace).await;
             router.transactions.running.lock().remove(&name);
             sender.send_replace(Some(reply));
-            router.discard(&discards, trace).await;
+            ballot.finish(is_aborted).await;
             drop(reserved);
         });
         pending
     }
 
-    /// Runs both phases. Returns the reply to the commit, and the discards that it allows.
+    /// Runs both phases. Returns the reply to the commit, and whether that is a stored failure.
     async fn coordinate(
         &self,
         group: &Arc<Group>,
         batch: &Batch,
+        ballot: &mut Ballot<'_>,
         trace: Option<TraceContext>,
-    ) -> (Result<Reply, Fault>, Vec<Step>) {
+    ) -> (Result<Reply, Fault>, bool) {
         self.failpoint(Failpoint::BatchBegun, group).await;
-        let (home, until) = (batch.home(), Instant::now() + self.leases(PREPARE_LEASES));
-        let mut prepares = Vec::new();
-        for part in &batch.parts[1..] {
-            prepares.push(self.prepare(part, home.entity(), until, trace));
+        let (home, mut votes) = (batch.home(), ballot.probe().await);
+        let (mut _turn, mut began) = (None, Instant::now());
+        if votes.is_empty() {
+            _turn = self.outwait_checks_at_home(group, home).await;
+            began = Instant::now();
+            votes = ballot.prepare().await;
         }
-        let mut votes = join_all(prepares).await;
-        self.failpoint(Failpoint::BatchPrepared, group).await;
-        if Mutant::CommitsUnprepared.enabled() {
-            votes.retain(|vote| !matches!(vote, Err(Refusal { cause: Cause::Unanswered, .. })));
-        }
-        let mut discards = discards_of(home, &votes);
-        let reply = self.commit(group, batch, votes, trace).await;
-        self.failpoint(Failpoint::BatchDecided, group).await;
+        let mut decided = pin!(self.decide(group, batch, votes, trace));
+        let reply = loop {
+            // Late steps must be polled meanwhile, because others may wait for what they hold.
+            tokio::select! {
+                biased;
+                reply = &mut decided => break reply,
+                Some(_) = ballot.next_response() => {}
+            }
+        };
         let decision = match &reply {
             Ok(Reply { outcome: Outcome::Step(StepOutcome::Decided(it)), .. }) => Some(it),
             _ => None,
@@ -140,37 +142,41 @@ impl Router {
         if !reply.as_ref().is_ok_and(|reply| reply.duplicate) {
             self.parts.metrics.transactions.with([outcome]).inc();
         }
-        if !decision.map_or(Mutant::DiscardsUndecided.enabled(), Result::is_err) {
-            discards.clear();
+        if matches!(decision, Some(Err(Refusal { cause: Cause::Late, .. }))) {
+            // The commit's own wait for an entry counts against the span too.
+            self.transactions.pace.lock().record_time(began.elapsed(), Instant::now());
         }
+        let is_aborted = decision.map_or(Mutant::DiscardsUndecided.enabled(), Result::is_err);
         if let Some(record) = group.locks().record(home.entity(), &home.id) {
             self.tend_record(group, record);
         }
-        (reply, discards)
+        (reply, is_aborted)
     }
 
-    /// Asks a participant to prepare, until it has voted or the time is up.
-    async fn prepare(
+    /// Runs the second phase, and returns the reply to the commit.
+    async fn decide(
         &self,
-        part: &Part,
-        home: Entity,
-        until: Instant,
+        group: &Group,
+        batch: &Batch,
+        mut votes: Vec<Vote>,
         trace: Option<TraceContext>,
-    ) -> Vote {
-        let span_ms = self.leases(LOCK_LEASES).as_millis() as u64;
-        let step = Step { write: part.write.clone(), action: Action::Prepare { home, span_ms } };
-        loop {
-            let fault = match self.send_step(&step, &part.keyspace, until, trace).await {
-                Ok(StepOutcome::Voted(vote)) => return vote,
-                Ok(_) => error::mismatched(),
-                Err(fault) => fault,
-            };
-            let is_final = decision::keeps_reason(&fault) || fault.reason == Reason::Overloaded;
-            if is_final || Instant::now() + PREPARE_PAUSE >= until {
-                return Err(decision::refusal(part.write.entity(), &fault));
-            }
-            sleep(PREPARE_PAUSE).await;
+    ) -> Result<Reply, Fault> {
+        self.failpoint(Failpoint::BatchPrepared, group).await;
+        if Mutant::CommitsUnprepared.enabled() {
+            votes.retain(|vote| !matches!(vote, Err(Refusal { cause: Cause::Unanswered, .. })));
         }
+        let has_locks = votes.iter().any(Result::is_ok);
+        let until = Instant::now() + self.leases(OVERLOADED_LEASES);
+        let reply = loop {
+            let reply = self.commit(group, batch, votes.clone(), trace).await;
+            let is_overloaded = matches!(reply, Err(Fault { reason: Reason::Overloaded, .. }));
+            if !is_overloaded || !has_locks || Instant::now() >= until {
+                break reply;
+            }
+            sleep(RETRY_PAUSE).await;
+        };
+        self.failpoint(Failpoint::BatchDecided, group).await;
+        reply
     }
 
     /// Proposes the commit, which stores a failure if any of `votes` is a refusal.
@@ -197,7 +203,7 @@ impl Router {
             return Ok(Reply { outcome, term: 0, index: 0, or_earlier: false, duplicate: false });
         }
         let step = Step { write: batch.home().clone(), action: Action::Commit { votes } };
-        let deadline = Instant::now() + self.leases(LOCK_LEASES);
+        let deadline = Instant::now() + self.timeouts(batch.home().size()).wait;
         match group.step(step, deadline).await {
             Ok(written) => {
                 self.trace_write(trace, group.shard(), &written);
@@ -243,14 +249,6 @@ impl Router {
         self.check_writable(map, group, KeyspaceId(home.keyspace), growth_of(map, home))
             .map_err(|fault| decision::refusal(home.entity(), &fault))
     }
-
-    async fn discard(&self, steps: &[Step], trace: Option<TraceContext>) {
-        let (deadline, mut sent) = (Instant::now() + self.leases(DISCARD_LEASES), Vec::new());
-        for step in steps {
-            sent.push(self.send_step(step, "", deadline, trace));
-        }
-        join_all(sent).await;
-    }
 }
 
 /// Checks that the replica leads with a quorum, and holds the home.
@@ -269,11 +267,4 @@ async fn confirm_leadership(
         Some(descriptor) if descriptor.serves(home.keyspace, home.position, epoch) => Ok(()),
         descriptor => Err(ServeError::StaleRoute(descriptor)),
     }
-}
-
-/// Returns the steps that undo the prepares among `votes`.
-fn discards_of(home: &Write, votes: &[Vote]) -> Vec<Step> {
-    let prepared = votes.iter().flatten();
-    let discard = |version| Action::Discard { prepared: version };
-    prepared.map(|it| Step::at(it.entity, home.id, discard(it.version))).collect()
 }

@@ -111,7 +111,7 @@ fn error_of(batch: &Batch, refusal: Refusal, served: v1::Served, map: &ShardMap)
     let invalid = |message: &str| decided(Fault::new(Reason::InvalidArgument, message));
     let shard = map.locate(Position(refusal.entity.position)).id;
     let abort = |cause: AbortCause, what: &str| {
-        let message = format!("shard {shard} {what}: send the batch again under a new request id");
+        let message = format!("the batch was aborted, because shard {shard} {what}");
         Fault::aborted(cause, message).with(metadata::SHARD, shard)
     };
     let fault = match refusal.cause {
@@ -124,13 +124,13 @@ fn error_of(batch: &Batch, refusal: Refusal, served: v1::Served, map: &ShardMap)
                     fault.with_outcome(Outcome::Unknown)
                 }
                 Ok(fault) => decided(fault),
-                Err(_) => abort(AbortCause::Unavailable, "has refused the batch"),
+                Err(_) => abort(AbortCause::Unavailable, "has refused it"),
             }
         }
         Cause::Locked => abort(AbortCause::Locked, "has locked one of the entities for another"),
         Cause::Late => abort(AbortCause::Unavailable, "could not wait for the commit any longer"),
         Cause::Overloaded => abort(AbortCause::Unavailable, "is overloaded"),
-        Cause::Unanswered => abort(AbortCause::Unavailable, "did not prepare in time"),
+        Cause::Unanswered => abort(AbortCause::Unavailable, "is unavailable or too slow"),
         Cause::Conditions(_) => unreachable!("handled by the caller"),
     };
     let Some(part) = batch.part(refusal.entity) else { return fault };

@@ -16,14 +16,13 @@ use coracle_raft::locks::{Lock, Locks};
 use coracle_storage_env::Mutant;
 use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{BatchName, batch_name};
 use crate::router::Router;
 
-/// Leases for one try of a step. An inquiry may first wait for a clock that is two bounds behind.
-const STEP_LEASES: u32 = 4;
-/// Age in leases from which a lock is a problem. Recovery after one death takes at most twelve.
+/// Age in leases from which a lock past its deadline is a problem. With the usual span, recovery
+/// after one death takes at most twelve.
 const OLD_LOCK_LEASES: u32 = 20;
 
 /// What a task looks after.
@@ -118,7 +117,7 @@ impl Router {
         exists: &(dyn Fn(&Locks) -> bool + Sync),
     ) -> Option<StepOutcome> {
         while locks_to_tend(group).is_some_and(|locks| exists(&locks)) {
-            match self.send_step(step, "", Instant::now() + self.leases(STEP_LEASES), None).await {
+            match self.send_cleanup(step, None).await {
                 Ok(outcome) => return Some(outcome),
                 Err(fault) => tracing::debug!(shard = group.shard().0, %fault, "a step has failed"),
             }
@@ -143,7 +142,7 @@ impl Router {
             let Some(locks) = locks_to_tend(&group) else { continue };
             for lock in locks.iter() {
                 let age_ms = now_ms.saturating_sub(HybridTime(lock.version).ms());
-                if age_ms > age_max_ms {
+                if age_ms > age_max_ms && HybridTime(lock.deadline).ms() < now_ms {
                     shards.insert(group.shard().0);
                     homes.insert(map.locate(Position(lock.home.position)).id.0);
                     oldest_ms = oldest_ms.max(age_ms);

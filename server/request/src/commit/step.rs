@@ -1,10 +1,12 @@
 //! Sends a step to the leader of its entity, and serves it there.
 //!
 //! A step passes through the router like a write, so it follows elections, splits and merges. Every
-//! step may be repeated.
+//! step may be repeated. But a repeat needs an entry of its own, and would be just as late. So an
+//! attempt may take all of the step's time, unless the connection breaks or the leader changes.
 
 use std::time::Duration;
 
+use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::trace_context::TraceContext;
@@ -30,6 +32,9 @@ use crate::shard_request::{ShardOp, ShardRequest, at_entity};
 /// Period at whose end records are deleted, so that many share one log entry. Nobody waits for
 /// that. A shard would have to commit 500,000 batches a second to reach its limit of records.
 const FORGET_PERIOD_MS: u64 = 20;
+
+/// Longest wait for a forwarded step: more than `pace` gives the largest among distant nodes.
+const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// Validates a step and finds its shard. Only a prepare needs an open keyspace: the other steps end
 /// locks, which nothing may prevent.
@@ -59,7 +64,25 @@ pub(crate) fn is_cleanup(operation: &Operation) -> bool {
     Step::decode(request.step.clone()).is_ok_and(|step| step.action.is_cleanup())
 }
 
+/// Returns the context of a forwarded step, which may wait longer than a client's request.
+pub(crate) fn forwarded(ctx: RequestContext, timeout_ms: u64) -> RequestContext {
+    let timeout = Duration::from_millis(timeout_ms).min(FORWARDED_TIMEOUT_MAX);
+    match timeout > DEADLINE_MAX {
+        true => RequestContext { deadline: Instant::now() + timeout, ..ctx },
+        false => ctx,
+    }
+}
+
 impl Router {
+    /// Has a step applied that helps a lock or a record to end.
+    pub(super) async fn send_cleanup(
+        &self,
+        step: &Step,
+        trace: Option<TraceContext>,
+    ) -> Result<StepOutcome, Fault> {
+        self.send_step(step, "", Instant::now() + self.timeouts(0).step, trace).await
+    }
+
     /// Has a step applied by `deadline`. Only a prepare needs the name of its `keyspace`.
     pub(super) async fn send_step(
         &self,
@@ -71,7 +94,7 @@ impl Router {
         let (step, keyspace) = (step.encode(), keyspace.to_owned());
         let operation = Operation::Step(v1::StepRequest { step, keyspace, route: None });
         let ctx = RequestContext::internal(deadline.saturating_duration_since(Instant::now()));
-        let ctx = RequestContext { trace, ..ctx };
+        let ctx = RequestContext { trace, deadline, ..ctx };
         match Box::pin(self.execute(operation, &ctx)).await? {
             Answer::Step(answer) => StepOutcome::decode(answer.outcome).map_err(|_| mismatched()),
             _ => Err(mismatched()),
@@ -89,6 +112,10 @@ impl Router {
         let deadline = ctx.deadline;
         if !step.action.is_cleanup() {
             self.admit_part(map, group, &step.write, deadline).await?;
+        }
+        if let Action::Prepare { span_ms, .. } = step.action {
+            let left = Duration::from_millis(span_ms).min(ctx.remaining());
+            self.outwait_checks_at_participant(group, &step.write, left).await;
         }
         if step.action == Action::Forget {
             let started = self.transactions.started;

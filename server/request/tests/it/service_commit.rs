@@ -19,6 +19,7 @@ use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{MergePlan, PrepareMerge};
 use coracle_storage::ReplicaId;
 use coracle_storage_env::failpoint::Failpoint;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::service_harness::{Node, Nodes, fenced, key_on, put, shard_map, shard_of, until};
@@ -35,6 +36,16 @@ fn item(key: &str, kind: Kind, condition: Option<v1::condition::Kind>) -> v1::Co
 
 fn add(key: &str, by: i64) -> v1::CommitItem {
     item(key, Kind::Increment(v1::IncrementOperation { by }), None)
+}
+
+fn check_absent(key: &str) -> v1::CommitItem {
+    let absent = v1::condition::Kind::IfAbsent(true);
+    item(key, Kind::Check(v1::CheckOperation {}), Some(absent))
+}
+
+fn check_present(key: &str) -> v1::CommitItem {
+    let present = v1::condition::Kind::IfPresent(true);
+    item(key, Kind::Check(v1::CheckOperation {}), Some(present))
 }
 
 fn range(prefix: &'static str, keys: u32, version: u64) -> v1::CommitItem {
@@ -234,6 +245,132 @@ async fn a_lock_aborts_batches_delays_writes_and_is_reported_when_old() {
     assert_eq!(stored.reason, Reason::TransactionAborted, "{stored}");
     nodes.two.put(put(&key_on(3), "1")).await.unwrap();
     assert_eq!(balances(&nodes).await, [None, Some(1)]);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_participant_aborts_at_most_the_first_batch() {
+    for (delay_ms, aborts) in [(2_000, 0), (4_000, 1)] {
+        let nodes = Nodes::start().await;
+        nodes.two.apply_delay_ms.store(delay_ms, Ordering::SeqCst);
+        for _ in 0..aborts {
+            let fault = commit(&nodes.one, transfer()).await.unwrap_err();
+            assert_eq!(fault.abort_cause(), Some(AbortCause::Unavailable), "{fault}");
+            until(|| nodes.two.router.locked_entities() == 1).await;
+            unlocked(&nodes).await;
+            // The step that recovery has sent too.
+            sleep(Duration::from_millis(2 * delay_ms)).await;
+        }
+        assert!(commit(&nodes.one, transfer()).await.unwrap().applied, "{delay_ms}");
+        nodes.two.apply_delay_ms.store(0, Ordering::SeqCst);
+        unlocked(&nodes).await;
+        assert_eq!(balances(&nodes).await, [Some(-5), Some(5)]);
+        nodes.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_waits_for_no_slow_vote_whose_lock_is_then_discarded() {
+    let nodes = Nodes::start().await;
+    nodes.two.apply_delay_ms.store(1_000, Ordering::SeqCst);
+    let (mut request, began) = (transfer(), Instant::now());
+    request.items.push(check_present(&key_on(2)));
+    let answer = commit(&nodes.one, request).await.unwrap();
+    assert!(answer.results[2].condition_failed && began.elapsed() < Duration::from_secs(1));
+    nodes.two.apply_delay_ms.store(0, Ordering::SeqCst);
+    sleep(Duration::from_secs(1)).await;
+    let group = nodes.two.host.group(ShardId(3)).unwrap();
+    assert!(group.locks().is_empty(), "the lock lasts until its deadline");
+    assert_eq!(balances(&nodes).await, [None, None]);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_participant_is_unavailable_and_holds_up_other_entities_only_once() {
+    for is_paused in [false, true] {
+        let nodes = Nodes::start().await;
+        nodes.net.cut.store(!is_paused, Ordering::SeqCst);
+        nodes.net.ignore.store(if is_paused { usize::MAX } else { 0 }, Ordering::SeqCst);
+        let mut request = transfer();
+        request.items.push(add(&key_on(2), 1));
+        for is_first in [true, false, false] {
+            let began = Instant::now();
+            let never_locked = async {
+                until(|| !is_first && nodes.one.router.locked_entities() > 0).await;
+                panic!("the healthy entity is locked again");
+            };
+            let fault = tokio::select! {
+                answer = commit(&nodes.one, request.clone()) => answer.unwrap_err(),
+                () = never_locked => unreachable!(),
+            };
+            assert_eq!(fault.abort_cause(), Some(AbortCause::Unavailable), "{fault}");
+            assert_eq!(fault.number(metadata::SHARD), Some(3), "{fault}");
+            assert!(fault.message.contains("shard 3 is unavailable"), "{fault}");
+            unlocked(&nodes).await;
+            assert!(began.elapsed() < Duration::from_millis(if is_paused { 3_500 } else { 2_000 }));
+        }
+        nodes.net.cut.store(false, Ordering::SeqCst);
+        nodes.net.ignore.store(0, Ordering::SeqCst);
+        assert!(commit(&nodes.one, request).await.unwrap().applied);
+        assert_eq!(balances(&nodes).await, [Some(-5), Some(5)]);
+        nodes.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overlapping_checks_do_not_starve_a_batch_that_writes() {
+    let nodes = Nodes::start().await;
+    let prices = [key_on(3), key_on(4)];
+    for price in &prices {
+        nodes.two.put(put(price, "0")).await.unwrap();
+    }
+    // A check lock lasts for a commit on node 1.
+    nodes.one.apply_delay_ms.store(100, Ordering::SeqCst);
+    let keys = (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) <= 2);
+    let order = async |(at, key): (u64, String)| {
+        sleep(Duration::from_millis(at * 13)).await;
+        loop {
+            let items = [add(&key, 1)].into_iter().chain(prices.iter().map(|it| check_present(it)));
+            let _ = commit(&nodes.one, batch(items.collect())).await;
+            sleep(Duration::from_millis(at * 7)).await;
+        }
+    };
+    let change_prices = async {
+        // The first price is the home, and then a participant like the second.
+        for home in [None, Some(add(&key_on(1), 1))] {
+            let items = home.into_iter().chain(prices.iter().map(|price| add(price, 1)));
+            let (request, mut aborts) = (batch(items.collect()), 0);
+            sleep(Duration::from_secs(1)).await;
+            until(|| nodes.two.router.locked_entities() == 2).await;
+            while let Err(fault) = commit(&nodes.one, request.clone()).await {
+                aborts += 1;
+                assert!(aborts < 3, "{fault}");
+                sleep(Duration::from_millis(330)).await;
+            }
+        }
+    };
+    tokio::select! { _ = join_all((0..).zip(keys.take(16)).map(order)) => {}, () = change_prices => {} }
+    for price in &prices {
+        assert_eq!(nodes.two.value(price).await.as_deref(), Some("2"));
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_that_write_what_the_other_checks_wait_only_briefly() {
+    let nodes = Nodes::start().await;
+    // Each batch locks the entity on its home's node at once, and meets the other's lock later.
+    nodes.net.step_delay_ms.store(20, Ordering::SeqCst);
+    let skew = |[home, checked, written]: [u64; 3]| {
+        batch(vec![add(&key_on(home), 1), check_absent(&key_on(checked)), add(&key_on(written), 1)])
+    };
+    let began = Instant::now();
+    let (one, two) =
+        tokio::join!(commit(&nodes.one, skew([1, 2, 4])), commit(&nodes.two, skew([3, 4, 2])));
+    assert!(began.elapsed() < Duration::from_millis(250), "{:?}", began.elapsed());
+    let causes = [one, two].map(|answer| answer.err().and_then(|fault| fault.abort_cause()));
+    assert!(causes.contains(&Some(AbortCause::Locked)), "{causes:?}");
+    unlocked(&nodes).await;
     nodes.stop().await;
 }
 

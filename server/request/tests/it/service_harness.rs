@@ -119,6 +119,8 @@ pub(crate) struct TestNet {
     pub(crate) starting: AtomicU64,
     /// Delay of gets.
     pub(crate) get_delay_ms: AtomicU64,
+    /// Delay of the steps of batches.
+    pub(crate) step_delay_ms: AtomicU64,
     pub(crate) forwards: AtomicUsize,
     /// Reason with which the next forwarded request is rejected.
     pub(crate) reject_next: Mutex<Option<Reason>>,
@@ -180,6 +182,7 @@ impl Forwarder for TestForwarder {
                     later
                 }
                 Ok(Some(Operation::Get(_))) => net.get_delay_ms.load(Ordering::SeqCst),
+                Ok(Some(Operation::Step(_))) => net.step_delay_ms.load(Ordering::SeqCst),
                 _ => 0,
             };
             let served = async {

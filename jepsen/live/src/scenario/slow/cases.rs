@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use coracle_client::admin::{NewKeyspace, NodeStatus};
-use coracle_client::{Client, EntityRule, Operation, ShardId};
+use coracle_client::{Client, EntityRule, ErrorKind, Operation, ShardId};
 use coracle_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 use futures_util::future::LocalBoxFuture;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::faults::{ALL, Testbed};
 use crate::testbed::noise::noise;
@@ -20,6 +20,8 @@ const THIN_BYTES_PER_SECOND: u64 = 125_000;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(180);
 /// Deadline of a step that waits for slow nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Batches over several entities that each case commits.
+const BATCHES: usize = 3;
 /// Longer than the 20 s after which a node takes its disk for hung.
 const PAUSE: Duration = Duration::from_secs(25);
 /// A node's share of a core.
@@ -152,6 +154,16 @@ pub(super) const CASES: &[Case] = &[
     },
 ];
 
+/// Commits small batches over two entities, while a case's slowness lasts.
+pub(super) async fn commit_batches(testbed: &mut Testbed) -> Result<(), String> {
+    for number in 0..BATCHES {
+        let puts = ["batch-a", "batch-b"].map(|key| Operation::put(key, number.to_string()));
+        commit(testbed.cluster.client(), &puts, STEP_TIMEOUT).await?;
+    }
+    testbed.say(&format!("{BATCHES} batches over two entities are acknowledged"));
+    Ok(())
+}
+
 async fn leader_syncs(testbed: &mut Testbed) -> Result<(), String> {
     testbed.delay_syncs(&[0], "log", Some(SYNC))?;
     testbed.require_first_is_replaced().await
@@ -203,6 +215,11 @@ async fn large_entry(testbed: &mut Testbed) -> Result<(), String> {
     let written = batch.timeout(TRANSFER_TIMEOUT).await.map(drop);
     written.map_err(|error| format!("the batch: {error}"))?;
     testbed.say("the batch is acknowledged");
+    wait_applied_by_all(testbed).await?;
+    // Its prepare takes longer than a lock usually lasts.
+    let puts = [Operation::put("index/e", "1"), put(0)].map(|put| put.keyspace("large"));
+    commit(&client, &puts, TRANSFER_TIMEOUT).await?;
+    testbed.say("a batch of 1 MiB over two entities is acknowledged");
     wait_applied_by_all(testbed).await
 }
 
@@ -293,6 +310,20 @@ async fn stalled_watches(testbed: &mut Testbed) -> Result<(), String> {
         put_large(testbed.cluster.client(), number, 900_000).await?;
     }
     Ok(())
+}
+
+/// Applies a batch, and repeats it only while it is refused with `OVERLOADED`.
+async fn commit(client: &Client, puts: &[Operation], within: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + within;
+    loop {
+        match client.batch(puts.to_vec()).timeout(within).await {
+            Ok(_) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::Overloaded && Instant::now() < deadline => {
+                sleep(Duration::from_millis(250)).await;
+            }
+            Err(error) => return Err(format!("a batch over two entities: {error}")),
+        }
+    }
 }
 
 async fn put_large(client: &Client, number: u64, bytes: usize) -> Result<(), String> {
