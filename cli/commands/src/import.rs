@@ -1,7 +1,8 @@
 //! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
 //! can resume. `source` opens the file, `table` detects its format, `record` parses it, `writes`
 //! sends the records, `pace` adapts that to the cluster, and `state` saves progress. `json_list`,
-//! `dynamodb` and `redis` parse the dumps of other stores.
+//! `dynamodb` and `redis` parse the dumps of other stores, and `members` an application's JSON lines.
+//! `row_checks` refuses or warns of a row that may be misread.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
@@ -10,7 +11,9 @@ mod options;
 mod json_head;
 mod redis_row;
 pub mod table;
+mod row_checks;
 pub mod record;
+mod members;
 mod json_list;
 mod dynamodb;
 mod redis;
@@ -42,7 +45,6 @@ pub use options::{ImportOptions, OnBad};
 pub use repeats::Repeats;
 
 use bad::BadRecords;
-use dynamodb::Attributes;
 use record::{Parsed, Position};
 use source::{Input, Source, open_source, records, skip_imported};
 use table::Layout;
@@ -74,6 +76,9 @@ pub struct ImportState {
     /// Records that had expired since they were exported.
     #[serde(default)]
     pub expired: u64,
+    /// Records written with an expiry.
+    #[serde(default)]
+    pub expiring: u64,
     /// The file that holds the bad records, if any.
     #[serde(default)]
     pub bad_file: Option<PathBuf>,
@@ -90,11 +95,20 @@ pub struct ImportState {
     pub repeats: Repeats,
 }
 
+impl ImportState {
+    /// Returns the format as `--format` names it, without the columns.
+    fn format_name(&self) -> &str {
+        self.format.split(' ').next().unwrap_or_default()
+    }
+}
+
 #[derive(Serialize)]
-struct Summary {
+struct Summary<'a> {
+    format: &'a str,
     records: u64,
     skipped: u64,
     expired: u64,
+    expiring: u64,
     repeated: u64,
     #[serde(rename = "badFile", skip_serializing_if = "Option::is_none")]
     bad_file: Option<PathBuf>,
@@ -127,9 +141,10 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
     let started = Instant::now();
     let state = import_all(&options, &keyspace, output).await?;
     let seconds = started.elapsed().as_secs_f64();
-    let ImportState { records, skipped, expired, repeats, .. } = state;
+    let ImportState { records, skipped, expired, expiring, repeats, .. } = state;
     let (repeated, bad_file) = (repeats.records, state.bad_file.clone());
-    let view = Summary { records, skipped, expired, repeated, bad_file, seconds };
+    let format = state.format_name();
+    let view = Summary { format, records, skipped, expired, expiring, repeated, bad_file, seconds };
     output.item("Import", &view, || describe(&state, keyspace.name()))?;
     verdict(&state)
 }
@@ -154,6 +169,13 @@ fn describe(state: &ImportState, keyspace: &str) -> String {
             text.push_str(&format!(", {what}"));
         }
     }
+    let format = match state.format_name() {
+        // A spreadsheet's file can look like an export, whose backslashes mean something else.
+        "tsv" => "tsv with escapes",
+        format => format,
+    };
+    let expiring = count_of(state.expiring, "key");
+    text.push_str(&format!("; read as {format}; {expiring} got an expiry"));
     if let Some(path) = &state.bad_file {
         text.push_str(&format!("; bad records saved to {}", path.display()));
     }
@@ -176,24 +198,24 @@ pub async fn import_all(
     output: &Output,
 ) -> Result<ImportState, Failure> {
     let owned = options.clone();
-    let Source { reader, layout, attributes, warning, spool } =
+    let Source { reader, layout, selection, warning, spool } =
         run_blocking(move || open_source(&owned)).await??;
     if let Some(warning) = warning {
-        output.note(&format!("{}: {warning}", options.file.display()));
+        output.note(&format!("warning: {}: {warning}", options.file.display()));
     }
-    let format = attributes.as_ref().map_or_else(|| layout.name(), Attributes::name);
+    let format = selection.name(&layout);
     let (stored, fresh) = load_state(options, format, keyspace.name())?;
     let (file, position) = (options.file.clone(), stored.position);
     let (reader, is_unchanged) =
-        run_blocking(move || skip_imported(reader, &file, position, layout.format)).await??;
+        run_blocking(move || skip_imported(reader, &file, position, layout)).await??;
     let initial = if is_unchanged { stored } else { fresh };
     if !is_unchanged {
         let file = options.file.display();
         output.note(&format!("{file} changed since the last import: starting over"));
     }
     let bad = open_bad_records(options, &initial, layout, spool)?;
-    let input = read_ahead(records(reader, layout, attributes, initial.position))?;
-    let mut run = ImportRun::new(options, keyspace, output, initial, bad);
+    let input = read_ahead(records(reader, layout, selection, initial.position))?;
+    let mut run = ImportRun::new(options, keyspace, output, layout.format, initial, bad);
     let mut result = run.write_all(input).await;
     if let Err(failure) = &mut result {
         let next = match &options.resume {
@@ -204,7 +226,17 @@ pub async fn import_all(
     }
     // Save after a failure too, so that acknowledged records are not written again.
     run.save()?;
-    result.map(|()| run.state)
+    let state = result.map(|()| run.state)?;
+    if let Some(column) = &options.table.expires_column
+        && state.records > state.earlier
+        && state.expiring + state.expired == 0
+    {
+        output.note(&format!(
+            "warning: no record has a time in --expires-column {column}, so no key expires. If \
+             the column is wrong, delete the keys before you import them again"
+        ));
+    }
+    Ok(state)
 }
 
 /// Sets up the file for bad records, if requested. A resumed import appends to the same file.
@@ -215,7 +247,7 @@ fn open_bad_records(
     spool: Option<File>,
 ) -> Result<Option<BadRecords>, Failure> {
     let OnBad::Keep(explicit) = &options.on_bad else { return Ok(None) };
-    let mut bad = BadRecords::new(&options.file, spool, layout.format, layout.lines_before)?;
+    let mut bad = BadRecords::new(&options.file, spool, layout)?;
     let stored = initial.bad_file.as_ref().filter(|path| path.exists());
     if let Some(path) = explicit.as_ref().or(stored) {
         bad.set_output(&options.file, path, initial.position.offset > 0)?;

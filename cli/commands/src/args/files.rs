@@ -1,5 +1,6 @@
 //! Defines the arguments of `import` and `export`.
 
+use std::fmt;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -22,7 +23,7 @@ pub enum RecordFormat {
     Etcd,
     /// Output of consul kv export (import only)
     Consul,
-    /// Export of a table in DynamoDB JSON; needs --key-column (import only)
+    /// Export or scan of a table in DynamoDB JSON; needs --key-column (import only)
     Dynamodb,
     /// Key, value and expiry time per line, from redis-cli --csv (import only)
     Redis,
@@ -37,16 +38,25 @@ pub enum Column {
     Name(String),
 }
 
+impl fmt::Display for Column {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Column::Number(number) => write!(formatter, "{number}"),
+            Column::Name(name) => formatter.write_str(name),
+        }
+    }
+}
+
 /// Mapping of table columns to records.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Args)]
 pub struct Table {
-    /// Key column, by name or number (default: key, or 1 for tsv)
+    /// Key column or JSON member, by name or number (default: key, or 1 for tsv)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub key_column: Option<Column>,
     /// Sort key of a DynamoDB table, appended to the key after a /
     #[arg(long, value_name = "NAME")]
     pub sort_column: Option<String>,
-    /// Value column, by name or number (default: value, or 2 for tsv)
+    /// Value column or JSON member (default: value, 2 for tsv, or the whole JSON object with --key-column)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub value_column: Option<Column>,
     /// Column with the expiry time, in milliseconds since 1970 (seconds for dynamodb)

@@ -11,6 +11,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::args::RecordFormat;
 use crate::failure::Failure;
 
+use super::table::Layout;
+
 /// Chunk size for copying, because a record may be larger than memory.
 const COPY_BYTES: u64 = 1 << 20;
 
@@ -78,6 +80,8 @@ pub(super) struct BadRecords {
     /// If `input` is a spool file, the offset up to which it has been freed.
     freed: Option<u64>,
     header_lines: u64,
+    /// Whether the records are DynamoDB's items, which an import recognizes only in their list.
+    is_scan: bool,
     output: BadFile,
 }
 
@@ -129,19 +133,19 @@ impl Candidates {
 }
 
 impl BadRecords {
-    /// Creates a writer for a source with `header_lines` header lines. `spool` is the spool file if
-    /// the source is not a regular file.
+    /// Creates a writer for a source. `spool` is the spool file if the source is not a regular file.
     pub(super) fn new(
         source: &Path,
         spool: Option<File>,
-        format: RecordFormat,
-        header_lines: u64,
+        layout: Layout,
     ) -> Result<BadRecords, Failure> {
+        let Layout { format, lines_before: header_lines, .. } = layout;
+        let is_scan = format == RecordFormat::Dynamodb && layout.has_objects();
         let freed = spool.is_some().then_some(HEADER_BYTES);
         let output = BadFile::Pending(Candidates::of(source, spool.is_none(), format));
         let input = spool.map_or_else(|| File::open(source), Ok);
         let input = input.map_err(|error| Failure::io("read", source, &error))?;
-        Ok(BadRecords { input, freed, header_lines, output })
+        Ok(BadRecords { input, freed, header_lines, is_scan, output })
     }
 
     /// Sets the output file, either appending to it or truncating it.
@@ -218,10 +222,16 @@ impl BadRecords {
             OffsetReader { file: &self.input, offset: bytes.start }.take(bytes.end - bytes.start);
         let mut text = Vec::new();
         let mut last = b'\n';
+        if self.is_scan {
+            io::Write::write_all(&mut output, b"{\"Items\":[")?;
+        }
         while (&mut input).take(COPY_BYTES).read_to_end(&mut text)? > 0 {
             last = *text.last().unwrap_or(&last);
             io::Write::write_all(&mut output, &text)?;
             text.clear();
+        }
+        if self.is_scan {
+            io::Write::write_all(&mut output, b"]}")?;
         }
         if last == b'\n' { Ok(()) } else { io::Write::write_all(&mut output, b"\n") }
     }
@@ -245,12 +255,16 @@ impl Read for OffsetReader<'_> {
 mod tests {
     use super::*;
 
+    fn csv() -> Layout {
+        Layout { lines_before: 1, ..RecordFormat::Csv.into() }
+    }
+
     #[test]
     fn bad_records_are_kept_under_their_header() {
         let dir = tempfile::tempdir().unwrap();
         let (source, path) = (dir.path().join("a.csv"), dir.path().join("bad.csv"));
         std::fs::write(&source, "key,value\na\nb,2\nc").unwrap();
-        let open = || BadRecords::new(&source, None, RecordFormat::Csv, 1).unwrap();
+        let open = || BadRecords::new(&source, None, csv()).unwrap();
         let named = |append| {
             let mut bad = open();
             bad.set_output(&source, &path, append).unwrap();
@@ -269,7 +283,7 @@ mod tests {
         let source = dir.path().join("a.csv");
         std::fs::write(&source, "key,value\na\nb,2\n").unwrap();
         for name in ["a.bad.csv", "a.bad-2.csv"] {
-            let mut bad = BadRecords::new(&source, None, RecordFormat::Csv, 1).unwrap();
+            let mut bad = BadRecords::new(&source, None, csv()).unwrap();
             assert!(bad.path().is_none() && !dir.path().join(name).exists());
             bad.save(10..12).unwrap();
             assert_eq!(bad.path(), Some(&*dir.path().join(name)));
@@ -284,7 +298,8 @@ mod tests {
         let mut read = Vec::new();
         spool.read_to_end(&mut read).unwrap();
         assert_eq!(read, text);
-        let mut bad = BadRecords::new(Path::new("-"), Some(file), RecordFormat::Tsv, 0).unwrap();
+        let mut bad =
+            BadRecords::new(Path::new("-"), Some(file), RecordFormat::Tsv.into()).unwrap();
         let at = 66 << 20;
         bad.release_before(at);
         let dir = tempfile::tempdir().unwrap();

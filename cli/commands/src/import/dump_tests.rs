@@ -1,5 +1,7 @@
 //! Tests importing the dumps of other stores, from the file to the keys of a fake cluster.
 
+use std::sync::{Arc, Mutex};
+
 use coracle_client::testing::FakeCluster;
 use futures_util::TryStreamExt;
 
@@ -26,11 +28,28 @@ const DYNAMODB: &str = concat!(
     "\n"
 );
 
+const SCAN: &str = r#"{
+    "Items": [
+        { "id": { "S": "a" }, "name": { "S": "Ann]" } },
+        { "id": { "S": "b" }, "name": { "L": [{ "N": "1.50" }] } }
+    ],
+    "Count": 2,
+    "ScannedCount": 2,
+    "ConsumedCapacity": { "TableName": "people", "CapacityUnits": 0.5 }
+}
+"#;
+
+fn column(name: &str) -> Option<Column> {
+    Some(Column::Name(name.to_owned()))
+}
+
 struct Testbed {
     cluster: FakeCluster,
     keyspace: Keyspace,
     options: ImportOptions,
     dir: tempfile::TempDir,
+    /// The messages of the last import.
+    notes: Arc<Mutex<String>>,
 }
 
 impl Testbed {
@@ -50,12 +69,20 @@ impl Testbed {
         let keyspace = cluster.client().await.keyspace("default");
         // The response carries the fake cluster's time.
         keyspace.get("a").await.unwrap();
-        Testbed { keyspace, cluster, options, dir }
+        Testbed { keyspace, cluster, options, dir, notes: Arc::default() }
     }
 
     async fn import(&self, text: &str) -> Result<ImportState, Failure> {
         std::fs::write(&self.options.file, text).unwrap();
-        import_all(&self.options, &self.keyspace, &Output::new(&Global::default())).await
+        let notes = self.notes.clone();
+        notes.lock().unwrap().clear();
+        let output = Output::new(&Global::default())
+            .with_listener(move |note| notes.lock().unwrap().push_str(note));
+        import_all(&self.options, &self.keyspace, &output).await
+    }
+
+    fn notes(&self) -> String {
+        self.notes.lock().unwrap().clone()
     }
 
     /// Returns `key=value` for all keys.
@@ -133,7 +160,6 @@ async fn dynamodb_items_keep_their_digits() {
     let mut bench = Testbed::new().await;
     let failure = bench.import(DYNAMODB).await.unwrap_err();
     assert!(failure.what.contains("--key-column") && failure.what.contains("at, data, id"));
-    let column = |name: &str| Some(Column::Name(name.to_owned()));
     bench.options.table.key_column = column("id");
     bench.options.table.expires_column = column("ttl");
     bench.import(DYNAMODB).await.unwrap();
@@ -151,6 +177,123 @@ async fn dynamodb_items_keep_their_digits() {
     let entry = bench.keyspace.get("a/7").await.unwrap().unwrap();
     assert_eq!(entry.value, &b"\xff\0"[..]);
     assert!(entry.expires_at_ms.unwrap().abs_diff(seconds * 1_000) < 60_000);
+}
+
+#[tokio::test]
+async fn a_wrong_name_of_the_time_to_live_is_refused_or_warned_of() {
+    let mut bench = Testbed::new().await;
+    let seconds = bench.cluster.now_ms() / 1_000 + 3_600;
+    let item = DYNAMODB.replace("\"0\"", &format!("\"{seconds}\""));
+    bench.options.table.key_column = column("id");
+    bench.options.table.expires_column = column("TTL");
+    assert!(bench.import(&item).await.unwrap_err().what.contains("has ttl, not TTL"));
+    bench.options.table.expires_column = column("expires");
+    assert_eq!(bench.import(&item).await.unwrap().expiring, 0);
+    assert!(bench.notes().contains("--expires-column expires"), "{}", bench.notes());
+    bench.options.table.expires_column = column("ttl");
+    let result = describe(&bench.import(&item).await.unwrap(), "k");
+    assert_eq!(result, "1 record in keyspace k; read as dynamodb; 1 key got an expiry");
+    assert_eq!(bench.notes(), "");
+}
+
+#[tokio::test]
+async fn items_with_odd_times_can_be_kept_as_the_error_says() {
+    for is_ms in [true, false] {
+        let mut bench = Testbed::new().await;
+        let time = if is_ms { bench.cluster.now_ms() } else { 3_600 };
+        let scan = SCAN.replace("\"a\" },", &format!(r#""a" }}, "ttl": {{"N":"{time}"}},"#));
+        bench.options.table.key_column = column("id");
+        bench.options.table.expires_column = column("ttl");
+        let what = bench.import(&scan).await.unwrap_err().what;
+        assert!(what.contains("dump:3") && what.contains("without --expires-column"), "{what}");
+        assert_eq!(what.contains("is in milliseconds"), is_ms, "{what}");
+        bench.options.on_bad = OnBad::Keep(None);
+        let saved = bench.import(&scan).await.unwrap().bad_file.unwrap();
+        bench.options.table.expires_column = None;
+        bench.import(&std::fs::read_to_string(saved).unwrap()).await.unwrap();
+        assert_eq!(bench.keys().await.len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_scan_of_dynamodb_is_read_if_it_is_whole() {
+    let mut bench = Testbed::new().await;
+    assert!(bench.import(SCAN).await.unwrap_err().what.ends_with("has: id, name"));
+    bench.options.table.key_column = column("id");
+    bench.options.table.value_column = column("name");
+    for more in [r#""LastEvaluatedKey":{"id":{"S":"b"}},"Count""#, r#""NextToken":"e30=","Count""#]
+    {
+        let page = SCAN.replace("\"Count\"", more);
+        assert!(bench.import(&page).await.unwrap_err().what.contains("more items"), "{page}");
+        assert_eq!(bench.import(&format!("{page}{SCAN}")).await.unwrap().records, 4);
+    }
+    assert!(bench.import(&SCAN[..SCAN.len() - 9]).await.unwrap_err().what.contains("middle"));
+    assert_eq!(bench.keys().await, ["a=Ann]", "b=[1.50]"]);
+    assert_eq!(bench.import(r#"{"Count":0,"Items":[]}"#).await.unwrap().records, 0);
+
+    bench.options.resume = Some(bench.dir.path().join("state"));
+    for (limit, earlier, records) in [(Some(1), 0, 1), (None, 1, 2), (None, 2, 2)] {
+        bench.options.limit = limit;
+        let state = bench.import(SCAN).await.unwrap();
+        assert_eq!((state.earlier, state.records), (earlier, records));
+    }
+}
+
+#[tokio::test]
+async fn an_empty_part_of_an_export_has_no_records() {
+    let mut bench = Testbed::new().await;
+    bench.options.table.key_column = column("id");
+    bench.options.table.sort_column = Some("at".to_owned());
+    bench.options.table.expires_column = column("ttl");
+    assert_eq!((bench.import("").await.unwrap().records, bench.notes()), (0, String::new()));
+}
+
+#[tokio::test]
+async fn members_of_json_lines_keep_their_text() {
+    let mut bench = Testbed::new().await;
+    let line =
+        r#"{"id": 12345678901234567890123, "n\u0061me": "Zo\u00eb\n", "z": {"b":1.10,"a":"},"}}"#;
+    bench.options.table.key_column = column("id");
+    for (name, value) in
+        [(None, line), (column("name"), "Zoë\n"), (column("z"), r#"{"b":1.10,"a":"},"}"#)]
+    {
+        bench.options.table.value_column = name;
+        bench.import(&format!("{line}\r\n")).await.unwrap();
+        let entry = bench.keyspace.get("12345678901234567890123").await.unwrap().unwrap();
+        assert_eq!(entry.value, value);
+    }
+    bench.options.table.expires_column = column("end");
+    let later = bench.cluster.now_ms() + 3_600_000;
+    let lines =
+        format!("{{\"id\":1,\"z\":1,\"end\":{later}}}\n{{\"id\":2,\"z\":1,\"end\":null}}\n");
+    let state = bench.import(&lines).await.unwrap();
+    assert_eq!((state.records, state.expiring), (2, 1));
+    for (line, why) in [
+        (r#"{"id":1}"#, "no member z, only: id"),
+        (r#"{"id":null,"z":1}"#, "string or a number"),
+        (r#"{"id":1,"z":1,"z":2}"#, "twice"),
+        (r#"{"id":1,"z":1,"End":1}"#, "has End, not end"),
+        (r#"{"id":1,"z":1,"end":"soon"}"#, "not a time"),
+        (r#"{"id":1,"z":1}{"id":2,"z":1}"#, "trailing"),
+    ] {
+        let what = bench.import(line).await.unwrap_err().what;
+        assert!(what.contains("dump:1") && what.contains(why), "{what}");
+    }
+}
+
+#[tokio::test]
+async fn json_lines_are_not_taken_for_a_dump_because_of_one_name() {
+    for member in
+        [r#""flags":0"#, r#""header":{}"#, r#""mod_revision":1"#, r#""Item":{}"#, r#""Items":[]"#]
+    {
+        let mut bench = Testbed::new().await;
+        let line = format!(r#"{{{member},"key":"blue","value":"true"}}"#);
+        let what = bench.import(&line).await.unwrap_err().what;
+        assert!(what.contains("--value-column"), "{what}");
+        bench.options.table.value_column = column("value");
+        bench.import(&line).await.unwrap();
+        assert_eq!(bench.keys().await, ["blue=true"]);
+    }
 }
 
 #[tokio::test]
@@ -175,7 +318,8 @@ async fn redis_rows_are_unescaped_and_their_expiry_is_not_guessed() {
 async fn repeated_keys_are_counted_and_only_bad_records_are_a_failure() {
     let mut bench = Testbed::new().await;
     let state = bench.import("key,value\n1.2E+15,a\nb,b\n1.2E+15,c\n1.2E+15,d\n").await.unwrap();
-    let text = "4 records in keyspace k, 2 of them with a repeated key (first on line 4)";
+    let text = "4 records in keyspace k, 2 of them with a repeated key (first on line 4); \
+        read as csv; 0 keys got an expiry";
     assert_eq!((describe(&state, "k").as_str(), verdict(&state)), (text, Ok(())));
     assert_eq!(bench.keys().await, ["1.2E+15=d", "b=b"]);
 

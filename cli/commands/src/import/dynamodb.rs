@@ -1,4 +1,5 @@
-//! Parses the lines of a DynamoDB export in the format `DYNAMODB_JSON`, each of which is one item.
+//! Parses DynamoDB items: the lines of an export in the format `DYNAMODB_JSON`, and the objects that
+//! `aws dynamodb scan` lists.
 //!
 //! The export does not say which attributes are the table's key, so flags name them.
 
@@ -9,9 +10,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::args::{Column, Encoding, Table};
-use crate::encoding::{decode, escape};
+use crate::encoding::decode;
 
 use super::record::{Lifetime, Record};
+use super::{json_head, members};
 
 /// The attributes that make a record.
 #[derive(Clone, Debug)]
@@ -50,18 +52,20 @@ enum Attribute {
 }
 
 impl Attributes {
-    /// Takes the names from the flags. `first_line` of the file helps to choose them.
-    pub(super) fn of(table: &Table, first_line: &[u8]) -> Result<Attributes, String> {
-        let name = |column: &Option<Column>| match column.clone()? {
-            Column::Name(name) => Some(name),
-            Column::Number(number) => Some(number.to_string()),
-        };
+    /// Takes the names from the flags. The file's first bytes, `head`, help to choose them.
+    pub(super) fn of(table: &Table, head: &[u8]) -> Result<Attributes, String> {
+        let name = |column: &Option<Column>| column.as_ref().map(Column::to_string);
         let key = name(&table.key_column).ok_or_else(|| {
-            let item = serde_json::from_slice(first_line).map(|line: Line| names(&line.item));
+            let outer = json_head::members(head);
+            let item = outer.iter().find(|(name, _)| name == "Item" || name == "Items");
+            let item = json_head::members(item.map_or(head, |(_, text)| text));
+            let mut names: Vec<&str> = item.iter().map(|(name, _)| name.as_str()).collect();
+            names.sort_unstable();
+            let hint = if names.is_empty() { "" } else { ". The first item has: " };
             format!(
-                "a DynamoDB export does not name its key: pass the partition key as --key-column \
-                 NAME, and a sort key as --sort-column NAME{}",
-                item.map(|names| format!(". The first item has: {names}")).unwrap_or_default()
+                "DynamoDB's items do not name their key: pass the partition key as --key-column \
+                 NAME, and a sort key as --sort-column NAME{hint}{}",
+                members::list(names.into_iter())
             )
         })?;
         let (value, expires) = (name(&table.value_column), name(&table.expires_column));
@@ -75,12 +79,26 @@ impl Attributes {
         format!("dynamodb (attributes {}, {})", self.key, others.join(", "))
     }
 
-    /// Parses one line.
+    /// Parses one line of an export.
     pub(super) fn parse(&self, line: &[u8]) -> Result<Record, String> {
         let Line { item } = serde_json::from_slice(line)
             .map_err(|error| format!("not an item of a full export in DynamoDB JSON: {error}"))?;
+        self.record(&item)
+    }
+
+    /// Parses one item of a scan.
+    pub(super) fn parse_item(&self, text: &[u8]) -> Result<Record, String> {
+        let item = serde_json::from_slice(text)
+            .map_err(|error| format!("not an item in DynamoDB JSON: {error}"))?;
+        self.record(&item)
+    }
+
+    fn record(&self, item: &Item) -> Result<Record, String> {
+        let names = || item.keys().map(String::as_str);
         let bytes = |name: &String| match item.get(name) {
-            None => Err(format!("the item has no attribute {name}, only: {}", names(&item))),
+            None => {
+                Err(format!("the item has no attribute {name}, only: {}", members::list(names())))
+            }
             Some(Attribute::S(text) | Attribute::N(text)) => Ok(text.clone().into_bytes()),
             Some(Attribute::B(text)) => decode(Encoding::Base64, text),
             Some(other) => json(other).map(String::into_bytes),
@@ -92,19 +110,16 @@ impl Attributes {
         }
         let value = match &self.value {
             Some(name) => bytes(name)?,
-            None => object(&item)?.into_bytes(),
+            None => object(item)?.into_bytes(),
         };
-        let lifetime = match self.expires.as_ref().and_then(|name| item.get(name)) {
-            Some(Attribute::N(seconds)) => lifetime(seconds)?,
+        let lifetime = match self.expires.as_ref().map(|name| (name, item.get(name))) {
+            Some((_, Some(Attribute::N(seconds)))) => lifetime(seconds)?,
+            Some((name, None)) => members::check_case(name, names()).map(|()| Lifetime::Forever)?,
             // DynamoDB ignores a time of another type too.
             _ => Lifetime::Forever,
         };
         Ok(Record { key: Bytes::from(key), value: Bytes::from(value), lifetime })
     }
-}
-
-fn names(item: &Item) -> String {
-    item.keys().take(12).map(|name| escape(name.as_bytes())).collect::<Vec<_>>().join(", ")
 }
 
 /// Converts seconds since 1970. Applications write 0 for "never".

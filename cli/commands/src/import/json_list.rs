@@ -1,5 +1,5 @@
-//! Reads the dumps of etcd and Consul, whose records are the objects of a JSON list. It holds one
-//! object at a time, because a dump may be a single line of gigabytes.
+//! Reads the dumps of etcd and Consul and the scans of DynamoDB, whose records are the objects of a
+//! JSON list. It holds one object at a time, because a dump may be a single line of gigabytes.
 //!
 //! It also reads such objects without their list, as a file of bad records has them.
 
@@ -12,20 +12,23 @@ use serde::de::IgnoredAny;
 use crate::args::{Encoding, RecordFormat};
 use crate::encoding::decode;
 
-use super::json_head::Nesting;
+use super::dynamodb::Attributes;
+use super::json_head::{self, Nesting};
 use super::record::{Lifetime, Parsed, Position, RECORD_BYTES_MAX, Record, too_long};
 use super::table::{BYTE_ORDER_MARK, Layout};
 
-/// Bytes examined after a list. etcd adds only `more` and `count` there.
-const TAIL_BYTES_MAX: usize = 256;
+/// Bytes examined after a list. Counts and one key follow there, which take a few KiB at most.
+const TAIL_BYTES_MAX: usize = 64 << 10;
 
 /// An iterator over a dump's records.
 pub(super) struct JsonList<R> {
     reader: R,
     format: RecordFormat,
+    /// The attributes to read, if the dump is from DynamoDB.
+    attributes: Option<Attributes>,
     position: Position,
     is_in_list: bool,
-    /// Whether etcd said that it has more keys than the last list.
+    /// Whether the store said that it has more keys than the last list.
     has_more: bool,
     has_warned: bool,
 }
@@ -45,9 +48,15 @@ struct Pair {
 
 impl<R: BufRead> JsonList<R> {
     /// Creates the iterator. `reader` must be at `position`: the start, or the end of a record.
-    pub(super) fn new(reader: R, layout: Layout, position: Position) -> JsonList<R> {
+    pub(super) fn new(
+        reader: R,
+        layout: Layout,
+        attributes: Option<Attributes>,
+        position: Position,
+    ) -> JsonList<R> {
         let (format, is_in_list) = (layout.format, layout.is_list && position.offset > 0);
-        JsonList { reader, format, position, is_in_list, has_more: false, has_warned: false }
+        let (has_more, has_warned) = (false, false);
+        JsonList { reader, format, attributes, position, is_in_list, has_more, has_warned }
     }
 
     fn next_record(&mut self) -> io::Result<Option<Parsed>> {
@@ -58,12 +67,19 @@ impl<R: BufRead> JsonList<R> {
             match self.read_while(is_filler)? {
                 None if self.is_in_list => return Err(cut_off()),
                 None if self.has_more => {
-                    return Err(invalid("etcd has more keys than it holds: dump without --limit"));
+                    return Err(invalid(match self.format {
+                        RecordFormat::Etcd => {
+                            "etcd has more keys than it holds: dump without --limit"
+                        }
+                        _ => {
+                            "the table has more items than it holds: scan without --max-items, \
+                              --limit and --no-paginate"
+                        }
+                    }));
                 }
                 None => return Ok(None),
                 Some(b'[') if !self.is_in_list => {
-                    let mut is_first = true;
-                    self.read_while(|_| std::mem::take(&mut is_first))?;
+                    self.skip_byte()?;
                     self.is_in_list = true;
                 }
                 Some(b']') => self.read_tail()?,
@@ -80,23 +96,34 @@ impl<R: BufRead> JsonList<R> {
         }
     }
 
-    /// Reads from the end of a list to the next dump, if several were appended to one file.
+    /// Reads from the end of a list to the end of the object around it, if there is one.
     fn read_tail(&mut self) -> io::Result<()> {
-        let mut tail = String::new();
+        (self.is_in_list, self.has_more) = (false, false);
+        self.skip_byte()?;
+        let next = self.read_while(|byte| byte.is_ascii_whitespace())?;
+        if self.format == RecordFormat::Consul || !matches!(next, Some(b',' | b'}')) {
+            return Ok(());
+        }
+        let (mut tail, mut nesting) = (b"{".to_vec(), Nesting::in_object());
         self.read_while(|byte| {
-            if !byte.is_ascii_whitespace() && tail.len() < TAIL_BYTES_MAX {
-                tail.push(char::from(byte));
+            let is_inside = nesting.depth > 0;
+            if is_inside {
+                nesting.advance(byte);
+                tail.extend((tail.len() < TAIL_BYTES_MAX).then_some(byte));
             }
-            !matches!(byte, b'{' | b'[')
+            is_inside
         })?;
-        (self.is_in_list, self.has_more) = (false, tail.contains("\"more\":true"));
-        Ok(())
+        self.has_more = json_head::members(&tail).iter().any(|(name, text)| {
+            matches!(name.as_str(), "more" | "LastEvaluatedKey" | "NextToken")
+                && !matches!(*text, b"false" | b"null")
+        });
+        if nesting.depth > 0 { Err(cut_off()) } else { Ok(()) }
     }
 
-    /// Reads an object. Returns `None` for the one around etcd's list, and stops before the list.
+    /// Reads an object. Returns `None` for the one around a list, and stops before the list.
     fn read_object(&mut self) -> io::Result<Option<Parsed>> {
         let (line, start) = (self.position.lines + 1, self.position.offset);
-        let may_hold_list = self.format == RecordFormat::Etcd && !self.is_in_list;
+        let may_hold_list = self.format != RecordFormat::Consul && !self.is_in_list;
         let (mut text, mut nesting) = (Vec::new(), Nesting::default());
         let mut is_complete = false;
         let next = self.read_while(|byte| {
@@ -113,20 +140,27 @@ impl<R: BufRead> JsonList<R> {
         if !is_complete {
             return next.map(|_| None).ok_or_else(cut_off);
         }
-        let pair = match text.len() > RECORD_BYTES_MAX {
-            true => Err(too_long()),
-            false => {
-                serde_json::from_slice::<Pair>(&text).map_err(|why| format!("not a key: {why}"))
-            }
-        };
-        if pair.as_ref().is_ok_and(|pair| pair.header.is_some()) {
+        let end = self.position;
+        let parsed = |record, warning| Ok(Some(Parsed { line, start, end, record, warning }));
+        if text.len() > RECORD_BYTES_MAX {
+            return parsed(Err(too_long()), None);
+        }
+        if let Some(attributes) = &self.attributes {
+            return parsed(attributes.parse_item(&text), None);
+        }
+        let pair = serde_json::from_slice::<Pair>(&text).map_err(|why| format!("not a key: {why}"));
+        if pair.as_ref().is_ok_and(|pair| pair.header.is_some() && pair.key.is_none()) {
             self.has_more = false;
             return Ok(None);
         }
         let warning = pair.as_ref().ok().and_then(Pair::warning).filter(|_| !self.has_warned);
         self.has_warned |= warning.is_some();
-        let record = pair.and_then(|pair| pair.into_record(self.format));
-        Ok(Some(Parsed { line, start, end: self.position, record, warning }))
+        parsed(pair.and_then(|pair| pair.into_record(self.format)), warning)
+    }
+
+    fn skip_byte(&mut self) -> io::Result<()> {
+        let mut is_first = true;
+        self.read_while(|_| std::mem::take(&mut is_first)).map(drop)
     }
 
     /// Consumes the bytes that `accept` accepts. Returns the next one, or `None` at the end.

@@ -4,17 +4,16 @@ use std::io::{self, BufRead};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::limits::TTL_MAX;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::error::Category;
 
 use crate::args::RecordFormat;
 use crate::encoding::{Text, escape, unescape};
 
-use super::table::{self, BYTE_ORDER_MARK, Layout, Row};
-
-/// Hint for importing a TSV file that a spreadsheet wrote.
-const SHEET_HINT: &str = "for a spreadsheet file use --key-column 1 --value-column 2, plus --skip-header if it \
-     has a header";
+use super::row_checks::{self, Subject};
+use super::table::{BYTE_ORDER_MARK, Layout, Row};
 
 /// Maximum record size. Fits a key and a 1 MiB value with every byte escaped as `\u0000`. A longer
 /// record is bad and is skipped without being buffered.
@@ -50,15 +49,36 @@ pub enum Lifetime {
 }
 
 impl Lifetime {
-    /// Rejects an expiry time far in the past, which indicates the wrong unit or column.
-    pub fn check(self, now_ms: u64) -> Result<(), String> {
-        match self {
-            Lifetime::UntilMs(ms) if ms < now_ms.saturating_sub(EXPIRED_MS_MAX) => Err(format!(
-                "the record would have expired long ago, at {ms} milliseconds since 1970; \
-                 multiply seconds by 1000"
-            )),
-            _ => Ok(()),
+    /// Parses a field with milliseconds since 1970, which is empty for no expiry.
+    pub(super) fn parse(text: &[u8]) -> Result<Lifetime, String> {
+        let text = text.trim_ascii();
+        if text.is_empty() {
+            return Ok(Lifetime::Forever);
         }
+        let ms = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+        ms.map(Lifetime::UntilMs)
+            .ok_or_else(|| format!("{:?} is not a time in milliseconds since 1970", escape(text)))
+    }
+
+    /// Rejects an expiry time far in the past or future, which indicates the wrong unit or column.
+    pub fn check(self, now_ms: u64, format: RecordFormat) -> Result<(), String> {
+        let Lifetime::UntilMs(ms) = self else { return Ok(()) };
+        let is_past = ms < now_ms.saturating_sub(EXPIRED_MS_MAX);
+        if !is_past && Duration::from_millis(ms.saturating_sub(now_ms)) <= TTL_MAX {
+            return Ok(());
+        }
+        let when = if is_past { "have expired long ago" } else { "expire in over a hundred years" };
+        if format == RecordFormat::Dynamodb {
+            let cause = if is_past { "is not the time to live" } else { "is in milliseconds" };
+            return Err(format!(
+                "the item would {when}, at {} seconds since 1970; perhaps the attribute {cause}. \
+                 To keep such items, save them with --skip-bad, and import that file without \
+                 --expires-column",
+                ms / 1_000
+            ));
+        }
+        let advice = if is_past { "multiply seconds" } else { "divide microseconds" };
+        Err(format!("the record would {when}, at {ms} milliseconds since 1970; {advice} by 1000"))
     }
 }
 
@@ -73,7 +93,7 @@ pub struct Parsed {
     pub end: Position,
     /// The record, or the parse error.
     pub record: Result<Record, String>,
-    /// A warning about ambiguous content. Reported once per file.
+    /// A warning about ambiguous content. Only the first record of its kind has it.
     pub warning: Option<String>,
 }
 
@@ -111,15 +131,17 @@ pub struct Records<R> {
     line: Vec<u8>,
     /// The raw continuation lines of the current multi-line row.
     continued: Option<Vec<u8>>,
-    /// Whether an ambiguity has been reported.
-    has_warned: bool,
+    /// Whether `line` ended with a newline, and not with the input.
+    has_line_end: bool,
+    /// The subjects of the warnings so far.
+    warned: Vec<Subject>,
     /// Lines consumed by an unterminated quote. They are parsed again before reading continues.
     pushback: io::Cursor<Vec<u8>>,
 }
 
 /// The result of reading a line.
 enum Line {
-    /// The line is in the buffer, without its terminator.
+    /// The line is in the buffer, without its `\n`.
     Complete,
     /// The line is too long to buffer.
     TooLong,
@@ -138,7 +160,8 @@ impl<R: BufRead> Records<R> {
             position,
             line: Vec::new(),
             continued: None,
-            has_warned: false,
+            has_line_end: true,
+            warned: Vec::new(),
             pushback,
         }
     }
@@ -166,6 +189,7 @@ impl<R: BufRead> Records<R> {
             }
             has_input = true;
             let end = available.iter().position(|byte| *byte == b'\n');
+            self.has_line_end = end.is_some();
             let used = end.map_or(available.len(), |at| at + 1);
             let text = &available[..end.unwrap_or(used)];
             match self.line.len() + text.len() <= RECORD_BYTES_MAX {
@@ -191,9 +215,6 @@ impl<R: BufRead> Records<R> {
             return Ok(Line::End);
         }
         self.position.lines += 1;
-        if self.line.last() == Some(&b'\r') {
-            self.line.pop();
-        }
         if is_first && self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
         }
@@ -225,39 +246,34 @@ impl<R: BufRead> Records<R> {
                 Line::Complete if !row.parse_line(&self.line) && !self.read_rest(&mut row)? => {
                     Err("unterminated quote in a field".to_owned())
                 }
-                Line::Complete if row.is_empty() => continue,
-                Line::Complete => row.fields().and_then(|fields| {
-                    warning = self.warning(&fields)?;
-                    parse_fields(&self.layout, &fields)
-                }),
+                Line::Complete => {
+                    if self.layout.is_padded {
+                        row.trim();
+                    }
+                    if row.is_empty() {
+                        continue;
+                    }
+                    row_checks::check(&self.layout, &row, self.has_line_end).and_then(|warnings| {
+                        let record = parse_fields(&self.layout, &row.fields)?;
+                        warning = self.first_of_their_kind(warnings);
+                        Ok(record)
+                    })
+                }
             };
             return Ok(Some(Parsed { line, start, end: self.position, record, warning }));
         }
     }
 
-    /// Returns a warning for an ambiguous TSV row. Rejects a row that no export could have written,
-    /// unless the format was explicit.
-    fn warning(&mut self, fields: &[Vec<u8>]) -> Result<Option<String>, String> {
-        let Layout { format, explicit_format, is_from_windows, .. } = self.layout;
-        if format != RecordFormat::Tsv || (self.has_warned && explicit_format) {
-            return Ok(None);
-        }
-        let non_utf8 = fields.iter().find(|field| std::str::from_utf8(field).is_err());
-        let (what, is_sure) = match (non_utf8, table::find_ambiguity(fields)) {
-            (Some(field), _) => {
-                let excerpt = escape(&field[..field.len().min(40)]);
-                (format!("{excerpt} is not UTF-8: save the file as UTF-8"), true)
+    /// Joins the warnings whose subjects have not been reported yet.
+    fn first_of_their_kind(&mut self, warnings: Vec<(Subject, String)>) -> Option<String> {
+        let mut texts = Vec::new();
+        for (subject, text) in warnings {
+            if !self.warned.contains(&subject) {
+                self.warned.push(subject);
+                texts.push(text);
             }
-            // An export writes quotes unescaped, so they alone never refuse a record.
-            (None, Some(warning)) => {
-                (format!("{}; {SHEET_HINT}", warning.what), warning.is_sure && is_from_windows)
-            }
-            (None, None) => return Ok(None),
-        };
-        if is_sure && !explicit_format {
-            return Err(format!("{what}; to import it unchanged use --format tsv"));
         }
-        Ok((!std::mem::replace(&mut self.has_warned, true)).then_some(what))
+        (!texts.is_empty()).then(|| texts.join("; "))
     }
 
     /// Reads a row's continuation lines. Returns `false` if the row is unterminated, in which case
@@ -299,7 +315,7 @@ impl<R: BufRead> Records<R> {
                     continue;
                 }
                 Line::Complete if text.len() + self.line.len() < RECORD_BYTES_MAX => {
-                    text.extend_from_slice(&self.line);
+                    text.extend_from_slice(self.line.strip_suffix(b"\r").unwrap_or(&self.line));
                     text.push(b'\n');
                 }
                 Line::Complete | Line::TooLong => is_too_long = true,
@@ -361,7 +377,8 @@ struct NdjsonLine {
     expires_at_ms: Option<u64>,
 }
 
-fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
+/// Parses a line that must be a JSON object.
+pub(super) fn parse_json<T: DeserializeOwned>(line: &[u8]) -> Result<T, String> {
     if line.trim_ascii_start().starts_with(b"[") {
         return Err(
             "found an array, expected one record per line: jq -c '.[]' FILE | coracle import -"
@@ -370,9 +387,11 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
     }
     if !line.trim_ascii_start().starts_with(b"{") {
         let prefix = escape(&line[..line.len().min(20)]);
-        return Err(format!("not a record: it starts with {prefix:?} instead of {{"));
+        return Err(format!(
+            "not a record: it starts with {prefix:?} instead of {{; --format csv reads a table"
+        ));
     }
-    let parsed: NdjsonLine = serde_json::from_slice(line).map_err(|error| {
+    serde_json::from_slice(line).map_err(|error| {
         let why = error.to_string();
         // The JSON parser sees one line at a time, so its line number is always 1.
         let (why, column) = why.split_once(" at line 1 column ").unwrap_or((&why, "0"));
@@ -381,9 +400,17 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
                 "not a record: {why}. Each record must be on one line: jq -c . FILE | \
                  coracle import -"
             ),
+            Category::Data => format!(
+                "not a record: {why} at character {column}. Select other members with \
+                 --key-column and --value-column, or name another store's dump with --format"
+            ),
             _ => format!("not a record: {why} at character {column}"),
         }
-    })?;
+    })
+}
+
+fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
+    let parsed: NdjsonLine = parse_json(line)?;
     let bytes = |name: &str, value: serde_json::Value| -> Result<Bytes, String> {
         // The untagged enum's own message names neither the field nor what is allowed.
         let encoded: JsonBytes = serde_json::from_value(value).map_err(|_| {
@@ -403,8 +430,8 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
 
 fn parse_fields(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
     let Layout { key, value, expires, .. } = *layout;
-    let is_known = |at: usize| at == key || at == value || Some(at) == expires;
-    let unknown = |(at, field): (usize, &Vec<u8>)| !is_known(at) && !field.trim_ascii().is_empty();
+    let unknown =
+        |(at, field): (usize, &Vec<u8>)| !layout.reads(at) && !field.trim_ascii().is_empty();
     if let Some(at) =
         fields.iter().enumerate().position(unknown).filter(|_| !layout.explicit_columns)
     {
@@ -434,16 +461,8 @@ fn parse_fields(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
             Err(_) => Err(format!("the {name} is not UTF-8: save the file as CSV UTF-8")),
         }
     };
-    let text = expires.and_then(|at| fields.get(at)).map(|text| text.trim_ascii());
-    let lifetime = match text.filter(|text| !text.is_empty()) {
-        None => Lifetime::Forever,
-        Some(text) => {
-            let ms = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-            Lifetime::UntilMs(ms.ok_or_else(|| {
-                format!("{:?} is not a time in milliseconds since 1970", escape(text))
-            })?)
-        }
-    };
+    let expires = expires.and_then(|at| fields.get(at));
+    let lifetime = expires.map_or(Ok(Lifetime::Forever), |text| Lifetime::parse(text))?;
     Ok(Record { key: bytes("key", key)?, value: bytes("value", value)?, lifetime })
 }
 
@@ -606,7 +625,7 @@ mod tests {
         let text = b"\xef\xbb\xbfa,\"1,\r\n\"\"2\"\"\"\r\n,\r\nb,\"3\r\nc,4\r\n";
         let layout = Layout { delimiter: b',', ..RecordFormat::Csv.into() };
         let parsed = read(layout, text);
-        assert_eq!(parsed[0].record, Ok(record(b"a", b"1,\n\"2\"")));
+        assert_eq!(parsed[0].record, Ok(record(b"a", b"1,\r\n\"2\"")));
         assert!(parsed[1].record.as_ref().unwrap_err().contains("quote"), "{:?}", parsed[1]);
         assert_eq!(parsed[2].record, Ok(record(b"c", b"4")));
         assert_eq!(parsed.iter().map(|item| item.line).collect::<Vec<_>>(), [1, 4, 5]);
@@ -614,11 +633,15 @@ mod tests {
     }
 
     #[test]
-    fn a_time_long_past_is_refused() {
+    fn a_time_long_past_or_far_ahead_is_refused() {
         let now = 1_800_000_000_000;
-        for (ms, is_good) in [(42, false), (1_800_000_000, false), (now - 1, true), (now + 1, true)]
+        let check = |ms| Lifetime::UntilMs(ms).check(now, RecordFormat::Csv);
+        for (ms, why) in [(42, "seconds"), (now / 1_000, "seconds"), (now * 1_000, "microseconds")]
         {
-            assert_eq!(Lifetime::UntilMs(ms).check(now).is_ok(), is_good, "{ms}");
+            assert!(check(ms).unwrap_err().contains(&format!(" {why} by 1000")), "{ms}");
+        }
+        for ms in [now - 1, now + 1, now + TTL_MAX.as_millis() as u64] {
+            assert_eq!(check(ms), Ok(()));
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use super::bad::Spool;
 use super::dynamodb::Attributes;
 use super::json_list::JsonList;
+use super::members::Members;
 use super::options::{ImportOptions, OnBad};
 use super::record::{Parsed, Position, Records};
 use super::redis;
@@ -40,12 +41,30 @@ fn open(path: &Path) -> Result<Reader, Failure> {
 pub(super) struct Source {
     pub(super) reader: Reader,
     pub(super) layout: Layout,
-    /// The attributes to read, if the input is from DynamoDB.
-    pub(super) attributes: Option<Attributes>,
+    pub(super) selection: Selection,
     /// A warning if the first lines look like a title, or like another format.
     pub(super) warning: Option<String>,
     /// The spool file, if the input is a pipe and bad records are saved.
     pub(super) spool: Option<File>,
+}
+
+/// The parts of a JSON object that flags select.
+pub(super) enum Selection {
+    /// The format or the layout says what to read.
+    None,
+    Members(Members),
+    Attributes(Attributes),
+}
+
+impl Selection {
+    /// Returns a description of the format that must match when an import resumes.
+    pub(super) fn name(&self, layout: &Layout) -> String {
+        match self {
+            Selection::None => layout.name(),
+            Selection::Members(members) => members.name(),
+            Selection::Attributes(attributes) => attributes.name(),
+        }
+    }
 }
 
 /// Opens the input and detects its format.
@@ -72,10 +91,16 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
     let refused = |why| Failure::failed(format!("cannot import {}: {why}", path.display()));
     let layout =
         table::detect_layout(&head, path, options.format, &options.table).map_err(refused)?;
-    let first_line = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    let is_dynamodb = layout.format == RecordFormat::Dynamodb;
-    let attributes = is_dynamodb.then(|| Attributes::of(&options.table, first_line));
-    let attributes = attributes.transpose().map_err(refused)?;
+    let text = head.strip_prefix(table::BYTE_ORDER_MARK).unwrap_or(&head);
+    let selection = match layout.format {
+        RecordFormat::Dynamodb => {
+            Selection::Attributes(Attributes::of(&options.table, text).map_err(refused)?)
+        }
+        RecordFormat::Ndjson if options.table != Table::default() => {
+            Selection::Members(Members::of(&options.table))
+        }
+        _ => Selection::None,
+    };
     let warning = match layout.format {
         RecordFormat::Tsv if !layout.explicit_columns => table::title_warning(&head),
         RecordFormat::Csv if head.contains(&b'\\') && table::is_from_redis(&head) => Some(
@@ -83,27 +108,34 @@ pub(super) fn open_source(options: &ImportOptions) -> Result<Source, Failure> {
              and no columns"
                 .to_owned(),
         ),
-        _ => None,
+        _ => layout.skipped_line.map(|line| {
+            format!("line {line} is skipped, because the header is on line {}", layout.lines_before)
+        }),
     };
     let reader = Box::new(io::Cursor::new(head).chain(reader));
-    Ok(Source { reader, layout, attributes, warning, spool })
+    Ok(Source { reader, layout, selection, warning, spool })
 }
 
 /// Returns the records from `position` on, where `reader` must be.
 pub(super) fn records(
     reader: Reader,
     layout: Layout,
-    attributes: Option<Attributes>,
+    selection: Selection,
     position: Position,
 ) -> Input {
-    if matches!(layout.format, RecordFormat::Etcd | RecordFormat::Consul) {
-        return Box::new(JsonList::new(reader, layout, position));
+    if layout.has_objects() {
+        let attributes = match selection {
+            Selection::Attributes(attributes) => Some(attributes),
+            _ => None,
+        };
+        return Box::new(JsonList::new(reader, layout, attributes, position));
     }
     let records = Records::new(reader, layout, position);
-    Box::new(match attributes {
-        Some(attributes) => records.parsed_by(move |line| attributes.parse(line)),
-        None if layout.format == RecordFormat::Redis => records.parsed_by(redis::parse),
-        None => records,
+    Box::new(match selection {
+        Selection::Attributes(attributes) => records.parsed_by(move |line| attributes.parse(line)),
+        Selection::Members(members) => records.parsed_by(move |line| members.parse(line)),
+        Selection::None if layout.format == RecordFormat::Redis => records.parsed_by(redis::parse),
+        Selection::None => records,
     })
 }
 
@@ -114,9 +146,11 @@ fn can_detect_layout(head: &[u8], options: &ImportOptions) -> bool {
     let is_plain = match options.format {
         Some(RecordFormat::Csv) => false,
         Some(RecordFormat::Tsv) => options.table == Table::default(),
-        Some(_) => true,
         // Indented JSON shows its kind only in later lines.
-        None => text.starts_with(b"{") && !matches!(text.get(1), Some(b'\r' | b'\n')),
+        None | Some(RecordFormat::Etcd | RecordFormat::Dynamodb) => {
+            text.starts_with(b"{") && !matches!(text.get(1), Some(b'\r' | b'\n'))
+        }
+        Some(_) => true,
     };
     let rows = if is_plain { 1 } else { table::HEADER_ROWS_MAX };
     head.iter().filter(|byte| **byte == b'\n').count() >= rows
@@ -128,7 +162,7 @@ pub(super) fn skip_imported(
     mut reader: Reader,
     path: &Path,
     target: Position,
-    format: RecordFormat,
+    layout: Layout,
 ) -> Result<(Reader, bool), Failure> {
     let mut skipped = Position::default();
     let mut last = b'\n';
@@ -143,9 +177,9 @@ pub(super) fn skip_imported(
         reader.consume(used);
     }
     // An unterminated last line may have grown since.
-    let ends_at_lines = !matches!(format, RecordFormat::Etcd | RecordFormat::Consul);
-    let has_grown =
-        ends_at_lines && last != b'\n' && !reader.fill_buf().map_err(unreadable)?.is_empty();
+    let has_grown = !layout.has_objects()
+        && last != b'\n'
+        && !reader.fill_buf().map_err(unreadable)?.is_empty();
     if (skipped.offset, skipped.crc) == (target.offset, target.crc) && !has_grown {
         return Ok((reader, true));
     }
@@ -179,6 +213,7 @@ mod tests {
             (None, "{\"key\":", false),
             (None, "a title\n", false),
             (None, &*rows, true),
+            (Some(RecordFormat::Dynamodb), "{\n", false),
             (Some(RecordFormat::Csv), "a title\n", false),
             (Some(RecordFormat::Tsv), "a\tb\n", true),
         ] {
@@ -199,7 +234,8 @@ mod tests {
             let mut target = Position::default();
             target.advance(skipped);
             let (mut reader, is_unchanged) =
-                skip_imported(open(&path).unwrap(), &path, target, RecordFormat::Tsv).unwrap();
+                skip_imported(open(&path).unwrap(), &path, target, RecordFormat::Tsv.into())
+                    .unwrap();
             let mut rest = String::new();
             reader.read_to_string(&mut rest).unwrap();
             (rest, is_unchanged)

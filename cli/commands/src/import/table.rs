@@ -42,6 +42,14 @@ pub struct Layout {
     pub is_from_windows: bool,
     /// Whether the records are the objects of a JSON list.
     pub is_list: bool,
+    /// Cells of the header, or else of the first record; 0 if unknown.
+    pub width: usize,
+    /// Whether `width` is that of a header.
+    pub has_header: bool,
+    /// Whether the header has a space after each delimiter. If so, unquoted fields are trimmed.
+    pub is_padded: bool,
+    /// A line above the header that has a key and a value, and is skipped all the same.
+    pub skipped_line: Option<u64>,
 }
 
 impl From<RecordFormat> for Layout {
@@ -57,11 +65,33 @@ impl From<RecordFormat> for Layout {
             explicit_format: true,
             is_from_windows: false,
             is_list: false,
+            width: 0,
+            has_header: false,
+            is_padded: false,
+            skipped_line: None,
         }
     }
 }
 
 impl Layout {
+    /// Returns whether the records are JSON objects that need not end with a line.
+    pub fn has_objects(&self) -> bool {
+        match self.format {
+            RecordFormat::Etcd | RecordFormat::Consul => true,
+            format => format == RecordFormat::Dynamodb && self.is_list,
+        }
+    }
+
+    /// Returns whether a record is made from the column with this index.
+    pub fn reads(&self, at: usize) -> bool {
+        at == self.key || at == self.value || Some(at) == self.expires
+    }
+
+    /// Counts a row's cells, including a last column with the expiry time, which a row may omit.
+    pub fn width_of(&self, fields: &[Vec<u8>]) -> usize {
+        fields.len() + usize::from(self.expires == Some(fields.len()))
+    }
+
     /// Returns a description that must match when an import resumes.
     pub fn name(&self) -> String {
         let format = format!("{:?}", self.format).to_lowercase();
@@ -88,10 +118,12 @@ pub fn detect_layout(
     let format = match format {
         Some(format) => format,
         None if *table == Table::default() && is_from_redis(text) => RecordFormat::Redis,
-        None => format_of(name, text)?,
+        None => format_of(name, text, table)?,
     };
     let layout = match format {
         RecordFormat::Dynamodb => Ok(format.into()),
+        // Such as an empty part of a DynamoDB export.
+        RecordFormat::Ndjson if text.trim_ascii().is_empty() => Ok(format.into()),
         _ if table.sort_column.is_some() => Err("--sort-column is only for dynamodb".to_owned()),
         RecordFormat::Tsv if table.delimiter.is_some() => {
             Err("tsv is always tab-separated: --delimiter requires --format csv".to_owned())
@@ -99,15 +131,28 @@ pub fn detect_layout(
         RecordFormat::Csv => layout(text, format, true, table),
         RecordFormat::Tsv => layout(text, format, is_sheet(table, explicit_format), table),
         _ if *table == Table::default() => Ok(format.into()),
+        RecordFormat::Ndjson if names_members(table) => Ok(format.into()),
+        RecordFormat::Ndjson => Err(
+            "it is read as JSON lines: select their members by name, without --skip-header and \
+             --delimiter. If it is a table, pass --format csv"
+                .to_owned(),
+        ),
         _ => Err(format!(
-            "column options require csv or tsv, but the file is read as {}; use --format csv \
-             to read it as a table",
+            "it is read as {}, which has no columns: omit the column options, or pass another \
+             --format",
             Layout::from(format).name()
         )),
     };
     let is_from_windows = head.starts_with(BYTE_ORDER_MARK) || head.contains(&b'\r');
     let is_list = json_head::is_list(text);
     layout.map(|layout| Layout { explicit_format, is_from_windows, is_list, ..layout })
+}
+
+/// Returns whether the flags can select members of JSON lines.
+fn names_members(table: &Table) -> bool {
+    let columns = [&table.key_column, &table.value_column, &table.expires_column];
+    let has_numbers = columns.iter().any(|column| matches!(column, Some(Column::Number(_))));
+    !has_numbers && !table.skip_header && table.delimiter.is_none()
 }
 
 /// Returns whether the first lines are rows of `redis-cli --csv`.
@@ -135,6 +180,13 @@ fn reject_unsupported(head: &[u8]) -> Result<(), String> {
         }
         [0x1f, 0x8b, ..] => "it is compressed: gunzip -c FILE | coracle import -",
         [b'P', b'K', 3, 4, ..] => "it is a workbook or a zip archive: save the sheet as CSV UTF-8",
+        // The magic number of etcd's database follows a page header of 16 bytes.
+        _ if head.get(16..20) == Some(b"\xed\xda\x0c\xed") => {
+            "it is a snapshot of etcd: dump the keys with etcdctl get, as docs/migrating.md shows"
+        }
+        [b'R', b'E', b'D', b'I', b'S', _, _, _, _, 0xfa | 0xfe, ..] => {
+            "it is a snapshot of Redis: dump the keys with redis-cli, as docs/migrating.md shows"
+        }
         [text @ .., _] if text.contains(&b'\r') && !head.contains(&b'\n') => {
             "its lines end with \\r alone: tr '\\r' '\\n' <FILE | coracle import -"
         }
@@ -143,13 +195,21 @@ fn reject_unsupported(head: &[u8]) -> Result<(), String> {
     .to_owned())
 }
 
-fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
+fn format_of(name: &Path, text: &[u8], table: &Table) -> Result<RecordFormat, String> {
     let extension = name.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     let lines = || text.split(|byte| *byte == b'\n').take(HEADER_ROWS_MAX).map(<[u8]>::trim_ascii);
     let any_has = |bytes: &[u8]| lines().any(|line| line.iter().any(|byte| bytes.contains(byte)));
-    let is_json = lines().any(|line| matches!(line.first(), Some(b'{' | b'[')));
-    // The first key of an export may be any JSON.
-    if let Some(format) = json_head::format_of(text).filter(|_| extension != "tsv") {
+    let has_flags = *table != Table::default();
+    // With column options, a later line that begins like JSON is part of a table.
+    let candidates = if has_flags { 1 } else { HEADER_ROWS_MAX };
+    let mut starts = lines().filter_map(<[u8]>::first).take(candidates);
+    let is_json = starts.any(|byte| matches!(byte, b'{' | b'['));
+    // The first key of an export may be any JSON. Only DynamoDB's dumps take column options.
+    let fits = |format: &RecordFormat| {
+        let may_be_own_lines = has_flags && !json_head::is_list(text);
+        extension != "tsv" && (*format == RecordFormat::Dynamodb || !may_be_own_lines)
+    };
+    if let Some(format) = json_head::format_of(text).filter(fits) {
         return Ok(format);
     }
     match extension.as_str() {
@@ -165,42 +225,6 @@ fn format_of(name: &Path, text: &[u8]) -> Result<RecordFormat, String> {
         _ if any_has(b",;|") => Ok(RecordFormat::Csv),
         _ => Err("cannot detect the format: pass --format ndjson, csv or tsv".to_owned()),
     }
-}
-
-/// A TSV field that would mean something else in a spreadsheet.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Ambiguity {
-    /// Description of how the field is read.
-    pub what: String,
-    /// The quoting is typical of spreadsheets and rare in data.
-    pub is_sure: bool,
-}
-
-/// Finds the first ambiguous field in a row.
-pub fn find_ambiguity(fields: &[Vec<u8>]) -> Option<Ambiguity> {
-    fields.iter().enumerate().find_map(|(column, field)| {
-        let excerpt = || escape(&field[..field.len().min(40)]);
-        if let [drive, b':', b'\\', b'n' | b'r' | b't' | b'x', next, ..] = &**field
-            && drive.is_ascii_alphabetic()
-            && next.is_ascii_alphanumeric()
-        {
-            let path = String::from_utf8_lossy(&field[..field.len().min(40)]).into_owned();
-            let what = format!("{path} is read with escapes, such as a tab for \\t");
-            return Some(Ambiguity { what, is_sure: false });
-        }
-        let inside = field.strip_prefix(b"\"")?;
-        let is_unclosed = inside.iter().filter(|byte| **byte == b'"').count() % 2 == 0;
-        if is_unclosed {
-            let what = format!("the opening quote of {} is not closed on this line", excerpt());
-            return Some(Ambiguity { what, is_sure: true });
-        }
-        let inside = inside.strip_suffix(b"\"")?;
-        let is_doubled = inside.windows(2).any(|two| two == b"\"\"");
-        let is_sure = !inside.is_empty() && (column == 0 || is_doubled);
-        let what = || format!("in tsv the quotes in {} are part of the data", excerpt());
-        // Spreadsheets also quote fields with a comma, but the field could be a JSON string.
-        (is_sure || inside.contains(&b',')).then(|| Ambiguity { what: what(), is_sure })
-    })
 }
 
 /// Returns a warning if the first TSV line, which is imported as a record, looks like a header or
@@ -253,7 +277,7 @@ fn layout(
         let rows = rows(text, has_quotes, delimiter).into_iter();
         rows.filter(|(line, _)| *line > lines_before).take(HEADER_ROWS_MAX).collect()
     };
-    let tables: Vec<(u8, Vec<HeadRow>)> = delimiters.iter().map(|at| (*at, rows_of(*at))).collect();
+    let mut tables: Vec<_> = delimiters.iter().map(|at| (*at, rows_of(*at))).collect();
     let format = if has_quotes { RecordFormat::Csv } else { format };
     let fallback = Layout { delimiter: delimiters[0], lines_before, ..format.into() };
     if tables.iter().all(|(_, rows)| rows.is_empty()) {
@@ -262,6 +286,13 @@ fn layout(
     let (delimiter, lines_before, indexes) = match has_names {
         true => find_header(&tables, &columns)?,
         false => {
+            // A wrong delimiter finds quotes in the middle of fields, and rows inside values.
+            let is_clean = |delimiter: u8| {
+                parse_rows(text, has_quotes, delimiter).iter().all(|(_, row)| !row.has_stray_quote)
+            };
+            if tables.iter().any(|(delimiter, rows)| !rows.is_empty() && is_clean(*delimiter)) {
+                tables.retain(|(delimiter, _)| is_clean(*delimiter));
+            }
             let (delimiter, rows) = find_delimiter(&tables, &columns)?;
             let header = rows.first().filter(|_| table.skip_header).map(|(line, _)| *line);
             let indexes = columns.iter().filter_map(|column| column_index(column, &[])).collect();
@@ -270,7 +301,31 @@ fn layout(
     };
     let explicit_columns = table.key_column.is_some() || table.value_column.is_some();
     let (key, value, expires) = (indexes[0], indexes[1], indexes.get(2).copied());
-    Ok(Layout { delimiter, lines_before, key, value, expires, explicit_columns, ..fallback })
+    let layout =
+        Layout { delimiter, lines_before, key, value, expires, explicit_columns, ..fallback };
+    Ok(with_shape(layout, &rows_of(delimiter)))
+}
+
+/// Adds what the first rows show of the table's shape.
+fn with_shape(layout: Layout, rows: &[HeadRow]) -> Layout {
+    let Layout { key, value, lines_before, .. } = layout;
+    let is_filled = |fields: &[Vec<u8>]| {
+        [key, value].iter().all(|at| fields.get(*at).is_some_and(|it| !it.trim_ascii().is_empty()))
+    };
+    let skipped = rows.iter().find(|(line, fields)| *line < lines_before && is_filled(fields));
+    // `--skip-header` may skip a title, which has fewer cells than the table.
+    let is_model =
+        |(line, fields): &&HeadRow| *line >= lines_before && fields.len() > key.max(value);
+    let Some((line, fields)) = rows.iter().find(is_model) else { return layout };
+    let has_header = *line == lines_before;
+    let is_spaced = fields.len() > 1 && fields[1..].iter().all(|name| name.starts_with(b" "));
+    Layout {
+        width: layout.width_of(fields),
+        has_header,
+        is_padded: has_header && is_spaced,
+        skipped_line: skipped.map(|(line, _)| *line),
+        ..layout
+    }
 }
 
 /// Finds the header: the first row that has each name once.
@@ -278,14 +333,16 @@ fn find_header(
     tables: &[(u8, Vec<HeadRow>)],
     columns: &[Column],
 ) -> Result<(u8, u64, Vec<usize>), String> {
-    for (delimiter, rows) in tables {
-        for (line, fields) in rows {
+    let headers = tables.iter().filter_map(|(delimiter, rows)| {
+        rows.iter().find_map(|(line, fields)| {
             let indexes: Option<Vec<usize>> =
                 columns.iter().map(|column| column_index(column, fields)).collect();
-            if let Some(indexes) = indexes {
-                return Ok((*delimiter, *line, indexes));
-            }
-        }
+            Some((*delimiter, *line, indexes?))
+        })
+    });
+    // With another delimiter, a later value may look like a header too.
+    if let Some(header) = headers.min_by_key(|(_, line, _)| *line) {
+        return Ok(header);
     }
     let nearest = tables.iter().flat_map(|(_, rows)| rows).max_by_key(|(line, fields)| {
         let found = columns.iter().filter(|column| is_name_in(column, fields)).count();
@@ -295,7 +352,7 @@ fn find_header(
         (found, filled, std::cmp::Reverse(*line))
     });
     let (line, fields) = nearest.expect("empty tables were handled earlier");
-    let found: Vec<String> = fields.iter().take(12).map(|field| escape(field)).collect();
+    let found: Vec<String> = fields.iter().take(12).map(|it| escape(it.trim_ascii())).collect();
     let names: Vec<&str> = columns
         .iter()
         .filter_map(|column| match column {
@@ -353,17 +410,22 @@ fn column_index(column: &Column, header: &[Vec<u8>]) -> Option<usize> {
     }
 }
 
-/// Parses the first non-empty rows of a file.
+/// Returns the fields of the first non-empty rows of a file.
 fn rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<HeadRow> {
+    let rows = parse_rows(text, has_quotes, delimiter).into_iter();
+    rows.map(|(line, row)| (line, row.fields)).collect()
+}
+
+fn parse_rows(text: &[u8], has_quotes: bool, delimiter: u8) -> Vec<(u64, Row)> {
     let mut rows = Vec::new();
     let mut row = Row::new(delimiter, has_quotes);
     for (line, text) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-        if !row.parse_line(text.strip_suffix(b"\r").unwrap_or(text)) {
+        if !row.parse_line(text) {
             continue;
         }
         let complete = std::mem::replace(&mut row, Row::new(delimiter, has_quotes));
         if !complete.is_empty() {
-            rows.push((line, complete.fields));
+            rows.push((line, complete));
         }
         if rows.len() > HEADER_ROWS_MAX {
             break;
@@ -379,12 +441,18 @@ pub struct Row {
     has_quotes: bool,
     state: FieldState,
     /// A field has text outside its quotes.
-    is_malformed: bool,
-    fields: Vec<Vec<u8>>,
+    pub(super) is_malformed: bool,
+    /// A field has a quote, but is not simply a quoted one.
+    has_stray_quote: bool,
+    /// The fields without their quotes. There is at least one.
+    pub(super) fields: Vec<Vec<u8>>,
+    /// Indexes of the unquoted fields that begin or end with a space.
+    pub(super) padded: Vec<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum FieldState {
+    /// Before the first byte that is not a space.
     Begin,
     Plain,
     Quoted,
@@ -397,12 +465,22 @@ enum FieldState {
 impl Row {
     /// Creates an empty row.
     pub fn new(delimiter: u8, has_quotes: bool) -> Row {
-        let fields = vec![Vec::new()];
-        Row { delimiter, has_quotes, state: FieldState::Begin, is_malformed: false, fields }
+        Row {
+            delimiter,
+            has_quotes,
+            state: FieldState::Begin,
+            is_malformed: false,
+            has_stray_quote: false,
+            fields: vec![Vec::new()],
+            padded: Vec::new(),
+        }
     }
 
-    /// Parses a line without its terminator. Returns `false` if the row continues on the next line.
+    /// Parses a line without its `\n`. Returns `false` if the row continues on the next line.
     pub fn parse_line(&mut self, line: &[u8]) -> bool {
+        // Python's `csv` on Windows may end a row with two `\r`.
+        let end = line.iter().rposition(|byte| *byte != b'\r').map_or(0, |last| last + 1);
+        let (line, returns) = line.split_at(end);
         let mut field = self.fields.pop().unwrap_or_default();
         if !self.has_quotes {
             let fields = line.split(|byte| *byte == self.delimiter);
@@ -414,8 +492,14 @@ impl Row {
         }
         for &byte in line {
             self.state = match (self.state, byte) {
-                (FieldState::Begin, b'"') => FieldState::Quoted,
-                (FieldState::Begin, b' ') => FieldState::Begin,
+                (FieldState::Begin, b'"') => {
+                    field.clear();
+                    FieldState::Quoted
+                }
+                (FieldState::Begin, b' ') => {
+                    field.push(byte);
+                    FieldState::Begin
+                }
                 (FieldState::Quoted, b'"') => FieldState::Quote,
                 (FieldState::Quote, b'"') | (FieldState::Quoted, _) => {
                     field.push(byte);
@@ -428,41 +512,50 @@ impl Row {
                 (FieldState::Quote | FieldState::Closed, b' ') => FieldState::Closed,
                 (state, _) => {
                     self.is_malformed |= matches!(state, FieldState::Quote | FieldState::Closed);
+                    self.has_stray_quote |= self.is_malformed || byte == b'"';
                     field.push(byte);
                     FieldState::Plain
                 }
             };
         }
+        if self.state == FieldState::Quoted {
+            field.extend_from_slice(returns);
+        }
         self.end_field(field);
         self.state != FieldState::Quoted
     }
 
-    /// Finishes a field of a format with quoting. Trims unquoted spaces.
-    fn end_field(&mut self, mut field: Vec<u8>) {
-        while self.state == FieldState::Plain && field.last() == Some(&b' ') {
-            field.pop();
+    /// Finishes a field of a format with quoting.
+    fn end_field(&mut self, field: Vec<u8>) {
+        let is_unquoted = matches!(self.state, FieldState::Begin | FieldState::Plain);
+        if is_unquoted && (field.starts_with(b" ") || field.ends_with(b" ")) {
+            self.padded.push(self.fields.len());
         }
         self.fields.push(field);
     }
 
-    /// Returns whether all fields are empty.
-    pub fn is_empty(&self) -> bool {
-        // An exported key may be a space.
-        let counts_spaces = !self.has_quotes && self.fields.len() > 1;
-        self.fields.iter().all(|field| match counts_spaces {
-            true => field.is_empty(),
-            false => field.trim_ascii().is_empty(),
-        })
+    /// Removes the spaces around unquoted fields.
+    pub fn trim(&mut self) {
+        for at in &self.padded {
+            self.fields[*at] = self.fields[*at].trim_ascii().to_vec();
+        }
     }
 
-    /// Returns the unquoted fields.
-    pub fn fields(self) -> Result<Vec<Vec<u8>>, String> {
-        match self.is_malformed {
-            true => Err("a field has text outside its quotes".to_owned()),
-            false => Ok(self.fields),
+    /// Returns whether the last field is quoted, and so is known to be whole.
+    pub fn ends_with_quote(&self) -> bool {
+        matches!(self.state, FieldState::Quote | FieldState::Closed)
+    }
+
+    /// Returns whether the row is a blank line, or has only empty fields. A key may be a space.
+    pub fn is_empty(&self) -> bool {
+        match &self.fields[..] {
+            [field] => field.trim_ascii().is_empty(),
+            fields => fields.iter().all(Vec::is_empty),
         }
     }
 }
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod property_tests;

@@ -19,6 +19,7 @@ use super::options::{ImportOptions, OnBad};
 use super::pace::Pace;
 use super::record::{Lifetime, Parsed, Position, Record};
 use super::repeats::SeenKeys;
+use crate::args::RecordFormat;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Progress, count, count_of};
 use crate::state;
@@ -61,6 +62,8 @@ struct Completed {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum RecordStatus {
     Stored,
+    /// Stored with an expiry.
+    Expiring,
     /// The record expired after it was exported.
     Expired,
     /// The record is bad and has been reported.
@@ -72,6 +75,7 @@ pub(super) struct ImportRun<'a> {
     options: &'a ImportOptions,
     keyspace: &'a Keyspace,
     output: &'a Output,
+    format: RecordFormat,
     pub(super) state: ImportState,
     bad: Option<BadRecords>,
     /// Bad records found. `state` counts them only once all earlier writes have completed.
@@ -91,6 +95,7 @@ impl<'a> ImportRun<'a> {
         options: &'a ImportOptions,
         keyspace: &'a Keyspace,
         output: &'a Output,
+        format: RecordFormat,
         state: ImportState,
         bad: Option<BadRecords>,
     ) -> Self {
@@ -98,6 +103,7 @@ impl<'a> ImportRun<'a> {
             options,
             keyspace,
             output,
+            format,
             bad_found: state.skipped,
             state,
             bad,
@@ -156,10 +162,10 @@ impl<'a> ImportRun<'a> {
         if let Some(warning) = warning {
             self.progress.clear();
             let location = format!("{}:{line}", self.options.file.display());
-            self.output.note(&format!("{location}: {warning}"));
+            self.output.note(&format!("warning: {location}: {warning}"));
         }
         let checked = record.and_then(|record| {
-            record.lifetime.check(now_ms(self.keyspace))?;
+            record.lifetime.check(now_ms(self.keyspace), self.format)?;
             Ok(record)
         });
         let record = match checked {
@@ -215,7 +221,8 @@ impl<'a> ImportRun<'a> {
             Ok(status) => status,
         };
         match status {
-            RecordStatus::Stored => {
+            RecordStatus::Stored | RecordStatus::Expiring => {
+                self.state.expiring += u64::from(status == RecordStatus::Expiring);
                 self.state.records += 1;
                 let key = completed.key.unwrap_or_default();
                 self.seen.add(&key, completed.line, &mut self.state.repeats);
@@ -302,7 +309,7 @@ async fn put(
         }
         let Err(error) = call.await else {
             turn.acknowledged();
-            return Ok(RecordStatus::Stored);
+            return Ok(if ttl.is_some() { RecordStatus::Expiring } else { RecordStatus::Stored });
         };
         let is_transient = matches!(
             error.kind(),
@@ -351,7 +358,7 @@ mod tests {
             put(&keyspace, &pace, Record { key, value, lifetime }, 1).await.expect("a put")
         };
         assert_eq!(write(now_ms - 1).await, RecordStatus::Expired);
-        assert_eq!(write(now_ms + 60_000).await, RecordStatus::Stored);
+        assert_eq!(write(now_ms + 60_000).await, RecordStatus::Expiring);
         let entry = keyspace.get("a").await.expect("a get").expect("the key exists");
         let expires_at_ms = entry.expires_at_ms.expect("the key has an expiry time");
         assert!(expires_at_ms.abs_diff(now_ms + 60_000) < 10_000, "{expires_at_ms}, {now_ms}");

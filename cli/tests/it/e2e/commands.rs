@@ -263,7 +263,8 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Bonn; Rhein");
     // An unchanged file imports nothing, a grown file its new rows, and a changed file all rows.
     let (stdout, _) = bench.expect(&import, 0).await;
-    assert_eq!(stdout, "1 record in keyspace default, 1 of them by earlier runs\n");
+    let result = "1 record in keyspace default, 1 of them by earlier runs";
+    assert_eq!(stdout, format!("{result}; read as csv; 0 keys got an expiry\n"));
     std::fs::write(&sheet, format!("{rows}2;Kiel;Bo\r\n")).unwrap();
     bench.expect(&import, 0).await;
     assert_eq!(bench.expect(&["get", "2"], 0).await.0, "Kiel");

@@ -108,7 +108,10 @@ fn errors_name_the_cause_and_the_flag() {
         ("a.csv", b"Report;;\n\nId;Name;Town\n1;a;b\n", "", "line 3 has: Id, Name, Town."),
         ("a.csv", b"a;b,c\na;b,c\n", "1", "--delimiter"),
         ("a.txt", b"hello\n", "", "--format"),
-        ("a.ndjson", b"{}", "id", "--format csv"),
+        ("a.ndjson", b"{}", "1", "by name"),
+        ("a.json", b"{\"header\":{},\"kvs\":[", "id", "read as etcd, which has no columns"),
+        ("a.db", b"\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\xed\xda\x0c\xed\x02", "", "snapshot of etcd"),
+        ("dump.rdb", b"REDIS0011\xfa\x09redis-ver", "", "snapshot of Redis"),
         ("a.csv", b"key,value\r1,a\r", "", "\\r alone"),
     ] {
         let chosen = if key == "1" { table("1", "2") } else { table(key, "") };
@@ -129,6 +132,8 @@ fn spreadsheet_syntax_in_tsv_fails_or_warns() {
         &b"a\tb\n\"c\"\t\"d\"\r\n"[..],
         b"\xef\xbb\xbfa\tb\nc\t\"{\"\"d\"\":1}\"\n",
         b"a\tb\r\nc\t\"two\nlines\"\n",
+        b"a\tb\r\nc\t\"Bonn, Rhein\"\r\n",
+        b"a\tb\r\nc\tOFFICE\\tom\r\n",
     ] {
         let refused = parse(text, None);
         assert!(refused[0].record.is_ok());
@@ -184,6 +189,61 @@ fn a_spreadsheets_tsv_has_quotes_where_columns_are_chosen() {
     assert_eq!(read("a.tsv", text, &skips), Ok(expected));
     let named = read("a.tsv", b"id;name\n1;a\n", &table("id", "name"));
     assert_eq!(named, Ok(vec!["1=a".to_owned()]), "the header overrides a wrong extension");
+}
+
+/// Returns `line: value`, followed by any warning, or `line: reason` for each record.
+fn remarks(text: &str, table: &Table) -> Vec<String> {
+    let layout = detect_layout(text.as_bytes(), Path::new("a.csv"), None, table).unwrap();
+    let records = Records::new(text.as_bytes(), layout, Position::default()).map(Result::unwrap);
+    let remarks = records.map(|parsed| {
+        let what = parsed.record.map_or_else(|why| why, |record| escape(&record.value));
+        let warning = parsed.warning.map(|it| format!(" ({it})")).unwrap_or_default();
+        format!("{}: {what}{warning}", parsed.line)
+    });
+    remarks.collect()
+}
+
+#[test]
+fn a_row_of_another_width_is_refused_or_warned_of() {
+    let (names, numbers) = (table("id", "name"), table("1", "2"));
+    let skips = Table { skip_header: true, ..numbers.clone() };
+    let refused = "2: the row has 4 cells, but the header has 3: put quotes around";
+    for (text, table, last) in [
+        ("id,name,mail\n1,Lee, Ann,a@b\n", &names, refused),
+        ("id,name,mail\n1,Lee, Ann,a@b\n", &skips, refused),
+        ("id,name,mail\n1,Lee, Ann,\n", &names, "2: Lee (the row has 4 cells"),
+        ("id,name,mail\n1,a@b\n", &names, "2: a@b (the row has 2 cells"),
+        ("1,Bo\n2,Lee, Ann\n", &numbers, "2: Lee (the row has 3 cells, but the first row has 2"),
+        ("id,name,mail\n1,A", &names, "2: A (the last row has no line end"),
+        ("key,value\n1,A", &Table::default(), "2: A (the last row has no line end"),
+    ] {
+        let found = remarks(text, table).pop().unwrap();
+        assert!(found.starts_with(last), "{text}: {found}");
+    }
+    assert_eq!(remarks("id,name,mail\n1,A,a@", &names), ["2: A"]);
+    assert_eq!(remarks("id,name\n1,\"A\"", &names), ["2: A"]);
+    assert_eq!(remarks("People\n1,A,x\n", &skips), ["2: A"]);
+    let expiring = Table { expires_column: Some(Column::Number(3)), ..numbers };
+    assert_eq!(remarks("1,A\n2,B,7\n", &expiring), ["1: A", "2: B"]);
+}
+
+#[test]
+fn spaces_are_kept_unless_the_header_has_them_and_each_warning_comes_once() {
+    let names = table("id", "name");
+    let kept = remarks("id,name\n1, A\n2,B \n3,C,\n", &names);
+    assert_eq!(kept[..2], ["2:  A (spaces around a field are kept, as in ' A')", "3: B "]);
+    assert!(kept[2].contains("3 cells"), "{kept:?}");
+    let removed = remarks("id, name\n1, A \n , \n2, \" B\"\n", &names);
+    assert!(removed[0].starts_with("2: A (spaces around fields are removed"), "{removed:?}");
+    assert_eq!(removed[1..], ["4:  B"]);
+}
+
+#[test]
+fn a_record_above_the_header_is_noticed() {
+    for (text, line) in [("a,1\nkey,value\nb,2\n", Some(1)), ("Title,\nkey,value\nb,2\n", None)] {
+        let layout = detect_layout(text.as_bytes(), Path::new("a.csv"), None, &Table::default());
+        assert_eq!(layout.unwrap().skipped_line, line, "{text}");
+    }
 }
 
 #[test]
