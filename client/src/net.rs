@@ -5,9 +5,16 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
+
+/// How long a silent address of a name holds up the next one. Five addresses get their chance
+/// within the shortest default connect timeout.
+const HEAD_START: Duration = Duration::from_millis(50);
 
 /// An open bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -24,7 +31,7 @@ pub trait Net: Send + Sync + 'static {
     fn connect(&self, address: &str) -> Connecting;
 }
 
-/// The real network: TCP without Nagle's delay.
+/// The real network: TCP without Nagle's delay, to the address of a name that answers first.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
 
@@ -32,7 +39,9 @@ impl Net for RealNet {
     fn connect(&self, address: &str) -> Connecting {
         let address = address.to_owned();
         Box::pin(async move {
-            let stream = TcpStream::connect(address).await?;
+            let addresses: Vec<_> = lookup_host(address).await?.collect();
+            let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).collect();
+            let stream = first_to_open(attempts).await?;
             // A batch is already one write: waiting for more would only add latency.
             stream.set_nodelay(true)?;
             // Use linear instead of exponential backoff for the first retransmissions. Best effort.
@@ -40,6 +49,25 @@ impl Net for RealNet {
             let _ = socket2::SockRef::from(&stream).set_tcp_thin_linear_timeouts(true);
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
+    }
+}
+
+/// Returns the first connection that opens, or the last error. Each attempt begins after the head
+/// start of the one before it, or after a failure.
+async fn first_to_open<T>(attempts: Vec<impl Future<Output = io::Result<T>>>) -> io::Result<T> {
+    let (mut attempts, mut begun) = (attempts.into_iter(), FuturesUnordered::new());
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    loop {
+        begun.extend(attempts.next());
+        tokio::select! {
+            biased;
+            ended = begun.next() => match ended {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => failure = error,
+                None => return Err(failure),
+            },
+            () = tokio::time::sleep(HEAD_START), if attempts.len() > 0 => {}
+        }
     }
 }
 
@@ -80,5 +108,30 @@ impl Net for MappedNet {
             Some(mapped) => self.net.connect(&mapped),
             None => self.net.connect(address),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_holds_up_the_next_only_briefly() {
+        // Each address opens or refuses after its time. The result is the winner's time.
+        let race = async |addresses: &[(u64, bool)]| {
+            let attempts = addresses.iter().map(|&(ms, opens)| async move {
+                sleep(Duration::from_millis(ms)).await;
+                if opens { Ok(ms) } else { Err(io::Error::other("refused")) }
+            });
+            let began = Instant::now();
+            (first_to_open(attempts.collect()).await.ok(), began.elapsed().as_millis())
+        };
+        let (silent, refusing) = ((60_000, false), (0, false));
+        assert_eq!(race(&[(10, true), (0, true)]).await, (Some(10), 10));
+        assert_eq!(race(&[silent, silent, refusing, (10, true)]).await, (Some(10), 110));
+        assert_eq!(race(&[(400, true), refusing, silent]).await, (Some(400), 400));
+        assert_eq!(race(&[refusing, refusing]).await, (None, 0));
     }
 }

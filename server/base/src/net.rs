@@ -6,7 +6,9 @@
 use std::io;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -26,6 +28,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Time for the other end to read a last reply and close the connection.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a silent address of a name holds up the next one, as in RFC 8305.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Waits for the first byte of `stream`. Returns it, and a stream that still begins with it.
 pub async fn peek(stream: Box<dyn Stream>) -> io::Result<(u8, Box<dyn Stream>)> {
@@ -72,16 +77,18 @@ pub trait Listener: Send {
     fn local_address(&self) -> String;
 }
 
-/// The operating system's TCP. Names are resolved again for every connection.
+/// The operating system's TCP. Names are resolved again for every connection, which goes to the
+/// address that answers first.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
 
 impl Net for RealNet {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let address = address.to_owned();
+        let resolving = self.resolve(address);
         Box::pin(async move {
             #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
-            let stream = TcpStream::connect(address).await?;
+            let attempts: Vec<_> = resolving.await?.into_iter().map(TcpStream::connect).collect();
+            let stream = first_to_open(attempts).await?;
             tune(&stream)?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
@@ -114,6 +121,25 @@ impl Net for RealNet {
     }
 }
 
+/// Returns the first connection that opens, or the last error. Each attempt begins after the head
+/// start of the one before it, or after a failure.
+async fn first_to_open<T>(attempts: Vec<impl Future<Output = io::Result<T>>>) -> io::Result<T> {
+    let (mut attempts, mut begun) = (attempts.into_iter(), FuturesUnordered::new());
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    loop {
+        begun.extend(attempts.next());
+        tokio::select! {
+            biased;
+            ended = begun.next() => match ended {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => failure = error,
+                None => return Err(failure),
+            },
+            () = tokio::time::sleep(HEAD_START), if attempts.len() > 0 => {}
+        }
+    }
+}
+
 fn tune(stream: &TcpStream) -> io::Result<()> {
     // Frames are written whole and callers wait for responses, so Nagle's algorithm only adds
     // latency.
@@ -141,5 +167,25 @@ impl Listener for RealListener {
 
     fn local_address(&self) -> String {
         self.local_address.clone()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_does_not_hide_the_next() {
+        let attempt = async |answer: &'static str| match answer {
+            "silent" => std::future::pending().await,
+            "refused" => Err(io::Error::other(answer)),
+            _ => Ok(answer),
+        };
+        let opening = first_to_open(["silent", "refused", "open"].map(attempt).into());
+        let opened = tokio::time::timeout(Duration::from_secs(60), opening).await;
+        assert_eq!(opened.expect("the silent address is passed over").unwrap(), "open");
+        let refused = first_to_open(vec![attempt("refused")]).await;
+        assert_eq!(refused.unwrap_err().to_string(), "refused");
     }
 }
