@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::admin::Admin;
 use crate::cache_store::CacheStats;
 use crate::driver::TIMEOUT_MAX;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::map_watcher::KnownCluster;
 use crate::range::DeleteRange;
 use crate::request::{Batch, CallContext, Delete, Get, Increment, MultiGet, Operation, Put, Touch};
@@ -130,13 +130,27 @@ impl Client {
         Box::pin(self.default.context.driver.ready(deadline))
     }
 
+    /// Like [`Keyspace::server_time_ms`], but first asks a node, for at most `timeout`, if none has
+    /// responded yet or if the machine may have been suspended.
+    pub async fn checked_server_time_ms(&self, timeout: Duration) -> Result<u64, Error> {
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        self.ready_by(deadline).await?;
+        match self.default.context.driver.checked_time_ms(deadline).await? {
+            0 => {
+                let message = "no node has reported the cluster time yet: try again";
+                Err(Error::unsent(ErrorKind::Unavailable, message))
+            }
+            time_ms => Ok(time_ms),
+        }
+    }
+
     /// Returns the handle for admin calls.
     pub fn admin(&self) -> Admin {
         Admin::new(self.default.context.driver.clone())
     }
 
     /// Stops the background tasks and waits for them. Calls in flight and later calls on other
-    /// handles fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+    /// handles fail with [`ErrorKind::Closed`].
     pub async fn close(self) {
         self.default.context.driver.close().await;
     }
@@ -220,7 +234,8 @@ impl Keyspace {
     }
 
     /// Estimates the cluster time, by which TTLs expire, in milliseconds since 1970. May be
-    /// slightly behind. `None` until a node has responded.
+    /// slightly behind. `None` until a node has responded. After a suspension of the machine it is
+    /// behind by that time until the next response: see [`Client::checked_server_time_ms`].
     pub fn server_time_ms(&self) -> Option<u64> {
         Some(self.context.driver.watcher.session.cluster_time_ms()).filter(|time_ms| *time_ms > 0)
     }

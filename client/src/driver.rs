@@ -38,6 +38,7 @@ use crate::topology::{NodeId, ShardId};
 use crate::turns::Turns;
 
 mod after_write;
+mod clock;
 mod direct;
 mod exchange;
 mod failure;
@@ -45,6 +46,7 @@ mod keyspaces;
 mod nearest;
 mod response;
 
+use clock::ClockCheck;
 pub(crate) use direct::DirectGet;
 
 /// Time without any response, while one is due, after which a node counts as down. A healthy node
@@ -61,6 +63,7 @@ pub(crate) struct Driver {
     pub(crate) counters: Arc<Counters>,
     pub(crate) cache: Option<Arc<CacheStore>>,
     pub(crate) turns: Turns,
+    clock: ClockCheck,
     budget: RetryBudget,
     selector: ReplicaSelector,
     /// Hedging state for gets and for batch gets.
@@ -119,6 +122,7 @@ impl Driver {
         Driver {
             counters: watcher.pool.counters.clone(),
             cache: CacheStore::new(settings.cache).map(Arc::new),
+            clock: ClockCheck::new(settings.cache.ignores_wall_clock),
             watcher,
             settings,
             turns: Turns::default(),

@@ -454,6 +454,30 @@ impl MapWatcher {
         }
     }
 
+    /// Fetches a map, and with it the cluster time, whatever has arrived before. Waits out an
+    /// outage, but fails at once if a round over all nodes brings a rejection and no map.
+    pub(crate) async fn fetch_new(&self, until: Instant) -> Result<(), Fault> {
+        let mut backoff = BACKOFF_FIRST;
+        while Instant::now() < until {
+            self.idleness.record_call(Instant::now());
+            let mut rejection = None;
+            for address in self.candidates() {
+                match self.fetch(&address, until).await {
+                    Ok(()) => return Ok(()),
+                    Err(_) if until <= Instant::now() => break,
+                    Err(status) => rejection = rejection_of(&status, &address).or(rejection),
+                }
+            }
+            if let Some(fault) = rejection {
+                return Err(fault);
+            }
+            let pause = backoff.mul_f64(0.5 + self.random() / 2.0);
+            tokio::time::sleep_until(until.min(Instant::now() + pause)).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+        Err(Fault::new(Reason::Unreachable, "no node answers"))
+    }
+
     /// Fetches maps until one has the keyspace or [`KEYSPACE_SOURCES`] nodes have answered without
     /// it. Fails if the keyspace is still unknown and no node returned a map.
     pub(crate) async fn look_up_keyspace(&self, name: &str, until: Instant) -> Result<(), Fault> {

@@ -77,11 +77,7 @@ pub(crate) async fn execute(
             Ok(Answer::Done)
         }
         Kind::ServerTime => {
-            Box::pin(client.ready(timeout)).await?;
-            keyspace.server_time_ms().map(Answer::ServerTime).ok_or_else(|| {
-                let message = "no node has reported the cluster time yet: try again";
-                Failure::new(ErrorKind::Unavailable, Outcome::NotApplied, message)
-            })
+            Ok(Answer::ServerTime(Box::pin(client.checked_server_time_ms(timeout)).await?))
         }
         Kind::SessionMark => Ok(Answer::SessionMark(client.session_mark().as_bytes().clone())),
         Kind::TakeIn(mark) => {

@@ -26,4 +26,24 @@ impl Moment {
         let monotonic = self.monotonic.saturating_duration_since(earlier.monotonic);
         monotonic.max(self.wall.saturating_sub(earlier.wall))
     }
+
+    /// Returns how far the two clocks have drifted apart since `earlier`, in either direction.
+    pub(crate) fn jump_since(self, earlier: Moment) -> Duration {
+        let monotonic = self.monotonic.saturating_duration_since(earlier.monotonic);
+        self.wall.abs_diff(earlier.wall + monotonic)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_suspension_and_a_step_back_are_jumps() {
+        let (earlier, second) = (Moment::now(false), Duration::from_secs(1));
+        let after = |wall| Moment { monotonic: earlier.monotonic + second, wall };
+        assert_eq!(after(earlier.wall + second).jump_since(earlier), Duration::ZERO);
+        assert_eq!(after(earlier.wall + second * 61).jump_since(earlier), second * 60);
+        assert_eq!(after(earlier.wall - second).jump_since(earlier), second * 2);
+    }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coracle_proto::feed_keys::QUEUES;
 use coracle_proto::v1;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::retries::Retries;
 use super::store;
@@ -100,12 +101,16 @@ impl Tasks {
         Tasks { client: client.clone(), keyspace, queue: queue.into(), retries }
     }
 
-    /// Estimates the cluster time. Asks a node if none has responded yet.
+    /// Estimates the cluster time. Asks a node if none has responded yet, or after a suspension.
     pub(super) async fn now_ms(&self) -> Result<u64, Error> {
         if self.keyspace.server_time_ms().is_none() {
             self.keyspace.get(QueueKey::Created.encode(&self.queue)).await?;
         }
-        self.keyspace.server_time_ms().ok_or_else(|| Error::wrong_response(false))
+        let driver = self.client.call_context(QUEUES).driver;
+        match driver.checked_time_ms(Instant::now() + driver.operation_timeout()).await? {
+            0 => Err(Error::wrong_response(false)),
+            now_ms => Ok(now_ms),
+        }
     }
 
     /// Returns the cluster time after `delay`.

@@ -178,7 +178,7 @@ impl Batch {
         })?;
         let (high, low) = (driver.watcher.random_bits(), driver.watcher.random_bits());
         let id = TaskId(u128::from(high) << 64 | u128::from(low));
-        let now_ms = driver.watcher.session.cluster_time_ms();
+        let now_ms = driver.checked_time_ms(deadline).await?;
         let key = QueueKey::Due(now_ms, id).encode(&queue);
         Ok(Operation::put(key, queue_layout::new_record(body, now_ms)).wire)
     }

@@ -58,8 +58,8 @@ impl Reader {
     pub(super) async fn choose_version(&self, keyspace: &str) -> Result<u64, Error> {
         let (driver, what) = (&self.context.driver, "a transaction with several reads or a scan");
         driver.require_transactions(what, keyspace, self.read_deadline()).await?;
+        let now = driver.checked_time_ms(self.deadline).await? << LOGICAL_BITS;
         let session = &driver.watcher.session;
-        let now = session.cluster_time_ms() << LOGICAL_BITS;
         // On the wire, 0 means the newest version.
         Ok(now.max(session.highest_version()).max(self.version_min).max(1))
     }

@@ -1,15 +1,16 @@
 //! Tests work queues: leases, attempts, dead tasks, delays and tasks that are written late.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_client::queue::Retries;
 use coracle_client::testing::FakeCluster;
-use coracle_client::{EntityRule, ErrorKind, Queue, Task};
+use coracle_client::{Client, EntityRule, ErrorKind, Operation, Queue, Task};
 use coracle_proto::v1;
 use futures_util::future::{join, join_all};
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -219,4 +220,32 @@ async fn tasks_are_shown_and_deleted_without_touching_another_queue() {
     assert!(queue.remove().await.unwrap());
     assert!(!queue.remove().await.unwrap());
     assert_eq!(other.peek(5).await.unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn due_times_are_right_after_a_suspension() {
+    let (fake, observer) = start().await;
+    // A client without a seed reads the wall clock.
+    let builder = Client::builder().seeds(["n1:7400"]).net(Arc::new(fake.clone()));
+    let kv = builder.connect().await.unwrap();
+    // The cluster's time moves unnoticed, and a paused clock's sleep parts it from the wall clock.
+    let suspend = async || {
+        sleep(600 * SECOND).await;
+        fake.advance(3_600 * SECOND);
+        fake.now_ms()
+    };
+    suspend().await;
+    kv.queue("jobs").push_after("later", 1_800 * SECOND).await.unwrap();
+    assert_eq!(counts(&observer).await, (0, 1, 0));
+
+    let woke_ms = suspend().await;
+    assert!(kv.batch([Operation::push("jobs", "now")]).await.unwrap().applied.is_some());
+    assert!(observer.peek(2).await.unwrap()[1].due_ms + 1_000 > woke_ms);
+
+    let woke_ms = suspend().await;
+    fake.nodes().into_iter().for_each(|node| fake.stop(node));
+    let error = kv.checked_server_time_ms(SECOND).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    fake.nodes().into_iter().for_each(|node| fake.restart(node));
+    assert!(kv.checked_server_time_ms(60 * SECOND).await.unwrap() > woke_ms);
 }
