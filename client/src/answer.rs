@@ -124,7 +124,8 @@ pub struct BatchOutcome {
     /// One result per operation, in request order. A batch over several entities reports at least
     /// one failed condition, but perhaps not all.
     pub results: Vec<OperationOutcome>,
-    /// Position in the log of the first operation's shard.
+    /// Position in the log of the home's shard: that of the first push, or else of the first
+    /// operation.
     pub served: Served,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use coracle_proto::limits::{KeyspaceNameError, LimitError};
 pub use coracle_proto::reason::Outcome;
-use coracle_proto::reason::{Fault, Reason, metadata};
+use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 
 use crate::answer::Version;
 use crate::session::RequestId;
@@ -40,7 +40,7 @@ pub enum ErrorKind {
     Unsupported,
     /// The cluster is not initialized: run `coracle init`.
     NotInitialized,
-    /// No quorum, no leader, or no reachable node.
+    /// No quorum, no leader, or no reachable node, also at one of the shards of a batch.
     Unavailable,
     /// The cluster is overloaded, this client's pipeline is full, or a batch kept the key locked.
     Overloaded,
@@ -67,8 +67,8 @@ pub enum ErrorKind {
     KeyspaceClosed,
     /// A node cannot use a backup's bucket; the message names the node and the cause.
     BucketUnusable,
-    /// Others changed keys that a transaction had read, or every attempt of a batch over several
-    /// entities was aborted. The message names the keys or the shard. Nothing was written.
+    /// Others changed keys that a transaction had read, or kept the entities of a batch locked.
+    /// The message names the keys or the shard. Nothing was written.
     TransactionConflict,
     /// A condition that the caller gave to a transaction, such as a lock's guard, is false. The
     /// message names its key. Nothing was written.
@@ -76,6 +76,7 @@ pub enum ErrorKind {
 }
 
 /// The contents of an error.
+#[derive(Clone)]
 pub(crate) struct ErrorInner {
     pub(crate) kind: ErrorKind,
     pub(crate) outcome: Outcome,
@@ -137,6 +138,26 @@ impl Error {
         self.0.fault.as_ref()
     }
 
+    /// Returns whether a commit or a check of reads was aborted, whatever the cause.
+    pub(crate) fn is_abort(&self) -> bool {
+        self.fault().is_some_and(|fault| fault.reason == Reason::TransactionAborted)
+    }
+
+    /// Words the abort of a commit for the caller, who chooses no request ids. A shard that has not
+    /// answered is no conflict. Leaves other errors as they are.
+    pub(crate) fn explain_abort(self) -> Error {
+        let Some(fault) = self.fault().filter(|_| self.is_abort()) else { return self };
+        let what = fault.message.trim_end_matches(": send the batch again under a new request id");
+        let mut inner = ErrorInner { message: what.to_owned(), ..ErrorInner::clone(&self.0) };
+        if fault.abort_cause() == Some(AbortCause::Unavailable) {
+            inner.kind = ErrorKind::Unavailable;
+            inner.message.push_str(": see `coracle status`");
+            // The attempt went to the home, which is not at fault.
+            (inner.shard, inner.node) = (fault.number(metadata::SHARD).map(ShardId), None);
+        }
+        Error::new(inner)
+    }
+
     /// Returns the error's category.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
@@ -167,7 +188,7 @@ impl Error {
         (ms > 0).then(|| Duration::from_millis(ms))
     }
 
-    /// Returns the shard of the last attempt.
+    /// Returns the shard of the last attempt, or the shard of a batch that has not answered.
     pub fn shard(&self) -> Option<ShardId> {
         self.0.shard
     }

@@ -26,7 +26,8 @@ use reader::Reader;
 pub use run::Transaction;
 
 /// Runs after which a transaction fails with [`ErrorKind::TransactionConflict`]. More would only
-/// add to the load on keys that are this contended.
+/// add to the load on keys that are this contended. A run does not count if a shard has not answered
+/// its commit.
 pub const RUNS_MAX: u32 = 32;
 
 /// The default timeout, in operation timeouts: enough for several runs, each with a failover.
@@ -55,6 +56,8 @@ pub struct Transact {
     deadline: Option<Instant>,
     phase: Phase,
     runs: u32,
+    /// The runs that have met a change or a lock.
+    conflicts: u32,
     /// The lowest version at which the next run may read. 0 until a run has needed a version.
     version_min: u64,
     /// The keys, ranges and shards that have ended runs, as messages name them.
@@ -113,7 +116,9 @@ impl Keyspace {
     /// its result. If `body` fails, nothing is written.
     ///
     /// `body` runs again if a key that it has read changes, so it must have no other effects. At
-    /// most one run commits. See [`Transact::finish`] for the errors.
+    /// most one run commits. It must await all tasks that use its handle: if it succeeds while a
+    /// read is open, the transaction fails with `InvalidArgument`. See [`Transact::finish`] for the
+    /// other errors.
     pub async fn transact<T, E, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -132,6 +137,7 @@ impl Keyspace {
             deadline: None,
             phase: Phase::Ready,
             runs: 0,
+            conflicts: 0,
             version_min: 0,
             contended: BTreeSet::new(),
             turns: Vec::new(),
@@ -155,7 +161,10 @@ impl Transact {
     {
         loop {
             let transaction = self.begin()?;
-            let result = body(transaction).await;
+            let result = body(transaction.clone()).await;
+            if result.is_ok() {
+                transaction.spoil_if_reading();
+            }
             let ending = if result.is_ok() { Ending::Commit } else { Ending::Abort };
             if self.finish(ending).await? != Finished::Again {
                 return result;
@@ -184,6 +193,7 @@ impl Transact {
     ///
     /// - [`ErrorKind::TransactionConflict`] after [`RUNS_MAX`] runs, or when no time is left for
     ///   another;
+    /// - [`ErrorKind::Unavailable`] instead, if a shard has not answered the last run's commit;
     /// - [`ErrorKind::ConditionFailed`] if a condition given to [`Transaction::apply`] is false;
     /// - the first error of a call on the handle, such as [`ErrorKind::TooLarge`];
     /// - the commit's error. It is sent again under one request id until the timeout, and only this
@@ -212,20 +222,26 @@ impl Transact {
             }
             Ok(footprint) => commit(reader, footprint).await,
         };
-        match committed {
-            Ok(version) => Ok(Finished::Done(version)),
-            Err(Spoiled::Failed(error)) => Err(error),
+        let unanswered = match committed {
+            Ok(version) => return Ok(Finished::Done(version)),
+            Err(Spoiled::Failed(error)) => return Err(error),
+            Err(Spoiled::Unanswered(error)) => Some(error),
             Err(Spoiled::Changed { names, version }) => {
                 self.contended.extend(names);
                 self.version_min = self.version_min.max(version);
-                let run_time = began.elapsed().max(RUN_TIME_MIN);
-                sleep(self.pause_after(run_time)?).await;
-                let written = footprint.unwrap_or_default().writes.into_keys().collect();
-                self.turns = self.await_turns(turns, written, run_time).await;
-                self.phase = Phase::Ready;
-                Ok(Finished::Again)
+                self.conflicts += 1;
+                None
             }
-        }
+        };
+        let run_time = began.elapsed().max(RUN_TIME_MIN);
+        let Some(pause) = self.pause_after(run_time) else {
+            return Err(unanswered.unwrap_or_else(|| self.conflict()));
+        };
+        sleep(pause).await;
+        let written = footprint.unwrap_or_default().writes.into_keys().collect();
+        self.turns = self.await_turns(turns, written, run_time).await;
+        self.phase = Phase::Ready;
+        Ok(Finished::Again)
     }
 
     /// Exchanges the turns in `held` for those of the keys `written`. Returns none if the wait is
@@ -245,21 +261,25 @@ impl Transact {
         timeout(patience, driver.turns.take(written)).await.unwrap_or_default()
     }
 
-    /// Returns the pause before the next run, or an error if there is to be none.
-    fn pause_after(&self, run_time: Duration) -> Result<Duration, Error> {
+    /// Returns the pause before the next run, or `None` if there is to be none.
+    fn pause_after(&self, run_time: Duration) -> Option<Duration> {
         let spare = self.spare(run_time);
-        if self.runs >= RUNS_MAX || spare.is_zero() {
-            let message = format!(
-                "each of the transaction's {} runs met a change, a lock or a delay at {}, and \
-                 nothing was written: try again later, or use fewer busy keys",
-                self.runs,
-                listed(&self.contended)
-            );
-            return Err(Error::unsent(ErrorKind::TransactionConflict, message));
+        if self.conflicts >= RUNS_MAX || spare.is_zero() {
+            return None;
         }
         let longest = run_time * 4u32.pow((self.runs - 1).min(GROWTHS_MAX));
         let longest = longest.min(PAUSE_MAX.max(run_time * SLOW_PAUSE_RUNS));
-        Ok(longest.min(spare).mul_f64(self.context.driver.watcher.random()))
+        Some(longest.min(spare).mul_f64(self.context.driver.watcher.random()))
+    }
+
+    fn conflict(&self) -> Error {
+        let message = format!(
+            "each of the transaction's {} runs met a change, a lock or a delay at {}, and nothing \
+             was written: try again later, or use fewer busy keys",
+            self.runs,
+            listed(&self.contended)
+        );
+        Error::unsent(ErrorKind::TransactionConflict, message)
     }
 
     /// Returns how long the next run can wait. A commit that the timeout cuts short has an unknown
@@ -297,7 +317,7 @@ async fn commit(reader: &Reader, footprint: &Footprint) -> Result<Option<Version
         (Spoiled::Changed { version, .. }, Some(read_at)) if *version <= read_at => {
             reader.validate(footprint).await?;
         }
-        (Spoiled::Changed { .. }, _) => {}
+        (Spoiled::Changed { .. } | Spoiled::Unanswered(_), _) => {}
     }
     Err(refusal)
 }

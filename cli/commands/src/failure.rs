@@ -154,7 +154,9 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         (_, ErrorKind::Unavailable | ErrorKind::TimedOut) => {
             "coracle doctor shows the cause; raise --timeout to wait longer"
         }
-        (_, ErrorKind::Overloaded) => "retry later, or with lower concurrency",
+        (_, ErrorKind::Overloaded | ErrorKind::TransactionConflict) => {
+            "retry later, or with lower concurrency"
+        }
         (_, ErrorKind::RateLimited) => "retry at a lower rate; coracle limit ls shows the limits",
         (_, ErrorKind::QuotaExceeded) => "delete keys, or raise the quota: see coracle limit ls",
         // The message ends with the remedy.

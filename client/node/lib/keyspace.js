@@ -136,6 +136,7 @@ class Keyspace {
   /**
    * Applies up to 1,000 operations on any keys and keyspaces atomically: all, or none if a
    * condition fails. A batch within one entity is the fastest. Otherwise, name the busiest first.
+   * A queue that is pushed to counts as the first.
    * @example
    * await orders.batch([new Put("7/state", "paid", { ifValue: "open" }), new Increment("7/n")]);
    * @param {Iterable<Operation>} operations
@@ -155,7 +156,8 @@ class Keyspace {
    * Runs a function as a transaction on any keys, and returns its result. The function
    * runs again if a key that it read has changed, so it must have no other effects. At most one run
    * commits. If the function throws, nothing is written. Rejects with "TransactionConflict" after
-   * 32 runs, or if the timeout passes between runs.
+   * 32 runs, or if the timeout passes between runs. If a shard has not answered the last run, it
+   * rejects with "Unavailable" instead.
    * @example
    * await orders.transact(async (tx) => tx.put("7/stock", Number(await tx.get("7/stock")) - 1));
    * @template T

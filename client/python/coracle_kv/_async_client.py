@@ -161,7 +161,8 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
         """Applies all operations atomically, or none if a condition fails.
 
         The keys may be of any entities and keyspaces: `Put("17", "paid", keyspace="orders")`. A
-        batch within one entity is the fastest. Otherwise, name the busiest entity first.
+        batch within one entity is the fastest. Otherwise, name the busiest entity first. A queue
+        that is pushed to counts as the first.
         """
         return batch_result(*await answer(batch_call(self._calls, operations, timeout)))
 
@@ -178,6 +179,7 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
         run commits. If the function raises, nothing is written.
 
         Raises `TransactionConflictError` after 32 runs, or if the timeout passes between runs.
+        If a shard has not answered the last run, it raises `UnavailableError` instead.
 
         Args:
             timeout: The timeout of all runs together; six times the client's by default.

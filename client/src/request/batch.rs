@@ -30,9 +30,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Builder of an atomic batch. Awaiting it yields [`BatchOutcome`].
 ///
 /// Within one entity it costs one write. Otherwise it takes about three times as long, and locks
-/// all entities but the first meanwhile, so name the busiest one first. If rivals or failures abort
-/// it, it is repeated until the timeout, and then fails with [`ErrorKind::TransactionConflict`].
-/// Before an upgrade from 0.2.0 is finalized, it fails with [`ErrorKind::Unsupported`].
+/// all entities but its home meanwhile. The home is the first queue pushed to, or else the first
+/// entity, so name the busiest one first.
+///
+/// An aborted batch is repeated until the timeout. It then fails with
+/// [`ErrorKind::TransactionConflict`], or with [`ErrorKind::Unavailable`] if a shard has not
+/// answered the last attempt. Before an upgrade from 0.2.0 is finalized, it fails with
+/// [`ErrorKind::Unsupported`].
 #[must_use = "a call does nothing unless awaited"]
 pub struct Batch {
     context: CallContext,
@@ -62,7 +66,7 @@ impl Batch {
         loop {
             let began = Instant::now();
             let aborted = match self.send_once(deadline).await {
-                Err(error) if error.kind() == ErrorKind::TransactionConflict => error,
+                Err(error) if error.is_abort() => error,
                 result => return result.map(|(outcome, _)| outcome),
             };
             // An attempt that the timeout cuts short has an unknown outcome, so leave it room.
@@ -98,20 +102,28 @@ impl Batch {
         }
         items.extend_from_slice(&self.ranges);
         limits::check_commit(&items)?;
+        // All producers share a queue, so it is the home. No other operation has the key of a push,
+        // so its place changes nothing else.
+        let home = self.operations.iter().position(|operation| operation.is_push).unwrap_or(0);
+        items[..=home].rotate_right(1);
         let keyspace: Arc<str> = Arc::from(items[0].keyspace.as_str());
         let key = first_key(&items[0]).clone();
         let operation = self.request(items, deadline).await?;
         let timeout = Some(deadline.saturating_duration_since(Instant::now()));
         let context = CallContext { keyspace, timeout, ..self.context.clone() };
-        match context.call(key, operation).await? {
-            Answer::Write(response) => Ok((BatchOutcome::from_wire(response), 0)),
+        let answer = context.call(key, operation).await.map_err(Error::explain_abort)?;
+        let (mut response, failed_at) = match answer {
+            Answer::Write(response) => (response, 0),
             Answer::Commit(v1::CommitResponse { applied, version, results, served, failed_at }) => {
                 let served = served.first().copied();
-                let response = v1::WriteResponse { applied, version, results, served };
-                Ok((BatchOutcome::from_wire(response), failed_at))
+                (v1::WriteResponse { applied, version, results, served }, failed_at)
             }
-            _ => Err(Error::wrong_response(true)),
+            _ => return Err(Error::wrong_response(true)),
+        };
+        if let Some(moved) = response.results.get_mut(..=home) {
+            moved.rotate_left(1);
         }
+        Ok((BatchOutcome::from_wire(response), failed_at))
     }
 
     /// Returns the cheapest request that applies the items.

@@ -36,6 +36,8 @@ pub(super) enum Spoiled {
         /// The next run must read at this version or later. 0 if any will do.
         version: u64,
     },
+    /// A shard has not answered the commit, which was aborted. Another run may succeed.
+    Unanswered(Error),
     /// The transaction fails with this error.
     Failed(Error),
 }
@@ -68,6 +70,9 @@ impl From<Error> for Spoiled {
                 };
                 (name, fault.number(metadata::VERSION).unwrap_or(0))
             }
+            (ErrorKind::Unavailable, Some(_)) if error.is_abort() => {
+                return Spoiled::Unanswered(error.clone());
+            }
             (ErrorKind::VersionGone, Some(fault)) => {
                 let oldest = fault.number(metadata::OLDEST_VERSION).unwrap_or(0);
                 let name = "the end of a keyspace's history".to_owned();
@@ -82,7 +87,7 @@ impl From<Error> for Spoiled {
 impl Spoiled {
     pub(super) fn into_error(self) -> Error {
         match self {
-            Spoiled::Failed(error) => error,
+            Spoiled::Unanswered(error) | Spoiled::Failed(error) => error,
             Spoiled::Changed { names, .. } => {
                 let message = format!("this run is out of date, because of {}", listed(&names));
                 Error::unsent(ErrorKind::TransactionConflict, message)
@@ -142,7 +147,7 @@ impl Footprint {
     }
 
     /// Returns the batch: the pushes, one operation for each key that was written or read, and the
-    /// caller's conditions. The first one's entity is not locked.
+    /// caller's conditions.
     pub(super) fn operations(&self) -> Vec<Operation> {
         let operation = |(keyspace, key): &Place, write: Option<&Kind>| {
             let kind = write.cloned().unwrap_or(Kind::Check(v1::CheckOperation {}));

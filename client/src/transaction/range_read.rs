@@ -109,7 +109,7 @@ impl RangeRead {
         let Some((start, end)) = bounds else { return Ok(None) };
         let (end, reader, keyspace) =
             (end.unwrap_or_default(), self.tx.reader(), &self.tx.keyspace);
-        let rule = reader.context.driver.entity_rule(keyspace, reader.read_deadline()).await?;
+        let rule = reader.context.driver.entity_rule(keyspace, reader.deadline).await?;
         if rule.entity_of_range(&start, &end).is_none() {
             let message = format!(
                 "the range may hold several entities of keyspace {keyspace}, and a scan in a \

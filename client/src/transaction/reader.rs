@@ -43,7 +43,7 @@ impl Reader {
         if self.version_min > 0 || keys.len() > limits::BATCH_GET_KEYS_MAX {
             return Ok(None);
         }
-        let rule = self.context.driver.entity_rule(keyspace, self.read_deadline()).await?;
+        let rule = self.context.driver.entity_rule(keyspace, self.deadline).await?;
         if keys.iter().any(|key| rule.entity(key) != rule.entity(&keys[0])) {
             return Ok(None);
         }
@@ -57,7 +57,7 @@ impl Reader {
     /// Returns the estimated cluster time, raised to the highest version that the client has seen.
     pub(super) async fn choose_version(&self, keyspace: &str) -> Result<u64, Error> {
         let (driver, what) = (&self.context.driver, "a transaction with several reads or a scan");
-        driver.require_transactions(what, keyspace, self.read_deadline()).await?;
+        driver.require_transactions(what, keyspace, self.deadline).await?;
         let now = driver.checked_time_ms(self.deadline).await? << LOGICAL_BITS;
         let session = &driver.watcher.session;
         // On the wire, 0 means the newest version.
@@ -120,13 +120,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns the deadline of a read that begins now.
-    pub(super) fn read_deadline(&self) -> Instant {
-        self.deadline.min(Instant::now() + self.context.driver.operation_timeout())
-    }
-
     fn context_in(&self, keyspace: &Arc<str>) -> CallContext {
-        let timeout = Some(self.read_deadline().saturating_duration_since(Instant::now()));
+        let timeout = Some(self.deadline.saturating_duration_since(Instant::now()));
         let keyspace = keyspace.clone();
         CallContext { keyspace, timeout, any_replica: false, ..self.context.clone() }
     }

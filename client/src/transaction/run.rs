@@ -102,6 +102,15 @@ impl Transaction {
         &self.run.reader
     }
 
+    /// Spoils the run if a read is open, because writes that depend on it would miss the commit.
+    pub(super) fn spoil_if_reading(&self) {
+        if self.run.reading.try_lock().is_err() {
+            let message = "the transaction's closure returned during one of its reads, so nothing \
+                           was written: await the tasks that use its handle";
+            drop(self.or_spoil::<()>(Err(Error::invalid(message))));
+        }
+    }
+
     /// Ends the run, and returns what it would commit.
     pub(super) fn end(&self) -> Result<Footprint, Spoiled> {
         let ended = Error::invalid("this run of the transaction has ended: use its handle no more");

@@ -10,8 +10,9 @@ use coracle_client::{
     Consistency, EntityRule, Error, ErrorKind, Keyspace, Operation, Outcome, Transaction, Version,
 };
 use futures_util::future::join_all;
+use tokio::time::sleep;
 
-use crate::harness::{N2, N3, number, start};
+use crate::harness::{N1, N2, N3, number, start};
 
 async fn setup() -> (FakeCluster, Keyspace) {
     let fake = start(3, 4);
@@ -277,7 +278,7 @@ async fn a_commit_is_applied_once_and_reaches_the_session_and_the_cache() {
     // The first read opens the cache's watch, and the second fills the cache.
     for _ in 0..2 {
         assert_eq!(client.get("a").cached(Duration::from_secs(60)).await.unwrap(), None);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
     }
     fake.hold_back(N2, Duration::from_secs(60));
     fake.hold_back(N3, Duration::from_secs(60));
@@ -340,4 +341,87 @@ async fn a_scan_shows_own_writes_and_depends_only_on_the_part_that_it_read() {
         let finished = transact.finish(Ending::Commit).await.unwrap();
         assert_eq!(finished == Finished::Again, conflicts, "{rival}, reverse: {reverse}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_participant_is_unavailable_and_a_transaction_outlasts_it() {
+    let (fake, shop) = setup().await;
+    let mut shards = Vec::new();
+    for operation in everywhere("x") {
+        shards.push(shop.batch([operation]).await.unwrap().served.shard);
+    }
+    let dead = *shards.iter().find(|shard| **shard != shards[0]).unwrap();
+    fake.depose(dead);
+    let write = |tx: Transaction| async move {
+        everywhere("y").into_iter().try_for_each(|operation| tx.apply(operation))
+    };
+    let batch = shop.batch(everywhere("y")).await.unwrap_err();
+    for error in [batch, shop.transact(write).await.unwrap_err()] {
+        assert_eq!((error.kind(), error.shard()), (ErrorKind::Unavailable, Some(dead)), "{error}");
+        assert!(error.is_retryable() && error.to_string().contains("coracle status"), "{error}");
+    }
+    let outage = async {
+        sleep(Duration::from_secs(25)).await;
+        fake.move_leader(dead, N1);
+    };
+    tokio::join!(shop.transact(write), outage).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_outlast_an_outage_within_the_transactions_timeout() {
+    let (fake, shop) = setup().await;
+    let outage = async || {
+        fake.shards().into_iter().for_each(|shard| fake.silence(shard));
+        sleep(Duration::from_secs(20)).await;
+        fake.shards().into_iter().for_each(|shard| fake.unsilence(shard));
+    };
+    let ((), count) = tokio::join!(biased; outage(), shop.transact(count_up));
+    assert_eq!(count.unwrap(), 1);
+    let scan = shop.transact(|tx| async move { tx.scan(..).prefix("7/").await });
+    assert_eq!(tokio::join!(biased; outage(), scan).1.unwrap().len(), 1);
+    let brief = shop.transaction().timeout(Duration::from_secs(10)).run(count_up);
+    assert!(tokio::join!(biased; outage(), brief).1.unwrap_err().is_retryable());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_is_the_home_and_results_keep_the_callers_order() {
+    let (fake, shop) = setup().await;
+    fake.create_keyspace("queues", EntityRule::Delimiter(b'/'));
+    let order = || {
+        shop.batch([
+            Operation::increment("7/count", 1),
+            Operation::increment("8/count", 2).if_absent(),
+            Operation::push("mails", "8"),
+            Operation::increment("9/count", 3),
+        ])
+    };
+    fake.lose_answers(1);
+    let counters: Vec<_> = order().await.unwrap().results.iter().map(|it| it.counter).collect();
+    assert_eq!(counters, [1, 2, 0, 3]);
+    let requests = fake.take_requests();
+    assert!(requests.len() > 1 && requests.iter().all(|it| it.key.starts_with(b"mails/")));
+    let refused = order().await.unwrap().results;
+    assert_eq!(refused.iter().position(|result| result.condition_failed), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closure_that_returns_during_a_read_commits_nothing() {
+    let (fake, shop) = setup().await;
+    fake.delay(Duration::from_millis(50));
+    let stray = shop.transact(|tx| async move {
+        tx.put("7/order", "tea")?;
+        tokio::spawn(count_up(tx));
+        sleep(Duration::from_millis(1)).await;
+        Ok::<(), Error>(())
+    });
+    let error = stray.await.unwrap_err();
+    assert!(error.kind() == ErrorKind::InvalidArgument && error.to_string().contains("await"));
+    assert_eq!(shop.multi_get(["7/order", "7/count"]).await.unwrap(), [None, None]);
+
+    // A read that the closure has given up is not open.
+    let hasty = shop.transact(|tx| async move {
+        assert!(tokio::time::timeout(Duration::from_millis(1), tx.get("7/count")).await.is_err());
+        tx.put("7/order", "tea")
+    });
+    hasty.await.unwrap();
 }

@@ -372,7 +372,7 @@ fn condition_failure(ops: &[ParsedOp], outcome: &BatchOutcome) -> Failure {
 #[cfg(test)]
 mod tests {
     use coracle_client::EntityRule;
-    use coracle_client::testing::FakeCluster;
+    use coracle_client::testing::{FakeCluster, Refusal};
 
     use super::*;
 
@@ -421,6 +421,19 @@ mod tests {
             assert!(failure.what.contains(why), "{}", failure.what);
         }
         assert!(from_lines("\n \n", Encoding::Utf8).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_shard_is_no_overload() {
+        let cluster = FakeCluster::start();
+        let client = cluster.client().await;
+        for (cause, exit) in [("unavailable", Exit::Unreachable), ("locked", Exit::Overloaded)] {
+            cluster.refuse(u64::MAX, Refusal::new("TRANSACTION_ABORTED").fact("cause", cause));
+            let operations = read("put a 1\nput b 2").into_iter().map(|op| op.operation);
+            let error = client.batch(operations).await.expect_err("every attempt is aborted");
+            let failure = Failure::call("apply the batch", &error);
+            assert_eq!((failure.exit, failure.next.is_some()), (exit, true), "{error}");
+        }
     }
 
     #[tokio::test]
