@@ -90,7 +90,7 @@ func TestOneNode(t *testing.T) {
 	client := node.Connect(patient)
 	for name, test := range map[string]func(*testing.T, *coracle.Client, *coracletest.Node){
 		"list": testList, "small": testSmallOperations, "watch": testWatch, "lock": testLock,
-		"election": testElection, "queue": testQueue, "subscription": testSubscription,
+		"loss": testALostLockIsLogged, "election": testElection, "queue": testQueue, "subscription": testSubscription,
 		"batch": testBatch, "transfers": testTransfers, "conflicts": testConflicts, "ranges": testRanges,
 		"multi-get": testMultiGetInATransaction, "mistakes": testMistakes, "one-read": testAConditionRestsOnOneRead,
 		"goroutines": testGoroutinesInATransaction, "rivals": testRivalsTakeTurns, "push": testAPushInABatch,

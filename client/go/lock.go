@@ -9,9 +9,11 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"log/slog"
 	"math/rand/v2"
 	"regexp"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -30,6 +32,7 @@ var holderID = regexp.MustCompile(`^[0-9a-fA-F]{32}:`)
 func randomID() string { return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64()) }
 
 // Lock is an acquired lock or a won election. The client renews it until it is released or lost.
+// A loss is also logged as a warning, through [log/slog].
 type Lock struct {
 	client *Client
 	key    string
@@ -38,6 +41,8 @@ type Lock struct {
 	token  Version
 	ctx    context.Context
 	end    context.CancelFunc
+	// isReliedOn says that a loss would be news: from the acquisition to the first loss or release.
+	isReliedOn atomic.Bool
 
 	mu   sync.Mutex
 	sent time.Time // When the last successful write was first sent. Its TTL began no earlier.
@@ -162,6 +167,7 @@ func (c *Client) claim(ctx context.Context, name string, payload []byte, ttl tim
 	}
 	if err == nil {
 		l.token = result.Version
+		l.isReliedOn.Store(true)
 		go l.renew()
 		go l.lapse()
 		return l, nil
@@ -202,7 +208,7 @@ func (l *Lock) untilRenewal() time.Duration { return l.validity()/3 - l.age() }
 func (l *Lock) renew() {
 	for sleep(l.ctx, max(l.untilRenewal(), pollInterval)) && l.IsHeld() {
 		if _, err := l.put(l.ctx, IfValue(l.value)); errors.Is(err, ConditionFailed) {
-			l.end()
+			l.lose()
 		}
 	}
 }
@@ -213,11 +219,23 @@ func (l *Lock) lapse() {
 	}
 }
 
+// lose ends the lock against the holder's will, unless it has ended.
+func (l *Lock) lose() {
+	if l.ctx.Err() == nil && l.isReliedOn.Swap(false) {
+		l.warnOfLoss()
+	}
+	l.end()
+}
+
+func (l *Lock) warnOfLoss() {
+	slog.Warn("coracle: the lock was lost, so another holder may have it", "lock", l.key)
+}
+
 // IsHeld reports whether the holder may still rely on the lock, without asking the cluster. It turns
 // false for good on release, on a refused renewal, and before the key can expire.
 func (l *Lock) IsHeld() bool {
 	if l.age() >= l.validity() {
-		l.end()
+		l.lose()
 	}
 	return l.ctx.Err() == nil
 }
@@ -235,7 +253,11 @@ func (l *Lock) Guard() Op { return Check(l.key, IfValue(l.value)).In(l.client.ke
 // Release frees the lock, even if the context has ended, so that it can be deferred. It fails with
 // [ConditionFailed] if the lock was lost. After any other error, the lock is left to expire.
 func (l *Lock) Release(ctx context.Context) error {
+	wasReliedOn := l.IsHeld() && l.isReliedOn.Swap(false)
 	l.end()
 	_, err := l.client.Delete(withoutSpans(context.WithoutCancel(ctx)), l.key, IfValue(l.value))
+	if wasReliedOn && errors.Is(err, ConditionFailed) {
+		l.warnOfLoss() // A deferred call drops the error.
+	}
 	return err
 }

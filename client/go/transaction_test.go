@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -125,6 +126,34 @@ func testWaitersTakeTurns(t *testing.T, _ *coracle.Client, node *coracletest.Nod
 		t.Errorf("%d waiters made %d calls", waiters, calls)
 	}
 	equal(t, kv.Lines(), 0)
+}
+
+// losses is a log that counts the warnings about the locks of the test below.
+type losses struct{ atomic.Int64 }
+
+func (l *losses) Write(line []byte) (int, error) {
+	l.Add(int64(strings.Count(string(line), "lock=logged/")))
+	return len(line), nil
+}
+
+// The program may not watch the lock's context, and a deferred release drops its error.
+func testALostLockIsLogged(t *testing.T, kv *coracle.Client, _ *coracletest.Node) {
+	var logged losses
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+	check(must(kv.Lock(ctx, "logged/kept", time.Hour)).Release(ctx))
+	equal(t, logged.Load(), 0)
+
+	unnoticed := must(kv.Lock(ctx, "logged/long", time.Hour))
+	must(kv.Delete(ctx, "logged/long"))
+	fails(t, unnoticed.Release(ctx), coracle.ConditionFailed)
+	equal(t, logged.Load(), 1)
+
+	renewed := must(kv.Lock(ctx, "logged/short", 9*time.Second))
+	must(kv.Delete(ctx, "logged/short"))
+	eventually(t, "the warning", func() bool { return logged.Load() > 1 })
+	fails(t, renewed.Release(ctx), coracle.ConditionFailed)
+	equal(t, logged.Load(), 2)
 }
 
 func testSuspension(t *testing.T, _ *coracle.Client, node *coracletest.Node) {

@@ -2,6 +2,7 @@
 //! key, and `key_watch` wakes those who wait. `docs/transactions.md` has the guarantees.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ pub const TTL_MIN: Duration = Duration::from_secs(5);
 
 /// A named lock, which nobody need hold yet. Cheap to clone.
 ///
-/// Waiters have no order, and a holder that asks again waits like any other. Dropping the future of
+/// The waiters of one client take turns, so that a release wakes only the first. Those of different
+/// clients have no order, and a holder that asks again waits like any other. Dropping the future of
 /// an acquisition is safe: if it has taken the lock, the client releases it.
 #[derive(Clone)]
 #[must_use = "call acquire, try_acquire or acquire_within"]
@@ -44,7 +46,8 @@ pub struct NamedLock {
 
 /// An acquired lock. The client renews it until it is released, dropped or lost.
 ///
-/// Dropping it releases it in the background, so call [`Lock::release`] before the process ends.
+/// Dropping it releases it in the background, so call [`Lock::release`] before the process ends. A
+/// loss is also logged as a warning, through `tracing`.
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
     claim: Arc<Claim>,
@@ -79,12 +82,7 @@ impl NamedLock {
 
     /// Takes the lock if it is free. Returns `None` if it is held.
     pub async fn try_acquire(&self) -> Result<Option<Lock>, Error> {
-        if self.ttl < TTL_MIN {
-            return Err(Error::invalid(format!(
-                "the ttl of a lock is {:?}, must be at least {TTL_MIN:?}",
-                self.ttl
-            )));
-        }
+        self.check_ttl()?;
         Claim::acquire(self).await
     }
 
@@ -92,12 +90,25 @@ impl NamedLock {
     /// it is still held then, or the last error if the cluster is failing.
     pub async fn acquire_within(&self, wait: Duration) -> Result<Option<Lock>, Error> {
         let deadline = Instant::now() + wait.min(TIMEOUT_MAX);
-        let mut last = self.try_acquire().await;
-        let mut watch = KeyWatch::new(self.context.clone(), self.key.clone());
         let is_open = |last: &Result<Option<Lock>, Error>| match last {
             Ok(lock) => lock.is_none(),
             Err(error) => is_passing(error),
         };
+        let (mut queued, mut patience) = (pin!(self.turn()), self.ttl.min(TIMEOUT_MAX));
+        let _turn = loop {
+            if let Ok(turn) = timeout_at(deadline.min(Instant::now() + patience), &mut queued).await
+            {
+                break turn?;
+            }
+            // A waiter ahead may no longer be polled, so try now and then out of turn.
+            let last = self.try_acquire().await;
+            if !is_open(&last) || Instant::now() >= deadline {
+                return last;
+            }
+            patience *= 2;
+        };
+        let mut last = self.try_acquire().await;
+        let mut watch = KeyWatch::new(self.context.clone(), self.key.clone());
         while is_open(&last) && Instant::now() < deadline {
             // Reading first keeps the waiters' failed attempts out of the shard's log.
             let attempt = async {
@@ -112,6 +123,25 @@ impl NamedLock {
             }
         }
         last
+    }
+
+    /// Waits until this client's earlier waiters have the lock or have left. Later ones then wait
+    /// until the result is dropped. For callers with their own loop of attempts. Not a stable API.
+    #[doc(hidden)]
+    pub async fn turn(&self) -> Result<impl Send + use<>, Error> {
+        self.check_ttl()?;
+        let place = (self.context.keyspace.clone(), self.key.clone());
+        Ok(self.context.driver.lock_turns.take(vec![place]).await)
+    }
+
+    fn check_ttl(&self) -> Result<(), Error> {
+        if self.ttl < TTL_MIN {
+            return Err(Error::invalid(format!(
+                "the ttl of a lock is {:?}, must be at least {TTL_MIN:?}",
+                self.ttl
+            )));
+        }
+        Ok(())
     }
 }
 
@@ -156,7 +186,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.claim.ended.cancel();
+        self.claim.end();
         self.claim.dropped.cancel();
     }
 }

@@ -26,8 +26,8 @@ use reader::Reader;
 pub use run::Transaction;
 
 /// Runs after which a transaction fails with [`ErrorKind::TransactionConflict`]. More would only
-/// add to the load on keys that are this contended. A run does not count if a shard has not answered
-/// its commit.
+/// add to the load on keys that are this contended. A run does not count if a shard has not
+/// answered its commit.
 pub const RUNS_MAX: u32 = 32;
 
 /// The default timeout, in operation timeouts: enough for several runs, each with a failover.
@@ -258,7 +258,7 @@ impl Transact {
         drop(held);
         let driver = &self.context.driver;
         let patience = driver.operation_timeout().min(self.spare(run_time) / 2);
-        timeout(patience, driver.turns.take(written)).await.unwrap_or_default()
+        timeout(patience, driver.commit_turns.take(written)).await.unwrap_or_default()
     }
 
     /// Returns the pause before the next run, or `None` if there is to be none.

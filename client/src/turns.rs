@@ -1,7 +1,8 @@
-//! Lets those transactions of one client that conflict on a key take turns.
+//! Lets the callers of one client take turns at a key: transactions that conflict on it, or waiters
+//! for its lock.
 //!
-//! Turns only save runs that would fail. The commit's conditions keep a transaction correct, so it
-//! may run without its turns, and rivals in other processes need none.
+//! Turns only save requests that would fail. Conditions keep transactions and locks correct, so a
+//! caller may go on without its turn, and rivals in other processes need none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tokio::sync::OwnedMutexGuard;
 /// A keyspace and a key.
 pub(crate) type Place = (Arc<str>, Bytes);
 
-/// The queues of the keys whose turn a transaction holds or awaits.
+/// The queues of the keys whose turn a caller holds or awaits.
 #[derive(Clone, Default)]
 pub(crate) struct Turns(Arc<Mutex<BTreeMap<Place, Queue>>>);
 

@@ -9,25 +9,17 @@ use tokio::sync::Notify;
 pub(crate) struct KeptLock {
     pub(crate) lock: Lock,
     given_up: Notify,
-    /// Whether a release has begun.
-    is_releasing: AtomicBool,
     /// Whether the cluster has answered a release.
     is_released: AtomicBool,
 }
 
 impl KeptLock {
     pub(crate) fn new(lock: Lock) -> KeptLock {
-        let (is_releasing, is_released) = (AtomicBool::new(false), AtomicBool::new(false));
-        KeptLock { lock, given_up: Notify::new(), is_releasing, is_released }
+        KeptLock { lock, given_up: Notify::new(), is_released: AtomicBool::new(false) }
     }
 
     pub(crate) fn is_held(&self) -> bool {
         self.lock.is_held()
-    }
-
-    /// Returns whether the lock has ended without a release.
-    pub(crate) fn is_lost(&self) -> bool {
-        !self.is_held() && !self.is_releasing.load(Ordering::Relaxed)
     }
 
     /// Has the lock released in the background. Any thread may call this.
@@ -47,7 +39,6 @@ impl KeptLock {
             return Ok(false);
         }
         let was_held = self.is_held();
-        self.is_releasing.store(true, Ordering::Relaxed);
         let released = self.lock.release().await;
         self.is_released.fetch_or(released.is_ok(), Ordering::Relaxed);
         if was_held { released } else { Ok(false) }

@@ -20,6 +20,9 @@ use crate::pending::{Caller, Holding, PendingCalls};
 /// Pause of a waiter after a failed attempt, which the client has already retried.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// What keeps a waiter from a lock until its turn comes.
+const QUEUED: &str = "earlier callers of this client still wait for it";
+
 /// The result of one attempt: `None` if the lock is held.
 type Attempt = Result<Option<(Holding, Grant)>, Error>;
 
@@ -37,6 +40,15 @@ pub(crate) async fn acquire(
     let named = election.candidate(value.unwrap_or_default());
     let mut obstacle = "the cluster has not answered".to_owned();
     let acquiring = async {
+        let _turn = match waits {
+            true => {
+                let before = std::mem::replace(&mut obstacle, QUEUED.to_owned());
+                let turn = named.turn().await?;
+                obstacle = before;
+                Some(turn)
+            }
+            false => None,
+        };
         loop {
             let (answer, answered) = oneshot::channel();
             let keeper = caller.calls.keepers.subscribe();
@@ -144,11 +156,6 @@ async fn keep(
             calls.changed.notify_one();
             kept.given_up().await;
         }
-    }
-    // Without a release, the language has no occasion to report the loss.
-    if kept.is_lost() {
-        let name = kept.lock.name().escape_ascii();
-        tracing::warn!("the lock \"{name}\" was lost, so another holder may have had it since");
     }
     if let Err(error) = kept.release().await {
         tracing::debug!(%error, "a lock was not released, and is left to expire");

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import pickle
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -214,6 +215,35 @@ def test_tasks_transact_and_take_turns(coracle):
         return [int(entry) for entry in await kv.multi_get(["n", "m"])]
 
     assert asyncio.run(main()) == [4, 3]
+
+
+def test_waiters_cost_requests_in_proportion_to_their_number(coracle):
+    kv, waiters, holders = coracle.async_client(), 40, []
+
+    async def hold(number):
+        async with kv.lock("lock"):
+            holders.append(number)
+            await asyncio.sleep(0.005)
+
+    async def main():
+        await asyncio.gather(*(hold(number) for number in range(waiters)))
+        return (await kv.stats()).calls
+
+    began = time.monotonic()
+    calls = asyncio.run(main())
+    assert sorted(holders) == list(range(waiters))
+    # The first waiter also polls, so a slow machine makes more calls.
+    assert calls < 10 * waiters + 8 * (time.monotonic() - began)
+
+
+def test_a_loss_that_only_the_release_finds_is_logged_once(coracle, capfd):
+    kv = coracle.client()
+    kept, gone = kv.lock("kept", ttl=3600), kv.lock("gone", ttl=3600)
+    kv.delete("gone")
+    with pytest.warns(RuntimeWarning, match="was lost"):
+        assert [kept.release(), gone.release()] == [True, False]
+    printed = capfd.readouterr().err
+    assert (printed.count('"kept" was lost'), printed.count('"gone" was lost')) == (0, 1)
 
 
 def test_a_cancelled_task_leaves_no_lock(coracle):

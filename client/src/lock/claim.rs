@@ -45,6 +45,8 @@ pub(super) struct Claim {
     pub(super) ended: CancellationToken,
     /// Cancelled when the [`Lock`] is dropped.
     pub(super) dropped: CancellationToken,
+    /// Whether a loss would be news: from the acquisition to the first loss or release.
+    is_relied_on: AtomicBool,
     /// Whether the cluster has answered a release.
     is_released: AtomicBool,
     /// Renewals may be rare, but must not lose time to an old map.
@@ -80,6 +82,7 @@ impl Claim {
             sent: Mutex::new(now(&named.context)),
             ended: driver.stop_token(),
             dropped: CancellationToken::new(),
+            is_relied_on: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
         });
         let (answer, answered) = oneshot::channel();
@@ -91,18 +94,41 @@ impl Claim {
     pub(super) fn remaining(&self) -> Duration {
         let remaining = self.validity().saturating_sub(self.age());
         if remaining.is_zero() {
-            self.ended.cancel();
+            self.lose();
         }
         if self.ended.is_cancelled() { Duration::ZERO } else { remaining }
     }
 
+    /// Ends the holder's reliance. A lock that has lapsed unnoticed counts as lost.
+    pub(super) fn end(&self) {
+        self.remaining();
+        self.ended.cancel();
+    }
+
     /// Deletes the key if it is still this holder's, and returns whether it was.
     pub(super) async fn release(&self) -> Result<bool, Error> {
-        self.ended.cancel();
+        self.end();
+        let was_relied_on = self.is_relied_on.swap(false, Ordering::Relaxed);
         let delete = Delete::new(self.context.clone(), self.key.clone());
         let deleted = delete.if_value(self.value.clone()).await?;
         self.is_released.store(true, Ordering::Relaxed);
+        if was_relied_on && !deleted.is_applied() {
+            self.warn_of_loss();
+        }
         Ok(deleted.is_applied())
+    }
+
+    /// Ends the claim against the holder's will, unless it has ended.
+    fn lose(&self) {
+        if !self.ended.is_cancelled() && self.is_relied_on.swap(false, Ordering::Relaxed) {
+            self.warn_of_loss();
+        }
+        self.ended.cancel();
+    }
+
+    fn warn_of_loss(&self) {
+        let name = self.key.escape_ascii();
+        tracing::warn!("the lock \"{name}\" was lost, so another holder may have it");
     }
 
     async fn run(self: Arc<Self>, answer: oneshot::Sender<Result<Option<Lock>, Error>>) {
@@ -110,6 +136,7 @@ impl Claim {
         let _end = self.ended.clone().drop_guard();
         let taken = self.take().await;
         let (is_taken, has_failed) = (matches!(taken, Ok(Some(_))), taken.is_err());
+        self.is_relied_on.store(is_taken, Ordering::Relaxed);
         let lock = taken.map(|token| token.map(|token| Lock { claim: self.clone(), token }));
         // If the caller has gone, this drops the lock.
         drop(answer.send(lock));
@@ -169,7 +196,7 @@ impl Claim {
             () = lapse => {}
             () = renewals => {}
         }
-        self.ended.cancel();
+        self.lose();
     }
 
     /// Restarts the TTL. Returns false if the key is no longer this holder's.

@@ -1,10 +1,12 @@
 //! Tests named locks and elections: renewal, waiting, loss and lost answers.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
 use coracle_client::testing::{Act, FakeCluster};
 use coracle_client::{Client, ErrorKind, Lock, NamedLock, Outcome};
+use futures_util::future::join_all;
 use futures_util::{FutureExt, TryStreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -215,4 +217,33 @@ async fn an_observer_sees_leaders_but_no_renewals() {
     while leaders.try_next().await.unwrap().flatten().is_none() {}
     let expired = timeout(TTL + SECOND, leaders.try_next()).await.expect("the leader expires");
     assert_eq!(expired.unwrap(), Some(None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_waiters_of_one_client_take_turns() {
+    const WAITERS: u64 = 100;
+    let (fake, _kv, named) = setup().await;
+    fake.delay(Duration::from_millis(1));
+    let named = &named;
+    let tokens = join_all((0..WAITERS).map(|_| async move {
+        let lock = named.acquire().await.unwrap();
+        sleep(Duration::from_millis(5)).await;
+        assert!(lock.release().await.unwrap());
+        lock.token()
+    }));
+    assert!(tokens.await.is_sorted());
+    assert!(fake.counts().requests < WAITERS * 10, "{:?}", fake.counts());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_that_is_no_longer_polled_blocks_nobody_for_good() {
+    let (_fake, _kv, named) = setup().await;
+    let lock = take(&named).await;
+    let mut stalled = pin!(named.acquire());
+    assert!(timeout(SECOND, &mut stalled).await.is_err());
+    assert!(named.acquire_within(SECOND).await.unwrap().is_none());
+    assert!(lock.release().await.unwrap());
+    let lock = named.acquire_within(Duration::ZERO).await.unwrap().expect("one attempt is made");
+    assert!(lock.release().await.unwrap());
+    assert!(timeout(TTL * 2, named.acquire()).await.unwrap().unwrap().is_held());
 }
