@@ -155,7 +155,7 @@ pub enum Command {
     Rot(backup::Options),
     /// Real processes: all features at once, while nodes leave, restart and are all lost
     Everything(everything::Options),
-    /// Real processes: the Python, Node.js and Go clients conform, and stay exact as leaders die
+    /// Real processes: the clients follow their rules, conform, and stay exact as leaders die
     Clients(clients::Options),
     /// Real processes: transactions from Rust, Python and Node.js while nodes are killed
     Transactions(transactions::Options),

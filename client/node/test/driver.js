@@ -5,9 +5,12 @@
 "use strict";
 
 const readline = require("node:readline");
-const { Check, Client, CoracleError, Delete, Increment, Put } = require("coracle-kv");
+const { Check, Client, CoracleError, Delete, Increment, Push, Put } = require("coracle-kv");
 
-const BINARY = new Set(["key", "value", "if_value", "start", "end", "prefix"]);
+const BINARY = new Set(["key", "value", "if_value", "start", "end", "prefix", "body"]);
+
+const clients = new Map();
+const locks = new Map();
 
 const bytes = (base64) => Buffer.from(base64, "base64");
 // The client's tokens and session marks are URL-safe text.
@@ -18,7 +21,7 @@ const fromToken = (token) => Buffer.from(token ?? "", "base64url").toString("bas
 function convert(request) {
   const given = {};
   for (const [name, value] of Object.entries(request)) {
-    if (["id", "call", "stream", "keyspace"].includes(name)) continue;
+    if (["id", "call", "stream", "keyspace", "client"].includes(name)) continue;
     const camelCase = name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
     if (BINARY.has(name)) given[camelCase] = bytes(value);
     else given[camelCase] = name === "resume" ? toToken(value) : value;
@@ -29,6 +32,7 @@ function convert(request) {
 function operation(request) {
   const { key, value, by, ...options } = convert(request);
   if (request.call === "put") return new Put(key, value, options);
+  if (request.call === "push") return new Push(options.queue, options.body);
   if (request.call === "increment") return new Increment(key, by, options);
   return new { delete: Delete, check: Check }[request.call](key, options);
 }
@@ -65,6 +69,19 @@ const CALLS = {
     return { pairs };
   },
   delete_range: async (kv, options) => ({ deleted: await kv.deleteRange(options) }),
+  async transact(kv, { keys, operations, ...options }) {
+    await kv.transact(async (tx) => {
+      for (const key of keys) await tx.get(bytes(key));
+      for (const each of operations) {
+        if (each.call === "put") tx.put(bytes(each.key), bytes(each.value));
+        else tx.check(operation(each));
+      }
+    }, options);
+  },
+  lock: async (kv, { lock, key, ...options }) => void locks.set(lock, await kv.lock(key, options)),
+  is_held: async (_, { lock }) => ({ held: locks.get(lock).isHeld }),
+  release: async (_, { lock }) => void (await locks.get(lock).release()),
+  close: (client) => client.close(),
 };
 
 const STREAMS = {
@@ -80,10 +97,23 @@ const STREAMS = {
       yield { progress: { deleted, version, resume, done: resumeToken === null } };
     }
   },
+  async *watch(kv, options) {
+    for await (const { type, keyBytes, version } of kv.watch(options)) {
+      yield type === "change" ? { change: keyBytes.toString("base64") } : { resolved: version };
+    }
+  },
 };
 
-async function answer(client, streams, request) {
+function open(settings) {
+  const { seeds, ...options } = convert(settings);
+  return new Client(seeds, options);
+}
+
+async function answer(first, streams, request) {
   const { call, stream } = request;
+  if (call === "open") clients.set(request.client, open(request.settings));
+  const client = clients.get(request.client) ?? first;
+  if (call === "open") return client.connect({ timeoutMs: request.timeout_ms }).then(() => "done");
   if (call === "session_mark") return { session_mark: fromToken(await client.sessionMark()) };
   if (call === "take_in") return client.takeIn(toToken(request.value)).then(() => "done");
   const given = convert(request);
@@ -93,7 +123,7 @@ async function answer(client, streams, request) {
     kv = kv.keyspace(kv.name, { consistency: given.consistency });
     delete given.consistency;
   }
-  if (stream === undefined) return CALLS[call](kv, given);
+  if (stream === undefined) return (await CALLS[call](kv, given)) ?? "done";
   if (!streams.has(stream)) streams.set(stream, STREAMS[call](kv, given));
   return (await streams.get(stream).next()).value ?? "done";
 }
@@ -120,10 +150,6 @@ function run(client) {
   });
 }
 
-if (require.main === module) {
-  const settings = JSON.parse(process.argv[2]);
-  const { seeds, address_map: addressMap, credentials } = settings;
-  run(new Client(seeds, { addressMap, credentials }));
-}
+if (require.main === module) run(open(JSON.parse(process.argv[2])));
 
 module.exports = { run };

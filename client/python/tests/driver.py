@@ -12,16 +12,34 @@ import traceback
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
 
-from coracle_kv import AsyncClient, Check, Client, CoracleError, Delete, Increment, Put
+from coracle_kv import (
+    AsyncClient,
+    AsyncLock,
+    AsyncTransaction,
+    Change,
+    Check,
+    Client,
+    CoracleError,
+    Delete,
+    Increment,
+    Push,
+    Put,
+)
 
 # More than the workloads have pending. Further calls wait for a thread.
 THREADS_MAX = 32
-OPERATIONS = {"put": Put, "delete": Delete, "increment": Increment, "check": Check}
-BINARY = ("key", "value", "if_value", "start", "end", "prefix", "resume")
+OPERATIONS = {"put": Put, "delete": Delete, "increment": Increment, "check": Check, "push": Push}
+BINARY = ("key", "value", "if_value", "start", "end", "prefix", "resume", "body")
+# The calls of `control`, which only asyncio serves.
+CONTROLS = ("open", "transact", "lock", "is_held", "release")
 
 output_lock = threading.Lock()
 streams = {}
+clients: dict[int, AsyncClient] = {}
+locks: dict[int, AsyncLock] = {}
 
 
 def keywords(request):
@@ -38,7 +56,7 @@ def keywords(request):
             given[name] = [b64decode(key) for key in value]
         elif name == "operations":
             given[name] = [OPERATIONS[each["call"]](**keywords(each)) for each in value]
-        elif name not in ("id", "call", "stream", "keyspace"):
+        elif name not in ("id", "call", "stream", "keyspace", "client", "lock"):
             given[name] = value
     return given
 
@@ -57,6 +75,34 @@ def begin(client, request):
     if call == "delete_range" and ("stream" in request or "resume" in request):
         return kv.delete_range_steps(**given)
     return getattr(kv, call)(**given)
+
+
+async def transact(keys: list[bytes], operations: list[Put | Check], tx: AsyncTransaction) -> None:
+    for key in keys:
+        await tx.get(key)
+    for operation in operations:
+        if isinstance(operation, Put):
+            tx.put(operation.key, operation.value)
+        else:
+            tx.check(operation)
+
+
+async def control(client: AsyncClient, request: dict[str, Any]) -> object:
+    """Serves a call that is more than one method of the client, and returns its answer."""
+    kv, given = client.keyspace(request.get("keyspace", "default")), keywords(request)
+    match request["call"]:
+        case "open":
+            clients[request["client"]] = AsyncClient(**keywords(given.pop("settings")))
+            await clients[request["client"]].connect(**given)
+        case "transact":
+            await kv.transact(partial(transact, given.pop("keys"), given.pop("operations")), **given)
+        case "lock":
+            locks[request["lock"]] = await kv.lock(given.pop("key"), **given)
+        case "is_held":
+            return {"held": locks[request["lock"]].is_held()}
+        case "release":
+            await locks.pop(request["lock"]).release()
+    return "done"
 
 
 def stream(client, request):
@@ -118,6 +164,7 @@ ANSWERS = {
     "delete_range": lambda it: {"deleted": deleted(it[-1] if isinstance(it, list) else it)},
     "session_mark": lambda it: {"session_mark": text(it)},
     "take_in": lambda _: "done",
+    "close": lambda _: "done",
 }
 
 
@@ -128,6 +175,10 @@ def answer(request, result):
         return "done"
     if request["call"] == "scan":
         return {"page": page(result)}
+    if isinstance(result, Change):
+        return {"change": text(result.key_bytes)}
+    if request["call"] == "watch":
+        return {"resolved": str(result.version)}
     progress = {"resume": text(result.resume_token), "done": result.done}
     return {"progress": deleted(result) | progress}
 
@@ -157,8 +208,12 @@ def serve(client, request):
         write(request, error=failure(error))
 
 
-async def serve_async(client, request):
+async def serve_async(first, request):
+    client = clients.get(request.get("client"), first)
     try:
+        if request["call"] in CONTROLS:
+            write(request, ok=await control(client, request))
+            return
         if "stream" in request:
             result = await anext(stream(client, request), None)
         elif isinstance(pending := begin(client, request), AsyncIterator):

@@ -21,7 +21,10 @@ import (
 type object = map[string]any
 
 type request struct {
-	ID                             uint64
+	ID, Client, Lock               uint64
+	Settings                       settings
+	Queue                          string
+	Body                           []byte
 	Stream                         *uint64
 	Call, Keyspace, Consistency    string
 	Key, Value, Start, End, Prefix []byte
@@ -45,10 +48,26 @@ type request struct {
 	KeysOnly                       bool             `json:"keys_only"`
 }
 
+type settings struct {
+	Seeds, Credentials string
+	TokenFile          string            `json:"token_file"`
+	AddressMap         map[string]string `json:"address_map"`
+	Timeout            int64             `json:"timeout_ms"`
+}
+
+func (s settings) config() coracle.Config {
+	return coracle.Config{
+		Credentials: s.Credentials, TokenFile: s.TokenFile, AddressMap: s.AddressMap, Timeout: millis(&s.Timeout),
+	}
+}
+
 // stream runs an iterator on a goroutine, which answers one request with each item.
 type stream chan request
 
 var output sync.Mutex
+
+// clients and locks have those that calls have opened and taken, by their numbers.
+var clients, locks sync.Map
 
 func main() {
 	switch args := os.Args[1:]; {
@@ -79,19 +98,19 @@ func connect(config coracle.Config, seeds string) *coracle.Client {
 }
 
 func drive(text string) {
-	var settings struct {
-		Seeds      string
-		AddressMap map[string]string `json:"address_map"`
-	}
-	must(text, json.Unmarshal([]byte(text), &settings))
-	client := connect(coracle.Config{AddressMap: settings.AddressMap}, settings.Seeds)
+	var given settings
+	must(text, json.Unmarshal([]byte(text), &given))
+	first := connect(given.config(), given.Seeds)
 	streams := map[uint64]stream{}
 	for input := json.NewDecoder(os.Stdin); input.More(); {
 		var r request
 		if err := input.Decode(&r); err != nil {
 			log.Fatal(err)
 		}
-		kv := client.Keyspace(r.Keyspace)
+		kv := first.Keyspace(r.Keyspace)
+		if client, ok := clients.Load(r.Client); ok {
+			kv = client.(*coracle.Client).Keyspace(r.Keyspace)
+		}
 		switch {
 		case r.Stream == nil:
 			go func() { answer(r)(r.call(kv)) }()
@@ -181,12 +200,61 @@ func (r request) call(kv *coracle.Client) (any, error) {
 			}
 		}
 		return object{"deleted": deleted(done)}, err
+	case "is_held":
+		lock, _ := locks.Load(r.Lock)
+		return object{"held": lock.(*coracle.Lock).IsHeld()}, nil
 	}
-	return nil, errors.New("unknown call " + r.Call)
+	return "done", r.control(ctx, kv)
+}
+
+// control serves the calls that have no result.
+func (r request) control(ctx context.Context, kv *coracle.Client) error {
+	switch r.Call {
+	case "open":
+		client, err := r.Settings.config().Connect(ctx, r.Settings.Seeds)
+		if err == nil {
+			clients.Store(r.Client, client)
+		}
+		return err
+	case "close":
+		if client, ok := clients.Load(r.Client); ok {
+			return client.(*coracle.Client).Close()
+		}
+		return nil
+	case "transact":
+		return kv.Transact(ctx, func(tx *coracle.Tx) error {
+			for _, key := range r.Keys {
+				if _, err := tx.Get(string(key)); err != nil {
+					return err
+				}
+			}
+			for _, operation := range r.Operations {
+				tx.Apply(operation.op())
+			}
+			return nil
+		})
+	case "lock":
+		lock, err := kv.Lock(ctx, string(r.Key), millis(r.TTL))
+		locks.Store(r.Lock, lock)
+		return err
+	case "release":
+		lock, _ := locks.Load(r.Lock)
+		return lock.(*coracle.Lock).Release(ctx)
+	}
+	return errors.New("unknown call " + r.Call)
 }
 
 func (r request) items(kv *coracle.Client) iter.Seq2[any, error] {
 	return func(yield func(any, error) bool) {
+		if r.Call == "watch" {
+			kv.Watch(context.Background(), r.keys(), coracle.WatchOptions{})(func(e coracle.Event, err error) bool {
+				if e.Resolved != 0 {
+					return yield(object{"resolved": decimal(e.Resolved)}, err)
+				}
+				return yield(object{"change": []byte(e.Key)}, err)
+			})
+			return
+		}
 		if r.Call == "delete_range" {
 			kv.DeleteRangeSteps(context.Background(), r.keys(), r.steps())(func(d coracle.Deleted, err error) bool {
 				return yield(object{"progress": deleted(d)}, err)
@@ -216,6 +284,8 @@ func (r request) op() coracle.Op {
 		return coracle.Delete(string(r.Key), r.writing()...)
 	case "increment":
 		return coracle.Increment(string(r.Key), r.By, r.writing()...)
+	case "push":
+		return coracle.Push(r.Queue, r.Body)
 	}
 	return coracle.Check(string(r.Key), r.writing()...)
 }

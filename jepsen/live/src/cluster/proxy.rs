@@ -154,7 +154,8 @@ impl Proxies {
     }
 }
 
-fn dial(address: &str) -> Result<Channel, String> {
+/// Returns a channel to a node, which connects at its first use.
+pub(crate) fn dial(address: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let endpoint = endpoint.map_err(|error| format!("{address}: {error}"))?;
     let endpoint = endpoint
@@ -402,7 +403,7 @@ impl StreamingService<Bytes> for Forward {
 
 /// Codec that passes messages through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-struct RawCodec;
+pub(crate) struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Bytes;

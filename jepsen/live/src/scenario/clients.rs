@@ -1,4 +1,4 @@
-//! Checks the Python, Node.js and Go clients at once, through a driver program in each language.
+//! Checks the clients of all languages at once, through a driver program in each.
 //!
 //! 1. The conformance checks pass against the in-memory cluster and against real processes.
 //! 2. Increments count once, registers are linearizable, and a read includes the write of its mark:
@@ -6,12 +6,14 @@
 //!    answers. A run without lost answers or without reads on followers fails as vacuous.
 //! 3. The negative control breaks the clients. Each of the three checks must then find violations.
 //! 4. While the leaders are killed, watches, queue workers and subscriptions miss nothing.
+//! 5. Each client follows the [`rules`] of a client. Only this part has the Rust client too.
 
 mod consumers;
 mod memory;
 mod control;
 mod workloads;
 mod testbed;
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -28,7 +30,7 @@ use tokio::time::Instant;
 
 use crate::cluster::process::{Cluster, Setup};
 use crate::testbed::block_on;
-use crate::testbed::driver::{Driver, Mode};
+use crate::testbed::driver::{self, Driver, Mode};
 use crate::testbed::leaders::kill;
 use consumers::Consumers;
 use memory::MemoryCluster;
@@ -53,6 +55,12 @@ pub struct Options {
     /// Test only this language
     #[arg(long, value_name = "LANGUAGE")]
     pub only: Option<Language>,
+    /// Check only the rules of a client in proto/README.md: all, or these
+    #[arg(long, value_name = "RULE", num_args = 0.., value_delimiter = ',')]
+    pub rules: Option<Vec<String>>,
+    /// Serve as the driver of the Rust client
+    #[arg(long, value_name = "SETTINGS", hide = true)]
+    pub driver: Option<String>,
     /// Kill 2 leaders instead of 30
     #[arg(long)]
     pub quick: bool,
@@ -67,6 +75,8 @@ pub struct Options {
 /// The languages that have a client.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub enum Language {
+    /// Rust, of which only the rules are checked here.
+    Rust,
     /// Python, with asyncio and with blocking threads.
     Python,
     /// Node.js.
@@ -79,30 +89,51 @@ impl Options {
     fn modes(&self) -> &'static [Mode] {
         match self.only {
             None => &[Mode::PythonAsyncio, Mode::PythonThreads, Mode::Node, Mode::Go],
+            Some(Language::Rust) => &[Mode::Rust],
             Some(Language::Python) => &[Mode::PythonAsyncio, Mode::PythonThreads],
             Some(Language::Node) => &[Mode::Node],
             Some(Language::Go) => &[Mode::Go],
+        }
+    }
+
+    /// Returns one mode of each language.
+    fn rule_modes(&self) -> &'static [Mode] {
+        match self.only {
+            None => &[Mode::Rust, Mode::PythonAsyncio, Mode::Node, Mode::Go],
+            Some(_) => &self.modes()[..1],
         }
     }
 }
 
 /// Runs the test, prints the results, and returns whether it passed.
 pub fn run(opts: &Options) -> Result<bool, String> {
+    if let Some(settings) = &opts.driver {
+        return block_on(driver::rust::serve(settings)).map(|()| true);
+    }
+    let chosen = rules::choose(opts.rules.as_deref().unwrap_or_default())?;
+    let has_all_parts = opts.rules.is_none() && opts.only != Some(Language::Rust);
     block_on(async {
-        let began = Instant::now();
-        let memory = MemoryCluster::start().await?;
-        let admin = memory.fake.client().await;
-        let (conforms, tolerates_lag) =
-            tokio::join!(conform(opts, "in memory", &admin, &memory.address_map), with_lag(opts));
-        let mut passed = conforms? & tolerates_lag?;
+        let (began, mut passed) = (Instant::now(), true);
+        if has_all_parts {
+            let memory = MemoryCluster::start().await?;
+            let admin = memory.fake.client().await;
+            let (conforms, tolerates_lag) = tokio::join!(
+                conform(opts, "in memory", &admin, &memory.address_map),
+                with_lag(opts)
+            );
+            passed &= conforms? & tolerates_lag?;
+        }
 
         let program = opts.program.clone();
         let setup = Setup { program, nodes: 3, shards: 4, ..Setup::default() };
         let mut cluster = Cluster::start_with(setup).await?;
         let nodes: BTreeMap<_, _> =
             cluster.addresses().into_iter().map(|node| (node.clone(), node)).collect();
-        passed &= conform(opts, "on processes", cluster.client(), &nodes).await?;
-        passed &= with_kills(opts, &mut cluster, &nodes).await?;
+        passed &= rules::check(&cluster, opts.rule_modes(), &chosen).await?;
+        if has_all_parts {
+            passed &= conform(opts, "on processes", cluster.client(), &nodes).await?;
+            passed &= with_kills(opts, &mut cluster, &nodes).await?;
+        }
         println!("{} after {:.0} s", verdict(passed), began.elapsed().as_secs_f64());
         Ok(passed)
     })

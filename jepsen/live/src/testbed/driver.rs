@@ -2,6 +2,7 @@
 //! from its standard input and writes the answers in any order; see `codec`.
 
 mod codec;
+pub(crate) mod rust;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +17,8 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, try_unfold};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::{mpsc, oneshot};
@@ -43,6 +45,8 @@ const EXIT_DEADLINE: Duration = Duration::from_secs(20);
 /// A language with one way to make concurrent calls.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Mode {
+    /// It serves only the calls of the rules' cases.
+    Rust,
     PythonAsyncio,
     PythonThreads,
     Node,
@@ -59,17 +63,18 @@ pub(crate) struct Driver {
 
 /// The connection to a driver.
 #[derive(Clone)]
-struct Pipe {
+pub(crate) struct Pipe {
     mode: Mode,
     lines: mpsc::Sender<String>,
-    /// The next number of a call or stream.
-    next_id: Arc<AtomicU64>,
+    /// The last number that [`Pipe::number`] has returned.
+    last_number: Arc<AtomicU64>,
     calls: Arc<Mutex<Calls>>,
 }
 
 #[derive(Default)]
 struct Calls {
-    pending: BTreeMap<u64, oneshot::Sender<Result<Answer, Failure>>>,
+    /// The receivers of the lines that answer them.
+    pending: BTreeMap<u64, oneshot::Sender<String>>,
     /// The first failure of the driver itself. Later calls fail at once.
     broken: Option<String>,
 }
@@ -85,6 +90,7 @@ impl Mode {
     /// Returns the name in the output and in keyspaces.
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Mode::Rust => "rust",
             Mode::PythonAsyncio => "python-asyncio",
             Mode::PythonThreads => "python-threads",
             Mode::Node => "node",
@@ -107,6 +113,11 @@ impl Mode {
             command
         };
         match self {
+            Mode::Rust => {
+                let mut command = Command::new(std::env::current_exe().unwrap_or_default());
+                command.arg("clients").arg(format!("--{name}"));
+                command
+            }
             // `client/go/check driver` builds it.
             Mode::Go => {
                 let mut command = Command::new(Path::new(CLIENTS).join("go/target/driver"));
@@ -139,12 +150,32 @@ impl Driver {
         address_map: &BTreeMap<String, String>,
         credentials: Option<&Path>,
     ) -> Result<Driver, String> {
+        Driver::spawn(mode, mode.command(), address_map, credentials)
+    }
+
+    /// Starts a driver by a command that executes its further arguments.
+    pub(crate) fn start_under(
+        mode: Mode,
+        address_map: &BTreeMap<String, String>,
+        mut wrapper: Command,
+    ) -> Result<Driver, String> {
+        let own = mode.command().into_std();
+        wrapper.arg(own.get_program()).args(own.get_args());
+        wrapper.envs(own.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        Driver::spawn(mode, wrapper, address_map, None)
+    }
+
+    fn spawn(
+        mode: Mode,
+        mut command: Command,
+        address_map: &BTreeMap<String, String>,
+        credentials: Option<&Path>,
+    ) -> Result<Driver, String> {
         let seeds: Vec<&str> = address_map.keys().map(String::as_str).collect();
         let mut settings = json!({ "seeds": seeds.join(","), "address_map": address_map });
         if let Some(file) = credentials {
             settings["credentials"] = file.display().to_string().into();
         }
-        let mut command = mode.command();
         command.arg(settings.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn().map_err(|error| {
             let program = command.as_std().get_program();
@@ -153,7 +184,7 @@ impl Driver {
         let input = child.stdin.take().expect("the input is piped");
         let output = child.stdout.take().expect("the output is piped");
         let (lines, queued) = mpsc::channel(LINES_MAX);
-        let pipe = Pipe { mode, lines, next_id: Arc::default(), calls: Arc::default() };
+        let pipe = Pipe { mode, lines, last_number: Arc::default(), calls: Arc::default() };
         let mut tasks = JoinSet::new();
         let writer = tasks.spawn(write_lines(queued, input));
         tasks.spawn(read_answers(output, pipe.calls.clone()));
@@ -163,6 +194,11 @@ impl Driver {
     /// Returns the driver's client.
     pub(crate) fn subject(&self) -> Arc<dyn Subject> {
         Arc::new(self.pipe.clone())
+    }
+
+    /// Returns the connection, for calls that a subject lacks.
+    pub(crate) fn pipe(&self) -> Pipe {
+        self.pipe.clone()
     }
 
     /// Returns whether the driver itself has failed.
@@ -192,7 +228,7 @@ impl Subject for Pipe {
     }
 
     fn stream(&self, request: Request) -> BoxStream<'static, Result<Answer, Failure>> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.number();
         let next = |stream: OpenStream| async move {
             let answer = stream.pipe.ask(Some(stream.id), &stream.request).await;
             answer.map(|answer| (!matches!(answer, Answer::Done)).then_some((answer, stream)))
@@ -210,37 +246,57 @@ impl Subject for Pipe {
 }
 
 impl Pipe {
+    /// Returns a new number for a call, a stream, a client or a lock.
+    pub(crate) fn number(&self) -> u64 {
+        // Go takes 0 for none.
+        self.last_number.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Sends a request that lacks only its `id`, and returns the answer.
+    pub(crate) async fn ask_json(&self, mut request: Value) -> Result<Value, Failure> {
+        let id = self.number();
+        request["id"] = id.into();
+        let line = self.exchange(id, request.to_string()).await?;
+        codec::decode_as(&line).map_err(|why| self.calls.lock().fail(why))?.1
+    }
+
     async fn ask(&self, stream: Option<u64>, request: &Request) -> Result<Answer, Failure> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.number();
+        let line = self.exchange(id, codec::encode(id, stream, request)).await?;
+        codec::decode(&line).map_err(|why| self.calls.lock().fail(why))?.1
+    }
+
+    /// Sends the line of call `id`, and returns the line that answers it.
+    async fn exchange(&self, id: u64, line: String) -> Result<String, Failure> {
         let (sender, answer) = oneshot::channel();
         self.calls.lock().begin(id, sender);
         let exchange = async {
             // If the driver is gone, the end of its output fails the call.
-            let _ = self.lines.send(codec::encode(id, stream, request)).await;
+            let _ = self.lines.send(line).await;
             answer.await
         };
         match timeout(ANSWER_DEADLINE, exchange).await {
-            Ok(Ok(result)) => result,
+            Ok(Ok(line)) => Ok(line),
             _ => Err(self.calls.lock().fail(format!("call {id} got no answer"))),
         }
     }
 }
 
 impl Calls {
-    fn begin(&mut self, id: u64, sender: oneshot::Sender<Result<Answer, Failure>>) {
+    fn begin(&mut self, id: u64, sender: oneshot::Sender<String>) {
         if self.broken.is_none() {
             self.pending.insert(id, sender);
         }
     }
 
-    fn answer(&mut self, line: &str) -> Result<(), String> {
-        let (id, result) = codec::decode(line)?;
+    fn answer(&mut self, line: String) -> Result<(), String> {
+        let (id, result) = codec::decode_as::<IgnoredAny>(&line)?;
         if let Some(failure) = result.as_ref().err().filter(|it| it.kind == DRIVER_FAILED) {
             return Err(failure.message.clone());
         }
         let sender = self.pending.remove(&id).ok_or_else(|| format!("call {id} is not pending"))?;
         // The caller may have gone.
-        let _ = sender.send(result);
+        let _ = sender.send(line);
         Ok(())
     }
 
@@ -277,7 +333,7 @@ async fn read_answers(output: ChildStdout, calls: Arc<Mutex<Calls>>) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         let mut calls = calls.lock();
-        if let Err(why) = calls.answer(&line) {
+        if let Err(why) = calls.answer(line) {
             calls.fail(why);
         }
     }

@@ -12,6 +12,22 @@
 //!
 //! A request with `"stream":N` asks for the next item of that stream, and opens it if it is new.
 //! The answer after the last item is `"done"`. `{"call":"drop","stream":N}` has no answer.
+//!
+//! The cases of the rules write their requests as JSON, and also have these calls. Python serves
+//! them only with asyncio. The answer is `"done"` unless the table has another.
+//!
+//! | Call | Effect |
+//! |---|---|
+//! | `open` | Connects a further client with `settings`. Requests name it by `"client":N`. |
+//! | `close` | Closes that client. |
+//! | `transact` | Reads the `keys` one by one, and commits the puts and checks in `operations`. |
+//! | `lock` | Waits for the lock `key` with `ttl_ms`. Requests name it by `"lock":N`. |
+//! | `is_held` | Answers `{"held":true}` or `{"held":false}`. |
+//! | `release` | Releases that lock. |
+//! | `watch` | Streams `{"change":KEY}` and `{"resolved":VERSION}` for a `prefix`. |
+//! | `push` | Adds `body` to `queue`; only in a batch. |
+//!
+//! The settings are `seeds`, `address_map`, `credentials`, `token_file` and `timeout_ms`.
 
 use std::time::Duration;
 
@@ -26,6 +42,7 @@ use coracle_client::{
     Version,
 };
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 /// Encodes call `id`, which asks for the next item of `stream` if that is set.
@@ -58,9 +75,16 @@ pub(super) fn encode_drop(stream: u64) -> String {
 
 /// Decodes the number of a call and its result.
 pub(super) fn decode(line: &str) -> Result<(u64, Result<Answer, Failure>), String> {
+    decode_as::<LineAnswer>(line).map(|(id, result)| (id, result.map(Answer::from)))
+}
+
+/// Decodes the number of a call and its result, whose answer has the type `T`.
+pub(super) fn decode_as<T: DeserializeOwned>(
+    line: &str,
+) -> Result<(u64, Result<T, Failure>), String> {
     let malformed = |why: String| format!("{why} in the line {line:.200}");
     match serde_json::from_str(line).map_err(|error| malformed(error.to_string()))? {
-        Line { id, ok: Some(answer), error: None } => Ok((id, Ok(answer.into()))),
+        Line { id, ok: Some(answer), error: None } => Ok((id, Ok(answer))),
         Line { id, ok: None, error: Some(error) } => Ok((id, Err(error.into()))),
         _ => Err(malformed("expected either ok or error".to_owned())),
     }
@@ -148,9 +172,9 @@ fn millis(duration: Duration) -> u64 {
 }
 
 #[derive(Deserialize)]
-struct Line {
+struct Line<T> {
     id: u64,
-    ok: Option<LineAnswer>,
+    ok: Option<T>,
     error: Option<LineError>,
 }
 
@@ -225,9 +249,10 @@ enum LineOutcome {
     Unknown,
 }
 
-#[derive(Deserialize)]
+/// Bytes that a line has as base64.
+#[derive(Default, Deserialize)]
 #[serde(try_from = "String")]
-struct Base64(Bytes);
+pub(super) struct Base64(pub(super) Bytes);
 
 #[derive(Deserialize)]
 #[serde(try_from = "String")]

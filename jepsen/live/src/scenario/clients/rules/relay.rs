@@ -1,0 +1,429 @@
+//! Stands between the clients of one case and the nodes. It records each call, and a script decides
+//! what answers the call: the node, the relay, both or neither.
+//!
+//! Every operation of a pipeline counts as a call, and goes to its node on a stream of its own. The
+//! relay also ends TLS, edits shard maps, and breaks or silences connections.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::ready;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_client::net::Stream;
+use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
+use coracle_proto::reason::Fault;
+use coracle_proto::v1::pipeline_request::Operation;
+use coracle_proto::v1::pipeline_response::Result as Answer;
+use coracle_proto::{cluster, v1};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_rustls::TlsAcceptor;
+use tonic::body::Body;
+use tonic::client::Grpc;
+use tonic::codegen::Service;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::codegen::http::{Request as HttpRequest, Response as HttpResponse};
+use tonic::metadata::MetadataMap;
+use tonic::server::StreamingService;
+use tonic::transport::{Channel, Server};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::cluster::proxy::RawCodec;
+
+/// The round trip that maps name unless a case edits it. It is the longest that clients allow for,
+/// and gives an attempt 3.4 s and a call 29 s, so that a busy machine causes few retries.
+const ROUND_TRIP_MS: u32 = 400;
+
+/// Bytes that wait between a connection and its server. Beyond it, the writer waits.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The encoded messages that answer a call, and its error. An operation takes only the first.
+pub(super) type Answers = BoxStream<'static, Result<Bytes, Status>>;
+
+type Script = Box<dyn FnMut(&Call) -> Answers + Send>;
+type MapEdit = Box<dyn FnMut(usize, &mut v1::ShardMap) + Send>;
+
+/// A listener for each node. Dropping it closes them and their connections.
+pub(super) struct Relay {
+    /// The address of each node's listener, by the address that the node advertises.
+    pub(super) address_map: BTreeMap<String, String>,
+    state: Arc<Mutex<State>>,
+    /// Ends the service of the present connections. True keeps their sockets open.
+    silences: watch::Sender<bool>,
+    _listeners: JoinSet<()>,
+}
+
+struct State {
+    script: Script,
+    /// The calls that this script has got.
+    calls: Vec<Call>,
+    map_edit: MapEdit,
+    /// The number of watches of the map, without probes.
+    map_watches: usize,
+    /// The cluster that the relay claims to be, if that is not the nodes' own.
+    cluster_id: Option<String>,
+    tls: Option<TlsAcceptor>,
+}
+
+/// An operation, a scan, a delete-range or a watch, as it has arrived.
+#[derive(Clone)]
+pub(super) struct Call {
+    /// The number of earlier calls that the script has got.
+    pub(super) number: usize,
+    pub(super) at: Instant,
+    /// The index of the node.
+    pub(super) node: usize,
+    /// The client's end of the connection.
+    pub(super) connection: SocketAddr,
+    /// Whether the client has shown a certificate.
+    pub(super) has_certificate: bool,
+    path: PathAndQuery,
+    headers: MetadataMap,
+    /// The first message; of a pipeline, one with only this operation.
+    message: Bytes,
+    upstream: Channel,
+}
+
+impl Relay {
+    /// Starts a relay in plain text that passes every call. The first node's listener is at `first`,
+    /// and the others are at free ports of its host.
+    pub(super) async fn start(nodes: &[(String, Channel)], first: SocketAddr) -> io::Result<Relay> {
+        let state = Arc::new(Mutex::new(State {
+            script: Box::new(Call::pass),
+            calls: Vec::new(),
+            map_edit: Box::new(|_, _| {}),
+            map_watches: 0,
+            cluster_id: None,
+            tls: None,
+        }));
+        let (silences, mut listeners) = (watch::Sender::new(false), JoinSet::new());
+        let mut address_map = BTreeMap::new();
+        for (node, (address, upstream)) in nodes.iter().cloned().enumerate() {
+            let port = if node == 0 { first.port() } else { 0 };
+            let listener = TcpListener::bind((first.ip(), port)).await?;
+            address_map.insert(address, listener.local_addr()?.to_string());
+            listeners.spawn(accept(listener, (node, upstream), state.clone(), silences.clone()));
+        }
+        Ok(Relay { address_map, state, silences, _listeners: listeners })
+    }
+
+    /// Lets a script answer the calls from now on. Returns those that the last one has got.
+    pub(super) fn script(
+        &self,
+        script: impl FnMut(&Call) -> Answers + Send + 'static,
+    ) -> Vec<Call> {
+        let mut state = self.state.lock();
+        state.script = Box::new(script);
+        std::mem::take(&mut state.calls)
+    }
+
+    /// Refuses the next calls with these errors, in their order, and passes the later ones.
+    pub(super) fn refuse_next(&self, faults: impl IntoIterator<Item = Fault>) {
+        let faults: Vec<Fault> = faults.into_iter().collect();
+        self.script(move |call| faults.get(call.number).map_or_else(|| call.pass(), refuse));
+    }
+
+    /// Returns the calls that the script has got, in their order.
+    pub(super) fn calls(&self) -> Vec<Call> {
+        self.state.lock().calls.clone()
+    }
+
+    /// Returns how often clients have begun to watch the map.
+    pub(super) fn map_watches(&self) -> usize {
+        self.state.lock().map_watches
+    }
+
+    /// Edits each map from now on. The function also gets the index of the node that has sent it.
+    pub(super) fn edit_maps(&self, edit: impl FnMut(usize, &mut v1::ShardMap) + Send + 'static) {
+        self.state.lock().map_edit = Box::new(edit);
+    }
+
+    /// Closes all connections, and claims to be another cluster with the same data.
+    pub(super) fn become_cluster(
+        &self,
+        id: &str,
+        mut edit: impl FnMut(&mut v1::ShardMap) + Send + 'static,
+    ) {
+        let (mut state, id) = (self.state.lock(), id.to_owned());
+        self.disconnect();
+        state.cluster_id = Some(id.clone());
+        state.map_edit = Box::new(move |_, map| {
+            map.cluster_id.clone_from(&id);
+            edit(map);
+        });
+    }
+
+    /// Expects TLS on new connections.
+    pub(super) fn use_tls(&self, tls: TlsAcceptor) {
+        self.state.lock().tls = Some(tls);
+    }
+
+    /// Closes the present connections.
+    pub(super) fn disconnect(&self) {
+        self.silences.send_replace(false);
+    }
+
+    /// Leaves the present connections open, but no longer reads or writes them.
+    pub(super) fn silence(&self) {
+        self.silences.send_replace(true);
+    }
+}
+
+impl Call {
+    /// Returns whether this is a call of the gRPC method with this name.
+    pub(super) fn is(&self, method: &str) -> bool {
+        self.path.path().rsplit('/').next() == Some(method)
+    }
+
+    /// Returns a header, or an empty text.
+    pub(super) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
+    /// Decodes the request of a call of `method`. Any other call has an empty one.
+    pub(super) fn request<T: Message + Default>(&self, method: &str) -> T {
+        let request = self.is(method).then(|| T::decode(self.message.clone()));
+        request.and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Returns the request of an operation. Any other call has an empty one.
+    pub(super) fn pipelined(&self) -> v1::PipelineRequest {
+        self.request::<v1::PipelineRequests>("Pipeline").requests.pop().unwrap_or_default()
+    }
+
+    /// Returns the request id of a write.
+    pub(super) fn id(&self) -> Option<v1::RequestId> {
+        match self.pipelined().operation? {
+            Operation::Put(put) => put.request_id,
+            Operation::Delete(delete) => delete.request_id,
+            Operation::Write(write) => write.request_id,
+            Operation::Commit(commit) => commit.request_id,
+            _ => None,
+        }
+    }
+
+    /// Returns whether the request contains a text, such as a key.
+    pub(super) fn mentions(&self, text: &str) -> bool {
+        self.message.windows(text.len()).any(|part| part == text.as_bytes())
+    }
+
+    /// Returns the call with another request.
+    pub(super) fn with_request(&self, request: &impl Message) -> Call {
+        Call { message: request.encode_to_vec().into(), ..self.clone() }
+    }
+
+    /// Answers an operation in the node's place.
+    pub(super) fn answer(&self, answer: Answer) -> Answers {
+        reply(&response(self.pipelined().id, answer))
+    }
+
+    /// Returns the node's answers. The node gets the call when they are first polled.
+    pub(super) fn pass(&self) -> Answers {
+        let Call { path, mut headers, message, upstream, .. } = self.clone();
+        // The relay judges the first two itself, and can edit only whole maps.
+        for name in ["authorization", cluster::HEADER, cluster::HAVE_EPOCH] {
+            headers.remove(name);
+        }
+        let open = async move {
+            let mut node = Grpc::new(upstream);
+            node.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            let mut request = Request::new(stream::iter([message]));
+            *request.metadata_mut() = headers;
+            node.streaming(request, path, RawCodec).await.map(Response::into_inner)
+        };
+        stream::once(open).try_flatten().boxed()
+    }
+
+    /// Passes the call, and drops the node's answers.
+    pub(super) fn lose(&self) -> Answers {
+        self.pass().filter(|_| ready(false)).boxed()
+    }
+}
+
+/// Answers with a message.
+pub(super) fn reply(message: &impl Message) -> Answers {
+    stream::iter([Ok(message.encode_to_vec().into())]).boxed()
+}
+
+/// Answers with an error.
+pub(super) fn refuse(fault: &Fault) -> Answers {
+    stream::iter([Err(fault.to_status())]).boxed()
+}
+
+/// Never answers.
+pub(super) fn ignore() -> Answers {
+    stream::pending().boxed()
+}
+
+/// Begins the answers after a delay.
+pub(super) fn after(delay: Duration, answers: Answers) -> Answers {
+    let delayed = async move {
+        sleep(delay).await;
+        answers
+    };
+    stream::once(delayed).flatten().boxed()
+}
+
+fn response(id: u64, answer: Answer) -> v1::PipelineResponses {
+    v1::PipelineResponses { responses: vec![v1::PipelineResponse { id, result: Some(answer) }] }
+}
+
+async fn accept(
+    listener: TcpListener,
+    (node, upstream): (usize, Channel),
+    state: Arc<Mutex<State>>,
+    silences: watch::Sender<bool>,
+) {
+    let mut connections = JoinSet::new();
+    while let Ok((socket, connection)) = listener.accept().await {
+        while connections.try_join_next().is_some() {}
+        let call = Call {
+            number: 0,
+            at: Instant::now(),
+            node,
+            connection,
+            has_certificate: false,
+            path: PathAndQuery::from_static("/"),
+            headers: MetadataMap::new(),
+            message: Bytes::new(),
+            upstream: upstream.clone(),
+        };
+        connections
+            .spawn(Handler { state: state.clone(), call }.serve(socket, silences.subscribe()));
+    }
+}
+
+/// The server of one connection, or of one call on it.
+#[derive(Clone)]
+struct Handler {
+    state: Arc<Mutex<State>>,
+    /// What is known so far of its calls.
+    call: Call,
+}
+
+impl Handler {
+    async fn serve(
+        mut self,
+        socket: TcpStream,
+        mut silences: watch::Receiver<bool>,
+    ) -> io::Result<()> {
+        socket.set_nodelay(true)?;
+        let tls = self.state.lock().tls.clone();
+        let mut socket: Box<dyn Stream> = match tls {
+            Some(tls) => {
+                let socket = tls.accept(socket).await?;
+                self.call.has_certificate = socket.get_ref().1.peer_certificates().is_some();
+                Box::new(socket)
+            }
+            None => Box::new(socket),
+        };
+        // tonic serves `far` in a task that ends once `near` is dropped.
+        let (mut near, far) = tokio::io::duplex(BUFFER_BYTES);
+        let server = Server::builder().max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32);
+        let incoming = stream::iter([Ok::<_, Infallible>(far)]);
+        server.serve_with_incoming(self, incoming).await.map_err(io::Error::other)?;
+        tokio::select! {
+            biased;
+            _ = silences.changed() => {}
+            copied = tokio::io::copy_bidirectional(&mut socket, &mut near) => return copied.map(drop),
+        }
+        if *silences.borrow() {
+            std::future::pending::<()>().await;
+        }
+        Ok(())
+    }
+
+    async fn answer(mut self, request: Request<Streaming<Bytes>>) -> Result<Answers, Status> {
+        let (headers, _, mut messages) = request.into_parts();
+        if let Some(own) = &self.state.lock().cluster_id {
+            cluster::check(headers.get(cluster::HEADER).map(|id| id.as_bytes()), own)?;
+        }
+        self.call.headers = headers;
+        if self.call.is("Pipeline") {
+            let messages = messages.filter_map(|message| ready(message.ok()));
+            let operations = messages.flat_map(|message| {
+                stream::iter(v1::PipelineRequests::decode(message).unwrap_or_default().requests)
+            });
+            let answers = operations.map(move |request| self.answer_operation(request));
+            return Ok(answers.flatten_unordered(None).boxed());
+        }
+        self.call.message = messages.message().await?.unwrap_or_default();
+        if !self.call.is("GetMap") && !self.call.is("WatchMap") {
+            return Ok(self.run_script(self.call.clone()));
+        }
+        let from_epoch = self.call.request::<v1::WatchMapRequest>("WatchMap").from_epoch;
+        self.state.lock().map_watches += usize::from(self.call.is("WatchMap") && from_epoch == 0);
+        Ok(self.call.pass().map_ok(move |message| self.edit_map(message)).boxed())
+    }
+
+    fn answer_operation(&self, request: v1::PipelineRequest) -> Answers {
+        let id = request.id;
+        let call = self.call.with_request(&v1::PipelineRequests { requests: vec![request] });
+        let as_message = move |status: Status| {
+            let error = Answer::Error(Fault::from_status(&status).to_pipeline());
+            ready(Ok(response(id, error).encode_to_vec().into()))
+        };
+        self.run_script(call).take(1).or_else(as_message).boxed()
+    }
+
+    fn run_script(&self, call: Call) -> Answers {
+        let mut state = self.state.lock();
+        let call = Call { number: state.calls.len(), at: Instant::now(), ..call };
+        let answers = (state.script)(&call);
+        state.calls.push(call);
+        answers
+    }
+
+    /// Edits a response of `GetMap` or `WatchMap`, which have the same fields.
+    fn edit_map(&self, message: Bytes) -> Bytes {
+        let mut response = v1::GetMapResponse::decode(message).unwrap_or_default();
+        if let Some(map) = &mut response.map {
+            map.round_trip_ms = ROUND_TRIP_MS;
+            (self.state.lock().map_edit)(self.call.node, map);
+        }
+        response.encode_to_vec().into()
+    }
+}
+
+impl Service<HttpRequest<Body>> for Handler {
+    type Response = HttpResponse<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<HttpResponse<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: HttpRequest<Body>) -> Self::Future {
+        let mut handler = self.clone();
+        if let Some(path) = request.uri().path_and_query() {
+            handler.call.path = path.clone();
+        }
+        // Bidirectional streaming can carry every kind of method.
+        Box::pin(
+            async move { Ok(tonic::server::Grpc::new(RawCodec).streaming(handler, request).await) },
+        )
+    }
+}
+
+impl StreamingService<Bytes> for Handler {
+    type Response = Bytes;
+    type ResponseStream = Answers;
+    type Future = BoxFuture<'static, Result<Response<Answers>, Status>>;
+
+    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
+        let handler = self.clone();
+        Box::pin(async move { handler.answer(request).await.map(Response::new) })
+    }
+}
