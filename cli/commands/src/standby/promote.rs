@@ -163,12 +163,14 @@ impl Promotion<'_> {
         if record_of(&self.follower.standby).decided_ms == 0
             && let Err(stop) = self.decide(primary).await
         {
-            // The primary may not have seen yet that another standby has taken over.
+            // The primary may not have seen yet that another standby has taken over. A marker that
+            // cannot be read is a sign of that too.
             let Follower { origin, standby, position, .. } = &self.follower;
-            let is_replaced = matches!(stop, Stop::Outdated(_))
+            let is_replaced = primary.is_some()
+                && matches!(stop, Stop::Outdated(_) | Stop::Blocked(_) | Stop::Failed(_))
                 && origin.may_have_rival(&standby.cluster_id, position).await;
-            let primary = primary.filter(|_| !is_replaced);
-            let next = if self.may_abort { self.abort(primary).await } else { UNDECIDED };
+            let next =
+                if self.may_abort { self.abort(primary, is_replaced).await } else { UNDECIDED };
             return Err(with_next(stop, next));
         }
         self.open().await.map_err(|stop| with_next(stop, DECIDED))?;
@@ -178,9 +180,9 @@ impl Promotion<'_> {
         Ok(self.follower.standby)
     }
 
-    /// Ends the attempt in the standby, and only then reopens the primary, as `abort` does. Returns
-    /// what the operator must do next.
-    async fn abort(&self, primary: Option<&Client>) -> &'static str {
+    /// Ends the attempt in the standby, and only then reopens the primary, as `abort` does,
+    /// unless it `is_replaced`. Returns what the operator must do next.
+    async fn abort(&self, primary: Option<&Client>, is_replaced: bool) -> &'static str {
         let (client, attempt) = (self.follower.client, self.attempt);
         let Ok(record) = state_of(client).await.map(|it| record_of(&it)) else { return UNDECIDED };
         if record.decided_ms != 0 {
@@ -193,6 +195,10 @@ impl Promotion<'_> {
             return UNDECIDED;
         }
         let Some(primary) = primary else { return "the standby was not promoted" };
+        if is_replaced {
+            return "the standby was not promoted, and the primary may have stopped serving; if no \
+                    other cluster has taken over: coracle standby abort --from PRIMARY";
+        }
         match change(primary, "reopen the primary", 0, Step::Reopen(attempt)).await {
             Ok(_) => "the switchover was aborted, and the primary serves",
             Err(_) => "the primary may have stopped serving: coracle standby abort --from PRIMARY",

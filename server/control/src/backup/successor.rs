@@ -147,7 +147,9 @@ impl BackupControl {
                 return Ok(Found::Successor(UNKNOWN.to_owned()));
             }
             // A new backup only completes old series, whose key may have been dropped since.
-            Err(_) if !is_own && entry.marker.as_ref().is_some_and(|due| due.series.is_empty()) => {
+            Err(Error::NoKey { .. })
+                if !is_own && entry.marker.as_ref().is_some_and(|due| due.series.is_empty()) =>
+            {
                 return Ok(Found::Harmless);
             }
             Err(error) => {
