@@ -5,6 +5,7 @@
 "use strict";
 
 const readline = require("node:readline");
+const { setTimeout } = require("node:timers/promises");
 const { Check, Client, CoracleError, Delete, Increment, Push, Put } = require("coracle-kv");
 
 const BINARY = new Set(["key", "value", "if_value", "start", "end", "prefix", "body"]);
@@ -69,13 +70,14 @@ const CALLS = {
     return { pairs };
   },
   delete_range: async (kv, options) => ({ deleted: await kv.deleteRange(options) }),
-  async transact(kv, { keys, operations, ...options }) {
+  async transact(kv, { keys, operations, key, ...options }) {
     await kv.transact(async (tx) => {
-      for (const key of keys) await tx.get(bytes(key));
+      for (const each of keys) await tx.get(bytes(each));
       for (const each of operations) {
         if (each.call === "put") tx.put(bytes(each.key), bytes(each.value));
         else tx.check(operation(each));
       }
+      if (key) await Promise.race([tx.get(key), setTimeout(500)]);
     }, options);
   },
   lock: async (kv, { lock, key, ...options }) => void locks.set(lock, await kv.lock(key, options)),

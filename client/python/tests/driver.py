@@ -77,14 +77,17 @@ def begin(client, request):
     return getattr(kv, call)(**given)
 
 
-async def transact(keys: list[bytes], operations: list[Put | Check], tx: AsyncTransaction) -> None:
-    for key in keys:
+async def transact(given: dict[str, Any], tx: AsyncTransaction) -> None:
+    for key in given["keys"]:
         await tx.get(key)
-    for operation in operations:
+    for operation in given["operations"]:
         if isinstance(operation, Put):
             tx.put(operation.key, operation.value)
         else:
             tx.check(operation)
+    if "key" in given:
+        read = asyncio.gather(tx.get(given["key"]), return_exceptions=True)
+        await asyncio.wait([read], timeout=0.5)
 
 
 async def control(client: AsyncClient, request: dict[str, Any]) -> object:
@@ -95,7 +98,7 @@ async def control(client: AsyncClient, request: dict[str, Any]) -> object:
             clients[request["client"]] = AsyncClient(**keywords(given.pop("settings")))
             await clients[request["client"]].connect(**given)
         case "transact":
-            await kv.transact(partial(transact, given.pop("keys"), given.pop("operations")), **given)
+            await kv.transact(partial(transact, given), timeout=given.get("timeout"))
         case "lock":
             locks[request["lock"]] = await kv.lock(given.pop("key"), **given)
         case "is_held":

@@ -231,6 +231,10 @@ func (r request) control(ctx context.Context, kv *coracle.Client) error {
 			for _, operation := range r.Operations {
 				tx.Apply(operation.op())
 			}
+			if r.Key != nil {
+				go tx.Get(string(r.Key))
+				time.Sleep(500 * time.Millisecond)
+			}
 			return nil
 		})
 	case "lock":

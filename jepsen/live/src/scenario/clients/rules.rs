@@ -20,24 +20,27 @@ use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fs;
 use std::time::Duration;
 
 use coracle_client::admin::NewKeyspace;
-use coracle_client::testing::conformance::Handle;
 use coracle_client::{EntityRule, Keyspace};
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use futures_util::{StreamExt, stream};
+use serde_json::json;
+use tempfile::NamedTempFile;
+use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::cluster::process::Cluster;
 use crate::cluster::proxy::dial;
 use crate::testbed::driver::{Driver, Mode};
-use case::{ANY_PORT, Case, Checked, KEYSPACE, QUEUE, Stop};
+use case::{ANY_PORT, Case, Checked, KEYSPACE, QUEUE, Stop, merged, put};
 use relay::{Call, Relay};
 
 /// Cases that one language runs at once. Most of them only wait.
-const CASES_AT_ONCE: usize = 4;
+const CASES_AT_ONCE: usize = 5;
 
 /// Time after which a case fails; three times what the longest needs.
 const CASE_DEADLINE: Duration = Duration::from_secs(100);
@@ -121,13 +124,15 @@ const RULES: &[Rule] = &[
     rule!(transactions::commit_once),
     rule!(transactions::transaction_deadline, Long),
     rule!(transactions::patient_reads),
+    rule!(transactions::open_read),
     rule!(transactions::run_pause),
     rule!(transactions::commit_turns),
     rule!(transactions::turn_limit),
     rule!(transactions::waiters_read),
     rule!(transactions::lock_turns),
+    rule!(transactions::loss_is_told),
     rule!(transactions::cluster_time),
-    rule!(time_after_jump has no case),
+    rule!(after_suspension has no case),
     rule!(two_clocks has no case),
     rule!(transactions::lock_margin, Long),
     rule!(connections::resolve_each_time),
@@ -152,6 +157,8 @@ struct Language<'a> {
     suite: &'a Suite,
     mode: Mode,
     driver: Driver,
+    /// Its standard error, where the cases cause many warnings.
+    log: NamedTempFile,
     /// The number of late writes so far.
     stalls: Cell<u64>,
 }
@@ -219,23 +226,29 @@ impl Suite {
 
     async fn check(&self, mode: Mode, rules: &[&Rule]) -> Result<Column, String> {
         let relay = Relay::start(&self.nodes, ANY_PORT).await.map_err(|error| error.to_string())?;
-        let driver = Driver::start(mode, &relay.address_map)?;
-        let language = Language { suite: self, mode, driver, stalls: Cell::new(0) };
+        let failed = |error: std::io::Error| format!("the driver's log: {error}");
+        let (log, mut wrapper) = (NamedTempFile::new().map_err(failed)?, Command::new("env"));
+        wrapper.stderr(log.reopen().map_err(failed)?).env_remove("CORACLE_CLIENT_LOG");
+        let driver = Driver::start_under(mode, &relay.address_map, wrapper)?;
+        let language = Language { suite: self, mode, driver, log, stalls: Cell::new(0) };
         let column = tokio::select! {
             never = language.count_stalls() => match never {},
             column = language.run_all(rules) => column,
         };
-        language.driver.finish().await.map(|()| column)
+        let Language { driver, log, .. } = language;
+        let with_log = |why| format!("{why}\n{}", fs::read_to_string(&log).unwrap_or_default());
+        driver.finish().await.map(|()| column).map_err(with_log)
     }
 }
 
 impl Language<'_> {
     /// Counts late writes. They pass through the driver, a relay, the nodes and their disks.
     async fn count_stalls(&self) -> Infallible {
-        let kv = Handle::new(self.driver.subject()).keyspace(KEYSPACE);
+        let pipe = self.driver.pipe();
+        let write = merged(put(self.mode.name(), ""), json!({ "keyspace": KEYSPACE }));
         loop {
             let began = Instant::now();
-            let _ = timeout(STALL, kv.put(self.mode.name(), "")).await;
+            let _ = timeout(STALL, pipe.ask_json(write.clone())).await;
             self.stalls.set(self.stalls.get() + u64::from(began.elapsed() >= STALL));
             sleep(STALL_PAUSE).await;
         }
@@ -280,6 +293,8 @@ impl Language<'_> {
                 println!("skipped: {name}: {why}");
                 return Some("skipped");
             }
+            // The end of the driver says why.
+            Err(Stop::Broken(_)) if self.driver.is_broken() => return Some("FAIL"),
             Err(Stop::Broken(why)) => why,
         };
         // A stall is counted only when it ends.
@@ -304,6 +319,7 @@ impl Language<'_> {
             dir: tempfile::tempdir()?,
             prefix: format!("{}-{}", self.mode.name(), pipe.number()),
             pipe,
+            log: self.log.path().to_owned(),
             clients: Default::default(),
         })
     }

@@ -27,7 +27,9 @@
 //! | `watch` | Streams `{"change":KEY}` and `{"resolved":VERSION}` for a `prefix`. |
 //! | `push` | Adds `body` to `queue`; only in a batch. |
 //!
-//! The settings are `seeds`, `address_map`, `credentials`, `token_file` and `timeout_ms`.
+//! With a `key`, a transaction's closure ends by starting a read of it, and returns half a second
+//! later without its result. The settings are `seeds`, `address_map`, `credentials`, `token_file`
+//! and `timeout_ms`.
 
 use std::time::Duration;
 

@@ -71,6 +71,8 @@ struct Opened {
 
 /// Serves requests until the input ends. It blocks its thread, while the calls run on the runtime's.
 pub(crate) async fn serve(settings: &str) -> Result<(), String> {
+    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+    log.with_writer(std::io::stderr).init();
     let settings = serde_json::from_str(settings).map_err(|why| format!("the settings: {why}"))?;
     let first = open(&settings).map_err(|error| error.to_string())?;
     let opened: Arc<Mutex<Opened>> = Arc::default();
@@ -129,7 +131,7 @@ async fn call(opened: &Mutex<Opened>, client: Client, request: &Request) -> Resu
         "increment" => return Ok(json!({ "counter": kv.increment(key, request.by).await?.value })),
         "batch" => {
             let batch = kv.batch(request.operations.iter().map(operation));
-            timed!(request, batch).await?;
+            timed!(request, batch).await.map(drop)?;
         }
         "scan" => {
             let pairs = kv.scan(..).prefix(prefix).stream();
@@ -167,7 +169,13 @@ async fn transact(kv: &Keyspace, request: &Request) -> Result<(), Error> {
         for key in &request.keys {
             tx.get(key.0.clone()).await?;
         }
-        request.operations.iter().try_for_each(|each| tx.apply(operation(each)))
+        request.operations.iter().try_for_each(|each| tx.apply(operation(each)))?;
+        if !request.key.0.is_empty() {
+            let key = request.key.0.clone();
+            tokio::spawn(async move { tx.get(key).await });
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        Ok(())
     });
     run.await
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use base64::Engine;
@@ -70,6 +71,8 @@ pub(super) struct Case {
     pub(super) direct: Keyspace,
     pub(super) dir: TempDir,
     pub(super) pipe: Pipe,
+    /// The file with the standard error of the driver.
+    pub(super) log: PathBuf,
     /// The start of its keys, which no other run has.
     pub(super) prefix: String,
     /// The clients to close afterwards.

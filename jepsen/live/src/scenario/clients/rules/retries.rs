@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_client::{ErrorKind, Outcome};
 use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -168,14 +168,16 @@ pub(super) async fn retry_budget(case: &Case) -> Checked {
     });
     let reads = async {
         case.await_calls(1, |_| true).await;
-        let results = join_all((0..READS).map(|at| client.ask(get(&case.key(at))))).await;
+        let reads: FuturesUnordered<_> =
+            (0..READS).map(|at| client.ask(get(&case.key(at)))).collect();
+        // The last few reads could live on what the budget earns.
+        let results: Vec<_> = reads.take(READS / 2).collect().await;
         is_over.store(true, Ordering::Relaxed);
-        results
+        (results, case.relay.calls().len())
     };
-    let (written, results) =
+    let (written, (results, attempts)) =
         tokio::join!(client.ask_within(80_000, put(&case.key("a"), "")), reads);
     written?;
-    let attempts = case.relay.calls().len();
     ensure!(results.iter().all(Result::is_err), "the reads went on for {attempts} attempts");
     ensure!(attempts > 500, "the reads ended after {attempts} attempts");
     Ok(())
@@ -221,7 +223,7 @@ pub(super) async fn call_deadline(case: &Case) -> Checked {
     let result = client.ask_within(900, get(&case.key("a"))).await;
     fails(result, ErrorKind::NotAllowed, Outcome::NotApplied)?;
     let limits = limits_ms(case);
-    ensure!(limits.iter().all(|ms| (1..=900).contains(ms)), "the attempts have {limits:?} ms");
+    ensure!(limits.iter().all(|ms| (1..=901).contains(ms)), "the attempts have {limits:?} ms");
     Ok(())
 }
 
@@ -235,7 +237,7 @@ pub(super) async fn slow_is_not_dead(case: &Case) -> Checked {
     });
     client.ask_within(PATIENCE_MS, put(&case.key("a"), "")).await?;
     let limits = limits_ms(case);
-    let is_bounded = limits[0] <= 1_000 && limits.iter().all(|ms| *ms <= 8_000);
+    let is_bounded = limits[0] <= 1_001 && limits.iter().all(|ms| *ms <= 8_001);
     ensure!(is_bounded, "the attempts have {limits:?} ms");
     Ok(())
 }
@@ -245,7 +247,7 @@ pub(super) async fn distance(case: &Case) -> Checked {
     case.relay.refuse_next([fault(Reason::RateLimited).with_retry_after(Duration::from_secs(5))]);
     client.ask(get(&case.key("a"))).await?;
     let limits = limits_ms(case);
-    ensure!(limits.iter().all(|ms| *ms > 1_000), "the attempts have {limits:?} ms");
+    ensure!(limits.iter().all(|ms| *ms > 2_000), "the attempts have {limits:?} ms");
     Ok(())
 }
 
@@ -259,7 +261,7 @@ pub(super) async fn last_cause(case: &Case) -> Checked {
     fails(result, ErrorKind::Overloaded, Outcome::Unknown)
 }
 
-/// Returns the time that each attempt has told its node.
+/// Returns the time that each attempt has told its node. A client may round it up.
 fn limits_ms(case: &Case) -> Vec<u64> {
     case.relay.calls().iter().map(|call| call.pipelined().timeout_ms).collect()
 }

@@ -1,6 +1,7 @@
 //! Checks the rules on batches over several entities, transactions, locks and the cluster's time.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::time::Duration;
 
 use coracle_client::{ErrorKind, Outcome};
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::case::{
     Case, Checked, KEYSPACE, PATIENCE_MS, QUEUE, are_random, base64, batch, ensure, fails, fault,
-    gaps, merged, put, transact,
+    gaps, merged, put, transact, until,
 };
 use super::relay::{Answers, Call, after, ignore, refuse};
 use crate::cluster::operator::now_ms;
@@ -91,6 +92,18 @@ pub(super) async fn patient_reads(case: &Case) -> Checked {
     case.relay
         .refuse_next([fault(Reason::NoQuorum).with_retry_after(Duration::from_millis(1_500))]);
     client.ask_within(PATIENCE_MS, update(case, "")).await?;
+    Ok(())
+}
+
+pub(super) async fn open_read(case: &Case) -> Checked {
+    let client = case.open().await?;
+    case.relay.script(|call| match call.mentions("unawaited") {
+        true => after(Duration::from_secs(3), call.pass()),
+        false => call.pass(),
+    });
+    let request = merged(update(case, ""), json!({ "key": base64(&case.key("unawaited")) }));
+    fails(client.ask(request).await, ErrorKind::InvalidArgument, Outcome::NotApplied)?;
+    ensure!(case.writes().is_empty(), "the transaction has sent a commit");
     Ok(())
 }
 
@@ -181,6 +194,15 @@ pub(super) async fn lock_turns(case: &Case) -> Checked {
     Ok(())
 }
 
+pub(super) async fn loss_is_told(case: &Case) -> Checked {
+    let (client, key) = (case.open().await?, case.key("lock"));
+    client.lock(&key, 10_000).await?;
+    case.direct.put(key.clone(), "another holder").await?;
+    let tells = |line: &str| line.contains(&key) && line.contains("lost");
+    until(|| fs::read_to_string(&case.log).is_ok_and(|log| log.lines().any(tells))).await;
+    Ok(())
+}
+
 pub(super) async fn lock_margin(case: &Case) -> Checked {
     let client = case.open().await?;
     case.relay.script(|call| after(Duration::from_millis(700), call.pass()));
@@ -199,7 +221,7 @@ pub(super) async fn cluster_time(case: &Case) -> Checked {
     let is_at = |ms: u64, hours: u64| ms.abs_diff(now_ms() + hours * HOUR_MS) < HOUR_MS / 10;
     case.relay.edit_maps(|_, map| map.server_time_ms += HOUR_MS);
     let client = case.open().await?;
-    // The node refuses the first id, and tells its own time, which is lower.
+    // The node refuses the first id, and tells its own time.
     client.ask(put(&case.key("a"), "")).await?;
     let births: Vec<u64> = case.writes().iter().filter_map(Call::id).map(|id| id.birth).collect();
     ensure!(is_at(births[0], 1), "the ids were born at {births:?}");
@@ -209,7 +231,12 @@ pub(super) async fn cluster_time(case: &Case) -> Checked {
         0 => {
             let server_time_ms = now_ms() + HOUR_MS;
             let served = Some(v1::Served { server_time_ms, ..Default::default() });
-            call.answer(Answer::Get(v1::GetResponse { entry: None, served }))
+            call.answer(match call.pipelined().operation {
+                Some(Operation::Get(_)) => Answer::Get(v1::GetResponse { entry: None, served }),
+                _ => Answer::BatchGet(v1::BatchGetResponse {
+                    items: vec![v1::BatchGetItem { entry: None, served }],
+                }),
+            })
         }
         _ => refuse(&fault(Reason::NotAllowed)),
     });
