@@ -74,6 +74,8 @@ pub(super) async fn follow_files(case: &Case) -> Checked {
 
 pub(super) async fn renew_on_refusal(case: &Case) -> Checked {
     let (files, client) = open(case).await?;
+    // The retries give the client a stream with the old token to every node.
+    case.relay.refuse_next([Reason::NoQuorum; 6].map(fault));
     client.ask(put(&case.key("a"), "")).await?;
     revoke(case, &files)?;
     client.ask(put(&case.key("a"), "")).await?;
