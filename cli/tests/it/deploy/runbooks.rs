@@ -71,7 +71,11 @@ fn commands_parse() {
     assert!(commands.len() > Problem::ALL.len(), "{commands:?}");
     for command in commands {
         assert!(command.starts_with("coracle "), "the drill cannot run {command}");
-        if let Err(error) = Cli::try_parse_from(command.split_whitespace()) {
+        // A pasted example must not hit a node, shard or operation that happens to exist.
+        let is_id = |word: &str| word.trim_start_matches('n').parse::<u64>().is_ok();
+        assert!(!command.split([' ', ',']).any(is_id), "write a placeholder in {command}");
+        let filled = command.replace("NODE", "n3").replace("SHARD", "7").replace("OPERATION", "12");
+        if let Err(error) = Cli::try_parse_from(filled.split_whitespace()) {
             panic!("{command}: {error}");
         }
     }

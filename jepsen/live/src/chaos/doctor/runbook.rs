@@ -11,10 +11,11 @@ pub(super) struct Runbook {
     pub(super) fixes: Vec<String>,
 }
 
-/// The values of the placeholders `n3`, `7` and `URL`.
+/// The values of the placeholders that differ between drills.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Placeholders {
     pub(super) node: String,
+    /// The value of `SHARD` and of `OPERATION`.
     pub(super) shard: String,
     pub(super) url: String,
 }
@@ -36,9 +37,12 @@ impl Placeholders {
     /// Replaces the placeholders in a command line.
     pub(super) fn fill(&self, line: &str) -> String {
         let words = line.split(' ').map(|word| match word {
-            "n3" => self.node.as_str(),
-            "7" => self.shard.as_str(),
+            "NODE" => self.node.as_str(),
+            "SHARD" | "OPERATION" => self.shard.as_str(),
             "URL" => self.url.as_str(),
+            "BACKUP" => "main",
+            "SUBSCRIPTION" => "mailer",
+            "QUEUE" => "thumbnails",
             _ => word,
         });
         words.collect::<Vec<_>>().join(" ")
@@ -87,7 +91,7 @@ mod tests {
     #[test]
     fn replaces_whole_words() {
         let values = Placeholders { node: "n1".into(), shard: "2".into(), url: "/b".into() };
-        assert_eq!(values.fill("coracle x 7 n3 URL 17 n30"), "coracle x 2 n1 /b 17 n30");
+        assert_eq!(values.fill("coracle x SHARD NODE URL NODES"), "coracle x 2 n1 /b NODES");
     }
 
     #[test]
