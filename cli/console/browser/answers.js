@@ -30,7 +30,7 @@ function nodesOf({ nodes, shards, down = [], regions }) {
     return {
       id, state: answers ? "active" : "down",
       recordedState: "active", answers, region, zone, address, peerAddress: "", httpAddress: "",
-      version: "0.3.0", weight: 100, ...(answers && figures),
+      version: "0.3.0", weight: 0.5, ...(answers && figures),
     };
   });
 }
@@ -48,26 +48,43 @@ function shardsOf({ nodes, shards, down = [] }) {
       live: live.length, learners: id % 7 === 3 ? [((id * 2 + 3) % nodes) + 1] : [], joining: [],
       leaving: [], joint: false, stateBytes: (200 + 300 * noise(id)) * MIB,
       readsPerSecond: 900 * noise(id + 1), writesPerSecond: 300 * noise(id + 2),
-      appliedIndex: 1_204_551 + id * 977, lag: id % 5 === 0 ? 3 : 0,
+      appliedIndex: 1_204_551 + id * 977,
     };
   });
+}
+
+/** @param {Shard[]} shards @param {number[]} down @returns {Reads["LagList"]} */
+function lagsOf(shards, down) {
+  const items = shards
+    .filter((it) => it.leader != null)
+    .map(({ id, voters }) => ({
+      shard: id,
+      replicas: voters.map((node, replica) => {
+        if (!down.includes(node)) return { replica, entries: replica, ms: replica * 2 };
+        // The first voter led the shard, so its successor has never heard it.
+        return { replica, entries: replica ? 9120 : null, ms: replica ? 48_000 : null };
+      }),
+    }));
+  return { items };
 }
 
 /** @param {World} world @returns {History} */
 function historyOf({ nodes, shards }) {
   const isBad = (/** @type {number} */ at) => at > 228 && at < 244;
-  /** @param {number} scale @returns {Series} */
-  const series = (scale) => ({
-    nodesReporting: many(360, () => scale),
+  /** @param {number} scale The number of nodes. @returns {Series} */
+  const series = (scale, seed = 0) => ({
+    nodesReporting: many(360, (at) => (scale > 1 && isBad(at) ? scale - 1 : scale)),
     requestsPerSecond: many(360, (at) =>
       Math.round(
-        scale * (1900 + 300 * Math.sin(at / 45) + 120 * noise(at) - (isBad(at) ? 500 : 0)),
+        scale * (1900 + 300 * Math.sin(at / 45 + seed) + 120 * noise(at) - (isBad(at) ? 500 : 0)),
       ),
     ),
     errorsPerSecond: many(360, (at) => (isBad(at) ? Math.round(14 * noise(at)) : 0)),
-    readP99Us: many(360, (at) => Math.round(800 + 160 * noise(at + 1) + (isBad(at) ? 900 : 0))),
+    readP50Us: many(360, (at) => Math.round(210 + 30 * noise(at + 3))),
+    writeP50Us: many(360, (at) => Math.round(1900 + 200 * noise(at + 4))),
+    readP99Us: many(360, (at) => Math.round(800 + 160 * noise(at + seed) + (isBad(at) ? 900 : 0))),
     writeP99Us: many(360, (at) =>
-      Math.round(4200 + 900 * noise(at + 2) + (isBad(at) ? 9000 * noise(at) : 0)),
+      Math.round(4200 + 900 * (seed + noise(at + 2)) + (isBad(at) ? 9000 * noise(at) : 0)),
     ),
     cpuMillicores: many(360, (at) => Math.round(scale * (1400 + 200 * noise(at)))),
     memoryBytes: many(360, (at) => scale * (3 * GIB + at * MIB)),
@@ -92,7 +109,8 @@ function historyOf({ nodes, shards }) {
   };
   return {
     stepMs: 10_000, timesMs: many(360, (at) => NOW - (NOW % 10_000) - (359 - at) * 10_000),
-    cluster: series(nodes), nodes: many(nodes, (it) => ({ id: it + 1, state: "up", ...series(1) })),
+    cluster: series(nodes),
+    nodes: many(nodes, (it) => ({ id: it + 1, state: "up", ...series(1, it % 7) })),
     problems: many(360, (at) => (isBad(at) ? ["node_down"] : [])),
     heat: many(360, (at) => many(rows, (row) => cell(at, row)).sort((a, b) => b[3] - a[3])),
     leaderChanges: many(14, (it) => ({
@@ -361,10 +379,11 @@ export function answers(world) {
   const documents = {
     Console: {
       version: "0.3.0", context: demo ? null : "prod", endpoints: [], keyspace: null, demo,
+      flags: [["--context", "prod"]],
       intervalMs: nodes.length > 10 ? 5000 : 1000,
       nodes: nodes.map(({ id, answers }) => ({
         id, state: answers ? "up" : "down",
-        ageMs: answers ? 200 : 48_000,
+        silentMs: answers ? 200 : 48_000,
       })),
     },
     NodeList: { items: nodes },
@@ -372,10 +391,11 @@ export function answers(world) {
     Shard: {
       ...shards[1],
       replicas: shards[1].voters.map((node, it) => ({
-        shard: 1, replica: it, node, zone: "a", role: "voter", state: it ? "following" : "leader",
-        lagEntries: it, lagMs: it * 2,
+        shard: 1, replica: it, node, zone: "a", role: "voter",
+        state: down.includes(node) ? "down" : it ? "following" : "leader",
       })),
     },
+    LagList: lagsOf(shards, down),
     KeyShard: {
       key: { utf8: "" }, keyspace: "default", entity: { utf8: "" }, position: "", shard: 3,
       leader: 2, voters: [], learners: [],

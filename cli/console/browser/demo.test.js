@@ -86,6 +86,7 @@ test("the figures are those of the commands", async () => {
     const found = rows.map((cells) => [0, 3, 4].map((at) => cells[at].trim()).join());
     return found.sort().join() === wanted.sort().join();
   });
+  await shows(page, "tbody td:last-child", /^([\d.]+ m?s ?){17}$/);
   await visit(page, "nodes");
   await until("the same nodes", async () => {
     /** @type {Reads["NodeList"]} */
@@ -109,6 +110,12 @@ test("a killed leader loses no write", async () => {
   const node = Number((await verdict("killed"))?.[1]);
   await shows(page, ".top", /2 of 3 nodes answer/);
   await shows(page, ".findings", new RegExp(`Node down n${node}`));
+  await visit(page, "nodes");
+  await shows(page, ".node.warning", new RegExp(`n${node} Down .* last heard [\\d.]+ \\w+ ago`));
+  // The leaders that took over have never heard the node.
+  await visit(page, "shards");
+  await shows(page, "tbody td:last-child", /–/);
+  await visit(page, "overview");
   await restore(node);
 });
 

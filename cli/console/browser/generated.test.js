@@ -206,10 +206,10 @@ test("the commands in findings and in a backup's warnings are code", async (cont
 test("the overview names a refused caller and the limits", async (context) => {
   const server = await serve(SMALL);
   const page = await tab(context, server);
-  await shows(page, "main", /No problems found .* shards\. Leader changes/);
+  await shows(page, "main", /No problems found .* shards\. Traffic/);
   const refuser = setInterval(() => server.documents.Usage.items[0].refused++, 100);
   context.after(() => clearInterval(refuser));
-  await shows(page, ".pair", /refuse requests from cert:analytics .* import .* coracle limit set/);
+  await shows(page, "main", /refuse requests from cert:analytics .* import .* coracle limit set/);
   await page.evaluate(axe.source);
   assert.deepEqual(await flaws(page), []);
 });

@@ -47,7 +47,7 @@ async function manual() {
     await page.emulateMedia({ colorScheme });
     await visit(page, view);
   };
-  await show(880, "dark", "overview");
+  await show(1120, "dark", "overview");
   await sleep(HISTORY_MS);
   await press("Kill the busiest leader");
   const node = (await shows(page, ".failover", /n(\d) was killed.* 0 acknowledged writes lost/))?.[1];
@@ -66,7 +66,7 @@ async function manual() {
   await press("Pause n2");
   await page.goto(await home.start("console --no-open --port 0"));
   await sleep(HISTORY_MS / 2);
-  await show(1100, "light", "overview");
+  await show(990, "light", "overview");
   await shows(page, ".findings", /Node down/);
   await save(page, "overview");
 }

@@ -119,14 +119,14 @@ test("hostile keys and values stay text", async () => {
   };
   await visit(page, "keys");
   assert.equal(
-    await value(MARKUP, /get --keyspace default --encoding hex 3c69/),
+    await value(MARKUP, /get --keyspace default --encoding hex 3c69\w+ --endpoints \S+ --cred/),
     "</pre><script>alert(2)</script>",
   );
   assert.equal(
-    await value("\\u{202e}", /Size 43 B/),
+    await value("\\u{202e}", /Value size 43 B/),
     '{\n  "id": 9007199254740993,\n  "f": 1.10,\n  "s": "a,{b"\n}',
   );
-  assert.equal(await value("\\xff", /Size 2 B/), "0000  00 fe");
+  assert.equal(await value("\\xff", /Value size 2 B/), "0000  00 fe");
   assert.equal((await value("large", /first 64 KiB/)).length, 65_536);
   assert.equal(new URL(page.url()).hash, "#/keys", "the address holds no key");
 

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use clap::{CommandFactory, FromArgMatches};
 use coracle_cli_commands::admin::cluster_state::is_refusal;
 use coracle_cli_commands::args::{Cli, Format, Global, parse_node};
+use coracle_cli_commands::context::Target;
 use coracle_cli_commands::demo::remote::Remote;
 use coracle_cli_commands::demo::screen::Command;
 use coracle_cli_commands::dispatch;
@@ -185,6 +187,9 @@ impl Api {
                 Ok(Reply::printed(result, &output))
             }
             ("Console", "", None) => Ok(self.about()),
+            ("LagList", "", None) => {
+                Ok(Reply::document("LagList", &json!({"items": self.collector.lags()})))
+            }
             ("NodeStatus", _, None) => self.node_status(query),
             ("History", "span=hour" | "span=day", None) => self.history(query == "span=day").await,
             _ => Err(Failure::new(Exit::NotFound, format!("there is no read {route}?{query}"))),
@@ -205,10 +210,11 @@ impl Api {
             "version": env!("CARGO_PKG_VERSION"),
             "context": target.context,
             "endpoints": target.endpoints,
+            "flags": connection_flags(target, &self.global),
             "keyspace": target.keyspace,
             "demo": self.remote.is_some(),
             "intervalMs": self.collector.interval().as_millis() as u64,
-            "nodes": self.collector.freshness(),
+            "nodes": self.collector.contacts(),
         });
         Reply::document("Console", &about)
     }
@@ -292,6 +298,24 @@ impl Api {
         });
         response(StatusCode::OK, "application/x-ndjson", Body::from_stream(chunks))
     }
+}
+
+/// Returns the flags with which a command reaches the same cluster as the same caller. All
+/// endpoints are named, because any one may be down.
+pub(crate) fn connection_flags(target: &Target, global: &Global) -> Vec<(&'static str, String)> {
+    // A pipe such as `<(vault read …)` belongs to this process.
+    let file = |path: &Path| match path.starts_with("/dev/fd") || path.starts_with("/proc/self") {
+        true => "FILE".to_owned(),
+        false => path.display().to_string(),
+    };
+    let flags = [
+        ("--context", target.context.clone()),
+        ("--endpoints", target.context.is_none().then(|| target.endpoints.join(","))),
+        ("--credentials", global.credentials.as_deref().map(file)),
+        ("--token-file", global.token_file.as_deref().map(file)),
+        ("--node-name", global.node_name.clone()),
+    ];
+    flags.into_iter().filter_map(|(flag, value)| Some((flag, value?))).collect()
 }
 
 /// Sends the demo a command, and returns its state afterwards.

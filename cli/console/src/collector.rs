@@ -4,7 +4,7 @@
 //! Each node is asked separately, and a silent one delays no other.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,13 @@ use std::time::Duration;
 use coracle_cli_commands::admin::cluster_state::{STATUS_TIMEOUT, is_refusal};
 use coracle_cli_commands::pinned::{NodeAnswers, Pinned};
 use coracle_client::NodeId;
+use coracle_proto::v1::NodeStatusResponse;
 use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::reports::{self, ShardLag};
 
 /// Time between two rounds, and in a cluster beyond either size.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +47,6 @@ pub(crate) struct Collector {
     asking: RefCell<BTreeSet<Option<NodeId>>>,
     /// Those that refused the caller. Asking again would only fill the audit log.
     refused: RefCell<BTreeSet<Option<NodeId>>>,
-    heard_at: RefCell<BTreeMap<NodeId, Instant>>,
     tasks: RefCell<JoinSet<()>>,
 }
 
@@ -55,7 +57,6 @@ impl Collector {
             round: Cell::default(),
             asking: RefCell::default(),
             refused: RefCell::default(),
-            heard_at: RefCell::default(),
             tasks: RefCell::default(),
         })
     }
@@ -81,7 +82,7 @@ impl Collector {
         let mut members = self.members();
         let answers = self.pinned.answers();
         let peers = |id: &NodeId| -> Option<usize> {
-            let status = answers.nodes.get(id)?.status.as_ref()?.as_ref().ok()?;
+            let status = status(answers.nodes.get(id)?)?;
             Some(status.peers.iter().filter(|peer| peer.connected).count())
         };
         members.retain(|(id, _)| peers(id).is_some());
@@ -115,10 +116,11 @@ impl Collector {
         }
     }
 
-    /// Describes how current each member's figures are.
-    pub(crate) fn freshness(&self) -> Vec<Value> {
+    /// Describes whether each member answers, and when its peers last heard it.
+    pub(crate) fn contacts(&self) -> Vec<Value> {
         let members = self.members();
-        let (answers, heard_at) = (self.pinned.answers(), self.heard_at.borrow());
+        let answers = self.pinned.answers();
+        let silences = reports::silences_ms(answers.nodes.values().filter_map(status));
         let describe = |(id, _): &(NodeId, String)| {
             let state = match answers.nodes.get(id).map(|it| &it.status) {
                 None => "pending",
@@ -126,10 +128,14 @@ impl Collector {
                 Some(Some(Err(error))) if is_refusal(error) => "refused",
                 Some(_) => "down",
             };
-            let age_ms = heard_at.get(id).map(|at| at.elapsed().as_millis() as u64);
-            json!({"id": id.0, "state": state, "ageMs": age_ms})
+            json!({"id": id.0, "state": state, "silentMs": silences.get(&id.0)})
         };
         members.iter().map(describe).collect()
+    }
+
+    /// Returns how far each replica is behind its leader.
+    pub(crate) fn lags(&self) -> Vec<ShardLag> {
+        reports::lags(self.pinned.answers().nodes.values().filter_map(status))
     }
 
     fn ask_members(self: &Rc<Self>, select: impl Fn(NodeId) -> bool) {
@@ -196,17 +202,17 @@ impl Collector {
             Some(Ok(status)) => status.node.as_ref().map(|node| node.id),
             _ => None,
         };
-        match answered_as {
-            Some(node) if node == id.0 => {
-                self.heard_at.borrow_mut().insert(id, Instant::now());
-            }
+        if answered_as.is_some_and(|node| node != id.0) {
             // Another node has its address now.
-            Some(_) => now = NodeAnswers::default(),
-            None => {}
+            now = NodeAnswers::default();
         }
         let mut answers = self.pinned.answers();
         now.earlier_activity = answers.nodes.remove(&id).and_then(|before| before.activity?.ok());
         answers.nodes.insert(id, now);
         self.answered(Some(id), was_refused);
     }
+}
+
+fn status(answers: &NodeAnswers) -> Option<&NodeStatusResponse> {
+    answers.status.as_ref()?.as_ref().ok()
 }

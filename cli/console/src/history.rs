@@ -2,9 +2,7 @@
 //! changes. A time that a node has no sample for is a gap, never a zero. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use coracle_cli_commands::top::p99;
 use coracle_proto::v1::{HistorySample, LeaderChange, NodeHistoryResponse};
 use serde::Serialize;
 
@@ -50,6 +48,8 @@ struct Series {
     nodes_reporting: Vec<usize>,
     requests_per_second: Vec<Option<f64>>,
     errors_per_second: Vec<Option<f64>>,
+    read_p50_us: Vec<Option<u64>>,
+    write_p50_us: Vec<Option<u64>>,
     read_p99_us: Vec<Option<u64>>,
     write_p99_us: Vec<Option<u64>>,
     cpu_millicores: Vec<Option<u64>>,
@@ -69,6 +69,12 @@ struct ChangeView {
     term: u64,
     leader: u64,
     previous: u64,
+}
+
+/// Requests by the bound of their latency in microseconds, and those beyond the last bound.
+struct Latencies {
+    within: BTreeMap<u64, f64>,
+    slower: f64,
 }
 
 /// A sample with its node's latency bounds.
@@ -139,8 +145,12 @@ impl Series {
         self.nodes_reporting.push(samples.len());
         self.requests_per_second.push(rate(|it| it.requests));
         self.errors_per_second.push(rate(|it| it.errors));
-        self.read_p99_us.push(p99_us(samples, |it| it.read_latency_buckets.as_slice()));
-        self.write_p99_us.push(p99_us(samples, |it| it.write_latency_buckets.as_slice()));
+        let reads = merged(samples, |it| it.read_latency_buckets.as_slice());
+        let writes = merged(samples, |it| it.write_latency_buckets.as_slice());
+        self.read_p50_us.push(reads.quantile_us(0.5));
+        self.write_p50_us.push(writes.quantile_us(0.5));
+        self.read_p99_us.push(reads.quantile_us(0.99));
+        self.write_p99_us.push(writes.quantile_us(0.99));
         self.cpu_millicores.push(sum(|it| it.cpu_millicores));
         self.memory_bytes.push(sum(|it| it.memory_bytes));
         self.disk_free_bytes.push(sum(|it| it.disk_free_bytes));
@@ -148,7 +158,7 @@ impl Series {
 }
 
 /// Adds the buckets by their bounds, which may differ between versions.
-fn p99_us(samples: &[Sample], buckets: fn(&HistorySample) -> &[u64]) -> Option<u64> {
+fn merged(samples: &[Sample], buckets: fn(&HistorySample) -> &[u64]) -> Latencies {
     let (mut within, mut slower) = (BTreeMap::<u64, f64>::new(), 0.0);
     for (sample, bounds) in samples {
         for (index, count) in buckets(sample).iter().enumerate() {
@@ -158,9 +168,26 @@ fn p99_us(samples: &[Sample], buckets: fn(&HistorySample) -> &[u64]) -> Option<u
             }
         }
     }
-    let bounds: Vec<Duration> = within.keys().map(|us| Duration::from_micros(*us)).collect();
-    let counts: Vec<f64> = within.into_values().chain([slower]).collect();
-    p99(&bounds, &counts).map(|latency| latency.as_micros() as u64)
+    Latencies { within, slower }
+}
+
+impl Latencies {
+    /// Estimates the latency that a share of the requests stayed within, if there were any. It
+    /// interpolates within a bucket and never exceeds the last bound.
+    fn quantile_us(&self, share: f64) -> Option<u64> {
+        let mut rank = (self.within.values().sum::<f64>() + self.slower) * share;
+        if rank == 0.0 {
+            return None;
+        }
+        let mut lower = 0;
+        for (&upper, &requests) in &self.within {
+            if rank <= requests {
+                return Some(lower + ((upper - lower) as f64 * rank / requests).round() as u64);
+            }
+            (lower, rank) = (upper, rank - requests);
+        }
+        Some(lower)
+    }
 }
 
 /// Adds up the replicas of each shard.
@@ -209,6 +236,9 @@ fn rounded(rate: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use coracle_cli_commands::top::p99;
     use coracle_proto::v1::ReplicaLoad;
 
     use super::*;
@@ -257,6 +287,18 @@ mod tests {
         assert_eq!(view.cluster.requests_per_second, [Some(20.0), Some(20.0), Some(10.0)]);
         assert_eq!(view.nodes[1].series.nodes_reporting, [1, 1, 0]);
         assert_eq!(view.nodes[1].state, "down");
+    }
+
+    #[test]
+    fn the_median_and_the_p99_are_estimated_like_those_of_top() {
+        let mut node = history(&[13], 0);
+        node.latency_bounds_us = vec![1_000, 11_000];
+        node.samples[0].write_latency_buckets = vec![80, 20];
+        let cluster = view(&[(1, Ok(node))], &Kept::new(), false).cluster;
+        assert_eq!((cluster.write_p50_us[0], cluster.write_p99_us[0]), (Some(625), Some(10_500)));
+        assert_eq!(cluster.read_p50_us[0], Some(6_000));
+        let of_top = p99(&[1, 11].map(Duration::from_millis), &[80.0, 20.0]).unwrap();
+        assert!(of_top.as_micros().abs_diff(10_500) <= 1, "{of_top:?}");
     }
 
     #[test]

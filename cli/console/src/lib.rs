@@ -13,6 +13,7 @@ mod reply;
 mod guard;
 mod assets;
 mod http;
+mod reports;
 mod collector;
 mod history;
 mod reads;

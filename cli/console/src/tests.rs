@@ -105,6 +105,20 @@ fn only_the_own_user_may_redeem_the_launch_code() {
     assert!(!guard::has_one_user("", ends));
 }
 
+#[test]
+fn commands_name_every_endpoint_and_the_credentials() {
+    let mut global = Global { endpoints: vec!["a:1,b:2".to_owned()], ..Global::default() };
+    let mut target = resolve(&global, &EnvVars::default()).unwrap();
+    (global.credentials, global.token_file) = (Some("me.pem".into()), Some("/dev/fd/63".into()));
+    assert_eq!(
+        json!(api::connection_flags(&target, &global)),
+        json!([["--endpoints", "a:1,b:2"], ["--credentials", "me.pem"], ["--token-file", "FILE"]])
+    );
+    target.context = Some("prod".to_owned());
+    let flags = api::connection_flags(&target, &Global::default());
+    assert_eq!(json!(flags), json!([["--context", "prod"]]));
+}
+
 /// The fake, like version 0.1, has no diagnosis service.
 #[tokio::test]
 async fn routes_serve_the_documents_of_the_commands() {
@@ -116,7 +130,9 @@ async fn routes_serve_the_documents_of_the_commands() {
         assert_eq!(entry["value"], json!({"utf8": "<b>"}), "{entry}");
         let (_, list) = read(&console, "EntryList?keyspace=default&prefix=ff").await;
         assert_eq!(list["items"][0]["key"], json!({"base64": "/zw="}), "{list}");
-        for route in ["Console", "NodeList", "ShardList", "TopNodeList", "History?span=hour"] {
+        for route in
+            ["Console", "NodeList", "ShardList", "LagList", "TopNodeList", "History?span=hour"]
+        {
             let (status, document) = read(&console, route).await;
             assert_eq!(
                 (status, document["kind"].as_str()),

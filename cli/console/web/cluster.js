@@ -1,10 +1,10 @@
 // Joins the lists of nodes and shards, and judges the state of each.
 
-import { plural, sentence } from "./format.js";
-import { read } from "./store.js";
+import { most, plural, sentence } from "./format.js";
+import { fresh, read } from "./store.js";
 
 /** @import { Tone } from "./parts.js" */
-/** @import { Node, Shard } from "./views.js" */
+/** @import { Lag, Node, Shard } from "./views.js" */
 /** @typedef {Shard & { from: number, to: number, tone: Tone, word: string }} Arc */
 /**
  * @typedef {object} Cluster
@@ -59,6 +59,16 @@ export const ifLed = (shard, figure) => (shard.leader == null ? null : figure);
 /** @param {Shard} shard */
 export const loadOf = (shard) => ifLed(shard, shard.readsPerSecond + shard.writesPerSecond);
 
+/** Returns the lag of each replica, by shard. */
+export function readLags() {
+  return new Map(fresh(read("LagList"))?.items.map((it) => [it.shard, it.replicas]));
+}
+
+/** A shard's lag is that of its last replica, so it is known only if all are. @param {Lag[]} all */
+export function shardLagMs(all = []) {
+  return all.some((it) => it.ms == null) ? null : most(all.map((it) => it.ms));
+}
+
 /** @param {Node[]} nodes */
 export function answering(nodes) {
   return `${nodes.filter((it) => it.answers).length} of ${plural(nodes.length, "node")}`;
@@ -67,10 +77,8 @@ export function answering(nodes) {
 /** @param {Node} node @returns {[Tone, string]} */
 export function nodeState(node) {
   const heard = read("Console").data?.nodes.find((it) => it.id === node.id);
-  if (!node.answers) {
-    if (heard?.state === "refused") return ["warning", "Refused"];
-    return heard?.state === "pending" ? ["warning", "Silent"] : ["critical", "Down"];
-  }
+  // Red is for what is unavailable, and one node's shards go on without it.
+  if (!node.answers) return ["warning", heard?.state === "refused" ? "Refused" : "Down"];
   return node.state === "active" ? ["good", "Up"] : ["busy", sentence(node.state)];
 }
 

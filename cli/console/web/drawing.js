@@ -11,6 +11,11 @@ const COLOURS = /** @type {const} */ ([
   "warning",
   "warning-mark",
   "critical-mark",
+  "hue-1",
+  "hue-2",
+  "hue-3",
+  "hue-4",
+  "heat",
 ]);
 
 /** @typedef {Record<(typeof COLOURS)[number], string> & { font: string }} Palette */

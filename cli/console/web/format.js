@@ -45,7 +45,7 @@ export const duration = known((ms) => {
 
 export const percent = known((share) => `${Math.round(share * 100)} %`);
 
-export const cores = known((millicores) => `${(millicores / 1000).toFixed(2)} cores`);
+export const cores = known((millicores) => `${Number((millicores / 1000).toFixed(2))} cores`);
 
 export const ago = known((ms) => {
   const passed = Math.round((Date.now() - ms) / 1000) * 1000;

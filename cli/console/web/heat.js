@@ -13,23 +13,17 @@ import { clock, rate } from "./format.js";
  * @property {boolean} isUtc
  */
 
-/** From no load to the most. The lightness rises all the way. views.css has the same stops. */
-const STOPS = [
-  [13, 22, 36],
-  [22, 62, 96],
-  [18, 122, 142],
-  [92, 196, 184],
-  [240, 250, 214],
-];
-/** The scale reaches at least this many keys a second, so that a quiet cluster stays dark. */
+/** The scale reaches at least this many keys a second, so that a quiet cluster looks quiet. */
 const TOP_MIN = 1000;
-const [LEFT, BOTTOM, TOP] = [40, 22, 6];
+const [LEFT, BOTTOM, TOP] = [44, 22, 6];
 /** A shorter drag is a click. */
 const DRAG_PX_MIN = 6;
 const ROW_PX_MIN = 2;
+/** The least distance between the numbers of two shards. */
+const LABEL_PX_MIN = 11;
 
 /**
- * Returns the power of ten at the scale's bright end. Its dark end is 1.
+ * Returns the power of ten at the scale's upper end. Its lower end is 1.
  * @param {History} history
  */
 export function decades({ heat }) {
@@ -50,11 +44,37 @@ export function columnsOf({ timesMs }, range) {
 /** Rounds to the screen's pixels, since an edge within one shows as a seam. @param {number} px */
 const snap = (px) => Math.round(px * devicePixelRatio) / devicePixelRatio;
 
-/** @param {number} share */
-function colour(share) {
-  const at = Math.max(0, Math.min(0.9999, share)) * (STOPS.length - 1);
-  const [low, high] = [STOPS[Math.floor(at)], STOPS[Math.floor(at) + 1]];
-  return `rgb(${low.map((it, index) => Math.round(it + (high[index] - it) * (at % 1)))})`;
+/** Returns the theme's colour for each share of the scale. */
+function scale() {
+  const channels = (/** @type {string} */ hex) =>
+    [1, 3, 5].map((at) => parseInt(hex.trim().slice(at, at + 2), 16));
+  const stops = palette().heat.split(",").map(channels);
+  return (/** @type {number} */ share) => {
+    const at = Math.max(0, Math.min(0.9999, share)) * (stops.length - 1);
+    const [low, high] = [stops[Math.floor(at)], stops[Math.floor(at) + 1]];
+    return `rgb(${low.map((it, index) => Math.round(it + (high[index] - it) * (at % 1)))})`;
+  };
+}
+
+/**
+ * Returns the shards whose numbers have room, with the middle of their arcs. The latest arcs
+ * precede those that a split or merge has ended, and busy shards precede quiet ones.
+ * @param {History} history @param {number[]} columns @param {number} gap A share of the ring.
+ */
+function labels({ heat }, columns, gap) {
+  /** @type {[id: number, middle: number, from: number, to: number][]} */
+  const placed = [];
+  const seen = new Set();
+  for (const [id, from, to] of columns.toReversed().flatMap((at) => heat[at])) {
+    if (seen.has(id)) continue;
+    seen.add(id);
+    const middle = (from + (to || 1)) / 2;
+    const isTaken = placed.some(
+      ([, other, low, high]) => Math.abs(other - middle) < gap || (low <= middle && middle < high),
+    );
+    if (!isTaken) placed.push([id, middle, from, to || 1]);
+  }
+  return placed;
 }
 
 /**
@@ -89,6 +109,7 @@ class Heat extends Drawing {
     const [columns, top] = [columnsOf(history, range), decades(history)];
     const x = (/** @type {number} */ index) => snap(LEFT + (index * width) / columns.length);
     const y = (/** @type {number} */ position) => snap(TOP + position * height);
+    const colour = scale();
     columns.forEach((at, index) => {
       const [left, wide] = [x(index), Math.max(snap(1), x(index + 1) - x(index))];
       // A time without any sample is unknown, not idle.
@@ -104,14 +125,15 @@ class Heat extends Drawing {
     const arc = history.heat.findLast((it) => it.some(([id]) => id === selected));
     const [, from, to] = arc?.find(([id]) => id === selected) ?? [];
     if (from !== undefined) {
-      Object.assign(pen, { strokeStyle: "#fff", lineWidth: 1.5 });
+      Object.assign(pen, { strokeStyle: palette().text, lineWidth: 1.5 });
       pen.strokeRect(LEFT + 1, y(from), width - 2, Math.max(ROW_PX_MIN, y(to || 1) - y(from)));
     }
     Object.assign(pen, { fillStyle: palette().muted, textAlign: "right" });
     pen.font = `10px ${palette().font}`;
-    ["0000", "4000", "8000", "c000", "ffff"].forEach((it, at) =>
-      pen.fillText(it, LEFT - 8, y(at / 4)),
-    );
+    for (const [id, position] of labels(history, columns, LABEL_PX_MIN / height)) {
+      pen.fillText(String(id), LEFT - 8, y(position));
+    }
+    pen.fillText("Shard", LEFT - 8, y(1) + 13);
     const [first, spanMs] = [
       history.timesMs[columns[0]] - history.stepMs,
       columns.length * history.stepMs,

@@ -92,15 +92,20 @@ export function command(text) {
 }
 
 /**
- * A command of `coracle` that names this cluster, so that pasting it reaches no other.
- * @param {string} words
+ * Adds the flags that name this cluster to a command, so that pasting it reaches no other.
+ * @param {string} line
  */
-export function coracle(words) {
-  const { context, endpoints = [] } = read("Console").data ?? {};
-  const name = context ?? endpoints[0] ?? "";
-  const quoted = /^[\w.:-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`;
-  return command(`coracle ${words} ${context ? "--context" : "--endpoints"} ${quoted}`);
+export function withFlags(line) {
+  const quoted = (/** @type {string} */ word) =>
+    /^[\w.,:/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+  return [line, ...(read("Console").data?.flags ?? []).flat().map(quoted)].join(" ");
 }
+
+/** A command of `coracle` for this cluster. @param {string} words */
+export const coracle = (words) => command(withFlags(`coracle ${words}`));
+
+/** Says what the figures above it mean. @param {unknown} text */
+export const note = (text) => html`<p class="note">${text}</p>`;
 
 /** Says that there is nothing, and which command changes that. @param {string} text */
 export function empty(text, next = "") {
@@ -199,9 +204,9 @@ export function answered(answer, draw) {
     return html`<p class="waiting">${old ? html`No answer yet. ${findings}` : "Reading…"}</p>`;
   }
   const why = answer.failure?.message ?? "the cluster has not answered since";
-  const note = html`<p class="age">
+  const age = html`<p class="age">
     ${badge("warning", `Read ${ago(answer.atMs)}`)} ${visible(sentence(why))}. ${findings}
   </p>`;
-  return html`${old ? note : ""}
+  return html`${old ? age : ""}
     <div class="answer ${old ? "old" : ""}">${draw(answer.data)}</div>`;
 }

@@ -32,8 +32,12 @@ export const state = {
   isUtc: true,
   /** Whether the console has refused the secret. */
   isLockedOut: false,
-  /** @type {"hour" | "day"} */
+  /** @type {"minutes" | "hour" | "day"} */
   span: "hour",
+  /** @type {"p99" | "median"} */
+  latency: "p99",
+  /** @type {"cluster" | "nodes"} */
+  lines: "cluster",
   intervalMs: 1000,
 };
 

@@ -60,6 +60,8 @@ export interface Reads {
   ShardList: List<Shard>;
   Shard: Shard & { replicas: Replica[] };
   ReplicaList: List<Replica>;
+  /** Lacks the shards without a leader. */
+  LagList: List<{ shard: number; replicas: Lag[] }>;
   KeyShard: KeyShard;
   /** Rates are null in the first answer, which has no earlier reading. */
   TopNodeList: List<TopNode>;
@@ -142,13 +144,15 @@ export interface Console {
   version: string;
   context: string | null;
   endpoints: string[];
+  /** The flags with which a command reaches this cluster as this caller. */
+  flags: [name: string, value: string][];
   /** The context's default keyspace. */
   keyspace: string | null;
   demo: boolean;
   /** How often to poll: 1000, or 5000 in a large cluster. */
   intervalMs: number;
-  /** Other documents show a `pending` node as down. `ageMs` is the time since its last status. */
-  nodes: { id: number; state: "up" | "pending" | "down" | "refused"; ageMs: number | null }[];
+  /** Other documents show a `pending` node as down. `silentMs` counts since a peer heard it. */
+  nodes: { id: number; state: "up" | "pending" | "down" | "refused"; silentMs: number | null }[];
 }
 
 export interface Demo {
@@ -193,12 +197,15 @@ export interface History {
 }
 
 export interface Series {
-  /** 0 marks a gap. A p99 is also null if there was no such request. */
+  /** 0 marks a gap. A latency is also null if there was no such request. */
   nodesReporting: number[];
   requestsPerSecond: (number | null)[];
   errorsPerSecond: (number | null)[];
+  readP50Us: (number | null)[];
+  writeP50Us: (number | null)[];
   readP99Us: (number | null)[];
   writeP99Us: (number | null)[];
+  /** These two are the highest readings of each sample. */
   cpuMillicores: (number | null)[];
   memoryBytes: (number | null)[];
   diskFreeBytes: (number | null)[];
@@ -291,7 +298,6 @@ export interface Node {
   recordedState: NodeState;
   region?: string;
   answers: boolean;
-  region?: string;
   zone: string;
   address: string;
   peerAddress: string;
@@ -394,7 +400,7 @@ export interface Group {
   }[];
 }
 
-/** Without a leader, its size, rates and lag are not known, whatever they say. */
+/** Without a leader, its size and rates are not known, whatever they say. */
 export interface Shard {
   id: number;
   start: Position;
@@ -413,7 +419,16 @@ export interface Shard {
   readsPerSecond: number;
   writesPerSecond: number;
   appliedIndex: number;
-  lag: number;
+}
+
+/**
+ * The entries that a replica has not acknowledged, and the age of the oldest. Both are null until
+ * it has answered the present leader.
+ */
+export interface Lag {
+  replica: number;
+  entries: number | null;
+  ms: number | null;
 }
 
 export interface Replica {
@@ -423,8 +438,6 @@ export interface Replica {
   zone: string;
   role: "voter" | "joining" | "learner";
   state: "leader" | "following" | "joining" | "missing" | "damaged" | "down";
-  lagEntries: number | null;
-  lagMs: number | null;
 }
 
 export interface KeyShard {

@@ -69,7 +69,7 @@ function controls({ nodes, hotKey, fault, lost }) {
     const isOff = state !== "running";
     return html`<li>
       <span><strong>${nodeLink(node)}</strong> <span class="muted">zone ${zone}</span></span>
-      ${badge(isOff ? "critical" : "good", sentence(state))}
+      ${badge(isOff ? "warning" : "good", sentence(state))}
       <span class="buttons">
         ${button("Kill", "demo/kill", { node, isOff, kind: "small" })}
         ${button("Pause", "demo/pause", { node, isOff, kind: "small" })}

@@ -1,7 +1,7 @@
 // Shows subscriptions with their lag, and on request the queues and dead letters.
 
 import { ago, count, duration, sentence } from "../format.js";
-import { answered, badge, bar, card, coracle, empty, table } from "../parts.js";
+import { answered, badge, bar, card, coracle, empty, note, table } from "../parts.js";
 import { on, ONCE, read, refresh } from "../store.js";
 import { bytesOf, exact } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -10,6 +10,9 @@ import { html } from "../vendor/lit-html/lit-html.js";
 
 /** From this share of `--keep`, a subscription is close to losing changes. */
 const LAG_SHARE_HIGH = 0.5;
+
+/** A page of keys. Queues that fit in one are counted unasked, which costs no more. */
+const PAGE_KEYS = 100;
 
 let isCounted = false;
 /**
@@ -20,10 +23,15 @@ let dead;
 
 export function feed() {
   const ask = on(() => ((isCounted = true), refresh("QueueList")));
-  const counts = isCounted && read("QueueList", {}, ONCE);
+  const firstKeys = read("EntryList", { keyspace: "queues" }, ONCE);
+  const areFew =
+    firstKeys.failure?.status === 404 || (firstKeys.data?.items.length ?? Infinity) < PAGE_KEYS;
+  const counts = (isCounted || areFew) && read("QueueList", {}, ONCE);
   const age = counts && counts.data ? `Counted ${ago(counts.atMs)}` : "";
   const tools = html`<span class="muted">${age}</span> <button @click=${ask}>Count tasks</button>`;
-  const unasked = empty("Counting reads the key of every task, so it runs only when you ask.");
+  const unasked = answered(firstKeys, () =>
+    empty("There are many tasks. Counting reads the key of each, so it runs only when you ask."),
+  );
   return html`${card("Subscriptions", answered(read("SubscriptionList", {}, 3000), subscriptions))}
   ${card("Queues", counts ? answered(counts, queues) : unasked, tools)}${deadOnes()}`;
 }
@@ -57,7 +65,7 @@ function subscriptions({ items }) {
       "subscription create NAME --keyspace KEYSPACE",
     );
   const tones = /** @type {const} */ ({ active: "good", loading: "busy", orphaned: "warning" });
-  return table(
+  const all = table(
     "Subscriptions",
     [
       ["Name", (it) => html`<strong>${it.name}</strong>`],
@@ -70,6 +78,7 @@ function subscriptions({ items }) {
     items,
     (it) => it.name,
   );
+  return html`${all}${note("A subscription has acknowledged every change older than its lag.")}`;
 }
 
 /** @param {Reads["QueueList"]} list */
@@ -80,10 +89,10 @@ function queues({ items }) {
     "Queues",
     [
       ["Name", (it) => html`<strong>${it.name}</strong>`],
-      ["Due", (it) => count(it.due), "number"],
-      ["Later", (it) => count(it.later), "number"],
+      ["Tasks due", (it) => count(it.due), "number"],
+      ["Delayed or taken", (it) => count(it.later), "number"],
       [
-        "Dead",
+        "Dead tasks",
         (it) => html`${count(it.dead)} ${it.dead ? show("DeadTaskList", it.name) : ""}`,
         "number",
       ],

@@ -217,7 +217,7 @@ function value() {
       ${facts(
         [
           ["Version", html`<code>${entry.version}</code>`],
-          ["Size", bytes(size)],
+          ["Value size", bytes(size)],
           [
             "Expires",
             entry.expiresAtMs

@@ -81,7 +81,8 @@ function callers({ items, unreportedNodes }) {
       items,
     )}
     <p class="note">
-      Each node counts from its start. It refuses a request that exceeds a limit or lacks a grant.
+      Each node counts from its start, and refused/s covers ${duration(EVERY_MS)}. A node refuses a
+      request that exceeds a limit or lacks a grant.
       ${unreportedNodes.length ? html`Without ${lacking}.` : ""}
     </p>`;
 }
@@ -103,7 +104,7 @@ function rules({ items }) {
       ["Keyspace", (it) => (it.keyspace === "*" ? "all" : visible(it.keyspace))],
       ["Operations/s", ({ operationsPerSecond: it }) => (it ? count(it) : "any"), "number"],
       ["Bytes/s", ({ bytesPerSecond: it }) => (it ? bytes(it) : "any"), "number"],
-      ["Stored", stored, "number"],
+      ["Stored on one replica", stored, "number"],
     ],
     items,
   );

@@ -1,9 +1,19 @@
 // Shows where the load is: the heat map, a selection's hot keys and slow requests, and the callers.
 
-import { noSamples, readHistory, spanChoice } from "../chart.js";
-import { clock, compact, percent, rate } from "../format.js";
+import { clock, compact, duration, percent, rate } from "../format.js";
 import { columnsOf, decades } from "../heat.js";
-import { answered, bar, card, disclosure, empty, nodeLink, shardLink, table } from "../parts.js";
+import { noSamples, readHistory, spanChoice } from "../history.js";
+import {
+  answered,
+  bar,
+  card,
+  disclosure,
+  empty,
+  nodeLink,
+  note,
+  shardLink,
+  table,
+} from "../parts.js";
 import { on, read, state } from "../store.js";
 import { exact } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
@@ -62,7 +72,7 @@ function heat(history) {
     <div class="spread muted">
       <span>Drag to zoom. Click a row to filter the lists below.</span>
       <div class="scale">
-        Keys/s
+        Keys/s, mean of ${duration(history.stepMs)}
         <div>${marks}</div>
       </div>
     </div>
@@ -99,7 +109,7 @@ function busiest(history) {
           </button>`,
       ],
       ["Mean keys/s", (it) => rate(it.total / sampled), "number"],
-      ["Peak", (it) => rate(it.peak), "number"],
+      ["Peak keys/s", (it) => rate(it.peak), "number"],
       ["At", (it) => clock(it.peakMs), "number"],
     ],
     [...shards.values()].sort((a, b) => b.peak - a.peak),
@@ -126,7 +136,7 @@ function hotKeys(list) {
         (it) => html`${shardLink(it.shard)} <span class="muted">on</span> ${nodeLink(it.node)}`,
       ],
       [
-        "Share of its shard",
+        "Share of its replica",
         (it) => html`<div class="paired">${bar(it.share)}<span>${percent(it.share)}</span></div>`,
       ],
       ["Reads/s", (it) => rate(it.readsPerSecond), "number"],
@@ -135,5 +145,5 @@ function hotKeys(list) {
     items,
     undefined,
     HOT_KEYS_SHOWN,
-  )}${absent(list)}`;
+  )}${note("These are estimates from a sample of the last 4 to 8 s.")}${absent(list)}`;
 }

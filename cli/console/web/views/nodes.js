@@ -16,7 +16,8 @@ import {
   title,
   UNKNOWN,
 } from "../format.js";
-import { answered, badge, bar, choice, facts } from "../parts.js";
+import { readLatest } from "../history.js";
+import { answered, badge, bar, choice, facts, note } from "../parts.js";
 import { fresh, read } from "../store.js";
 import { visible } from "../text.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
@@ -24,8 +25,8 @@ import { findingsOf, toneOf } from "./findings.js";
 
 /** @import { Figure } from "../format.js" */
 /** @import { Tone } from "../parts.js" */
-/** @import { Node, TopNode } from "../views.js" */
-/** @typedef {Node & { top?: TopNode }} Row */
+/** @import { Node, Series, TopNode } from "../views.js" */
+/** @typedef {Node & { top?: TopNode, sampled: (field: keyof Series) => Figure }} Row */
 
 const CARDS_MAX = 12;
 
@@ -44,18 +45,24 @@ const diskShare = ({ diskFreeBytes: free, diskTotalBytes: total }) =>
  * @type {Record<string, [(node: Row) => Figure, (value: Figure) => string]>}
  */
 const SHADES = {
-  Requests: [(it) => it.top?.requestsPerSecond, (it) => `${compact(it)}/s`],
-  "Write p99": [(it) => it.top?.writeP99Us, micros],
+  Requests: [(it) => it.sampled("requestsPerSecond"), (it) => `${compact(it)}/s`],
+  "Write p99": [(it) => it.sampled("writeP99Us"), micros],
   Leaders: [(it) => it.leaders, count],
   CPU: [cpuShare, percent],
-  Disk: [diskShare, percent],
+  "Disk used": [diskShare, percent],
 };
 let shade = "Requests";
 
 export function nodes() {
   const figures = new Map(fresh(read("TopNodeList"))?.items.map((it) => [it.id, it]));
+  const { period, figure } = readLatest();
   return answered(readCluster(), (cluster) => {
-    const rows = cluster.nodes.map((it) => ({ ...it, top: figures.get(it.id) }));
+    /** @type {Row[]} */
+    const rows = cluster.nodes.map((it) => ({
+      ...it,
+      top: figures.get(it.id),
+      sampled: (field) => (it.answers ? figure(field, it.id) : null),
+    }));
     const areTiles = rows.length > CARDS_MAX;
     const peak = most(rows.map(SHADES[shade][0]));
     const draw = (/** @type {Row} */ it) => (areTiles ? tile(it, peak) : nodeCard(it));
@@ -80,11 +87,10 @@ export function nodes() {
     const tools = html`<div class="tools">
       <span class="muted">Shade by</span>${choice("Shade by", names, shade, (it) => (shade = it))}
     </div>`;
-    const note = html`<p class="note">
-      Leaders are counted among a node's replicas of the ${plural(cluster.arcs.length, "shard")} and
-      the meta group.
-    </p>`;
-    return html`${areTiles ? tools : ""}${regions}${note}`;
+    const meaning = `Requests and latencies cover the ${period || "latest 10 s"}, and CPU the last
+      30 s. Leaders are counted among a node's replicas of the
+      ${plural(cluster.arcs.length, "shard")} and the meta group.`;
+    return html`${areTiles ? tools : ""}${regions}${note(meaning)}`;
   });
 }
 
@@ -109,25 +115,38 @@ function tile(node, peak) {
   </a>`;
 }
 
-/** @param {[string, number | null, string]} figure */
-const meter = ([name, part, text]) => html`<span>${name}</span>${bar(part)}<span>${text}</span>`;
+/**
+ * A bar beside the two figures that it compares.
+ * @param {string} name @param {Figure} part @param {Figure} whole
+ * @param {(value: Figure) => string} write
+ */
+function meter(name, part, whole, write) {
+  const text = part != null && whole ? partOf(write(part), write(whole)) : write(part);
+  return html`<span>${name}</span>${bar(share(part, whole))}<span>${text}</span>`;
+}
+
+/** Names a unit once if both figures have it. @param {string} part @param {string} whole */
+function partOf(part, whole) {
+  const [amount, unit] = part.split(" ");
+  return `${whole.endsWith(` ${unit}`) ? amount : part} of ${whole}`;
+}
 
 /** @param {Row} node */
 function nodeCard(node) {
   const [tone, word] = nodeState(node);
   const troubles = troublesOf(node);
-  const { top } = node;
+  const { top, sampled } = node;
   const vitals = node.answers ? read("NodeStatus", { node: node.id }, 10_000).data?.vitals : null;
   const locked = vitals?.lockedEntities;
-  const silentMs = read("Console").data?.nodes.find((it) => it.id === node.id)?.ageMs;
+  const silentMs = read("Console").data?.nodes.find((it) => it.id === node.id)?.silentMs;
   const since = node.answers
     ? `up ${duration(node.uptimeMs)}`
-    : silentMs != null && `silent for ${duration(silentMs)}`;
-  /** @type {[string, number | null, string][]} */
+    : silentMs != null && `last heard ${duration(silentMs)} ago`;
+  const { diskFreeBytes: free, diskTotalBytes: total } = node;
   const meters = [
-    ["CPU", cpuShare(node), cores(top?.cpuMillicores)],
-    ["Memory", share(top?.memoryBytes, vitals?.memoryLimitBytes), bytes(top?.memoryBytes)],
-    ["Disk", diskShare(node), node.answers ? `${bytes(node.diskFreeBytes)} free` : UNKNOWN],
+    meter("CPU", top?.cpuMillicores, top?.cpuLimitMillicores, cores),
+    meter("Memory", top?.memoryBytes, vitals?.memoryLimitBytes, bytes),
+    meter("Disk used", free != null && total ? total - free : null, total, bytes),
   ];
   return html`<a
     class="card node ${troubles[0]?.[0] ?? tone}"
@@ -140,13 +159,13 @@ function nodeCard(node) {
     ${facts(
       [
         ["Leaders", node.answers ? `${count(node.leaders)} of ${count(node.replicas)}` : UNKNOWN],
-        ["Requests/s", rate(top?.requestsPerSecond)],
-        ["Read p99", micros(top?.readP99Us)],
-        ["Write p99", micros(top?.writeP99Us)],
+        ["Requests/s", rate(sampled("requestsPerSecond"))],
+        ["Read p99", micros(sampled("readP99Us"))],
+        ["Write p99", micros(sampled("writeP99Us"))],
       ],
       "facts row",
     )}
-    <div class="meters">${meters.map(meter)}</div>
+    <div class="meters">${meters}</div>
     ${locked ? html`<small class="muted">Locked entities: ${count(locked)}</small>` : ""}
   </a>`;
 }

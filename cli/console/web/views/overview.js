@@ -3,7 +3,7 @@
 import "../ring.js";
 
 import { current, link } from "../address.js";
-import { charts, noSamples, readHistory, spanChoice } from "../chart.js";
+import { charts } from "../chart.js";
 import { groups, readCluster } from "../cluster.js";
 import {
   bytes,
@@ -12,19 +12,20 @@ import {
   date,
   duration,
   micros,
-  most,
   plural,
   rate,
-  sum,
   UNKNOWN,
 } from "../format.js";
+import { noSamples, readHistory, readLatest, spanChoice } from "../history.js";
 import {
   answered,
   badge,
   card,
+  choice,
   disclosure,
   empty,
   nodeLink,
+  note,
   shardLink,
   some,
   table,
@@ -42,65 +43,86 @@ import { refusals, refusedNow } from "./limits.js";
 /** @import { ClusterStatus, History, Region } from "../views.js" */
 
 /** @type {Line[]} */
-export const TRAFFIC = [
+const RATES = [
   ["Requests/s", "requestsPerSecond", rate],
   ["Errors/s", "errorsPerSecond", rate],
-  ["Read p99", "readP99Us", micros],
-  ["Write p99", "writeP99Us", micros],
 ];
+/** @type {Record<typeof state.latency, Line[]>} */
+const LATENCIES = {
+  p99: [
+    ["Read p99", "readP99Us", micros],
+    ["Write p99", "writeP99Us", micros],
+  ],
+  median: [
+    ["Read median", "readP50Us", micros],
+    ["Write median", "writeP50Us", micros],
+  ],
+};
 /** Leader changes are noticed in rounds of 5 seconds, so those of one fault lie this close. */
 const BURST_MS = 6000;
 const BURSTS_SHOWN = 4;
+const NO_NODE = "no node";
 
 export function overview() {
   const [cluster, status] = [readCluster(), read("ClusterStatus", {}, 2000)];
   const isDemo = read("Console").data?.demo;
   const history = readHistory();
-  const traffic = answered(history, (it) => charts("traffic", it, it.cluster, TRAFFIC));
-  const changes = card("Leader changes", answered(history, leaderChanges));
+  const traffic = answered(history, (it) =>
+    charts("traffic", it, state.lines === "cluster" ? it.cluster : undefined, trafficLines()),
+  );
+  const lines = { cluster: "Cluster", nodes: "Each node" };
+  const tools = html`${choice("Lines", lines, state.lines, (it) => (state.lines = it))}
+  ${trafficChoices()}`;
   const inRegions = status.data?.regions?.length
     ? card(
         "Regions",
         answered(status, (it) => regions(it.regions ?? [])),
       )
     : "";
+  // This is the order on a phone. On a wider screen, views.css puts the charts first.
   return html`${figures(fresh(cluster), fresh(status))}
-    <div class="pair">
+    <div class="overview">
+      <div class="stack">${isDemo ? demo() : ""}${findings()}${refusedNow()}</div>
+      ${card("Traffic", traffic, tools)}
       ${card(
         "Ring",
         answered(cluster, (it) => ring(it, isDemo)),
         html`<a href=${link({}, "shards")}>As a table</a>`,
       )}
-      <div class="stack">
-        ${isDemo ? demo() : ""}${findings()}${refusedNow()}${isDemo ? "" : changes}
-      </div>
+      ${card("Leader changes", answered(history, leaderChanges))}
     </div>
-    ${card("Traffic", traffic, spanChoice())}${inRegions}${isDemo ? changes : ""}`;
+    ${inRegions}`;
+}
+
+export const trafficLines = () => [...RATES, ...LATENCIES[state.latency]];
+
+export function trafficChoices() {
+  const latencies = { p99: "p99", median: "Median" };
+  return html`${choice("Latency", latencies, state.latency, (it) => (state.latency = it))}
+  ${spanChoice()}`;
 }
 
 /** @param {Cluster} [cluster] @param {ClusterStatus} [status] */
 function figures(cluster, status) {
-  const nodes = fresh(read("TopNodeList"))?.items ?? [];
-  const errors = sum(nodes.map((it) => it.errorsPerSecond));
+  const { period, figure } = readLatest();
   const down = cluster?.arcs.filter((it) => it.tone === "critical").length;
   const hurt = cluster?.arcs.filter((it) => it.tone === "warning").length;
   let shardNote = /** @type {unknown} */ (cluster && "all are available");
   if (hurt) shardNote = badge("warning", `${count(hurt)} degraded`);
   if (down) shardNote = badge("critical", `${count(down)} unavailable`);
+  const silent = cluster?.nodes.filter((it) => !it.answers) ?? [];
   /** @type {[string, string, unknown][]} */
   const tiles = [
-    [
-      "Requests/s",
-      rate(sum(nodes.map((it) => it.requestsPerSecond))),
-      html`${rate(errors)} errors/s ${refusals()}`,
-    ],
-    ["Read p99", micros(most(nodes.map((it) => it.readP99Us))), "on the slowest node"],
-    ["Write p99", micros(most(nodes.map((it) => it.writeP99Us))), "on the slowest node"],
+    ["Requests/s", rate(figure("requestsPerSecond")), html`${period} ${refusals()}`],
+    ["Read p99", micros(figure("readP99Us")), period],
+    ["Write p99", micros(figure("writeP99Us")), period],
     ["Shards", count(cluster?.arcs.length), shardNote],
     [
-      "Data",
+      "Data on all replicas",
       bytes(cluster?.arcs.some((it) => it.leader == null) ? null : status?.stateBytes),
-      status && plural(status.keyspaces, "keyspace"),
+      silent.length
+        ? html`without ${some(silent, (it) => `n${it.id}`, 2)}`
+        : status && plural(status.keyspaces, "keyspace"),
     ],
     status?.role === "standby"
       ? ["Standby", duration(fresh(read("Standby", {}, 2000))?.behindMs), "behind its primary"]
@@ -111,10 +133,12 @@ function figures(cluster, status) {
         ],
   ];
   const drawn = tiles.map(
-    ([name, figure, note]) =>
+    ([name, text, below]) =>
       html`<div>
         <dt>${name}</dt>
-        <dd><b>${figure}</b><small>${note}</small></dd>
+        <dd>
+          <b class=${text === NO_NODE ? "warning" : ""}>${text}</b><small>${below}</small>
+        </dd>
       </div>`,
   );
   return html`<dl class="figures">${drawn}</dl>`;
@@ -125,7 +149,7 @@ function survives(status) {
   if (!status) return UNKNOWN;
   if (status.survives === "region") return "a region";
   if (status.zoneToLose) return "a zone";
-  return status.nodesToLose ? plural(status.nodesToLose, "node") : "no node";
+  return status.nodesToLose ? plural(status.nodesToLose, "node") : NO_NODE;
 }
 
 /** @param {Cluster} cluster @param {boolean} [isDemo] */
@@ -146,7 +170,7 @@ function ring(cluster, isDemo) {
     </div>
     <div class="legend">
       <span class="key leader">Leader</span><span class="key follower">Follower</span>
-      <span class="key learner">Learner</span><span class="key silent">Silent</span>
+      <span class="key learner">Learner</span><span class="key silent">Node down</span>
       <span class="key down">Unavailable</span>
     </div>`;
 }
@@ -174,8 +198,8 @@ function regions(all) {
           ${it.home ? html`<span class="tag">home</span>` : ""}`,
     ],
     ["Nodes", up],
-    ["Voters", (it) => count(it.voters), "number"],
-    ["Read replicas", (it) => count(it.readReplicas), "number"],
+    ["Voters per shard", (it) => count(it.voters), "number"],
+    ["Read replicas per shard", (it) => count(it.readReplicas), "number"],
     ["Leaders", (it) => count(it.leaders), "number"],
     ...all.map(
       (to) =>
@@ -186,7 +210,8 @@ function regions(all) {
         ]),
     ),
   ];
-  return table("Regions", columns, all);
+  return html`${table("Regions", columns, all)}
+  ${note("A round trip is the shortest of 10 to 20 s. The bytes sent there are a mean of 5 s.")}`;
 }
 
 /**

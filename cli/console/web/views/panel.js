@@ -1,8 +1,8 @@
 // Shows the selected node, shard or runbook beside the view.
 
 import { current, link } from "../address.js";
-import { charts, readHistory } from "../chart.js";
-import { ifLed, nodeState, readCluster } from "../cluster.js";
+import { charts } from "../chart.js";
+import { ifLed, nodeState, readCluster, readLags, shardLagMs } from "../cluster.js";
 import {
   bytes,
   cores,
@@ -15,6 +15,7 @@ import {
   title,
   UNKNOWN,
 } from "../format.js";
+import { readHistory } from "../history.js";
 import {
   answered,
   badge,
@@ -24,20 +25,26 @@ import {
   empty,
   facts,
   nodeLink,
+  note,
   shardLink,
   table,
+  withFlags,
 } from "../parts.js";
 import { isOld, ONCE, read } from "../store.js";
 import { message, visible } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
-import { TRAFFIC } from "./overview.js";
+import { trafficChoices, trafficLines } from "./overview.js";
+import { LAG_MEANING } from "./shards.js";
 
 /** @import { Line } from "../chart.js" */
 /** @import { Tone } from "../parts.js" */
-/** @import { NodeStatus, Reads, Replica } from "../views.js" */
+/** @import { Lag, NodeStatus, Reads, Replica } from "../views.js" */
 
 /** @type {Line[]} */
-const LINES = [...TRAFFIC, ["CPU", "cpuMillicores", cores], ["Memory", "memoryBytes", bytes]];
+const RESOURCES = [
+  ["Peak CPU", "cpuMillicores", cores],
+  ["Peak memory", "memoryBytes", bytes],
+];
 
 /** @type {Record<Replica["state"], Tone>} */
 const TONES = {
@@ -46,7 +53,7 @@ const TONES = {
   joining: "busy",
   missing: "warning",
   damaged: "critical",
-  down: "critical",
+  down: "warning",
 };
 
 /** Returns the panel, or nothing without a selection. */
@@ -90,7 +97,7 @@ function prose(text) {
           : html`<strong>${part.slice(2, -2)}</strong>`;
       });
   const blocks = text.split(/^ *```.*\n?/m).flatMap((part, index) => {
-    if (index % 2) return [command(part.trim().replace(/^ +/gm, ""))];
+    if (index % 2) return [command(part.trim().split(/\n */).map(withFlags).join("\n"))];
     return part
       .split(/\n\n+|\n(?= *(?:\d+\.|-) )/)
       .filter((it) => it.trim() && !it.startsWith("#"))
@@ -109,7 +116,7 @@ function ofNode(id) {
   const past = answered(readHistory(), (history) => {
     const series = history.nodes.find((it) => it.id === id);
     if (series && (series.state === "up" || series.nodesReporting.some(Boolean)))
-      return charts("node", history, series, LINES);
+      return charts("node", history, series, [...trafficLines(), ...RESOURCES]);
     return empty(
       series?.state === "unsupported"
         ? "This node's version keeps no history."
@@ -121,10 +128,11 @@ function ofNode(id) {
       ["Address", node?.address ?? UNKNOWN],
       ["Zone", visible([node?.region, node?.zone].filter(Boolean).join(" / ") || UNKNOWN)],
       ["Version", node?.version || UNKNOWN],
-      ["Weight", count(node?.weight)],
+      ["Weight", node?.weight ?? UNKNOWN],
     ])}
     ${answered(status, vitals)}
     <h3>History</h3>
+    <div class="tools">${trafficChoices()}</div>
     ${past} ${status.data && !isOld(status) ? relations(status.data) : ""}`;
   return [`Node n${id}`, node ? badge(...nodeState(node)) : "", content];
 }
@@ -141,8 +149,8 @@ function vitals({ uptimeMs, logBytes, diskFreeBytes, diskTotalBytes, vitals, pro
   return html`${facts([
     ["Up for", duration(uptimeMs)],
     ["Disk free", `${bytes(diskFreeBytes)} of ${bytes(diskTotalBytes)}`],
-    ["Log", bytes(logBytes)],
-    ["Log sync p99", micros(vitals?.syncP99Us || null)],
+    ["Raft log", bytes(logBytes)],
+    ["Log sync p99, last 30 s", micros(vitals?.syncP99Us || null)],
     ["Locked entities", count(vitals?.lockedEntities)],
   ])}${troubles}`;
 }
@@ -156,7 +164,7 @@ function relations({ peers, groups }) {
         ["Shard", (it) => shardLink(it.shard)],
         ["Role", (it) => sentence(it.role)],
         ["Size", (it) => bytes(it.stateBytes), "number"],
-        ["Applied", (it) => count(it.appliedIndex), "number"],
+        ["Applied index", (it) => count(it.appliedIndex), "number"],
       ],
       groups,
       (it) => it.shard,
@@ -169,7 +177,7 @@ function relations({ peers, groups }) {
         ["Link", (it) => (it.connected ? badge("good", "Connected") : badge("warning", "None"))],
         ["Round trip", (it) => micros(it.roundTripUs || null), "number"],
         [
-          "Heard",
+          "Last heard",
           (it) => (it.silentMs == null ? "never" : `${duration(it.silentMs)} ago`),
           "number",
         ],
@@ -177,13 +185,15 @@ function relations({ peers, groups }) {
       peers,
       (it) => it.node,
     );
-  return html`${disclosure("peers", html`<strong>Peers</strong> ${peers.length}`, others, true)}
+  const contacts = () => html`${others()}${note("A round trip is the shortest of 10 to 20 s.")}`;
+  return html`${disclosure("peers", html`<strong>Peers</strong> ${peers.length}`, contacts, true)}
   ${disclosure("replicas", html`<strong>Replicas</strong> ${groups.length}`, replicas, true)}`;
 }
 
 /** @param {number} id */
 function ofShard(id) {
   const shard = readCluster().data?.shards.find((it) => it.id === id);
+  const lags = readLags().get(id);
   const figures =
     shard &&
     facts([
@@ -196,26 +206,29 @@ function ofShard(id) {
       ],
       ["Size", bytes(ifLed(shard, shard.stateBytes))],
       ["Applied index", count(ifLed(shard, shard.appliedIndex))],
-      ["Reads/s", rate(ifLed(shard, shard.readsPerSecond))],
-      ["Writes/s", rate(ifLed(shard, shard.writesPerSecond))],
+      ["Keys read/s", rate(ifLed(shard, shard.readsPerSecond))],
+      ["Keys written/s", rate(ifLed(shard, shard.writesPerSecond))],
+      ["Lag", duration(shardLagMs(lags))],
     ]);
   const content = html`${figures}
+    ${note("Size is that of one replica. Rates are means of about 30 s.")}
     <h3>Members</h3>
-    ${answered(read("Shard", { shard: id }), members)}
+    ${answered(read("Shard", { shard: id }), (it) => members(it, lags))} ${note(LAG_MEANING)}
     <h3>In a terminal</h3>
     ${coracle(`shard show ${id}`)}`;
   return [id ? `Shard ${id}` : "Meta group", shard ? badge(shard.tone, shard.word) : "", content];
 }
 
-/** @param {Reads["Shard"]} shard */
-function members({ replicas }) {
+/** @param {Reads["Shard"]} shard @param {Lag[]} lags */
+function members({ replicas }, lags = []) {
+  const lagOf = (/** @type {Replica} */ { replica }) => lags.find((it) => it.replica === replica);
   return table(
     "Members",
     [
       ["Node", (it) => html`${nodeLink(it.node)} <span class="muted">${it.role}</span>`],
       ["State", (it) => badge(TONES[it.state], sentence(it.state))],
-      ["Entries behind", (it) => count(it.lagEntries), "number"],
-      ["Lag", (it) => duration(it.lagMs), "number"],
+      ["Entries behind", (it) => count(lagOf(it)?.entries), "number"],
+      ["Lag", (it) => duration(lagOf(it)?.ms), "number"],
     ],
     replicas,
     (it) => it.replica,

@@ -1,21 +1,24 @@
 // Shows the shards in a sortable table, of which only the visible rows exist.
 
 import { current } from "../address.js";
-import { ifLed, loadOf, readCluster } from "../cluster.js";
-import { bytes, count, plural, rate, UNKNOWN } from "../format.js";
-import { answered, badge, card, nodeLink, shardLink } from "../parts.js";
+import { ifLed, loadOf, readCluster, readLags, shardLagMs } from "../cluster.js";
+import { bytes, duration, plural, rate, UNKNOWN } from "../format.js";
+import { answered, badge, card, nodeLink, note, shardLink } from "../parts.js";
 import { on } from "../store.js";
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Arc, Cluster } from "../cluster.js" */
 /** @import { Figure } from "../format.js" */
+/** @typedef {Arc & { lagMs: Figure }} Row */
 
 /** The height of a row in views.css. */
 const ROW_PX = 36;
 /** Rows beyond each edge, so that scrolling and the Tab key find them there. */
 const ROWS_SPARE = 8;
 const CHIPS_MAX = 7;
+export const LAG_MEANING =
+  "Lag is the age of the oldest entry that a replica lacks. It is known once the leader hears it.";
 const SEVERITY = { critical: 0, warning: 1, busy: 2, good: 3, quiet: 3 };
 
 /** @param {Figure} figure */
@@ -23,7 +26,7 @@ const largestFirst = (figure) => (figure == null ? Infinity : -figure);
 
 /**
  * A heading, a cell, its rank in the first order, and its class.
- * @type {[string, (shard: Arc, silent: Set<number>) => unknown, (shard: Arc) => number, string][]}
+ * @type {[string, (shard: Row, silent: Set<number>) => unknown, (shard: Row) => number, string][]}
  */
 const COLUMNS = [
   ["Shard", (it) => shardLink(it.id), (it) => it.id, "id"],
@@ -38,12 +41,7 @@ const COLUMNS = [
     "number lesser",
   ],
   ["Keys/s", (it) => rate(loadOf(it)), (it) => largestFirst(loadOf(it)), "number"],
-  [
-    "Lag",
-    (it) => count(ifLed(it, it.lag)),
-    (it) => largestFirst(ifLed(it, it.lag)),
-    "number minor",
-  ],
+  ["Lag", (it) => duration(it.lagMs), (it) => largestFirst(it.lagMs), "number minor"],
 ];
 
 const sort = { column: 1, direction: 1 };
@@ -66,13 +64,14 @@ function replicas({ voters, learners, joining, leader }, silent) {
     let kind = voters.includes(node) ? "follower" : "learner";
     if (node === leader) kind = "leader";
     if (silent.has(node)) kind = "silent";
-    return html`<span class="chip ${kind}" title=${kind}>n${node}</span>`;
+    const word = kind === "silent" ? "node down" : kind;
+    return html`<span class="chip ${kind}" title=${word}>n${node}</span>`;
   });
   return html`${chips}${all.length > CHIPS_MAX ? `+${all.length - CHIPS_MAX}` : ""}`;
 }
 
-/** @param {Cluster} cluster */
-function ordered({ shards }) {
+/** @param {Row[]} shards */
+function ordered(shards) {
   const health = sort.column === 1 ? shards.map((it) => SEVERITY[it.tone]) : [];
   const basis = [sort.column, sort.direction, shards.map((it) => it.id), health].join();
   if (basis !== order.basis) {
@@ -100,20 +99,22 @@ function heading([name, , , kind], index) {
 
 /** @param {Cluster} cluster */
 function list(cluster) {
-  const ids = ordered(cluster);
-  const byId = new Map(cluster.shards.map((it) => [it.id, it]));
+  const lags = readLags();
+  const rows = cluster.shards.map((it) => ({ ...it, lagMs: shardLagMs(lags.get(it.id)) }));
+  const ids = ordered(rows);
+  const byId = new Map(rows.map((it) => [it.id, it]));
   const scrolled = document.querySelector(".shards")?.scrollTop ?? 0;
   const first = Math.max(0, Math.floor(scrolled / ROW_PX) - ROWS_SPARE);
   const shown = ids.slice(first, first + Math.ceil(innerHeight / ROW_PX) + 2 * ROWS_SPARE);
   const selected = current().shard;
   const below = ids.length - first - shown.length;
-  /** @param {Arc} shard */
+  /** @param {Row} shard */
   const cells = (shard) =>
     COLUMNS.map(([, draw, , kind]) => html`<td class=${kind}>${draw(shard, cluster.silent)}</td>`);
   /** @param {number} id @param {number} index */
   const row = (id, index) =>
     html`<tr aria-rowindex=${first + index + 2} aria-current=${id === selected || nothing}>
-      ${cells(/** @type {Arc} */ (byId.get(id)))}
+      ${cells(/** @type {Row} */ (byId.get(id)))}
     </tr>`;
   const spacer = (/** @type {number} */ rows) =>
     html`<tr class="spacer" aria-hidden="true" .style=${`height:${rows * ROW_PX}px`}></tr>`;
@@ -134,9 +135,13 @@ function list(cluster) {
 export function shards() {
   const cluster = readCluster();
   const arcs = cluster.data?.arcs;
-  const legend = html`<span class="key leader">Leader</span
-    ><span class="key follower">Follower</span> <span class="key learner">Learner</span
-    ><span class="key silent">Silent</span>`;
+  const legend = html`<div class="legend lesser">
+    <span class="key leader">Leader</span><span class="key follower">Follower</span>
+    <span class="key learner">Learner</span><span class="key silent">Node down</span>
+  </div>`;
+  const meaning = html`Keys/s is a mean of about 30 s.
+    <span class="lesser">Size is that of one replica.</span>
+    <span class="minor">${LAG_MEANING}</span>`;
   const heading = arcs ? `${plural(arcs.length, "shard")} and the meta group` : "Shards";
-  return card(heading, answered(cluster, list), legend);
+  return card(heading, html`${note(meaning)}${answered(cluster, list)}`, legend);
 }

@@ -1,13 +1,16 @@
 // Shows each slow request as a bar of its stages.
 
 import { clock, count, date, micros, sum } from "../format.js";
-import { answered, badge, card, empty, nodeLink, shardLink, some } from "../parts.js";
+import { answered, badge, card, empty, nodeLink, note, shardLink, some } from "../parts.js";
 import { read } from "../store.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 
 /** @import { Reads, SlowRequest, TopList } from "../views.js" */
 
 const SHOWN_MAX = 100;
+const MEANING =
+  "Each node keeps its last 256 requests that took longer than observability.slow_request, " +
+  "250 ms by default.";
 
 export function slow() {
   return card(
@@ -26,7 +29,8 @@ export function absent({ missingNodes }) {
 
 /** @param {Reads["SlowRequestList"]} list @param {number} limit */
 export function slowRequests(list, limit) {
-  if (!list.items.length) return html`${empty("No request was slow.")}${absent(list)}`;
+  const notes = html`${note(MEANING)}${absent(list)}`;
+  if (!list.items.length) return html`${empty("No request was slow.")}${notes}`;
   const shown = list.items.slice(0, limit);
   const longest = Math.max(...shown.map((it) => it.tookUs));
   const more = list.items.length - shown.length + list.omitted;
@@ -34,7 +38,7 @@ export function slowRequests(list, limit) {
       ${shown.map((it) => request(it, longest))}
     </ol>
     ${more ? html`<p class="note">${count(more)} earlier ones are not shown.</p>` : ""}
-    ${absent(list)}`;
+    ${notes}`;
 }
 
 /** @param {SlowRequest} it @param {number} longest */
