@@ -221,10 +221,11 @@ func (l *Lock) lapse() {
 
 // lose ends the lock against the holder's will, unless it has ended.
 func (l *Lock) lose() {
-	if l.ctx.Err() == nil && l.isReliedOn.Swap(false) {
+	isNews := l.ctx.Err() == nil && l.isReliedOn.Swap(false)
+	l.end() // First, because a log can block.
+	if isNews {
 		l.warnOfLoss()
 	}
-	l.end()
 }
 
 func (l *Lock) warnOfLoss() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer::Version;
 use crate::client::{Client, Keyspace};
@@ -94,24 +94,20 @@ impl NamedLock {
             Ok(lock) => lock.is_none(),
             Err(error) => is_passing(error),
         };
-        let (mut queued, mut patience) = (pin!(self.turn()), self.ttl.min(TIMEOUT_MAX));
-        let _turn = loop {
-            if let Ok(turn) = timeout_at(deadline.min(Instant::now() + patience), &mut queued).await
-            {
-                break turn?;
-            }
-            // A waiter ahead may no longer be polled, so try now and then out of turn.
-            let last = self.try_acquire().await;
-            if !is_open(&last) || Instant::now() >= deadline {
-                return last;
-            }
-            patience *= 2;
-        };
+        // The first attempt is never cut short, so it begins in time even without the turn.
+        let spare = wait.saturating_sub(self.context.driver.operation_timeout());
+        let mut queued = pin!(self.turn());
+        let mut turn = timeout(spare.min(self.ttl), &mut queued).await.ok().transpose()?;
         let mut last = self.try_acquire().await;
         let mut watch = KeyWatch::new(self.context.clone(), self.key.clone());
         while is_open(&last) && Instant::now() < deadline {
-            // Reading first keeps the waiters' failed attempts out of the shard's log.
             let attempt = async {
+                if turn.is_none() {
+                    // A waiter ahead may no longer be polled, so read once per TTL out of turn.
+                    turn = timeout(self.ttl, &mut queued).await.ok().transpose()?;
+                    watch = KeyWatch::new(self.context.clone(), self.key.clone());
+                }
+                // Reading first keeps the waiters' failed attempts out of the shard's log.
                 match watch.next().await? {
                     Some(_) => Ok(None),
                     None => self.try_acquire().await,

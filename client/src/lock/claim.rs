@@ -120,10 +120,13 @@ impl Claim {
 
     /// Ends the claim against the holder's will, unless it has ended.
     fn lose(&self) {
-        if !self.ended.is_cancelled() && self.is_relied_on.swap(false, Ordering::Relaxed) {
+        let is_news =
+            !self.ended.is_cancelled() && self.is_relied_on.swap(false, Ordering::Relaxed);
+        // First, because a log can block.
+        self.ended.cancel();
+        if is_news {
             self.warn_of_loss();
         }
-        self.ended.cancel();
     }
 
     fn warn_of_loss(&self) {

@@ -237,13 +237,23 @@ async fn the_waiters_of_one_client_take_turns() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_that_is_no_longer_polled_blocks_nobody_for_good() {
-    let (_fake, _kv, named) = setup().await;
+    let (fake, _kv, named) = setup().await;
     let lock = take(&named).await;
     let mut stalled = pin!(named.acquire());
     assert!(timeout(SECOND, &mut stalled).await.is_err());
     assert!(named.acquire_within(SECOND).await.unwrap().is_none());
     assert!(lock.release().await.unwrap());
     let lock = named.acquire_within(Duration::ZERO).await.unwrap().expect("one attempt is made");
-    assert!(lock.release().await.unwrap());
-    assert!(timeout(TTL * 2, named.acquire()).await.unwrap().unwrap().is_held());
+    let release = async {
+        sleep(TTL * 33).await;
+        assert!(lock.release().await.unwrap());
+    };
+    let (next, ()) = tokio::join!(named.acquire_within(TTL * 35), release);
+    assert!(next.unwrap().expect("a read out of turn finds the lock free").is_held());
+
+    // An outage does not lengthen the wait of one who has no turn.
+    fake.silence(fake.shards()[0]);
+    let began = Instant::now();
+    assert!(named.acquire_within(TTL).await.is_err());
+    assert!(began.elapsed() < TTL + MOMENT, "{:?}", began.elapsed());
 }
