@@ -49,7 +49,7 @@ test("a transaction that fails or is aborted writes nothing", async (t) => {
 });
 
 test("a function that returns while it still reads commits nothing", async (t) => {
-  const kv = orders(t);
+  const { cluster, kv } = inMemory(t, { attemptTimeoutMs: 200 });
   await kv.put("7/stock", 5);
   const lower = async (tx) => tx.put("7/stock", Number(await tx.get("7/stock")) - 1);
   const later = async (tx) => {
@@ -62,7 +62,10 @@ test("a function that returns while it still reads commits nothing", async (t) =
       tx.put("7/order", "tea");
       stray = part(tx).catch(() => {});
     };
+    // A read that is answered at once is no longer open, and its write is part of the commit.
+    cluster.loseRequests(1_000_000);
     await assert.rejects(kv.transact(order), { kind: "InvalidArgument", message: /await all/ });
+    cluster.loseRequests(0);
     await stray;
     assert.deepEqual([await kv.get("7/order"), (await kv.get("7/stock")).text], [null, "5"]);
   }
