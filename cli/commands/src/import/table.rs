@@ -187,12 +187,19 @@ fn reject_unsupported(head: &[u8]) -> Result<(), String> {
         [b'R', b'E', b'D', b'I', b'S', _, _, _, _, 0xfa | 0xfe, ..] => {
             "it is a snapshot of Redis: dump the keys with redis-cli, as docs/migrating.md shows"
         }
-        [text @ .., _] if text.contains(&b'\r') && !head.contains(&b'\n') => {
+        _ if ends_lines_with_return(head) => {
             "its lines end with \\r alone: tr '\\r' '\\n' <FILE | coracle import -"
         }
         _ => return Ok(()),
     }
     .to_owned())
+}
+
+/// Returns whether lines end with `\r` alone. A quoted field may hold a `\n` all the same.
+fn ends_lines_with_return(head: &[u8]) -> bool {
+    let is_bare = |two: &[u8]| two[0] == b'\r' && !matches!(two[1], b'\r' | b'\n');
+    let mut before_quotes = head.windows(2).take_while(|two| !matches!(two[0], b'"' | b'\n'));
+    before_quotes.any(is_bare) || (!head.contains(&b'\n') && head.windows(2).any(is_bare))
 }
 
 fn format_of(name: &Path, text: &[u8], table: &Table) -> Result<RecordFormat, String> {

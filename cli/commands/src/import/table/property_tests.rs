@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::import::record::{Position, Records};
 
-/// Number of tables, which take about a second.
+/// Number of tables. Each takes about a millisecond.
 const SEEDS: u64 = 3_000;
 
 /// Parts of cells. Most mean something in one of the formats.
@@ -114,7 +114,12 @@ fn any_table_imports_to_its_own_bytes_or_is_refused_with_the_line() {
     let (mut imported, mut refused) = (0, 0);
     for seed in 0..SEEDS {
         let sheet = sheet(&mut StdRng::seed_from_u64(seed));
-        let layout = detect(&sheet).unwrap_or_else(|why| panic!("seed {seed}: {why}: {sheet:?}"));
+        let layout = match detect(&sheet) {
+            Ok(layout) => layout,
+            // Blank rows alone do not show their delimiter.
+            Err(_) if sheet.records.is_empty() => continue,
+            Err(why) => panic!("seed {seed}: {why}: {sheet:?}"),
+        };
         let mut found = Records::new(sheet.text.as_bytes(), layout, Position::default());
         let is_whole = sheet.records.iter().all(|(line, key, value)| {
             let parsed = found.next().unwrap_or_else(|| panic!("seed {seed}: {sheet:?}")).unwrap();

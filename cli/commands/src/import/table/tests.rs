@@ -113,6 +113,7 @@ fn errors_name_the_cause_and_the_flag() {
         ("a.db", b"\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\xed\xda\x0c\xed\x02", "", "snapshot of etcd"),
         ("dump.rdb", b"REDIS0011\xfa\x09redis-ver", "", "snapshot of Redis"),
         ("a.csv", b"key,value\r1,a\r", "", "\\r alone"),
+        ("a.csv", b"1,a\r2,\"b\nc\"\r", "1", "\\r alone"),
     ] {
         let chosen = if key == "1" { table("1", "2") } else { table(key, "") };
         let error = read(name, text, &chosen).unwrap_err();
