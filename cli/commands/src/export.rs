@@ -18,7 +18,7 @@ use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
-use crate::import::record;
+use crate::import::{PATIENCE, record};
 use crate::output::{Output, Progress, bytes, count_of};
 use crate::state;
 
@@ -223,6 +223,7 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
         }
     };
     let scan = client.keyspace(name).scan(..).prefix(prefix).resume(token);
+    let scan = scan.timeout(global.timeout.unwrap_or(PATIENCE));
     let progress = output.progress();
     let state_file = export.resume;
     let mut run = ExportRun {

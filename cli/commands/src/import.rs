@@ -50,9 +50,9 @@ use source::{Input, Source, open_source, records, skip_imported};
 use table::Layout;
 use writes::ImportRun;
 
-/// Time without any acknowledgement after which an import fails. Long enough for a failover or a
+/// Time without any progress after which an import or export fails. Long enough for a failover or a
 /// rolling restart.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Number of records that the reader thread may buffer.
 const READ_AHEAD: usize = 256;
