@@ -56,7 +56,8 @@ pub struct Table {
     /// Sort key of a DynamoDB table, appended to the key after a /
     #[arg(long, value_name = "NAME")]
     pub sort_column: Option<String>,
-    /// Value column or JSON member (default: value, 2 for tsv, or the whole JSON object with --key-column)
+    /// Value column or JSON member (default: value, 2 for tsv, or the whole JSON object with
+    /// --key-column)
     #[arg(long, value_name = "COLUMN", value_parser = parse_column)]
     pub value_column: Option<Column>,
     /// Column with the expiry time, in milliseconds since 1970 (seconds for dynamodb)

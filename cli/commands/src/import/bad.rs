@@ -133,7 +133,8 @@ impl Candidates {
 }
 
 impl BadRecords {
-    /// Creates a writer for a source. `spool` is the spool file if the source is not a regular file.
+    /// Creates a writer for a source. `spool` is the spool file if the source is not a regular
+    /// file.
     pub(super) fn new(
         source: &Path,
         spool: Option<File>,

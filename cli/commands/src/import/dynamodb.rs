@@ -1,5 +1,5 @@
-//! Parses DynamoDB items: the lines of an export in the format `DYNAMODB_JSON`, and the objects that
-//! `aws dynamodb scan` lists.
+//! Parses DynamoDB items: the lines of an export in the format `DYNAMODB_JSON`, and the objects
+//! that `aws dynamodb scan` lists.
 //!
 //! The export does not say which attributes are the table's key, so flags name them.
 

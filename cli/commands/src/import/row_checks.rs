@@ -21,8 +21,8 @@ pub(super) enum Subject {
     CutOff,
 }
 
-/// Returns the warnings about a row, or the reason to refuse it. `has_line_end` is false only at the
-/// end of a file.
+/// Returns the warnings about a row, or the reason to refuse it. `has_line_end` is false only at
+/// the end of a file.
 pub(super) fn check(
     layout: &Layout,
     row: &Row,
@@ -66,8 +66,8 @@ pub(super) fn check(
     Ok(warnings)
 }
 
-/// Checks a field that is read in the export format, but would mean something else in a spreadsheet.
-/// Refuses it in a file that cannot be an export, unless the format was explicit.
+/// Checks a field that is read in the export format, but would mean something else in a
+/// spreadsheet. Refuses it in a file that cannot be an export, unless the format was explicit.
 fn check_export_field(
     layout: &Layout,
     column: usize,
