@@ -5,8 +5,8 @@
 //! - If a shard has left its last step unanswered, the next batch first sends it a *probe*, and
 //!   locks nothing until that is applied. So a dead shard holds up healthy entities only once. The
 //!   probe is a discard that names no lock, which every release applies without effect.
-//! - After a refusal, the other votes are awaited only until a lease has passed in all. They may
-//!   have a better reason, such as a false condition or a restore.
+//! - After a refusal, the other votes are awaited only for a lease in all, plus the time for their
+//!   bytes, behind which a repeat would queue. They may have a better reason, such as a restore.
 //! - Every vote that is missing counts as a refusal. Its prepare goes on, so that its lock can be
 //!   discarded, and so that `pace` learns how long it took.
 
@@ -32,8 +32,6 @@ use crate::router::Router;
 /// Leases after which a step that the router has given up on is not sent again. With the router's
 /// own retries, they cover an election.
 const RETRY_LEASES: u32 = 2;
-/// Leases from the start of the prepares after which a refusal ends the wait for other votes.
-const REFUSED_LEASES: u32 = 1;
 
 /// A part's index in its batch, and its vote. A probe that was applied has none.
 type Response = (usize, Option<Vote>);
@@ -44,13 +42,13 @@ pub(super) struct Ballot<'a> {
     batch: &'a Batch,
     trace: Option<TraceContext>,
     open: FuturesUnordered<BoxFuture<'a, Response>>,
-    /// The steps that undo the prepares that have voted so far.
-    discards: Vec<Step>,
+    /// The entity and version of each lock whose vote has come.
+    locks: Vec<(Entity, u64)>,
 }
 
 impl<'a> Ballot<'a> {
     pub(super) fn new(router: &'a Router, batch: &'a Batch, trace: Option<TraceContext>) -> Self {
-        Ballot { router, batch, trace, open: FuturesUnordered::new(), discards: Vec::new() }
+        Ballot { router, batch, trace, open: FuturesUnordered::new(), locks: Vec::new() }
     }
 
     /// Probes the participants' silent shards. Returns a refusal for each that stays silent.
@@ -83,18 +81,19 @@ impl<'a> Ballot<'a> {
     pub(super) async fn next_response(&mut self) -> Option<Response> {
         let response = self.open.next().await?;
         if let (_, Some(Ok(prepared))) = &response {
-            self.discards.push(self.discard_of(prepared.entity, prepared.version));
+            self.locks.push((prepared.entity, prepared.version));
         }
         Some(response)
     }
 
-    /// Waits for the steps that are still open. If `is_aborted`, which means that the home has
-    /// stored a failure, it discards each lock as soon as its vote is known.
-    pub(super) async fn finish(mut self, is_aborted: bool) {
+    /// Waits for the steps that are still open. If the home has stored a decision, `committed` has
+    /// the locks that it lists, and every other lock is discarded as soon as its vote is known.
+    pub(super) async fn finish(mut self, committed: Option<Vec<(Entity, u64)>>) {
         let (router, trace, mut sent) = (self.router, self.trace, FuturesUnordered::new());
         loop {
-            for step in std::mem::take(&mut self.discards) {
-                if is_aborted {
+            for lock in std::mem::take(&mut self.locks) {
+                if committed.as_ref().is_some_and(|committed| !committed.contains(&lock)) {
+                    let step = self.discard_of(lock.0, lock.1);
                     // Recovery ends the locks that this misses.
                     sent.push(async move { drop(router.send_cleanup(&step, trace).await) });
                 }
@@ -119,7 +118,7 @@ impl<'a> Ballot<'a> {
             self.open.push(Box::pin(async move { (at, asked.await) }));
         }
         while !missing.is_empty() {
-            let wait = if is_refused { router.leases(REFUSED_LEASES) } else { timeouts.wait };
+            let wait = if is_refused { timeouts.refused } else { timeouts.wait };
             let Ok(Some((at, vote))) = timeout_at(began + wait, self.next_response()).await else {
                 break;
             };

@@ -2,8 +2,9 @@
 //!
 //! The coordinator decides nothing by itself. Only the result that the home stores under the
 //! request id counts, because another coordinator may be at work on the same batch. So an abort is
-//! reported, and provisional writes are discarded, only once that result is a failure. Every other
-//! case is left to a retry, which takes over the prepares, or to `recovery`.
+//! reported only once that result is a failure, and a lock is discarded only once there is a result
+//! that does not list it. Every other case is left to a retry, which takes over the prepares, or to
+//! `recovery`.
 //!
 //! A retry sends all bytes again. So the coordinator waits for its commit as long as `pace` allows
 //! for that size, and briefly repeats a commit that the home is too busy to queue.
@@ -37,6 +38,9 @@ use crate::router::Router;
 /// Leases for which a commit is repeated while the home is overloaded and participants are locked.
 /// After a slow prepare on the home's own shard, the entries behind it are overdue for a moment.
 const OVERLOADED_LEASES: u32 = 2;
+/// Size of a batch up to which it keeps checks off its home while it prepares: half a second at
+/// 1 Mbit/s. A larger one waits for them afterwards.
+const EARLY_TURN_BYTES_MAX: usize = 64 << 10;
 /// Memory of a coordinator for each entity, besides its operations: mostly the prepare's future.
 const PART_BYTES: usize = 4 << 10;
 
@@ -95,30 +99,37 @@ impl Router {
         let reserved = self.admission().force_reserve(bytes as u64);
         self.spawn("coordinator", move |router| async move {
             let mut ballot = Ballot::new(&router, &batch, trace);
-            let (reply, is_aborted) = router.coordinate(&group, &batch, &mut ballot, trace).await;
+            let (reply, committed) = router.coordinate(&group, &batch, &mut ballot, trace).await;
             router.transactions.running.lock().remove(&name);
             sender.send_replace(Some(reply));
-            ballot.finish(is_aborted).await;
+            ballot.finish(committed).await;
             drop(reserved);
         });
         pending
     }
 
-    /// Runs both phases. Returns the reply to the commit, and whether that is a stored failure.
+    /// Runs both phases. Returns the reply to the commit, and the locks that the stored result
+    /// lists, if there is one.
     async fn coordinate(
         &self,
         group: &Arc<Group>,
         batch: &Batch,
         ballot: &mut Ballot<'_>,
         trace: Option<TraceContext>,
-    ) -> (Result<Reply, Fault>, bool) {
+    ) -> (Result<Reply, Fault>, Option<Vec<(Entity, u64)>>) {
         self.failpoint(Failpoint::BatchBegun, group).await;
         let (home, mut votes) = (batch.home(), ballot.probe().await);
         let (mut _turn, mut began) = (None, Instant::now());
         if votes.is_empty() {
-            _turn = self.outwait_checks_at_home(group, home).await;
+            let bytes: usize = batch.parts.iter().map(|part| part.write.size()).sum();
+            if bytes <= EARLY_TURN_BYTES_MAX {
+                _turn = self.outwait_checks(group, home).await;
+            }
             began = Instant::now();
             votes = ballot.prepare().await;
+            if bytes > EARLY_TURN_BYTES_MAX && votes.iter().all(Result::is_ok) {
+                self.outwait_checks_briefly(group, home, self.timeouts(0).span).await;
+            }
         }
         let mut decided = pin!(self.decide(group, batch, votes, trace));
         let reply = loop {
@@ -146,11 +157,17 @@ impl Router {
             // The commit's own wait for an entry counts against the span too.
             self.transactions.pace.lock().record_time(began.elapsed(), Instant::now());
         }
-        let is_aborted = decision.map_or(Mutant::DiscardsUndecided.enabled(), Result::is_err);
+        let committed = match decision {
+            Some(Ok(done)) => {
+                Some(done.participants.iter().map(|it| (it.entity, it.version)).collect())
+            }
+            Some(Err(_)) => Some(Vec::new()),
+            None => Mutant::DiscardsUndecided.enabled().then(Vec::new),
+        };
         if let Some(record) = group.locks().record(home.entity(), &home.id) {
             self.tend_record(group, record);
         }
-        (reply, is_aborted)
+        (reply, committed)
     }
 
     /// Runs the second phase, and returns the reply to the commit.

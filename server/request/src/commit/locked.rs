@@ -3,13 +3,14 @@
 //! A write waits on the shard's leader, and holds a `WriterTurn`, for which that leader refuses new
 //! prepares of the entity. A plain write waits for any lock, and is then repeated.
 //!
-//! A batch waits only if it writes an entity that has check locks, because those can overlap without
-//! end. Its step is proposed after the wait, and is applied by the usual rules.
+//! A batch waits only if it writes an entity that has check locks, because those can overlap
+//! without end. Its step is proposed after the wait, and is applied by the usual rules.
 //!
-//! - At its home, it waits before it has locked anything, and keeps the turn until the commit.
-//! - At a participant, it may hold other locks, for which the checking batch waits in turn. So the
-//!   wait is a few times the age of the locks that it finds. That is about the life of a lock if
-//!   they overlap, and is short if two batches have just met. Then at least one of them is aborted.
+//! - A small batch waits at its home before it has locked anything, and keeps the turn until the
+//!   commit. A large one would keep it too long, and so waits there after its prepares.
+//! - Then, and at a participant, it may hold locks for which the checking batch waits in turn. So
+//!   the wait is a few times the age of the locks that it finds. That is about the life of a lock
+//!   if they overlap, and is short if two batches have just met. One of those is then aborted.
 
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ use crate::trace::{RequestTrace, TraceStep};
 
 /// Leases for which a write waits. A batch whose shards work holds its locks for less.
 const WAIT_LEASES: u32 = 2;
-/// A prepare's wait for check locks, in ages of the oldest. With less, it would mostly wait in vain
-/// for batches that began together.
+/// The wait for check locks of a batch that may hold locks, in ages of the oldest. With less, it
+/// would mostly wait in vain for batches that began together.
 const WAIT_AGES: u32 = 3;
 /// Addition to that wait, since a version that is ahead of this node's clock hides a lock's age.
 const WAIT_MIN: Duration = Duration::from_millis(25);
@@ -85,17 +86,13 @@ impl Router {
     }
 
     /// Waits for the check locks in the way of a commit, and returns the turn to hold until then.
-    pub(super) async fn outwait_checks_at_home(
-        &self,
-        group: &Group,
-        home: &Write,
-    ) -> Option<WriterTurn> {
+    pub(super) async fn outwait_checks(&self, group: &Group, home: &Write) -> Option<WriterTurn> {
         self.age_of_checks(group, home)?;
         group.wait_for_release(home.entity(), Instant::now() + self.timeouts(0).span / 2).await
     }
 
-    /// Waits for the check locks in the way of a prepare, for at most half of the time `left`.
-    pub(super) async fn outwait_checks_at_participant(
+    /// Waits for the check locks in the way of a step, for at most half of the time `left`.
+    pub(super) async fn outwait_checks_briefly(
         &self,
         group: &Group,
         write: &Write,
@@ -103,12 +100,12 @@ impl Router {
     ) {
         let Some(age) = self.age_of_checks(group, write) else { return };
         let until = Instant::now() + (WAIT_MIN + age * WAIT_AGES).min(left / 2);
-        // The turn would refuse this prepare too.
+        // The turn would refuse the batch's own prepare too.
         drop(group.wait_for_release(write.entity(), until).await);
     }
 
-    /// Returns the age of the oldest lock in the way of `write`, if all are check locks. A lock past
-    /// its deadline is not worth a wait: its home may be down.
+    /// Returns the age of the oldest lock in the way of `write`, if all are check locks. A lock
+    /// past its deadline is not worth a wait: its home may be down.
     fn age_of_checks(&self, group: &Group, write: &Write) -> Option<Duration> {
         let (locks, entity) = (group.locks(), write.entity());
         let oldest = locks.on(entity).next().filter(|it| !it.is_write() && !write.only_checks())?;

@@ -20,6 +20,8 @@ use tokio::time::Instant;
 const SPAN_LEASES_MIN: u32 = 6;
 /// Leases in the longest span of a small batch: about the longest attempt of a put.
 const SPAN_LEASES_MAX: u32 = 18;
+/// Leases for which a small batch that has been refused waits for its other votes.
+const REFUSED_LEASES: u32 = 1;
 /// Time for each MiB in the shortest span: two copies at 8 Mbit/s.
 const MIB_TIME_MIN: Duration = Duration::from_secs(2);
 /// Time for each MiB in the longest span: more than three copies at 1 Mbit/s.
@@ -36,7 +38,7 @@ pub(super) struct Pace {
     silent: BTreeMap<ShardId, Instant>,
 }
 
-/// The timeouts for steps of some size, in ascending order.
+/// The timeouts for steps of some size.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
     /// From a prepare to the deadline of its lock.
@@ -44,6 +46,8 @@ pub(super) struct Timeouts {
     /// The coordinator's wait for an outcome. For large steps it outlasts the span, because a
     /// repeat would only queue behind them.
     pub(super) wait: Duration,
+    /// That wait once a participant has refused.
+    pub(super) refused: Duration,
     /// The wait of the step itself, whose late outcome is still of use.
     pub(super) step: Duration,
 }
@@ -56,7 +60,8 @@ impl Pace {
         };
         let step = time(SPAN_LEASES_MAX, MIB_TIME_MAX);
         let span = (self.slowest(now) * 2).clamp(time(SPAN_LEASES_MIN, MIB_TIME_MIN), step);
-        Timeouts { span, wait: span.max(time(SPAN_LEASES_MIN, MIB_TIME_MAX)), step }
+        let wait = span.max(time(SPAN_LEASES_MIN, MIB_TIME_MAX));
+        Timeouts { span, wait, refused: time(REFUSED_LEASES, MIB_TIME_MAX), step }
     }
 
     /// Records a time that a span has had to cover.
@@ -94,7 +99,8 @@ mod tests {
     use super::*;
 
     fn seconds(pace: &Pace, bytes: usize, now: Instant) -> [u64; 3] {
-        let Timeouts { span, wait, step } = pace.timeouts(Duration::from_millis(500), bytes, now);
+        let Timeouts { span, wait, step, .. } =
+            pace.timeouts(Duration::from_millis(500), bytes, now);
         [span, wait, step].map(|time| time.as_secs())
     }
 

@@ -115,7 +115,7 @@ impl Router {
         }
         if let Action::Prepare { span_ms, .. } = step.action {
             let left = Duration::from_millis(span_ms).min(ctx.remaining());
-            self.outwait_checks_at_participant(group, &step.write, left).await;
+            self.outwait_checks_briefly(group, &step.write, left).await;
         }
         if step.action == Action::Forget {
             let started = self.transactions.started;

@@ -38,6 +38,11 @@ fn add(key: &str, by: i64) -> v1::CommitItem {
     item(key, Kind::Increment(v1::IncrementOperation { by }), None)
 }
 
+fn put_large(key: &str) -> v1::CommitItem {
+    let put = v1::PutOperation { value: vec![7; 1 << 19].into(), ..Default::default() };
+    item(key, Kind::Put(put), None)
+}
+
 fn check_absent(key: &str) -> v1::CommitItem {
     let absent = v1::condition::Kind::IfAbsent(true);
     item(key, Kind::Check(v1::CheckOperation {}), Some(absent))
@@ -286,6 +291,17 @@ async fn a_refusal_waits_for_no_slow_vote_whose_lock_is_then_discarded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refusal_waits_for_a_large_prepare_behind_which_a_repeat_would_queue() {
+    let nodes = Nodes::start().await;
+    nodes.net.step_delay_ms.store(2_000, Ordering::SeqCst);
+    let items = vec![add(&key_on(1), 1), check_present(&key_on(2)), put_large(&key_on(3))];
+    let began = Instant::now();
+    assert!(!commit(&nodes.one, batch(items)).await.unwrap().applied);
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dead_participant_is_unavailable_and_holds_up_other_entities_only_once() {
     for is_paused in [false, true] {
         let nodes = Nodes::start().await;
@@ -337,8 +353,11 @@ async fn overlapping_checks_do_not_starve_a_batch_that_writes() {
     };
     let change_prices = async {
         // The first price is the home, and then a participant like the second.
-        for home in [None, Some(add(&key_on(1), 1))] {
-            let items = home.into_iter().chain(prices.iter().map(|price| add(price, 1)));
+        // A large batch waits at its home only after the prepares.
+        let large = Some(put_large(&key_on(2)));
+        for (home, last) in [(None, None), (Some(add(&key_on(1), 1)), None), (None, large)] {
+            let items =
+                home.into_iter().chain(prices.iter().map(|price| add(price, 1))).chain(last);
             let (request, mut aborts) = (batch(items.collect()), 0);
             sleep(Duration::from_secs(1)).await;
             until(|| nodes.two.router.locked_entities() == 2).await;
@@ -349,9 +368,10 @@ async fn overlapping_checks_do_not_starve_a_batch_that_writes() {
             }
         }
     };
-    tokio::select! { _ = join_all((0..).zip(keys.take(16)).map(order)) => {}, () = change_prices => {} }
+    let orders = join_all((0..).zip(keys.take(16)).map(order));
+    tokio::select! { _ = orders => {}, () = change_prices => {} }
     for price in &prices {
-        assert_eq!(nodes.two.value(price).await.as_deref(), Some("2"));
+        assert_eq!(nodes.two.value(price).await.as_deref(), Some("3"));
     }
     nodes.stop().await;
 }
