@@ -262,7 +262,9 @@ function contents() {
       items: [{ principal: "cert:analytics", operations: 91_050, bytes: 3e7, refused: 315, idleMs: 2 }],
       unreportedNodes: [],
     },
-    KeyspaceList: { items: [{ id: 1, name: "default", entity: "", historyMs: 0 }] },
+    KeyspaceList: {
+      items: ["default", "queues"].map((name, id) => ({ id, name, entity: "", historyMs: 0 })),
+    },
     EntryList: {
       items: many(100, (it) => ({ key: { utf8: `order/${1000 + it}` }, version: "1" })),
     },

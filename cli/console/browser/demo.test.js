@@ -69,6 +69,11 @@ test("every view draws real answers", async () => {
     );
   }
   await shows(page, "aside", /Cause: The node's process has ended/);
+  await visit(page, "feed");
+  await shows(page, "main", /There is no queue/);
+  await home.run("queue create mail");
+  await home.run("queue push mail hello");
+  await shows(page, "[aria-label=Queues]", /mail 1 0 0/);
 });
 
 test("the figures are those of the commands", async () => {

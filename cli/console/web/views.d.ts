@@ -85,7 +85,7 @@ export interface Reads {
   Standby: Standby;
   SubscriptionList: List<Subscription>;
   DeadLetterList: List<DeadLetter>;
-  /** Only on request: it reads every task's key. */
+  /** Only on request, unless tasks are few: it reads every task's key. */
   QueueList: List<{ name: string; due: number; later: number; dead: number }>;
   DeadTaskList: List<Task>;
   KeyspaceList: List<Keyspace>;

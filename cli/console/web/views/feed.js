@@ -2,7 +2,7 @@
 
 import { ago, count, duration, sentence } from "../format.js";
 import { answered, badge, bar, card, coracle, empty, note, table } from "../parts.js";
-import { on, ONCE, read, refresh } from "../store.js";
+import { fresh, on, ONCE, read, refresh } from "../store.js";
 import { bytesOf, exact } from "../text.js";
 import { html } from "../vendor/lit-html/lit-html.js";
 
@@ -13,6 +13,7 @@ const LAG_SHARE_HIGH = 0.5;
 
 /** A page of keys. Queues that fit in one are counted unasked, which costs no more. */
 const PAGE_KEYS = 100;
+const COUNT_EVERY_MS = 10_000;
 
 let isCounted = false;
 /**
@@ -23,17 +24,22 @@ let dead;
 
 export function feed() {
   const ask = on(() => ((isCounted = true), refresh("QueueList")));
-  const firstKeys = read("EntryList", { keyspace: "queues" }, ONCE);
-  const areFew =
-    firstKeys.failure?.status === 404 || (firstKeys.data?.items.length ?? Infinity) < PAGE_KEYS;
-  const counts = (isCounted || areFew) && read("QueueList", {}, ONCE);
+  const areFew = areTasksFew();
+  const counts = (isCounted || areFew) && read("QueueList", {}, areFew ? COUNT_EVERY_MS : ONCE);
   const age = counts && counts.data ? `Counted ${ago(counts.atMs)}` : "";
   const tools = html`<span class="muted">${age}</span> <button @click=${ask}>Count tasks</button>`;
-  const unasked = answered(firstKeys, () =>
-    empty("There are many tasks. Counting reads the key of each, so it runs only when you ask."),
-  );
+  const unasked = empty("Counting reads the key of every task, so many are counted on request.");
   return html`${card("Subscriptions", answered(read("SubscriptionList", {}, 3000), subscriptions))}
   ${card("Queues", counts ? answered(counts, queues) : unasked, tools)}${deadOnes()}`;
+}
+
+function areTasksFew() {
+  const keyspaces = fresh(read("KeyspaceList", {}, COUNT_EVERY_MS))?.items;
+  if (!keyspaces) return false;
+  // The first queue creates its keyspace.
+  if (!keyspaces.some((it) => it.name === "queues")) return true;
+  const keys = fresh(read("EntryList", { keyspace: "queues" }, COUNT_EVERY_MS))?.items;
+  return keys !== undefined && keys.length < PAGE_KEYS;
 }
 
 /** @param {NonNullable<typeof dead>["kind"]} kind @param {string} name */
