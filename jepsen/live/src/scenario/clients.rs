@@ -6,7 +6,7 @@
 //!    answers. A run without lost answers or without reads on followers fails as vacuous.
 //! 3. The negative control breaks the clients. Each of the three checks must then find violations.
 //! 4. While the leaders are killed, watches, queue workers and subscriptions miss nothing.
-//! 5. Each client follows the [`rules`] of a client. Only this part has the Rust client too.
+//! 5. Each client follows the rules of a client. Only this part has the Rust client too.
 
 mod consumers;
 mod memory;

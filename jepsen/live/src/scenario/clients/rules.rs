@@ -2,7 +2,7 @@
 //! rules by language.
 //!
 //! A rule's case is a function with its name. It opens clients in a language's driver, which reach
-//! the nodes through a `relay` of the case's own, and scripts that relay. All cases share the nodes.
+//! the nodes through a `relay` of the case's own, and scripts that relay. They share the nodes.
 //!
 //! Cases count and order calls, and wait without a tight limit. But a client that stalls for a
 //! second rightly repeats an attempt, or replaces a connection. So each driver also writes all the
@@ -200,8 +200,8 @@ pub(super) async fn check(
     let count = |cell| columns.iter().flat_map(Column::values).filter(|it| **it == cell).count();
     let [passed, failed, skipped] = ["pass", "FAIL", "skipped"].map(count);
     println!(
-        "{}: the rules of a client: {passed} cases passed, {failed} failed and {skipped} skipped in \
-         {:.0} s",
+        "{}: the rules of a client: {passed} cases passed, {failed} failed and {skipped} skipped \
+         in {:.0} s",
         if failed == 0 { "PASS" } else { "FAIL" },
         began.elapsed().as_secs_f64(),
     );

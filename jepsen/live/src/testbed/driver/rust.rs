@@ -69,7 +69,7 @@ struct Opened {
     locks: BTreeMap<u64, Lock>,
 }
 
-/// Serves requests until the input ends. It blocks its thread, while the calls run on the runtime's.
+/// Serves requests until the input ends. It blocks its thread, while tasks make the calls.
 pub(crate) async fn serve(settings: &str) -> Result<(), String> {
     let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
     log.with_writer(std::io::stderr).init();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use coracle_proto::cluster;
@@ -24,33 +25,31 @@ use crate::testbed::driver::Driver;
 /// A name that only the hosts file of a case has.
 const NAME: &str = "node.coracle.test";
 
-/// Its addresses. Resolvers sort the first ahead, because it is nearer to 127.0.0.1.
-const FIRST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 100);
-const SECOND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 200);
-
 pub(super) async fn resolve_each_time(case: &Case) -> Checked {
-    let (before, port) = relay_at(case, FIRST, 0).await?;
-    let _after = relay_at(case, SECOND, port).await?;
-    let (_driver, client) = open_by_name(case, &[FIRST], port, "").await?;
+    let [first, second] = new_hosts();
+    let (before, port) = relay_at(case, first, 0).await?;
+    let _after = relay_at(case, second, port).await?;
+    let (_driver, client) = open_by_name(case, &[first], port, "").await?;
     client.ask(get(&case.key("a"))).await?;
     // A lookup that found the file empty would ask the machine's name server.
     let hosts = fs::OpenOptions::new().write(true).open(case.dir.path().join("hosts"))?;
-    hosts.write_all_at(SECOND.to_string().as_bytes(), 0)?;
+    hosts.write_all_at(second.to_string().as_bytes(), 0)?;
     drop(before);
     client.ask(get(&case.key("a"))).await?;
     Ok(())
 }
 
 pub(super) async fn any_address(case: &Case) -> Checked {
-    let (_relay, port) = relay_at(case, SECOND, 0).await?;
+    let [first, second] = new_hosts();
+    let (_relay, port) = relay_at(case, second, 0).await?;
     // A listener whose backlog is full answers nothing, like a machine that is off.
-    let (dead, socket) = (SocketAddr::from((FIRST, port)), TcpSocket::new_v4()?);
+    let (dead, socket) = (SocketAddr::from((first, port)), TcpSocket::new_v4()?);
     socket.bind(dead)?;
     let (_listener, mut backlog) = (socket.listen(0)?, Vec::new());
     while let Ok(waiting) = timeout(Duration::from_millis(200), TcpStream::connect(dead)).await {
         backlog.push(waiting?);
     }
-    let (_driver, client) = open_by_name(case, &[FIRST, SECOND], port, "").await?;
+    let (_driver, client) = open_by_name(case, &[first, second], port, "").await?;
     client.ask(get(&case.key("a"))).await?;
     Ok(())
 }
@@ -59,8 +58,9 @@ pub(super) async fn no_web_proxy(case: &Case) -> Checked {
     // The proxy never answers. Go would bypass it for an address on loopback, but not for a name.
     let proxy = TcpListener::bind(ANY_PORT).await?;
     let url = format!("http://{}", proxy.local_addr()?);
-    let (_relay, port) = relay_at(case, FIRST, 0).await?;
-    let (_driver, client) = open_by_name(case, &[FIRST], port, &url).await?;
+    let [first, _] = new_hosts();
+    let (_relay, port) = relay_at(case, first, 0).await?;
+    let (_driver, client) = open_by_name(case, &[first], port, &url).await?;
     client.ask(get(&case.key("a"))).await?;
     Ok(())
 }
@@ -129,6 +129,14 @@ pub(super) async fn own_cluster(case: &Case) -> Checked {
         ensure!(result.is_ok() == is_followed, "a call to the cluster {id} ends with {result:?}");
     }
     Ok(())
+}
+
+/// Returns two addresses on loopback that no other case uses, so that a port which is free on one
+/// is free on both. They have the same length as text, and resolvers keep their order.
+fn new_hosts() -> [Ipv4Addr; 2] {
+    static NETWORKS: AtomicU8 = AtomicU8::new(1);
+    let network = NETWORKS.fetch_add(1, Ordering::Relaxed);
+    [1, 2].map(|host| Ipv4Addr::new(127, 1, network, host))
 }
 
 fn all_nodes_at(case: &Case, address: &str) -> BTreeMap<String, String> {

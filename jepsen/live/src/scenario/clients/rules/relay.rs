@@ -24,6 +24,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -96,8 +97,8 @@ pub(super) struct Call {
 }
 
 impl Relay {
-    /// Starts a relay in plain text that passes every call. The first node's listener is at `first`,
-    /// and the others are at free ports of its host.
+    /// Starts a relay in plain text that passes every call. The first node's listener is at
+    /// `first`, and the others are at free ports of its host.
     pub(super) async fn start(nodes: &[(String, Channel)], first: SocketAddr) -> io::Result<Relay> {
         let state = Arc::new(Mutex::new(State {
             script: Box::new(Call::pass),
@@ -336,7 +337,7 @@ impl Handler {
         tokio::select! {
             biased;
             _ = silences.changed() => {}
-            copied = tokio::io::copy_bidirectional(&mut socket, &mut near) => return copied.map(drop),
+            copied = copy_bidirectional(&mut socket, &mut near) => return copied.map(drop),
         }
         if *silences.borrow() {
             std::future::pending::<()>().await;
