@@ -141,7 +141,9 @@ test("charts are on the first screen, and a phone begins with findings", async (
 });
 
 test("the heat map numbers its rows, and follows the theme", async (context) => {
-  const page = await tab(context, HEALTHY, ({ documents }) => (documents.History.heat[180] = []));
+  const page = await tab(context, HEALTHY, ({ documents: { History } }) => {
+    History.heat[180] = History.heat[235] = [];
+  });
   await page.evaluate(() => {
     const { prototype } = CanvasRenderingContext2D;
     prototype.fillText = function (text) {
@@ -151,14 +153,15 @@ test("the heat map numbers its rows, and follows the theme", async (context) => 
   await visit(page, "load");
   const texts = (await page.locator("heat-map canvas").getAttribute("data-texts")) ?? "";
   for (let id = 1; id <= 16; id++) assert.ok(texts.includes(` ${id} `), `${id} in ${texts}`);
-  const idle = () =>
-    page.locator("heat-map canvas").evaluate((/** @type {HTMLCanvasElement} */ it) => {
-      const x = 44 + ((it.width - 44) * 180.5) / 360;
-      return it.getContext("2d")?.getImageData(x, 100, 1, 1).data[1] ?? NaN;
-    });
-  await until("a light map", async () => (await idle()) > 220);
+  const colour = (/** @type {number} */ column) =>
+    page.locator("heat-map canvas").evaluate((/** @type {HTMLCanvasElement} */ it, at) => {
+      const x = 44 + ((it.width - 44) * (at + 0.5)) / 360;
+      return [...(it.getContext("2d")?.getImageData(x, 100, 1, 1).data ?? [])];
+    }, column);
+  await until("a light map", async () => (await colour(180))[1] > 220);
+  assert.notDeepEqual(await colour(235), await colour(180), "a missing sample is not idle");
   await page.emulateMedia({ colorScheme: "dark" });
-  await until("a dark map", async () => (await idle()) < 40);
+  await until("a dark map", async () => (await colour(180))[1] < 40);
 });
 
 test("few tasks are counted unasked", async (context) => {

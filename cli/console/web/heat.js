@@ -112,8 +112,9 @@ class Heat extends Drawing {
     const colour = scale();
     columns.forEach((at, index) => {
       const [left, wide] = [x(index), Math.max(snap(1), x(index + 1) - x(index))];
-      // A time without any sample is unknown, not idle.
-      pen.fillStyle = history.cluster.nodesReporting[at] ? colour(0) : palette().sunken;
+      // While a node's sample is missing, a shard without load is unknown, not idle.
+      const isWhole = history.cluster.nodesReporting[at] >= history.nodes.length;
+      pen.fillStyle = isWhole ? colour(0) : palette().sunken;
       pen.fillRect(left, y(0), wide, y(1) - y(0));
       // The busiest comes last, so that a row shows its hottest shard.
       for (const [, from, to, reads, writes] of history.heat[at].toReversed()) {

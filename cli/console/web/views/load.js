@@ -70,7 +70,7 @@ function heat(history) {
       @pick=${on((/** @type {CustomEvent} */ event) => (shard = event.detail))}
     ></heat-map>
     <div class="spread muted">
-      <span>Drag to zoom. Click a row to filter the lists below.</span>
+      <span>Drag to zoom. Click a row to filter the lists below. Grey is unknown.</span>
       <div class="scale">
         Keys/s, mean of ${duration(history.stepMs)}
         <div>${marks}</div>
