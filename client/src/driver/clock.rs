@@ -46,7 +46,7 @@ impl Driver {
     }
 
     async fn ask_for_time(&self, deadline: Instant) -> Result<(), Error> {
-        let failed = "this machine's clock has jumped, and no node has told the time since";
+        let failed = "this machine's clock has jumped, and no node has sent its time since";
         let Ok(_asking) = timeout_at(deadline, self.clock.asking.lock()).await else {
             return Err(Error::unsent(ErrorKind::Unavailable, failed));
         };

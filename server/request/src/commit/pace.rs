@@ -29,7 +29,7 @@ const MIB_TIME_MAX: Duration = Duration::from_secs(32);
 /// Time for which a slow prepare or a silent shard counts: longer than a client's pauses.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
-/// What a node's coordinators have seen of late.
+/// The slowest recent prepare of a node's coordinators, and the shards that do not answer them.
 #[derive(Default)]
 pub(super) struct Pace {
     /// The time that the slowest recent prepare took, and when it ended.

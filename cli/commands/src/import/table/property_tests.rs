@@ -99,11 +99,11 @@ fn sheet(rng: &mut StdRng) -> Sheet {
 /// Detects the layout like a user who adds the flag that an error asks for.
 fn detect(sheet: &Sheet) -> Result<Layout, String> {
     let (text, name) = (sheet.text.as_bytes(), Path::new(sheet.name));
-    let told = Table { delimiter: Some(sheet.delimiter), ..sheet.table.clone() };
+    let explicit = Table { delimiter: Some(sheet.delimiter), ..sheet.table.clone() };
     match detect_layout(text, name, None, &sheet.table) {
-        Err(why) if why.contains("pass --delimiter") => detect_layout(text, name, None, &told),
+        Err(why) if why.contains("pass --delimiter") => detect_layout(text, name, None, &explicit),
         Err(why) if why.contains("pass --format csv") => {
-            detect_layout(text, name, Some(RecordFormat::Csv), &told)
+            detect_layout(text, name, Some(RecordFormat::Csv), &explicit)
         }
         detected => detected,
     }

@@ -130,7 +130,7 @@ const RULES: &[Rule] = &[
     rule!(transactions::turn_limit),
     rule!(transactions::waiters_read),
     rule!(transactions::lock_turns),
-    rule!(transactions::loss_is_told),
+    rule!(transactions::log_lost_lock),
     rule!(transactions::cluster_time),
     rule!(after_suspension has no case),
     rule!(two_clocks has no case),
@@ -159,7 +159,7 @@ struct Language<'a> {
     driver: Driver,
     /// Its standard error, where the cases cause many warnings.
     log: NamedTempFile,
-    /// The number of late writes so far.
+    /// The number of background writes that have stalled, which makes a failed case run again.
     stalls: Cell<u64>,
 }
 

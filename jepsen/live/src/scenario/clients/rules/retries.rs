@@ -261,7 +261,7 @@ pub(super) async fn last_cause(case: &Case) -> Checked {
     fails(result, ErrorKind::Overloaded, Outcome::Unknown)
 }
 
-/// Returns the time that each attempt has told its node. A client may round it up.
+/// Returns the timeout that each attempt has sent to its node. A client may round it up.
 fn limits_ms(case: &Case) -> Vec<u64> {
     case.relay.calls().iter().map(|call| call.pipelined().timeout_ms).collect()
 }

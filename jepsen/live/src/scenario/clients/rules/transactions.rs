@@ -194,7 +194,7 @@ pub(super) async fn lock_turns(case: &Case) -> Checked {
     Ok(())
 }
 
-pub(super) async fn loss_is_told(case: &Case) -> Checked {
+pub(super) async fn log_lost_lock(case: &Case) -> Checked {
     let (client, key) = (case.open().await?, case.key("lock"));
     client.lock(&key, 10_000).await?;
     case.direct.put(key.clone(), "another holder").await?;
