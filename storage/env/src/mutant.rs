@@ -237,6 +237,10 @@ mutants! {
     RepairsAbroad = "repairs-abroad",
     /// The wanted number of nodes falls before the leaving ones are empty.
     WantedEarly = "wanted-early",
+    /// Fault tolerance counts voters that cannot reach each other.
+    CountsCutVoters = "counts-cut-voters",
+    /// The strict probe passes although the node cannot reach a fellow voter that runs.
+    ProbeIgnoresLinks = "probe-ignores-links",
     /// A recovery skips the uncommitted entries of a survivor's log.
     SkipsSurvivorTail = "skips-survivor-tail",
 }
