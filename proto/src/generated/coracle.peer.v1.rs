@@ -1187,7 +1187,7 @@ pub mod elastic {
         /// coracle.v1.SetRingRequest.
         #[prost(bytes, tag = "14")]
         SetRing(::prost::bytes::Bytes),
-        /// coracle.v1.GetScaleRequest.
+        /// ScaleQuery. An empty one is a coracle.v1.GetScaleRequest.
         #[prost(bytes, tag = "15")]
         GetScale(::prost::bytes::Bytes),
         /// coracle.v1.SetScaleRequest.
@@ -1371,9 +1371,22 @@ pub struct ScaleRecord {
     /// When `wanted` last fell, in milliseconds since 1970.
     #[prost(uint64, tag = "6")]
     pub fell_ms: u64,
-    /// The slot of each node.
+    /// The slot of each node that counts for this size, whatever region it names now.
     #[prost(message, repeated, tag = "7")]
     pub slots: ::prost::alloc::vec::Vec<NodeSlot>,
+    /// Since when the nodes are busy, in milliseconds since 1970; 0 if they are not.
+    #[prost(uint64, tag = "8")]
+    pub busy_ms: u64,
+}
+/// Asks for the size that one node passes on to its autoscaler.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScaleQuery {
+    /// The node; 0 asks for all sizes.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The fewest nodes to answer with while no size is set; 0 asks for a refusal instead.
+    #[prost(uint32, tag = "2")]
+    pub default_nodes: u32,
 }
 /// A node's place in the order in which an autoscaler adds and removes machines.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
