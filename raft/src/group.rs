@@ -543,7 +543,9 @@ impl Group {
             // Skip asking the target: this leader can no longer serve anyway.
             let targets =
                 crate::successor::transfer_targets(&status, self.replica, None, silence_max);
-            if let Some((target, _)) = targets.first().copied() {
+            let preferred = self.context.leader_ranks.lock().clone();
+            let rank = |(_, node): &(u64, NodeId)| crate::successor::leader_rank(&preferred, *node);
+            if let Some((target, _)) = targets.into_iter().min_by_key(rank) {
                 let _ = self.start_transfer(target).await;
             }
         }

@@ -371,6 +371,27 @@ fn starved_leader_is_replaced() {
 }
 
 #[test]
+fn leader_on_a_busy_machine_stays() {
+    run(async |it| {
+        let term = it.replica(0).status().term;
+        // Its timers are 40 ms late, and those of its peers are on time.
+        it.cluster.cpu(0).starve(Duration::from_millis(10), Duration::from_millis(80));
+        it.assert_serves(40).await;
+        assert_eq!((led_by(&it.cluster, 0), it.replica(0).status().term), (2, term));
+    });
+}
+
+#[test]
+fn leader_under_a_low_cpu_limit_is_replaced() {
+    run(async |it| {
+        // Its timers are 70 ms late.
+        it.cluster.cpu(0).starve(Duration::from_millis(10), Duration::from_millis(90));
+        let is_replaced = || led_by(&it.cluster, 1) + led_by(&it.cluster, 2) >= 2;
+        it.until("the others lead both groups", 30 * SECOND, is_replaced).await;
+    });
+}
+
+#[test]
 fn stuttering_leader_is_replaced() {
     run(async |it| it.assert_first_is_replaced(Slowness::Stuttering, 100).await);
 }

@@ -20,6 +20,7 @@ use crate::group::Group;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane};
 use crate::node_delay::{Sample, is_faster};
+use crate::successor::{LeaderRanks, leader_rank};
 use crate::types::{NodeId, Role};
 
 /// Interval between samples. It is no multiple of the usual periods of a CPU limit, at whose start
@@ -45,18 +46,19 @@ impl Host {
 
     /// Transfers the leaderships that other nodes would serve much faster. Never returns.
     pub(super) async fn watch_slowness(self: Arc<Self>) {
-        let mut lost = 0;
+        let (mut lost, mut attempts) = (0, 0);
         loop {
             sleep(CHECK_INTERVAL).await;
             // A stalled replica makes its node slow too.
             let Some(delay) = self.context.delay.lock().slow() else {
-                lost = 0;
+                (lost, attempts) = (0, 0);
                 continue;
             };
             let groups = self.groups();
             let faster = self.faster_peers(&groups, delay).await;
+            let ranks = self.context.leader_ranks.lock().clone();
             let successors: Vec<Option<NodeId>> =
-                groups.iter().map(|group| successor(group, &faster, lost)).collect();
+                groups.iter().map(|group| successor(group, &faster, &ranks, attempts)).collect();
             lost = if successors.iter().any(Option::is_some) { lost + 1 } else { 0 };
             let is_slower = lost >= LOST_CHECKS;
             let mut transfers = Vec::new();
@@ -70,6 +72,7 @@ impl Host {
             if is_slower {
                 self.context.delay.lock().mark_slower(Instant::now(), !transfers.is_empty());
             }
+            attempts = if transfers.is_empty() { 0 } else { attempts + 1 };
             join_all(transfers).await;
         }
     }
@@ -102,14 +105,26 @@ impl Host {
 }
 
 /// Returns one of a group's voters on the `faster` nodes, if these are a majority. Otherwise any
-/// leader would wait for a slow node. The choice varies with the shard and with `round`.
-fn successor(group: &Group, faster: &BTreeSet<NodeId>, round: usize) -> Option<NodeId> {
+/// leader would wait for a slow node. The first attempt goes to the layout's best region, and
+/// varies with the shard within it. Each further attempt goes to the next voter.
+fn successor(
+    group: &Group,
+    faster: &BTreeSet<NodeId>,
+    ranks: &LeaderRanks,
+    attempts: usize,
+) -> Option<NodeId> {
     let members = group.status().members.into_values();
     let voters: Vec<NodeId> =
         members.filter(|member| member.role == Role::Voter).map(|member| member.node).collect();
-    let fast: Vec<NodeId> = voters.iter().copied().filter(|node| faster.contains(node)).collect();
-    let turn = (group.shard().0 as usize).wrapping_add(round);
-    (2 * fast.len() > voters.len()).then(|| fast[turn % fast.len()])
+    let mut fast: Vec<NodeId> =
+        voters.iter().copied().filter(|node| faster.contains(node)).collect();
+    if 2 * fast.len() <= voters.len() {
+        return None;
+    }
+    let turn = group.shard().0 as usize % fast.len();
+    fast.rotate_left(turn);
+    fast.sort_by_key(|node| leader_rank(ranks, *node));
+    Some(fast[attempts % fast.len()])
 }
 
 async fn hand_over(group: &Group, to: Option<NodeId>, reason: &'static str) {

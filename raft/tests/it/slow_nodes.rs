@@ -112,6 +112,19 @@ async fn leader_with_a_slow_log_hands_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_leader_hands_over_within_the_home_region() {
+    for (home, sync_ms) in [(1, 300), (2, 300), (1, 10_000), (2, 10_000)] {
+        let nodes = start(3).await;
+        let rank = |at: usize| (nodes[at].id, usize::from(at != 0 && at != home));
+        nodes.iter().for_each(|node| node.host.rank_leaders((0..3).map(rank).collect()));
+        *nodes[0].delays.sync.lock() = Duration::from_millis(sync_ms);
+        until("another node leads", || nodes[1..].iter().any(|node| node.group.leads())).await;
+        assert!(nodes[home].group.leads(), "node {home} is in the home, syncs take {sync_ms} ms");
+        *nodes[0].delays.sync.lock() = Duration::ZERO;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_among_equally_slow_nodes_stays() {
     let nodes = start(3).await;
     let term = nodes[0].group.status().term;
