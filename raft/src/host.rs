@@ -22,6 +22,7 @@ mod keyspace_reclaim;
 mod commit_watch;
 mod apply_watch;
 mod slow_watch;
+mod short_leases;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -220,6 +221,7 @@ impl Host {
         host.spawn_until_stopped("dead ranges", host.clone().sweep_dead_ranges());
         host.spawn_until_stopped("delays", host.clone().sample_delays());
         host.spawn_until_stopped("slowness", host.clone().watch_slowness());
+        host.spawn_until_stopped("short leases", host.clone().serve_short_leases());
         exec.spawn("batch interval", Box::pin(host.clone().adjust_batch_interval()));
         host
     }

@@ -26,6 +26,11 @@ const WINDOW_ROUND_TRIP: Duration = Duration::from_millis(125);
 /// votes and the first heartbeat, and one to spare.
 pub const TRANSFER_ROUND_TRIPS: u32 = 5;
 
+/// Heartbeats within a lease, at least.
+const HEARTBEATS_PER_LEASE: u32 = 5;
+/// Shortest interval between heartbeats.
+const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
+
 /// Raft timeouts. [`Timing::check`] validates their relations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
@@ -71,6 +76,11 @@ impl Timing {
         lease * 3 / 4
     }
 
+    /// Returns the interval between heartbeats to a follower that has named `lease`.
+    pub(crate) fn heartbeat_for(&self, lease: Duration) -> Duration {
+        self.heartbeat.min(HEARTBEAT_MIN.max(lease / HEARTBEATS_PER_LEASE))
+    }
+
     /// Returns how long a commit notice may wait for the next entry.
     pub(crate) fn notice_delay(&self) -> Duration {
         NOTICE_DELAY_MAX.min(self.heartbeat / 2)
@@ -90,10 +100,10 @@ impl Timing {
 
     /// Describes an inconsistency between the timeouts; `None` if they are valid.
     pub fn check(&self) -> Option<String> {
-        if self.heartbeat < Duration::from_millis(10) {
+        if self.heartbeat < HEARTBEAT_MIN {
             return Some("raft.heartbeat_interval is below 10ms".to_owned());
         }
-        if self.lease() < self.heartbeat * 5 {
+        if self.lease() < self.heartbeat * HEARTBEATS_PER_LEASE {
             return Some(format!(
                 "raft.election_timeout_max ({:?}) is also the lease and must be at least 5 × raft.heartbeat_interval ({:?})",
                 self.election_max, self.heartbeat

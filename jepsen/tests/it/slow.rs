@@ -34,6 +34,8 @@ const SHARD: ShardId = ShardId(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeouts whose lease outlasts several failovers at the defaults.
 const LONG_RAFT_MS: [u64; 3] = [100, 250, 5_000];
+/// The timeouts for a round trip of 400 ms, whose heartbeats are rarer than the default lease.
+const DISTANT_RAFT_MS: [u64; 3] = [580, 1_450, 2_900];
 
 const SETTINGS: Settings = Settings {
     nodes: 3,
@@ -430,6 +432,20 @@ fn leader_with_longer_timeouts_serves_no_stale_read() {
         it.cluster.set_timeouts(0, LONG_RAFT_MS);
         it.restart(0).await;
         it.lead_from_first().await;
+        it.cut_off_first();
+        it.assert_first_serves_no_stale_read().await;
+    });
+}
+
+#[test]
+fn leader_with_rare_heartbeats_stays_and_serves_no_stale_read() {
+    run(async |it| {
+        it.cluster.set_timeouts(0, DISTANT_RAFT_MS);
+        it.restart(0).await;
+        it.lead_from_first().await;
+        let term = it.replica(0).status().term;
+        sleep(30 * SECOND).await;
+        assert_eq!((led_by(&it.cluster, 0), it.replica(0).status().term), (2, term));
         it.cut_off_first();
         it.assert_first_serves_no_stale_read().await;
     });

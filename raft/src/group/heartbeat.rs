@@ -1,9 +1,12 @@
-//! Responds to a leader's heartbeat without waiting for the disk.
+//! Responds to a leader's heartbeat without waiting for the disk, and sends heartbeats out of turn.
 //!
 //! openraft responds only once all earlier entries are synced, so slow syncs would cost a leader its
 //! quorum. The response promises only that this replica grants no vote for a lease, and the vote
 //! embargo keeps that promise after a crash.
 
+use std::time::Duration;
+
+use openraft::ReadPolicy;
 use openraft::raft::AppendEntriesRequest;
 use openraft_rt::Instant as _;
 use openraft_rt_tokio::TokioInstant;
@@ -11,12 +14,31 @@ use openraft_rt_tokio::TokioInstant;
 use super::Group;
 use crate::clock::HostServices;
 use crate::network::message::PeerResponse;
-use crate::types::TypeConfig;
+use crate::types::{Role, TypeConfig};
 
 /// Divisor of the heartbeat interval: the time after which a response waits no longer for syncs.
 const WAIT_DIVISOR: u32 = 5;
 
 impl Group {
+    /// Returns the interval that the shortest lease among a leader's voters needs, if that is below
+    /// its own. A leader with a stalled disk sends no heartbeats.
+    pub(crate) fn shorter_heartbeat(&self) -> Option<Duration> {
+        if !self.leads() || !self.context.healthy() {
+            return None;
+        }
+        let others = self.status().members.into_iter().filter(|(id, _)| *id != self.replica.0);
+        let voters = others.filter(|(_, member)| member.role == Role::Voter);
+        let lease = voters.map(|(_, member)| self.context.transport.lease_of(member.node)).min()?;
+        Some(self.timing.heartbeat_for(lease)).filter(|interval| *interval < self.timing.heartbeat)
+    }
+
+    /// Sends a heartbeat to every follower, unless this replica does not lead or is transferring.
+    pub(crate) async fn send_heartbeats(&self) {
+        // openraft's trigger omits followers that have responded within most of its own interval.
+        // Its read index omits none. Nothing is read at that index.
+        let _ = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+    }
+
     pub(super) async fn receive_heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,

@@ -76,7 +76,10 @@ impl Heartbeats {
         }
         let (term, backoff) = (request.vote.leader_id.term, self.campaigns.backoff());
         if self.acks.allows_heartbeat(self.to, term, backoff) {
-            let deadline = Instant::now() + self.timing.heartbeat;
+            // A late response must not hold back the next heartbeat to a follower with a shorter
+            // lease. No follower is expected to respond faster than by default.
+            let lease = self.transport.lease_of(self.to.node).max(Timing::default().lease());
+            let deadline = Instant::now() + self.timing.heartbeat_for(lease);
             self.send(request);
             let in_flight = self.in_flight.get_mut();
             while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, in_flight.next()).await {
