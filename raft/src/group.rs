@@ -576,6 +576,8 @@ impl Group {
         while open.strong_count() > 0 {
             tokio::time::sleep(CLOSE_POLL).await;
         }
+        // A caller may keep this group for long, and nothing expires its transfers any more.
+        self.snapshots.discard();
         Ok(())
     }
 

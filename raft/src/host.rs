@@ -8,6 +8,7 @@ mod replica_dir;
 mod destroying;
 mod opening;
 mod removal;
+mod leftovers;
 mod quarantine;
 mod prepared_child;
 mod split_child;
@@ -59,6 +60,7 @@ use crate::runtime::Ticks;
 use crate::state_machine::{AppliedState, store_dir};
 use crate::types::{NodeId, ShardId};
 use destroying::Destroying;
+use leftovers::DeadEntries;
 use replica_dir::{clear_dir, write_initial};
 
 pub use apply_watch::StalledApply;
@@ -138,6 +140,8 @@ pub struct Host {
     /// shard.
     locks: KeyedLock<LockKey>,
     destroying: Destroying,
+    /// `None` if the log has never had a destroyed replica.
+    dead_entries: Mutex<Option<DeadEntries>>,
     /// Child stores prepared for upcoming splits.
     prepared: Mutex<BTreeMap<ReplicaId, PreparedChild>>,
     on_hang: Arc<dyn Fn() + Send + Sync>,
@@ -199,6 +203,7 @@ impl Host {
             groups: RwLock::default(),
             locks: KeyedLock::default(),
             destroying: Destroying::default(),
+            dead_entries: Mutex::default(),
             prepared: Mutex::default(),
             on_hang: options.on_hang,
             failed: Mutex::default(),

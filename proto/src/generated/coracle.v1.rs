@@ -4453,6 +4453,10 @@ pub struct NodeStatusResponse {
     /// Measurements for the diagnosis. Absent before release 0.2.
     #[prost(message, optional, tag = "14")]
     pub vitals: ::core::option::Option<NodeVitals>,
+    /// A file or directory of the node that may hold a key or a value; empty if it has none. Absent
+    /// while the node starts, and up to release 0.3.
+    #[prost(string, optional, tag = "15")]
+    pub remaining_data: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// A node's version and its recent measurements. Recent means within about 30 seconds.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -77,6 +77,6 @@ impl Host {
 }
 
 /// Returns the number of the log's newest segment.
-fn newest(log: &LogStats) -> u64 {
+pub(super) fn newest(log: &LogStats) -> u64 {
     log.oldest_segment + (log.segments as u64).saturating_sub(1)
 }

@@ -53,6 +53,7 @@ impl Host {
                 group.expire_idle_transfer();
                 group.decay_load();
             }
+            self.free_dead_entries();
             let retained = self.log_budget.retained_entries(groups.len());
             for _ in 0..flushes_per_round(groups.len()) {
                 if !self.purge_oldest(&groups, retained, &mut flushed).await {

@@ -76,6 +76,10 @@ impl Host {
             }
         });
         futures_util::future::join_all(opened).await;
+        // A crash, or an earlier release, may have left the entries of a destroyed replica.
+        if may_have_lost || !recovery.destroyed.is_empty() {
+            self.note_dead_entries();
+        }
         Ok(())
     }
 

@@ -49,7 +49,8 @@ impl Drop for DestroyGuard {
 impl Host {
     /// Stops and deletes a replica, running or not. Records its id, even if it was never created,
     /// so that it cannot return. Idempotent. Continues if the caller gives up; concurrent calls
-    /// wait for the same destruction.
+    /// wait for the same destruction. After the node's last data shard, it also waits for the
+    /// removal of the log's old segments.
     pub fn destroy(
         self: &Arc<Self>,
         shard: ShardId,
@@ -61,6 +62,7 @@ impl Host {
                 let guard = DestroyGuard { host: self.clone(), replica, result: None };
                 let destroy = async move {
                     let result = guard.host.destroy_replica(shard, replica).await;
+                    guard.host.await_dead_entries().await;
                     guard.finish(result);
                 };
                 self.context.exec.spawn("destroy", Box::pin(destroy));
@@ -97,6 +99,7 @@ impl Host {
             let (done, destroyed) = oneshot::channel();
             log.destroy(replica, log_callback(done));
             log_result(destroyed.await)?;
+            self.note_dead_entries();
         }
         self.failed.lock().retain(|(failed, _)| *failed != replica);
         self.awaiting_space.lock().remove(&replica);

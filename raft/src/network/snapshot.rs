@@ -248,6 +248,12 @@ impl Snapshots {
         self.abandoned.lock().get(&replica).is_some_and(|upto| matched.unwrap_or(0) < *upto)
     }
 
+    /// Drops the incoming transfer and the cached checkpoint, and with them their files.
+    pub(crate) fn discard(&self) {
+        *self.receiving.lock() = None;
+        *self.last_sent.lock() = None;
+    }
+
     /// Drops an idle incoming transfer, freeing its slot, and an expired cached checkpoint.
     pub(crate) fn expire_idle(&self) {
         let mut last_sent = self.last_sent.lock();

@@ -28,6 +28,7 @@ mod import;
 mod lock_waits;
 mod lost_replicas;
 mod learners;
+mod leftovers;
 mod openraft_bugs;
 mod transaction_model;
 mod transaction_rules;

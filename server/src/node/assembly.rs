@@ -117,7 +117,7 @@ impl Member {
             disk_reserve: ctx.gossip.reserve_bytes(),
             access: ctx.access.clone(),
             net: parts.net.clone(),
-            uploader,
+            uploader: uploader.clone(),
             metrics: ctx.metrics.clone(),
         }));
         controller.hold_requests();
@@ -135,6 +135,7 @@ impl Member {
             host,
             log,
             controller,
+            uploader,
             router,
             watches: Watches::start(feed_peers.clone(), snapshots.clone(), parts.exec.clone()),
             retention,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coracle_raft::host::Host;
 use coracle_server_control::Controller;
+use coracle_server_control::node_backup::Uploader;
 use coracle_server_request::feed::peers::FeedPeers;
 use coracle_server_request::feed::queues::Queues;
 use coracle_server_request::feed::retention::Retention;
@@ -25,6 +26,8 @@ pub(crate) struct Member {
     pub(crate) log: Log,
     /// The controller, which completes bootstrap and reconciles the records.
     pub(crate) controller: Arc<Controller>,
+    /// Uploads its part of base backups.
+    pub(crate) uploader: Arc<Uploader>,
     /// The request path.
     pub(crate) router: Arc<Router>,
     /// Access to the change logs of all shards.

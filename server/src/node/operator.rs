@@ -151,6 +151,7 @@ impl Operator for NodeContext {
                 own.chain(issuers).chain(backups).chain(self.subscription_warnings()).collect()
             },
             vitals: Some(self.all_vitals()),
+            remaining_data: member.as_deref().map(remaining_data),
         }
     }
 }
@@ -231,6 +232,12 @@ fn damage_reports(member: &Member) -> Vec<String> {
         !member.log.was_destroyed(damage.replica).unwrap_or(false)
     };
     member.damaged.iter().filter(exists).map(describe).chain(member.host.failed()).collect()
+}
+
+/// Returns a path that may hold a key or a value; empty if the node has none.
+fn remaining_data(member: &Member) -> String {
+    let path = member.host.remaining_data().or_else(|| member.uploader.remaining_checkpoint());
+    path.map(|path| path.display().to_string()).unwrap_or_default()
 }
 
 fn peer_status(

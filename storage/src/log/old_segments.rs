@@ -3,7 +3,10 @@
 //! The caller rolls the log, purges the entries before the new segment, and then frees the old
 //! segments. The writer and the log cleaner do the work, by their usual rules.
 
+use std::path::PathBuf;
+
 use super::queue::{Change, Done};
+use super::segment::segment_number;
 use super::{Log, OP_BYTES, OpClass, ReplicaId};
 
 impl Log {
@@ -25,5 +28,14 @@ impl Log {
             // The cleaner runs after each batch.
             Ok(Change::Probe)
         });
+    }
+
+    /// Returns the file of a segment before `segment`, or the log's directory if that cannot be
+    /// listed. Unlike `LogStats`, it also finds a freed segment whose removal has failed.
+    pub fn file_before(&self, segment: u64) -> Option<PathBuf> {
+        let dir = &self.shared.dir;
+        let Ok(names) = self.shared.fs.read_dir(dir) else { return Some(dir.clone()) };
+        let is_before = |name: &&String| segment_number(name).is_some_and(|it| it < segment);
+        names.iter().find(is_before).map(|name| dir.join(name))
     }
 }

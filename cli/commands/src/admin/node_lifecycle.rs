@@ -1,7 +1,7 @@
 //! Implements the node lifecycle commands: `coracle node add`, `weight`, `drain`, `undrain`,
 //! `decommission` and `gone`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_client::admin::ClusterOperation;
 use coracle_client::topology::{NodeState, Replica};
@@ -22,6 +22,9 @@ use super::progress::now_ms;
 use super::wait::{WaitMessages, WaitState};
 use super::{client, node_log, wait};
 
+/// Time for a decommissioned node to delete its last files. One that cannot may still be stopped.
+const DELETE_WAIT: Duration = Duration::from_secs(15);
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct LifecycleView {
@@ -29,6 +32,9 @@ struct LifecycleView {
     state: String,
     /// The started operation. `None` if nothing had to move.
     operation: Option<OperationView>,
+    /// Whether the node has confirmed that no file has a value. Only after a decommission.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    holds_no_data: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -128,7 +134,7 @@ async fn add_failure(client: &Client, address: &str, error: &Error) -> Failure {
 
 fn node_view(node: NodeId, state: NodeState, started: Option<&ClusterOperation>) -> LifecycleView {
     let operation = started.map(|started| view(started, now_ms()));
-    LifecycleView { node: node.0, state: state.to_string(), operation }
+    LifecycleView { node: node.0, state: state.to_string(), operation, holds_no_data: None }
 }
 
 async fn drain(
@@ -248,9 +254,13 @@ async fn follow_decommission(
     output: &Output,
 ) -> Result<(), Failure> {
     let view = node_view(node, state, started.as_ref());
+    if !wait && state == NodeState::Decommissioned {
+        let cluster = ClusterState::fetch(client).await.ok();
+        let remaining = cluster.and_then(|cluster| remaining_data(&cluster, node));
+        return report_decommissioned(node, remaining.as_deref(), output);
+    }
     if !wait {
         return output.item("Node", &view, || match &started {
-            _ if state == NodeState::Decommissioned => safe_to_stop(node),
             Some(started) => format!(
                 "n{node} is {state}: operation {} has {}. Next: coracle operation watch {}, and wait for it before you stop n{node}",
                 started.id,
@@ -270,7 +280,8 @@ async fn follow_decommission(
              coracle node undrain n{node}"
         ),
     };
-    wait::until(&messages, global, output, async || {
+    let mut emptied_at = None;
+    let remaining = wait::until(&messages, global, output, async || {
         let cluster = ClusterState::fetch(client).await?;
         let member = cluster.map.node(node).ok_or_else(|| unknown_node(node))?;
         if member.state == NodeState::Active {
@@ -278,18 +289,51 @@ async fn follow_decommission(
             return Err(failure.next("the decommission was cancelled: coracle node ls"));
         }
         Ok(match replica_count(&cluster, node) {
-            0 if member.state == NodeState::Decommissioned => WaitState::Done(()),
+            0 if member.state == NodeState::Decommissioned => {
+                let waits = emptied_at.get_or_insert_with(Instant::now).elapsed() < DELETE_WAIT;
+                match remaining_data(&cluster, node) {
+                    Some(path) if waits && !path.is_empty() => {
+                        WaitState::Pending(printable(&format!("deleting {path}")))
+                    }
+                    remaining => WaitState::Done(remaining),
+                }
+            }
             0 => WaitState::Pending(format!("no replicas left, still {}", member.state)),
             remaining => WaitState::Pending(plural(remaining, "replica left", "replicas left")),
         })
     })
     .await?;
-    let view = node_view(node, NodeState::Decommissioned, None);
-    output.item("Node", &view, || safe_to_stop(node))
+    report_decommissioned(node, remaining.as_deref(), output)
 }
 
-fn safe_to_stop(node: NodeId) -> String {
-    format!("n{node} holds no data; safe to stop")
+/// Returns a path on the node that may hold a value, which is empty if there is none. Returns
+/// `None` if the node does not say.
+fn remaining_data(cluster: &ClusterState, node: NodeId) -> Option<String> {
+    cluster.snapshot.nodes.get(&node.0)?.remaining_data.clone()
+}
+
+fn report_decommissioned(
+    node: NodeId,
+    remaining: Option<&str>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let holds_no_data = Some(remaining == Some(""));
+    let view = LifecycleView { holds_no_data, ..node_view(node, NodeState::Decommissioned, None) };
+    output.item("Node", &view, || safe_to_stop(node, remaining))
+}
+
+fn safe_to_stop(node: NodeId, remaining: Option<&str>) -> String {
+    let doubt = match remaining {
+        Some("") => return format!("n{node} holds no data; safe to stop"),
+        Some(path) => printable(&format!("{path} on it may still hold values")),
+        None => "it has not confirmed that its files hold no values: it did not answer, or runs \
+                 release 0.3 or earlier"
+            .to_owned(),
+    };
+    format!(
+        "n{node} is decommissioned and safe to stop, but {doubt}. Next: stop it and erase its data \
+         directory"
+    )
 }
 
 /// Counts a node's replicas: the larger of the shard map's count and the node's own.
@@ -377,6 +421,17 @@ fn shards_without_quorum(map: &ClusterMap, cluster: &ClusterState, node: NodeId)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_node_that_confirms_it_holds_no_data() {
+        let said = |remaining| safe_to_stop(NodeId(3), remaining);
+        assert_eq!(said(Some("")), "n3 holds no data; safe to stop");
+        for (remaining, why) in [(Some("/d/log/1.log"), "/d/log/1.log"), (None, "not confirmed")] {
+            let said = said(remaining);
+            assert!(said.contains(why) && said.contains("erase"), "{said}");
+            assert!(!said.contains("holds no data"), "{said}");
+        }
+    }
 
     #[test]
     fn refusal_of_a_node_that_just_stopped_suggests_a_retry() {

@@ -171,6 +171,20 @@ impl UploadDir {
     }
 }
 
+/// Returns a directory in `root` that may hold a checkpoint, or `root` if it cannot be listed.
+pub(super) fn find_checkpoint(fs: &Arc<dyn Fs>, root: &Path) -> Option<PathBuf> {
+    let names = match fs.read_dir(root) {
+        Ok(names) => names,
+        Err(error) => return (error.kind() != io::ErrorKind::NotFound).then(|| root.to_owned()),
+    };
+    // A finished upload keeps its result for the controller, which holds no value.
+    let may_hold = |dir: &UploadDir| {
+        dir.read_result().is_none() || !matches!(fs.try_exists(&dir.store()), Ok(false))
+    };
+    let mut dirs = names.iter().map(|name| UploadDir::new(fs.clone(), root.join(name)));
+    dirs.find(may_hold).map(|dir| dir.path)
+}
+
 fn frame(payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("limits keep a payload far below 4 GiB");
     let (len, crc) = (len.to_be_bytes(), crc32fast::hash(payload).to_be_bytes());
@@ -217,6 +231,20 @@ mod tests {
         assert_eq!(dir(&fs).recover_steps("k").unwrap(), [step(1)]);
         dir(&fs).append_step(&step(4)).unwrap();
         assert_eq!(dir(&fs).recover_steps("k").unwrap(), [1, 4].map(step));
+    }
+
+    #[test]
+    fn upload_holds_data_until_its_checkpoint_is_removed() {
+        let fs = FaultyFs::new(1);
+        let shared: Arc<dyn Fs> = Arc::new(fs.clone());
+        let found = || find_checkpoint(&shared, Path::new("/backups"));
+        assert_eq!(found(), None);
+        fs.create_dir_all(&dir(&fs).store()).unwrap();
+        assert_eq!(found(), Some("/backups/1".into()));
+        dir(&fs).write_result(&peer::UploadStatus::default()).unwrap();
+        assert_eq!(found(), Some("/backups/1".into()));
+        dir(&fs).remove_checkpoint().unwrap();
+        assert_eq!(found(), None);
     }
 
     #[test]

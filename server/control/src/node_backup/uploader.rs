@@ -1,6 +1,7 @@
 //! Keeps the node's uploads equal to the controller's list, and reports on them.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use coracle_proto::peer::{self, UploadState, UploadStatus};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::directory::{Record, UploadDir};
+use super::directory::{Record, UploadDir, find_checkpoint};
 use super::env::{Env, UploaderParts};
 use super::hasher::Hasher;
 use super::lifecycle;
@@ -171,6 +172,12 @@ impl Uploader {
     /// Returns the keys of `backup.keys`.
     pub fn keys(&self) -> Keys {
         self.env.parts.keys.clone()
+    }
+
+    /// Returns a directory with a checkpoint of an upload or a comparison, or one that cannot be
+    /// read. Blocks briefly on disk I/O.
+    pub fn remaining_checkpoint(&self) -> Option<PathBuf> {
+        find_checkpoint(&self.env.parts.engines.fs(), &self.env.parts.dir)
     }
 
     /// Creates a hasher that shares the uploads' directory and limits.
