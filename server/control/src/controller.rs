@@ -292,7 +292,9 @@ impl Controller {
                 join_nonce: from.start_count,
                 weight: 0,
             });
+            let id = ids.next_node;
             ids.next_node += 1;
+            scale::note_join(records, id, join.slot);
             Ok(true)
         });
         match changed.await {

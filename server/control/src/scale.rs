@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::{self, elastic};
+use coracle_proto::reason::Reason;
 use coracle_proto::v1;
 use coracle_server_planner::decide::scale::{self, Inputs};
 use coracle_server_planner::decide::voters;
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::{decode, pack_refusal};
 use crate::controller::Controller;
-use crate::reply::encode;
+use crate::reply::{encode, refused_for};
 
 /// Shortest pause between decisions.
 const DECIDE_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,14 +51,17 @@ impl Controller {
         self.observed.lock().scale.watches.values().map(|it| it.status.clone()).collect()
     }
 
-    /// Asks the controller for the size of this node's region. Callable on any node.
-    pub async fn own_scale(&self) -> Result<v1::Scale, String> {
-        let ask = elastic::Kind::GetScale(Bytes::new());
+    /// Asks the controller for the size that this node's autoscaler should follow. While none is
+    /// set, that is the number of slots in use, but at least `default_nodes`; with 0, it is an error.
+    pub async fn own_scale(&self, default_nodes: u32) -> Result<v1::Scale, String> {
+        let (_, id) = self.identity_store.identity().ok_or("the node has not joined a cluster")?;
+        let query = peer::ScaleQuery { node: id.0, default_nodes };
+        let ask = elastic::Kind::GetScale(query.encode_to_vec().into());
         let body = self.admin_request(ask, Instant::now() + SIGNAL_TIMEOUT).await;
         let response = v1::GetScaleResponse::decode(body.map_err(|done| done.error)?);
         let scales = response.map_err(|error| error.to_string())?.scales;
-        let known = self.map.current().zip(self.identity_store.identity());
-        let region = known.and_then(|(map, (_, id))| Some(map.node(id)?.region.clone()));
+        // A controller of 0.3.0 answers with the sizes of all regions.
+        let region = self.map.current().and_then(|map| Some(map.node(id)?.region.clone()));
         let own = scales.into_iter().find(|it| Some(&it.region) == region.as_ref());
         own.ok_or_else(|| "no size is set: run coracle scale to, or coracle scale auto".to_owned())
     }
@@ -120,8 +124,17 @@ impl Controller {
         Ok(is_written.then_some(map))
     }
 
-    pub(crate) async fn handle_get_scale(&self) -> Result<Bytes, peer::CommandDone> {
+    pub(crate) async fn handle_get_scale(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+        let query: peer::ScaleQuery = decode(bytes)?;
         let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        if query.node != 0 {
+            let observed = self.observed.lock().clone();
+            let (now, now_ms) = (Instant::now(), self.records.now_ms());
+            let inputs = Inputs { observed: &observed, has_job: true, now, now_ms };
+            let own = scale::signal(&records, query, inputs);
+            let own = own.map_err(|why| refused_for(Reason::Conflict, &why))?;
+            return encode(&v1::GetScaleResponse { scales: vec![own] });
+        }
         let decided = self.scales();
         // Only the explanations come from memory.
         let scales = records.operations.scales.into_iter().map(|scale| {

@@ -5,7 +5,7 @@
 //! `/readyz?strict` also waits until the node has caught up, however long that takes, so that a
 //! rolling restart may stop the next node. `/readyz?primary` also fails on a standby and on a
 //! retired cluster, for a load balancer in front of both. `/scale` tells an autoscaler how many
-//! nodes to run.
+//! nodes to run. `/scale?default=N` also answers while no size is set.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -59,8 +59,9 @@ pub trait Probe: Send + Sync + 'static {
     /// Runs the further check of `/readyz?primary`.
     fn primary(&self) -> Check;
 
-    /// Asks the controller for the wanted and the target number of nodes.
-    fn scale(&self) -> BoxFuture<'_, Result<(u32, u32), String>>;
+    /// Asks the controller for the wanted and the target number of nodes. Unless `default_nodes` is
+    /// 0, it answers with at least that number while no size is set.
+    fn scale(&self, default_nodes: u32) -> BoxFuture<'_, Result<(u32, u32), String>>;
 
     /// Renders all metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;
@@ -170,8 +171,14 @@ async fn metrics(State(probe): State<Arc<dyn Probe>>) -> Response {
     ([(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-store")], probe.metrics()).into_response()
 }
 
-async fn scale(State(probe): State<Arc<dyn Probe>>) -> Response {
-    match probe.scale().await {
+async fn scale(State(probe): State<Arc<dyn Probe>>, RawQuery(query): RawQuery) -> Response {
+    let query = query.unwrap_or_default();
+    let default = query.split('&').find_map(|pair| pair.strip_prefix("default="));
+    let Ok(default_nodes) = default.map_or(Ok(0), str::parse) else {
+        let why = "default is a number of nodes, as in /scale?default=3\n";
+        return plain(StatusCode::BAD_REQUEST, why.to_owned());
+    };
+    match probe.scale(default_nodes).await {
         Ok((wanted, target)) => {
             let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
             (headers, format!("{{\"wanted\":{wanted},\"target\":{target}}}\n")).into_response()

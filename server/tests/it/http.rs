@@ -46,9 +46,11 @@ impl Probe for Node {
         Check { name: "primary", ok: false, detail: "a standby".to_owned() }
     }
 
-    fn scale(&self) -> BoxFuture<'_, Result<(u32, u32), String>> {
+    fn scale(&self, default_nodes: u32) -> BoxFuture<'_, Result<(u32, u32), String>> {
         let is_dead = self.dead.load(Ordering::SeqCst);
-        Box::pin(async move { if is_dead { Err("no answer".to_owned()) } else { Ok((6, 3)) } })
+        Box::pin(async move {
+            if is_dead { Err("no answer".to_owned()) } else { Ok((default_nodes.max(6), 3)) }
+        })
     }
 
     fn metrics(&self) -> String {
@@ -145,6 +147,9 @@ async fn scale_gives_a_size_only_with_an_answer() {
     let server = server().await;
     let size = ("HTTP/1.1 200 OK", "{\"wanted\":6,\"target\":3}\n");
     assert_eq!(parts(&server.ask("GET", "/scale").await), size);
+    let larger = ("HTTP/1.1 200 OK", "{\"wanted\":9,\"target\":3}\n");
+    assert_eq!(parts(&server.ask("GET", "/scale?default=9").await), larger);
+    assert_eq!(parts(&server.ask("GET", "/scale?default=x").await).0, "HTTP/1.1 400 Bad Request");
     server.node.dead.store(true, Ordering::SeqCst);
     let none = ("HTTP/1.1 503 Service Unavailable", "no answer\n");
     assert_eq!(parts(&server.ask("GET", "/scale").await), none);

@@ -130,7 +130,7 @@ fn warn(warnings: &[String], output: &Output) {
 fn change_text(change: &ChangeView) -> String {
     let mut text = match &change.scale {
         Some(it) => format!("the target is {}", count_of(it.target.into(), "node")),
-        None => "the size is not managed, and /scale answers 503".to_owned(),
+        None => "the size is not managed".to_owned(),
     };
     if !change.leaving.is_empty() {
         let nodes: Vec<String> = change.leaving.iter().map(|node| format!("n{node}")).collect();

@@ -74,6 +74,13 @@ async fn a_wrong_removal_loses_no_write_once_the_nodes_return() {
     let mut bench = Testbed::prepare(5, &[]).await;
     (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
+    assert!(bench.scale_signal(0, 503).await.starts_with("no size is set"));
+    let address = bench.cluster.process(0).spec().ports.http;
+    until("the slots in use stand in for a size", TIMEOUT, async || {
+        let response = http_get(address, "/scale?default=3").await.expect("the node runs");
+        response.body().trim() == r#"{"wanted":5,"target":5}"#
+    })
+    .await;
     bench.expect(&["scale", "to", "5"], 0).await;
     let client = bench.cluster.client().clone();
     let keys: Vec<String> = (0..128).map(|number| format!("k{number}")).collect();

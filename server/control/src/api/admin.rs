@@ -55,7 +55,7 @@ impl Controller {
             Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
             Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
-            Asked::GetScale(_) => self.handle_get_scale().await,
+            Asked::GetScale(bytes) => self.handle_get_scale(bytes).await,
             Asked::SetScale(bytes) => self.handle_set_scale(bytes).await,
             Asked::SetVoters(bytes) => self.handle_set_voters(bytes).await,
             Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,

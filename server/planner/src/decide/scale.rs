@@ -4,10 +4,12 @@
 //! first, and the nodes from that slot on are decommissioned. `wanted` follows once they are empty.
 //! Such a node keeps its id, and returns to service when its slot is wanted again.
 
+mod membership;
 mod slots;
 mod load;
 mod shrink;
 mod request;
+mod signal;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,11 +22,13 @@ use tokio::time::Instant;
 use crate::observed::ObservedState;
 use crate::record_set::RecordSet;
 use load::Load;
-pub use request::{check_join, check_return, set_size};
+pub use membership::{check_join, note_join};
+pub use request::{check_return, set_size};
+pub use signal::signal;
 use slots::Members;
 
 /// Time for which the nodes must be busy before more are wanted.
-const GROW_AFTER: Duration = Duration::from_mins(5);
+const GROW_AFTER_MS: u64 = 5 * 60 * 1_000;
 /// Time for which fewer nodes must have sufficed. Load varies over the day, and moves are costly.
 const SHRINK_AFTER: Duration = Duration::from_hours(6);
 /// Time for which `wanted` does not rise after a fall, so that a late removal meets empty nodes.
@@ -52,7 +56,6 @@ pub struct ScaleState {
 pub struct Watch {
     /// The state for the API.
     pub status: v1::Scale,
-    busy_since: Option<Instant>,
     calm_since: Option<Instant>,
     held_since: Option<Instant>,
 }
@@ -83,9 +86,14 @@ enum Limit {
 pub fn decide(records: &mut RecordSet, inputs: Inputs<'_>) -> (bool, BTreeMap<String, Watch>) {
     let before = (records.operations.scales.clone(), records.map.nodes.clone());
     let mut watches = BTreeMap::new();
-    for mut scale in std::mem::take(&mut records.operations.scales) {
-        // Nodes without a region can be given one later.
-        if records.map.nodes.iter().any(|node| node.region == scale.region) {
+    membership::rename(records, inputs);
+    // Each size is decided outside the records, which meanwhile hold the others.
+    for _ in 0..records.operations.scales.len() {
+        let mut scale = records.operations.scales.remove(0);
+        let has_size = |node: &v1::Node| {
+            node.region == scale.region || membership::slot_of(&scale, node.id).is_some()
+        };
+        if records.map.nodes.iter().any(has_size) {
             watches.insert(scale.region.clone(), decide_region(records, &mut scale, inputs));
             records.operations.scales.push(scale);
         }
@@ -94,8 +102,8 @@ pub fn decide(records: &mut RecordSet, inputs: Inputs<'_>) -> (bool, BTreeMap<St
 }
 
 fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Inputs<'_>) -> Watch {
-    let Inputs { observed, now, .. } = inputs;
-    slots::record(records, scale, observed);
+    let Inputs { observed, now, now_ms, .. } = inputs;
+    slots::record(records, scale, inputs);
     let members = Members::of(records, scale, inputs);
     scale.wanted = scale.wanted.max(members.end());
     let (target, load) = (scale.target, Load::of(records, scale, &members, observed));
@@ -107,16 +115,28 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
     // Moves cost processor time, so the next step of growth waits for those of the last one.
     let is_settled = target < scale.wanted || records.operations.running_moves().next().is_none();
     let smaller = target.saturating_sub(members.step(target)).max(scale.min);
-    let is_busy = is_settled && load.is_some_and(|load| load.is_busy(target));
-    watch.busy_since = since(is_busy, watch.busy_since);
-    watch.calm_since = since(load.is_some_and(|load| load.is_calm(smaller)), watch.calm_since);
+    // A node that is down takes no load, unlike one that is about to start.
+    let serving = members.serving(target);
+    let down = slots::filled(scale).range(..target).filter(|it| !serving.contains(it)).count();
+    scale.busy_ms = match load.map(|load| load.is_busy(target - down as u32)) {
+        _ if !is_settled || scale.min == scale.max => 0,
+        Some(false) => 0,
+        Some(true) if scale.busy_ms == 0 => now_ms,
+        // A new controller knows no load at first, and another one's clock may have been ahead.
+        Some(true) | None => scale.busy_ms.min(now_ms),
+    };
+    let is_busy = load.is_some() && scale.busy_ms > 0 && now_ms - scale.busy_ms >= GROW_AFTER_MS;
+    let is_calm =
+        members.all.iter().all(|it| it.is_up) && load.is_some_and(|it| it.is_calm(smaller));
+    watch.calm_since = since(is_calm, watch.calm_since);
 
-    let limit = choose_target(records, scale, &members, (&watch, smaller), inputs);
+    let limit = choose_target(records, scale, &members, (is_busy, &watch, smaller), inputs);
     let waits = follow_target(records, scale, inputs);
     let limit = limit.or(waits);
     if scale.target != target {
-        watch = Watch::default();
+        (watch, scale.busy_ms) = (Watch::default(), 0);
     }
+    let working = scale.target.saturating_sub(down as u32);
     watch.held_since = since(matches!(limit, Some(Limit::Holding(_))), watch.held_since);
     watch.status = v1::Scale {
         region: scale.region.clone(),
@@ -127,24 +147,24 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
         serving: Members::of(records, scale, inputs).serving(scale.target).len() as u32,
         limit: limit.map(|(Limit::Passing(why) | Limit::Holding(why))| why).unwrap_or_default(),
         stalled: watch.held_since.is_some_and(|at| now.duration_since(at) >= STALLED_AFTER),
-        cpu_permille: load.map(|load| load.cpu(scale.target)),
-        disk_permille: load.map(|load| load.disk(scale.target)),
+        cpu_permille: load.map(|load| load.cpu(working)),
+        disk_permille: load.map(|load| load.disk(working)),
     };
     watch
 }
 
-/// Sets `target`. `smaller` is the size after one step down.
+/// Sets `target`. `is_busy` is whether the nodes have been busy for long enough to grow, and
+/// `smaller` is the size after one step down.
 fn choose_target(
     records: &RecordSet,
     scale: &mut ScaleRecord,
     members: &Members,
-    (watch, smaller): (&Watch, u32),
+    (is_busy, watch, smaller): (bool, &Watch, u32),
     inputs: Inputs<'_>,
 ) -> Option<Limit> {
-    let lasts = |since: Option<Instant>, span: Duration| {
-        since.is_some_and(|since| inputs.now.duration_since(since) >= span)
-    };
-    let (target, is_busy) = (scale.target, lasts(watch.busy_since, GROW_AFTER));
+    let (target, filled) = (scale.target, slots::filled(scale));
+    let mut last_step = target.saturating_sub(members.step(target))..target;
+    let is_calm = watch.calm_since.is_some_and(|at| inputs.now.duration_since(at) >= SHRINK_AFTER);
     if members.is_recalled(scale) {
         // The bounds must allow what the operator chose, or the shrink would start again.
         let is_fixed = scale.min == scale.max;
@@ -161,14 +181,16 @@ fn choose_target(
         }
     } else if target < scale.wanted {
         scale.target = if is_busy { scale.wanted.min(scale.max) } else { target };
-    } else if target > scale.wanted || members.serving(target).len() < target as usize {
-        // The last step is not complete.
+    } else if target > scale.wanted || last_step.any(|slot| !filled.contains(&slot)) {
+        // The nodes of the last step have not all come.
     } else if is_busy && target < scale.max {
         scale.target = (target + members.step(target)).min(scale.max);
     } else if is_busy && scale.min < scale.max {
         let why = format!("the nodes are busy, but {target} is the maximum: raise --max");
         return Some(Limit::Holding(why));
-    } else if smaller < target && lasts(watch.calm_since, SHRINK_AFTER) {
+    } else if members.serving(target).len() < target as usize {
+        // A missing node prevents only shrinking.
+    } else if smaller < target && is_calm {
         let checked = shrink::check_quiet(records, members, inputs)
             .and_then(|()| shrink::check(records, members, smaller, inputs));
         match checked {
@@ -209,9 +231,13 @@ fn follow_target(
     }
     let serving = members.serving(scale.target);
     let vacant = (0..scale.target).find(|slot| !serving.contains(slot))?;
-    Some(Limit::Holding(format!(
-        "slot {vacant} has no node in service: start it, or undrain it if it is decommissioned"
-    )))
+    let last = scale.slots.iter().find(|it| it.slot == vacant);
+    let last = last.and_then(|it| records.map.nodes.iter().find(|node| node.id == it.node));
+    let advice = match last.map(v1::Node::state) {
+        Some(v1::NodeState::Gone) => "its node is gone, so start one with an empty data directory",
+        _ => "start it, or undrain it if it is decommissioned",
+    };
+    Some(Limit::Holding(format!("slot {vacant} has no node in service: {advice}")))
 }
 
 #[cfg(test)]

@@ -35,7 +35,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Adds up the members' reports. Returns `None` if one is missing.
+    /// Adds up the reports of the members, without the unreachable ones. Returns `None` if one is
+    /// missing.
     pub(super) fn of(
         records: &RecordSet,
         scale: &ScaleRecord,
@@ -43,12 +44,13 @@ impl Load {
         observed: &ObservedState,
     ) -> Option<Load> {
         let (mut cpu, mut used, mut capacity) = (0_u32, 0_u128, 0_u128);
-        for member in &members.0 {
-            let disk = observed.disks.get(&member.id).filter(|_| member.is_up)?;
-            cpu = cpu.saturating_add(*observed.scale.cpu.get(&member.id)?);
+        let ids = members.all.iter().map(|member| member.id);
+        let ids: BTreeSet<u64> = ids.filter(|id| !observed.unreachable.contains_key(id)).collect();
+        for id in &ids {
+            let disk = observed.disks.get(id)?;
+            cpu = cpu.saturating_add(*observed.scale.cpu.get(id)?);
             (used, capacity) = (used + u128::from(disk.used), capacity + u128::from(disk.capacity));
         }
-        let ids: BTreeSet<u64> = members.0.iter().map(|member| member.id).collect();
         let own = records.map.shards.iter().map(|shard| {
             let copies = shard.replicas.iter().filter(|it| ids.contains(&it.node)).count();
             copies as u128 * u128::from(observed.bytes.get(&shard.id).copied().unwrap_or(0))

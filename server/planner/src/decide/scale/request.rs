@@ -1,14 +1,14 @@
-//! Applies an operator's bounds of the size, and refuses nodes that the size excludes.
+//! Applies an operator's bounds of the size, and refuses the return of nodes that the size excludes.
 
 use std::collections::BTreeSet;
 
 use coracle_proto::limits::NODES_MAX;
 use coracle_proto::peer::ScaleRecord;
 use coracle_proto::reason::Reason;
-use coracle_proto::{formats, layout, v1};
+use coracle_proto::{formats, v1};
 
 use super::slots::{self, Members, TOLERANCE_DIVISOR};
-use super::{Inputs, decide_region, shrink};
+use super::{Inputs, decide_region, membership, shrink};
 use crate::record_set::RecordSet;
 
 type Refusal = (Reason, String);
@@ -21,8 +21,11 @@ pub fn set_size(
 ) -> Result<v1::SetScaleResponse, Refusal> {
     formats::require(records.map.active_version, formats::FULLER_RECORDS, "scaling")
         .map_err(|fault| (fault.reason, fault.message))?;
-    let (region, min, max) = (region_of(&records.map, &request.region)?, request.min, request.max);
-    let at = records.operations.scales.iter().position(|it| it.region == region);
+    let (region, min, max) = (region_of(records, &request.region)?, request.min, request.max);
+    let (map, scales) = (&records.map, &records.operations.scales);
+    let has_node_there = |it: &ScaleRecord| membership::regions(map, it).contains(region.as_str());
+    let at = scales.iter().position(|it| it.region == region);
+    let at = at.or_else(|| scales.iter().position(has_node_there));
     let known = at.map(|at| records.operations.scales.remove(at));
     if (min, max) == (0, 0) {
         return Ok(v1::SetScaleResponse::default());
@@ -32,14 +35,14 @@ pub fn set_size(
         return Err((Reason::InvalidArgument, why));
     }
     let mut scale = known.unwrap_or_else(|| ScaleRecord { region, ..Default::default() });
-    slots::record(records, &mut scale, inputs.observed);
+    slots::record(records, &mut scale, inputs);
     let members = Members::of(records, &scale, inputs);
     members.check_slots().map_err(|why| (Reason::Conflict, why))?;
     if at.is_none() {
         (scale.target, scale.wanted) = (members.end(), members.end());
     }
     // With a node down, a plan says little. The decision then waits for that node.
-    if max < scale.target.min(members.end()) && members.0.iter().all(|it| it.is_up) {
+    if max < scale.target.min(members.end()) && members.all.iter().all(|it| it.is_up) {
         shrink::check_plan(records, &members, max, inputs)
             .map_err(|why| (Reason::Conflict, why))?;
     }
@@ -56,16 +59,17 @@ pub fn set_size(
     let status = decide_region(records, &mut scale, inputs).status;
     records.operations.scales.push(scale);
     let size = status.target.min(max);
-    let leaving = members.0.iter().filter(|it| it.is_beyond(size)).map(|it| it.id).collect();
+    let leaving = members.all.iter().filter(|it| it.is_beyond(size)).map(|it| it.id).collect();
     Ok(v1::SetScaleResponse { scale: Some(status), leaving, warnings })
 }
 
 /// Returns the region that a request means.
-fn region_of(map: &v1::ShardMap, named: &str) -> Result<String, Refusal> {
-    let nodes = map.nodes.iter().filter(|node| node.state() != v1::NodeState::Gone);
+fn region_of(records: &RecordSet, named: &str) -> Result<String, Refusal> {
+    let has_size = records.operations.scales.iter().any(|it| it.region == named);
+    let nodes = records.map.nodes.iter().filter(|node| !membership::is_removed(node));
     let regions: BTreeSet<&str> = nodes.map(|node| node.region.as_str()).collect();
     match regions.first() {
-        _ if regions.contains(named) => Ok(named.to_owned()),
+        _ if has_size || regions.contains(named) => Ok(named.to_owned()),
         Some(only) if named.is_empty() && regions.len() == 1 => Ok((*only).to_owned()),
         _ => {
             let why = "each region has its own size: pass --region with one of coracle region ls";
@@ -74,23 +78,11 @@ fn region_of(map: &v1::ShardMap, named: &str) -> Result<String, Refusal> {
     }
 }
 
-/// Refuses a new node whose machine an autoscaler may remove at any time.
-pub fn check_join(records: &RecordSet, region: &str, slot: Option<u32>) -> Result<(), String> {
-    let scale = records.operations.scales.iter().find(|it| it.region == region);
-    match scale.map(|it| it.target.min(it.wanted)).zip(slot) {
-        Some((size, slot)) if slot >= size => Err(format!(
-            "slot {slot} is not needed while the cluster wants {size} nodes: see coracle scale"
-        )),
-        _ => Ok(()),
-    }
-}
-
-/// Refuses to put such a node back into service.
+/// Refuses to put a node back into service whose machine an autoscaler may remove at any time.
 pub fn check_return(records: &RecordSet, node: u64) -> Result<(), String> {
-    let region = layout::region_of(&records.map, node);
-    let scale = records.operations.scales.iter().find(|it| it.region == region);
-    match scale.filter(|it| it.slots.iter().any(|at| at.node == node && at.slot >= it.wanted)) {
-        Some(_) => Err(format!("the slot of n{node} is not wanted: grow with coracle scale to")),
-        None => Ok(()),
+    let is_excluded = |it: &ScaleRecord| membership::slot_of(it, node) >= Some(it.wanted);
+    match records.operations.scales.iter().any(is_excluded) {
+        true => Err(format!("the slot of n{node} is not wanted: grow with coracle scale to")),
+        false => Ok(()),
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn check_quiet(
         "a backup or restore"
     } else if versions.len() > 1 {
         "an upgrade"
-    } else if members.0.iter().any(|it| inputs.observed.full.contains(&it.id)) {
+    } else if members.all.iter().any(|it| inputs.observed.full.contains(&it.id)) {
         "a full disk"
     } else if let Some(problem) = inputs.observed.scale.problem {
         return Err(format!("shrinking waits because of {problem}: see coracle doctor"));
@@ -61,15 +61,17 @@ pub(super) fn check_plan(
     size: u32,
     inputs: Inputs<'_>,
 ) -> Result<(), String> {
-    let (leaving, staying): (Vec<_>, Vec<_>) = members.0.iter().partition(|it| it.is_beyond(size));
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        members.all.iter().partition(|it| it.is_beyond(size));
     if let Some(last) = leaving.iter().find(|it| staying.iter().all(|other| other.zone != it.zone))
     {
         return Err(format!("zone {} has no node in the first {size} slots", last.zone));
     }
     // The plan places only voters.
-    let region = leaving.first().map(|it| layout::region_of(&records.map, it.id));
-    let share = layout::of(&records.map).iter().find(|it| Some(it.region.as_str()) == region);
-    let copies = share.map_or(0, |it| it.voters + it.read_replicas);
+    let regions: BTreeSet<&str> =
+        members.all.iter().map(|it| layout::region_of(&records.map, it.id)).collect();
+    let shares = layout::of(&records.map).iter().filter(|it| regions.contains(it.region.as_str()));
+    let copies = shares.map(|it| it.voters + it.read_replicas).max().unwrap_or(0);
     if size < copies {
         return Err(format!("the layout needs {copies} nodes in this region: see coracle ring ls"));
     }

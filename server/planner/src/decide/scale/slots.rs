@@ -3,20 +3,22 @@
 use std::collections::BTreeSet;
 
 use coracle_proto::peer::{NodeSlot, ScaleRecord};
-use coracle_proto::v1::{NodeState, OperationKind, OperationState};
+use coracle_proto::v1::{self, NodeState, OperationKind, OperationState};
 
-use super::Inputs;
+use super::{Inputs, membership};
 use crate::observed::ObservedState;
 use crate::operations_record::is_active;
 use crate::record_set::RecordSet;
 
 /// An autoscaler ignores changes up to the number of nodes divided by this.
 pub(super) const TOLERANCE_DIVISOR: u32 = 10;
+/// The advice that makes the nodes count by their present regions.
+const RESET: &str = "run coracle scale off and set the size again";
 
-/// A node that holds replicas, or may get some.
+/// A node that counts for a size, and holds replicas or may get some.
 pub(super) struct Member {
     pub(super) id: u64,
-    pub(super) slot: Option<u32>,
+    pub(super) slot: u32,
     pub(super) zone: String,
     pub(super) is_up: bool,
     is_lost: bool,
@@ -26,89 +28,103 @@ pub(super) struct Member {
 impl Member {
     /// Returns whether the node is outside a cluster of this size.
     pub(super) fn is_beyond(&self, size: u32) -> bool {
-        self.slot.is_some_and(|slot| slot >= size)
+        self.slot >= size
     }
 }
 
-/// The members in one region.
-pub(super) struct Members(pub(super) Vec<Member>);
+/// The members of one size.
+pub(super) struct Members {
+    pub(super) all: Vec<Member>,
+    /// Why there may be a further one.
+    doubt: Option<String>,
+}
 
 impl Members {
     pub(super) fn of(records: &RecordSet, scale: &ScaleRecord, inputs: Inputs<'_>) -> Members {
-        let replicas = records.map.shards.iter().flat_map(|shard| &shard.replicas);
-        let hosts: BTreeSet<u64> = replicas.map(|replica| replica.node).collect();
-        let nodes = records.map.nodes.iter().filter(|node| node.region == scale.region);
-        let members = nodes.filter_map(|node| {
-            let is_lost = inputs.observed.is_node_lost(node, &records.operations, inputs.now);
-            let has_left = match node.state() {
-                NodeState::Decommissioned => true,
-                // It may still owe a backup upload.
-                NodeState::Decommissioning => false,
-                _ => is_lost,
-            };
-            (!has_left || hosts.contains(&node.id)).then(|| Member {
+        let observed = inputs.observed;
+        let member = |node: &v1::Node| {
+            Some(Member {
                 id: node.id,
-                slot: scale.slots.iter().find(|it| it.node == node.id).map(|it| it.slot),
+                slot: membership::slot_of(scale, node.id)?,
                 zone: node.zone.clone(),
-                is_up: inputs.observed.is_available(node.id),
-                is_lost,
+                is_up: observed.is_available(node.id),
+                is_lost: observed.is_node_lost(node, &records.operations, inputs.now),
                 in_service: matches!(node.state(), NodeState::Active | NodeState::Draining),
             })
-        });
-        Members(members.collect())
+        };
+        let doubt = |&v1::Node { id, .. }: &v1::Node| match observed.scale.slots.get(&id) {
+            None if observed.is_available(id) => {
+                format!("n{id} has reported no slot: run it with node.slot")
+            }
+            None => format!("n{id} has reported no slot yet: see coracle node ls"),
+            Some(slot) => format!(
+                "n{id} in slot {slot} may or may not belong to this size: give each autoscaler's \
+                 nodes one region of their own, and if this remains, {RESET}"
+            ),
+        };
+        let all = membership::live_nodes(records, inputs).into_iter().filter_map(member).collect();
+        Members { all, doubt: membership::doubtful(records, scale, inputs).map(doubt) }
     }
 
     /// Returns the smallest size that includes every member.
     pub(super) fn end(&self) -> u32 {
-        self.0.iter().filter_map(|it| it.slot).max().map_or(0, |slot| slot.saturating_add(1))
+        self.all.iter().map(|it| it.slot.saturating_add(1)).max().unwrap_or(0)
     }
 
     /// Returns the slots below `size` that have a reachable node in service.
     pub(super) fn serving(&self, size: u32) -> BTreeSet<u32> {
-        let serving = self.0.iter().filter(|it| it.is_up && it.in_service);
-        serving.filter_map(|it| it.slot).filter(|slot| *slot < size).collect()
+        let serving = self.all.iter().filter(|it| it.is_up && it.in_service);
+        serving.map(|it| it.slot).filter(|slot| *slot < size).collect()
     }
 
     /// Returns the nodes of one step: a multiple of the zones that an autoscaler does not ignore.
     pub(super) fn step(&self, size: u32) -> u32 {
-        let zones: BTreeSet<&str> = self.0.iter().map(|it| it.zone.as_str()).collect();
+        let zones: BTreeSet<&str> = self.all.iter().map(|it| it.zone.as_str()).collect();
         (size / TOLERANCE_DIVISOR + 1).next_multiple_of(zones.len().max(1) as u32)
     }
 
     pub(super) fn has_lost_below(&self, size: u32) -> bool {
-        self.0.iter().any(|it| it.is_lost && !it.is_beyond(size))
+        self.all.iter().any(|it| it.is_lost && !it.is_beyond(size))
     }
 
     /// Returns whether an operator has put a leaving node back into service.
     pub(super) fn is_recalled(&self, scale: &ScaleRecord) -> bool {
         let was_retired = |id: u64| scale.slots.iter().any(|it| it.node == id && it.retired);
-        self.0.iter().any(|it| it.in_service && it.is_beyond(scale.target) && was_retired(it.id))
+        self.all.iter().any(|it| it.in_service && it.is_beyond(scale.target) && was_retired(it.id))
     }
 
-    /// Checks that every member has a slot, and that no two running ones share it.
+    /// Checks that all members are known, and that no two running ones share a slot.
     pub(super) fn check_slots(&self) -> Result<(), String> {
         let mut taken = BTreeSet::new();
-        for Member { id, slot, is_up, .. } in &self.0 {
-            match slot {
-                None => return Err(format!("n{id} has reported no slot: run it with node.slot")),
-                Some(slot) if *is_up && !taken.insert(*slot) => {
-                    return Err(format!("n{id} shares slot {slot}: give it another node.slot"));
-                }
-                Some(_) => {}
-            }
+        if let Some(it) = self.all.iter().find(|it| it.is_up && !taken.insert(it.slot)) {
+            return Err(format!(
+                "n{} shares slot {}: give it another node.slot, or another region and {RESET}",
+                it.id, it.slot
+            ));
         }
-        Ok(())
+        self.doubt.clone().map_or(Ok(()), Err)
     }
 }
 
-/// Records the slots that the region's nodes have reported. A node that has left keeps its slot
-/// until a newer one takes it.
-pub(super) fn record(records: &RecordSet, scale: &mut ScaleRecord, observed: &ObservedState) {
+/// Returns the slots that a node has filled since they were last wanted, even if it is lost by now.
+pub(super) fn filled(scale: &ScaleRecord) -> BTreeSet<u32> {
+    scale.slots.iter().filter(|it| !it.retired).map(|it| it.slot).collect()
+}
+
+/// Records the slots that a size's nodes have reported. A node that has left keeps its slot until a
+/// newer one takes it. A new size begins with all nodes that name its region.
+pub(super) fn record(records: &RecordSet, scale: &mut ScaleRecord, inputs: Inputs<'_>) {
+    let adopts = scale.wanted == 0 || membership::may_adopt(records, scale, inputs);
+    let regions = membership::regions(&records.map, scale);
     let (mut slots, mut taken) = (Vec::new(), BTreeSet::new());
-    for node in records.map.nodes.iter().rev().filter(|node| node.region == scale.region) {
+    for node in records.map.nodes.iter().rev() {
         let known = scale.slots.iter().find(|it| it.node == node.id);
-        let reported = observed.scale.slots.get(&node.id).copied();
-        let Some(slot) = reported.or(known.map(|it| it.slot)) else { continue };
+        let is_adopted = adopts
+            && regions.contains(node.region.as_str())
+            && membership::size_of(records, node.id).is_none();
+        let reported = inputs.observed.scale.slots.get(&node.id).copied();
+        let slot = reported.or(known.map(|it| it.slot));
+        let Some(slot) = slot.filter(|_| known.is_some() || is_adopted) else { continue };
         let is_replaced = !taken.insert(slot) && node.state() == NodeState::Decommissioned;
         if !is_replaced {
             let retired = known.is_some_and(|it| it.retired);

@@ -1,6 +1,7 @@
 //! Tests the decisions about the size, in examples and in random histories.
 
 use coracle_proto::formats::FULLER_RECORDS;
+use coracle_proto::peer::ScaleQuery;
 use coracle_proto::reason::Reason;
 use v1::NodeState::{self, Active, Decommissioned, Decommissioning};
 
@@ -8,6 +9,8 @@ use super::*;
 use crate::decide::operations::hosts_replicas;
 use crate::placement::model::Disk;
 use crate::testing;
+
+mod regions;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 3_600;
@@ -70,6 +73,36 @@ impl World {
             self.observed.scale.watches = self.with(decide).1;
         }
         (self.status().target, self.status().wanted)
+    }
+
+    /// Returns the wanted number that a node passes on.
+    fn signal(&mut self, node: u64, default_nodes: u32) -> Result<u32, String> {
+        let query = ScaleQuery { node, default_nodes };
+        self.with(|records, inputs| signal(records, query, inputs)).map(|it| it.wanted)
+    }
+
+    fn name(&mut self, node: u64, region: &str) {
+        self.records.map.nodes[node as usize - 1].region = region.to_owned();
+    }
+
+    /// Starts a new node, and returns its id if it is admitted.
+    fn join(&mut self, region: &str, slot: u32) -> Result<u64, String> {
+        check_join(&self.records, region, Some(slot))?;
+        let id = self.records.map.nodes.len() as u64 + 1;
+        let (region, zone) = (region.to_owned(), format!("z{}", (slot + 1) % 3));
+        let state = Active.into();
+        self.records.map.nodes.push(v1::Node { id, region, zone, state, ..Default::default() });
+        note_join(&mut self.records, id, Some(slot));
+        self.observed.reported_at.insert(id, self.start);
+        self.observed.scale.slots.insert(id, slot);
+        Ok(id)
+    }
+
+    /// Loses a node, whose replicas the others take.
+    fn lose(&mut self, node: u64) {
+        self.observed.unreachable.insert(node, self.start);
+        let replicas = self.records.map.shards.iter_mut().flat_map(|it| &mut it.replicas);
+        replicas.filter(|it| it.node == node).for_each(|it| it.node = (node + 2) % 6 + 1);
     }
 
     fn status(&self) -> &v1::Scale {
@@ -183,6 +216,60 @@ fn a_busy_cluster_at_its_maximum_is_stalled() {
     world.after(5 * MINUTE);
     assert_eq!(world.after(10 * MINUTE), (6, 6));
     assert!(world.status().stalled && world.status().limit.contains("--max"));
+}
+
+#[test]
+fn the_nodes_that_serve_decide_on_growth_while_one_is_down() {
+    let outages: [fn(&mut World); 3] = [
+        |world| world.lose(6),
+        |world| _ = world.observed.unreachable.insert(2, world.start),
+        |world| {
+            world.lose(1);
+            world.records.map.nodes[0].state = NodeState::Gone.into();
+        },
+    ];
+    for (at, outage) in outages.into_iter().enumerate() {
+        let mut world = World::new(6);
+        world.set(3, 12).unwrap();
+        outage(&mut world);
+        assert_eq!(world.after(7 * HOUR), (6, 6), "outage {at}");
+        assert_eq!(world.status().limit.contains("empty data directory"), at == 2);
+        // Six such nodes would not be busy.
+        world.set_load(660, 100);
+        assert_eq!(world.after(5 * MINUTE), (9, 9), "outage {at}");
+        world.set_load(2_000, 100);
+        for slot in 6..9 {
+            assert_eq!(world.after(HOUR), (9, 9), "slot {slot} has not come");
+            world.join("", slot).unwrap();
+            world.set_load(2_000, 100);
+        }
+        assert_eq!(world.after(5 * MINUTE), (12, 12), "outage {at}");
+    }
+}
+
+#[test]
+fn a_new_controller_continues_the_five_busy_minutes() {
+    let mut world = World::new(6);
+    world.set(3, 12).unwrap();
+    world.set_load(900, 100);
+    world.after(4 * MINUTE);
+    world.observed.scale.watches.clear();
+    world.observed.scale.cpu.clear();
+    assert_eq!(world.after(MINUTE), (6, 6), "no node has reported");
+    world.set_load(900, 100);
+    assert_eq!(world.after(0), (9, 9));
+}
+
+#[test]
+fn without_a_size_only_a_default_gets_an_answer() {
+    let mut world = World::new(6);
+    assert!(world.signal(1, 0).unwrap_err().starts_with("no size is set"));
+    assert_eq!([3, 9].map(|default| world.signal(1, default)), [Ok(6), Ok(9)]);
+    world.name(6, "fra");
+    assert!(world.signal(1, 3).unwrap_err().contains("5 slots may exclude n6"));
+    assert_eq!(world.signal(6, 3), Ok(6));
+    world.observed.scale.slots.remove(&2);
+    assert!(world.signal(6, 3).unwrap_err().contains("may exclude n2"));
 }
 
 #[test]
