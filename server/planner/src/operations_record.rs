@@ -53,8 +53,8 @@ pub struct Operations {
     pub split_load: u64,
     /// `None` means the default.
     pub split_pause_ms: Option<u64>,
-    /// Initial shard count plus operators' splits minus their merges; 0 if unknown. Automatic
-    /// merges never go below it.
+    /// Initial shard count plus operators' splits, but at most what their last merge left; 0 if
+    /// unknown. Automatic merges never go below it.
     pub shards_requested: u64,
     /// Recent operator request ids and their operations, newest last.
     pub requests: Vec<peer::AskedOperation>,
@@ -151,11 +151,9 @@ impl Operations {
         self.split_pause_ms.unwrap_or(SPLIT_PAUSE_MS)
     }
 
-    /// Adjusts the requested shard count.
-    pub(crate) fn adjust_shard_count(&mut self, delta: i64) {
-        if self.shards_requested > 0 {
-            self.shards_requested = self.shards_requested.saturating_add_signed(delta).max(1);
-        }
+    /// Notes an operator's split, if the requested shard count is known.
+    pub(crate) fn raise_shard_count(&mut self) {
+        self.shards_requested += u64::from(self.shards_requested > 0);
     }
 
     /// Returns the running and paused operations.

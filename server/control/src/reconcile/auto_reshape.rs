@@ -2,7 +2,7 @@
 //!
 //! [`AutoSplit`] and [`AutoMerge`] choose the shards. The work then runs as an ordinary operation.
 
-use coracle_proto::v1::SplitBy;
+use coracle_proto::v1::{Shard, SplitBy};
 use coracle_server_planner::decide::auto_merge::{self, AutoMerge};
 use coracle_server_planner::decide::auto_split::{self, AutoSplit};
 use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
@@ -22,15 +22,21 @@ pub(super) struct AutoReshape {
 
 impl Controller {
     pub(super) async fn auto_reshape(&self, records: &RecordSet, state: &mut AutoReshape) {
-        self.auto_split(records, &mut state.splits).await;
+        let due = state.splits.next(records, &self.observed.lock(), Instant::now());
+        for split in due {
+            self.auto_split(records, split, &mut state.splits).await;
+        }
         self.auto_merge(records, &mut state.merges).await;
     }
 
-    /// Starts a split of a large or hot shard, or one for new nodes, if one is due.
-    async fn auto_split(&self, records: &RecordSet, splits: &mut AutoSplit) {
+    /// Starts a split of a large or hot shard, or one for new nodes.
+    async fn auto_split(
+        &self,
+        records: &RecordSet,
+        (shard, by): (Shard, SplitBy),
+        splits: &mut AutoSplit,
+    ) {
         let now = Instant::now();
-        let due = splits.next(records, &self.observed.lock(), now);
-        let Some((shard, by)) = due else { return };
         let at = if by == SplitBy::Unspecified {
             Ok(shard_count::middle(&shard))
         } else {

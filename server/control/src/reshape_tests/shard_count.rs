@@ -42,6 +42,20 @@ fn only_operator_reshapes_change_the_requested_count() {
 }
 
 #[test]
+fn an_operator_merge_lowers_the_count_only_to_the_shards_that_remain() {
+    let mut world = world();
+    let id = world.split();
+    world.run(id);
+    world.records.operations.shards_requested = 2;
+    let undo_id = undo(&mut world, id);
+    world.run(undo_id);
+    assert_eq!(world.records.operations.shards_requested, 2);
+    let merge = begin_merge(&mut world.records, (L, R), 0, world.now_ms).expect("no conflict");
+    world.run(merge);
+    assert_eq!(world.records.operations.shards_requested, 1);
+}
+
+#[test]
 fn active_splits_count_against_the_shard_limit() {
     let mut world = world();
     let shards = &mut world.records.map.shards;

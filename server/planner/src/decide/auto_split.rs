@@ -37,15 +37,16 @@ pub struct AutoSplit {
 }
 
 impl AutoSplit {
-    /// Returns the next shard to split, and the criterion. Without one, the nodes need more shards.
+    /// Returns the next shards to split, each with its criterion. Without one, the nodes need more
+    /// shards.
     pub fn next(
         &mut self,
         records: &RecordSet,
         observed: &ObservedState,
         now: Instant,
-    ) -> Option<(v1::Shard, SplitBy)> {
+    ) -> Vec<(v1::Shard, SplitBy)> {
         if self.checked_at.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
-            return None;
+            return Vec::new();
         }
         self.checked_at = Some(now);
         let hot = hot_shards(records, observed);
@@ -55,10 +56,10 @@ impl AutoSplit {
         }
         let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
         self.refused.retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < BACKOFF);
-        // One at a time, so that the next decision sees the new loads and sizes.
+        // Splits by load or size run one at a time, so that the next decision sees their effect.
         let idle = records.operations.active().next().is_none();
         if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
-            return None;
+            return Vec::new();
         }
         let eligible = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
         let mut shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
@@ -69,15 +70,15 @@ impl AutoSplit {
         };
         if let Some(shard) = shards.iter().find(|shard| is_hot(shard)) {
             self.hot_since.remove(&shard.id);
-            return Some(((*shard).clone(), SplitBy::Load));
+            return vec![((*shard).clone(), SplitBy::Load)];
         }
         let bytes = |shard: &v1::Shard| observed.bytes.get(&shard.id).copied().unwrap_or(0);
-        let largest = shards.iter().copied().max_by_key(|shard| bytes(shard))?;
-        if bytes(largest) >= records.operations.split_bytes() {
-            return Some((largest.clone(), SplitBy::Size));
+        let largest = shards.iter().copied().max_by_key(|shard| bytes(shard));
+        if let Some(shard) = largest.filter(|it| bytes(it) >= records.operations.split_bytes()) {
+            return vec![(shard.clone(), SplitBy::Size)];
         }
-        let widest = shard_count::to_split(records, observed, &shards, now)?;
-        Some((widest.clone(), SplitBy::Unspecified))
+        let widest = shard_count::to_split(records, observed, &shards, now);
+        widest.into_iter().map(|shard| (shard.clone(), SplitBy::Unspecified)).collect()
     }
 
     /// Notes that a shard could not be split.

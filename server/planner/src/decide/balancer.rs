@@ -17,6 +17,7 @@ use v1::{NodeState, OperationKind, OperationState};
 
 use super::operations::OperationSpec;
 use super::planning::{make_plan, moves_of, settings, transfers_of};
+use super::shard_count;
 use super::voters::surplus_moves;
 use crate::observed::ObservedState;
 use crate::operations_record::{Operations, is_active};
@@ -130,6 +131,9 @@ fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_
     let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else {
         return false;
     };
+    if shard_count::delays_balance(records, observed, now) {
+        return false;
+    }
     let plan = make_plan(records, observed, Goal::Balance, now);
     let (moves, transfers) = (moves_of(&plan), transfers_of(&plan));
     if moves.is_empty() {

@@ -7,11 +7,11 @@ use coracle_proto::{peer, v1};
 use v1::{MergeStep, OperationKind, OperationState, SplitStep};
 
 use super::merge_step::{are_colocated, are_neighbours, is_committed};
-use super::operations;
 use super::reshape::{
     ATTEMPTS_MAX, PREPARE_MAX_MS, Precondition, ReshapeChange, attempt_id, find, has_open_moves,
     is_changing, is_inside, must_pace,
 };
+use super::{operations, shard_count};
 use crate::operations_record::has_ended;
 use crate::record_set::{RecordSet, is_voter};
 
@@ -140,7 +140,7 @@ fn apply_split(
             };
             split.set_step(SplitStep::Done);
             if !split.automatic {
-                records.operations.adjust_shard_count(1);
+                records.operations.raise_shard_count();
             }
             let shards = &mut records.map.shards;
             (shards[index].end, shards[index].epoch) = (split.at, *epoch);
@@ -224,7 +224,10 @@ fn apply_merge(
             records.map.shards[left].epoch = *epoch;
             merge.set_step(MergeStep::Done);
             if !merge.automatic {
-                records.operations.adjust_shard_count(-1);
+                // Shards that were split automatically may make up for this one.
+                let remaining = shard_count::present(records);
+                let requested = &mut records.operations.shards_requested;
+                *requested = remaining.min(*requested);
             }
             finish(operation, OperationState::Done, String::new(), now_ms);
         }

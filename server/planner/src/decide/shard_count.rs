@@ -1,24 +1,27 @@
 //! Decides how many shards the nodes need, so that each of them leads some.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_proto::limits::SHARDS_MAX;
 use coracle_proto::{formats, layout, v1};
 use tokio::time::Instant;
-use v1::NodeState;
+use v1::{NodeState, OperationState};
 
 use crate::observed::ObservedState;
 use crate::record_set::RecordSet;
 
 /// Shards for each node. One more leader than the others then means a quarter more work.
 const PER_NODE: u64 = 4;
-/// Shards per node with which the requested count is left alone.
-const PER_NODE_ENOUGH: u64 = 3;
+/// The fewest nodes that need more shards. Fewer have at least three each of the default count.
+const NODES_MIN: u64 = 6;
 /// The default count. Whoever asks for fewer means it.
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
 const SPLIT_AFTER: Duration = Duration::from_secs(120);
+/// Splits that start together: half of all that may run, so that an operator can start some too.
+const TOGETHER_MAX: u64 = 8;
 
 /// Returns the fewest shards that the cluster should have; 0 if the requested count is unknown.
 pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
@@ -39,25 +42,56 @@ pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant)
             u64::from(counts);
     }
     let nodes = regions.into_values().max().unwrap_or(0);
-    match nodes * PER_NODE_ENOUGH > requested {
-        true => (nodes * PER_NODE).min(SHARDS_MAX as u64),
-        false => requested,
-    }
+    let needed = if nodes < NODES_MIN { 0 } else { nodes * PER_NODE };
+    needed.min(SHARDS_MAX as u64).max(requested)
 }
 
-/// Returns the widest of `candidates`, if the nodes need another shard.
+/// Returns the number of data shards.
+pub(super) fn present(records: &RecordSet) -> u64 {
+    records.map.shards.iter().filter(|shard| shard.id != 0).count() as u64
+}
+
+/// Returns the widest of `candidates`, as far as the nodes need further shards.
 pub(super) fn to_split<'a>(
     records: &RecordSet,
     observed: &ObservedState,
     candidates: &[&'a v1::Shard],
     now: Instant,
-) -> Option<&'a v1::Shard> {
-    let (_, since) = observed.nodes.as_ref()?;
-    let shards = records.map.shards.iter().filter(|shard| shard.id != 0).count() as u64;
+) -> Vec<&'a v1::Shard> {
+    let mut widest = candidates.to_vec();
+    widest.sort_by_key(|shard| Reverse((last_offset(shard), shard.start)));
+    // Narrower shards wait for the halves of the widest one.
+    let half = widest.first().map_or(0, |shard| last_offset(shard) / 2);
+    widest.retain(|shard| last_offset(shard) >= half);
+    widest.truncate(splits_due(records, observed, now).min(TOGETHER_MAX) as usize);
+    widest
+}
+
+/// Returns whether balancing should wait for splits, after which it would have to run again. It
+/// does not wait for splits that cannot start or have failed.
+pub(super) fn delays_balance(records: &RecordSet, observed: &ObservedState, now: Instant) -> bool {
+    let last = records.operations.list.iter().rev().find(|it| it.split.is_some());
+    splits_due(records, observed, now) > 0
+        && observed.is_stable(records, now)
+        && observed.full.is_empty()
+        && observed.split_refusals.is_empty()
+        && last.is_none_or(|it| it.state() == OperationState::Done)
+}
+
+/// Returns the number of shards that the nodes lack, once they are here to stay.
+fn splits_due(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
+    let sizes = &observed.scale.watches;
+    let has_size =
+        !sizes.is_empty() && sizes.values().all(|it| it.status.serving == it.status.target);
+    let is_settled =
+        |(_, since): &(_, Instant)| has_size || now.duration_since(*since) >= SPLIT_AFTER;
     let floor = floor(records, observed, now);
-    let is_due = floor > shards.max(records.operations.shards_requested)
-        && now.duration_since(*since) >= SPLIT_AFTER;
-    candidates.iter().copied().filter(|_| is_due).max_by_key(|shard| last_offset(shard))
+    match observed.nodes.as_ref().is_some_and(is_settled)
+        && floor > records.operations.shards_requested
+    {
+        true => floor.saturating_sub(present(records)),
+        false => 0,
+    }
 }
 
 /// Returns the middle of a shard's arc. Keys are hashed, so it halves even future data.
@@ -72,6 +106,7 @@ fn last_offset(shard: &v1::Shard) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::decide::balancer;
     use crate::testing;
 
     fn cluster(requested: u64, nodes: u64) -> RecordSet {
@@ -84,9 +119,15 @@ mod tests {
     #[test]
     fn only_a_default_or_larger_count_follows_the_nodes() {
         let of = |records: &RecordSet| floor(records, &ObservedState::default(), Instant::now());
-        for (requested, nodes, shards) in
-            [(16, 5, 16), (16, 6, 24), (16, 20, 80), (15, 20, 15), (64, 21, 64), (0, 9, 0)]
-        {
+        for (requested, nodes, shards) in [
+            (16, 5, 16),
+            (16, 6, 24),
+            (16, 20, 80),
+            (15, 20, 15),
+            (18, 6, 24),
+            (64, 9, 64),
+            (0, 9, 0),
+        ] {
             assert_eq!(of(&cluster(requested, nodes)), shards, "{requested} on {nodes} nodes");
         }
         let mut records = cluster(16, 9);
@@ -103,12 +144,48 @@ mod tests {
     }
 
     #[test]
-    fn the_widest_shard_is_halved_once_the_nodes_have_settled() {
+    fn the_widest_shards_are_halved_together_once_the_nodes_have_settled() {
+        let (records, start) = (cluster(22, 6), Instant::now());
+        let mut observed = ObservedState { nodes: Some((Vec::new(), start)), ..Default::default() };
+        let shard = |start: u64, end: u64| v1::Shard { start, end, ..Default::default() };
+        let (narrow, wide) = (shard(0, 1 << 60), shard(1 << 63, 0));
+        let (second, third) = (shard(1 << 60, 7 << 60), shard(1 << 60, 6 << 60));
+        let points = |observed: &ObservedState, candidates: &[&v1::Shard], now| -> Vec<u64> {
+            to_split(&records, observed, candidates, now).into_iter().map(middle).collect()
+        };
+        let (all, later) = ([&third, &wide, &narrow, &second], start + SPLIT_AFTER);
+        assert!(points(&observed, &all, start).is_empty());
+        assert_eq!(points(&observed, &all, later), [3 << 62, 1 << 62]);
+        assert_eq!(points(&observed, &[&narrow, &wide], later), [3 << 62]);
+        let size = observed.scale.watches.entry(String::new()).or_default();
+        (size.status.target, size.status.serving) = (6, 6);
+        assert_eq!(points(&observed, &all, start).len(), 2, "a size that is set has been reached");
+    }
+
+    #[test]
+    fn the_balancer_waits_for_due_splits_unless_they_fail() {
         let (records, start) = (cluster(16, 6), Instant::now());
-        let observed = ObservedState { nodes: Some((Vec::new(), start)), ..Default::default() };
-        let narrow = v1::Shard { id: 1, start: 0, end: 1 << 62, ..Default::default() };
-        let wide = v1::Shard { id: 2, start: 1 << 63, end: 0, ..Default::default() };
-        let at = |now| to_split(&records, &observed, &[&wide, &narrow], now).map(middle);
-        assert_eq!((at(start), at(start + SPLIT_AFTER)), (None, Some(3 << 62)));
+        let observed = ObservedState {
+            nodes: Some((Vec::new(), start)),
+            bytes: (0..=16).map(|shard| (shard, 1 << 20)).collect(),
+            reported_at: (1..=6).map(|node| (node, start)).collect(),
+            ..Default::default()
+        };
+        let balances = |change: fn(&mut RecordSet, &mut ObservedState)| {
+            let (mut records, mut observed) = (records.clone(), observed.clone());
+            change(&mut records, &mut observed);
+            balancer::schedule(&mut records, &observed, start + SPLIT_AFTER, 1_000_000)
+        };
+        assert!(!balances(|_, _| ()));
+        assert!(balances(|records, _| records.operations.shards_requested = 15));
+        assert!(balances(|_, observed| _ = observed.split_refusals.insert(1, "why".to_owned())));
+        assert!(balances(|records, _| {
+            let (split, state) = (Some(v1::ShardSplit::default()), OperationState::Failed.into());
+            records.operations.list.push(v1::ClusterOperation {
+                split,
+                state,
+                ..Default::default()
+            });
+        }));
     }
 }

@@ -38,7 +38,7 @@ fn first_choice(
 ) -> Option<(u64, (u64, SplitBy))> {
     (0..seconds).find_map(|second| {
         let next = splits.next(records, observed, from + Duration::from_secs(second));
-        next.map(|(shard, by)| (second, (shard.id, by)))
+        next.first().map(|(shard, by)| (second, (shard.id, *by)))
     })
 }
 
