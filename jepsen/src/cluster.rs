@@ -11,6 +11,7 @@ mod buckets;
 pub mod clock;
 pub mod cpu;
 pub mod failpoints;
+mod http;
 mod long_jobs;
 pub mod exec;
 pub mod net;

@@ -1,9 +1,10 @@
 //! Runs a seed of `sim --scaling`: the number of nodes or of voters changes under load, while nodes
-//! crash one at a time, the controller most often.
+//! crash one at a time, the controller most often. Their region may be named or renamed meanwhile.
 //!
 //! No request may fail, no shard may lose tolerance, and all invariants must hold.
 
 mod autoscaler;
+mod rollout;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ use crate::disaster::{eventually, text};
 use crate::invariant::{arcs_tile, replicas_agree};
 use crate::progress::{self, PATIENCE};
 use autoscaler::Autoscaler;
+use rollout::Rollout;
 
 /// Few calls, because a run lasts minutes.
 pub(super) const LOAD: Load = Load { keys: 8, value_bytes: 0, pause_ms_max: 1_500, open_max: 2 };
@@ -53,6 +55,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// Time for one change, beyond the pause.
 const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 const CRASHES_PER_STEP: usize = 2;
+/// Time for a node to restart and catch up, before another one goes down.
+const RECOVERY: Duration = Duration::from_secs(2);
 
 /// The state of a run.
 struct Story<'a> {
@@ -66,6 +70,11 @@ struct Story<'a> {
     crashed: Cell<Option<usize>>,
     /// The number of voters that every data shard must keep, in as many zones as there are.
     voters_min: Cell<usize>,
+    /// The region with which a node starts.
+    region: Cell<&'static str>,
+    /// Whether the voters must always be in different zones. While a region has two names, the
+    /// cluster takes each of its zones for two, and it corrects the placement only afterwards.
+    keeps_zones: Cell<bool>,
     counts: RefCell<BTreeMap<String, u64>>,
 }
 
@@ -94,6 +103,8 @@ pub(super) async fn execute(run: &mut Run, kind: Scaling) {
         pods: Cell::new(pods),
         crashed: Cell::new(None),
         voters_min: Cell::new(FEW),
+        region: Cell::new(""),
+        keeps_zones: Cell::new(true),
         counts: RefCell::default(),
     };
     let result = Box::pin(story.tell(kind)).await;
@@ -157,10 +168,13 @@ impl Story<'_> {
         let autoscaler = Autoscaler::new(self);
         let steps = async {
             for size in [MANY, FEW, MANY] {
-                self.step(&format!("{size} nodes"), async || {
+                let rollout = self.begin_rollout().await;
+                self.step(&format!("{size} nodes"), rollout, async || {
                     // Repeated, because a crash may cancel a shrink.
                     let (admin, count) = (self.operator.admin(), size as u32);
-                    admin.set_scale("", count, count, false).await.map_err(text)?;
+                    let scales = admin.scales().await.map_err(text)?;
+                    let region = scales.first().map_or(self.region.get(), |it| it.region.as_str());
+                    admin.set_scale(region, count, count, false).await.map_err(text)?;
                     autoscaler.has_seen(size)?;
                     if size == FEW { Ok(()) } else { self.is_grown(&autoscaler) }
                 })
@@ -187,7 +201,7 @@ impl Story<'_> {
     async fn change_voters(&self) -> Result<(), String> {
         for voters in [5, 1, FEW] {
             self.voters_min.set(self.voters_min.get().min(voters));
-            self.step(&format!("{voters} voters"), async || {
+            self.step(&format!("{voters} voters"), Rollout::default(), async || {
                 self.operator.admin().set_voters(voters as u32, false).await.map_err(text)?;
                 let map = self.map().ok_or("no node has a map")?;
                 let mut shards = map.shards().iter();
@@ -202,10 +216,11 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Repeats `attempt` until it succeeds, among crashes.
+    /// Repeats `attempt` until it succeeds, among crashes and the rest of a rollout.
     async fn step(
         &self,
         goal: &str,
+        rollout: Rollout,
         attempt: impl AsyncFn() -> Result<(), String>,
     ) -> Result<(), String> {
         self.run.trace.event(format_args!("the cluster is asked for {goal}"));
@@ -221,8 +236,11 @@ impl Story<'_> {
             is_reached.set(true);
             Ok(())
         };
-        let (reached, ()) = futures_util::future::join(reach, self.crash_until(&is_reached)).await;
-        reached
+        let disturb = async {
+            self.crash_until(&is_reached).await;
+            self.finish_rollout(rollout).await;
+        };
+        futures_util::future::join(reach, disturb).await.0
     }
 
     /// Crashes a few nodes, each after the one before is back.
@@ -244,7 +262,7 @@ impl Story<'_> {
             cluster.crash(at, how, Loss::All);
             sleep(Duration::from_millis(self.below(3_000))).await;
             self.crashed.set(None);
-            sleep(Duration::from_secs(2)).await;
+            sleep(RECOVERY).await;
         }
     }
 
@@ -279,19 +297,19 @@ impl Story<'_> {
     async fn sample(&self) -> String {
         loop {
             self.run.monitor.borrow_mut().sample(&self.run.cluster);
-            if let Some(why) = self.map().and_then(|map| self.lost_tolerance(&map)) {
+            if let Some(why) = self.lost_tolerance(self.keeps_zones.get()) {
                 return format!("scaling lowers neither node nor zone tolerance: {why}");
             }
             sleep(INTERVAL).await;
         }
     }
 
-    fn lost_tolerance(&self, map: &ShardMap) -> Option<String> {
-        let least = self.voters_min.get();
+    fn lost_tolerance(&self, of_zones: bool) -> Option<String> {
+        let (map, least) = (self.map()?, self.voters_min.get());
         let weak = map.shards().iter().find(|shard| {
             let nodes = shard.voters().filter_map(|voter| map.node(voter.node));
             let zones: BTreeSet<&str> = nodes.map(|node| node.zone.as_str()).collect();
-            shard.voters().count() < least || zones.len() < least.min(FEW)
+            shard.voters().count() < least || (of_zones && zones.len() < least.min(FEW))
         })?;
         Some(format!("shard {} has {:?}", weak.id, weak.replicas))
     }
@@ -303,8 +321,26 @@ impl Story<'_> {
             if reader.read_all().await { Ok(()) } else { Err("a read has failed".to_owned()) }
         })
         .await?;
+        let has_zones = async || self.lost_tolerance(true).map_or(Ok(()), Err);
+        eventually("the voters are in different zones", has_zones).await?;
         eventually("at the end", async || arcs_tile::check(cluster).map_or(Ok(()), Err)).await?;
         replicas_agree::check(cluster, PATIENCE).await.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Writes one key of every data shard.
+    async fn write_to_all_shards(&self) -> Result<(), String> {
+        let map = self.map().ok_or("no node has a map")?;
+        let keyspace = map.keyspace("default").ok_or("there is no default keyspace")?;
+        for shard in map.shards() {
+            let mut keys = (0_u64..).map(|number| format!("after-removal/{number}"));
+            let key = keys.find(|key| map.locate_key(keyspace, key.as_bytes()).id == shard.id);
+            let put = async || {
+                let key = key.clone().unwrap_or_default();
+                self.operator.put(key, "v").await.map(drop).map_err(text)
+            };
+            eventually(&format!("shard {} takes a write after a removal", shard.id), put).await?;
+        }
+        Ok(())
     }
 
     /// Returns the newest shard map.

@@ -64,7 +64,8 @@ impl Required {
         } else if let Some(kind) = params.scaling {
             all.successes = SUCCESSES_MIN;
             all.events = vec!["controller crash", "node crash"];
-            all.events.extend((is_large && kind == Scaling::Nodes).then_some("volume deleted"));
+            let rare = ["volume deleted", "region named", "region renamed"];
+            all.events.extend(rare.into_iter().filter(|_| is_large && kind == Scaling::Nodes));
         } else if params.disaster == Some(Disaster::Composed) {
             all.events = composed::MAIN_EVENTS.into();
             all.events.extend(composed::RARE_EVENTS.into_iter().filter(|_| is_large));

@@ -1,20 +1,18 @@
 //! Models an autoscaler that obeys the wanted number late, and checks that neither the number nor
-//! the late removal excludes a node with a replica.
+//! the late removal excludes a node with a replica. Every shard must take a write after a removal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::{INTERVAL, Story};
+use super::{FEW, INTERVAL, Story};
 
 /// Part of the pause that a removal leaves for clock drift and for stopping the nodes.
 const MARGIN: Duration = Duration::from_secs(8);
 /// The longest delay of new nodes. A longer one would only cost time.
 const GROWTH_DELAY_MS_MAX: u64 = 5_000;
-/// Time after which a poll counts as unanswered.
-const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The autoscaler of one run.
 pub(super) struct Autoscaler<'a> {
@@ -43,14 +41,13 @@ impl<'a> Autoscaler<'a> {
 
     /// Polls the wanted number until it excludes a node with a replica.
     pub(super) async fn poll(&self) -> String {
-        let (story, admin) = (self.story, self.story.operator.admin());
+        let story = self.story;
         // A change is no older than this, so a delay from here is at most as long as it was drawn.
         let mut unchanged_at = Instant::now();
         loop {
             sleep(INTERVAL).await;
             let (asked_at, before) = (Instant::now(), story.holders());
-            let Ok(Ok(scales)) = timeout(POLL_TIMEOUT, admin.scales()).await else { continue };
-            let Some(wanted) = scales.first().map(|scale| scale.wanted as usize) else { continue };
+            let Some(wanted) = self.ask().await else { continue };
             // The answer held at some moment between the two looks.
             let after = story.holders();
             if let Some(slot) = before.intersection(&after).find(|slot| **slot >= wanted) {
@@ -66,7 +63,18 @@ impl<'a> Autoscaler<'a> {
         }
     }
 
-    /// Sets the number of pods when it is due, until that removes a node with a replica.
+    /// Asks any running node for the wanted number, as the chart's Service does.
+    async fn ask(&self) -> Option<usize> {
+        let cluster = &self.story.run.cluster;
+        let at = self.story.below(cluster.len() as u64) as usize;
+        let at = (at..cluster.len()).chain(0..at).find(|at| cluster.node(*at).is_some())?;
+        let body = cluster.http_get(at, &format!("/scale?default={FEW}")).await.ok()?;
+        let sizes: serde_json::Value = serde_json::from_str(&body).ok()?;
+        Some(sizes["wanted"].as_u64()? as usize)
+    }
+
+    /// Sets the number of pods when it is due, until that removes a node with a replica, or stops a
+    /// shard.
     pub(super) async fn obey(&self) -> String {
         let story = self.story;
         loop {
@@ -77,7 +85,16 @@ impl<'a> Autoscaler<'a> {
                 return format!("a late removal meets only empty nodes: slot {slot} has a replica");
             }
             story.run.trace.event(format_args!("the autoscaler runs {size} pods"));
-            story.count(if size < story.pods.replace(size) { "scale in" } else { "scale out" });
+            let removed = size..story.pods.replace(size);
+            story.count(if removed.is_empty() { "scale out" } else { "scale in" });
+            while removed.clone().any(|at| story.run.cluster.node(at).is_some()) {
+                sleep(INTERVAL).await;
+            }
+            if !removed.is_empty()
+                && let Err(why) = story.write_to_all_shards().await
+            {
+                return why;
+            }
             self.pending.borrow_mut().pop_front();
         }
     }
