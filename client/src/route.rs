@@ -398,10 +398,13 @@ impl RouteTable {
             |replica: &&shard_map::Replica| !replica.joining && replica.role != ReplicaRole::Newer;
         let readable = replicas.filter(can_be_read).filter_map(|replica| {
             let node = map.node(replica.node).filter(|node| serves_reads(node.state))?;
+            let is_in_region = region.is_none_or(|region| node.region == region);
+            // Another region may have a zone of the same name.
+            let is_abroad = !is_in_region && !node.region.is_empty();
             Some(ReadableReplica {
                 node: node.id,
-                is_in_zone: zone.is_none_or(|zone| node.zone == zone),
-                is_in_region: region.is_none_or(|region| node.region == region),
+                is_in_zone: zone.is_none_or(|zone| node.zone == zone && !is_abroad),
+                is_in_region,
                 is_leader: leader == Some(node.id),
             })
         });

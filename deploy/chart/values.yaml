@@ -29,7 +29,7 @@ autoscaling:
 bootstrap: false
 
 # For one cluster in several regions, with a release in each: see docs/regions.md.
-# This release's region, such as fra. A node's region can be set only once.
+# This release's region, such as fra.
 region: ""
 # The longest round trip between two regions, such as 100ms. Give all releases the same.
 roundTrip: ""

@@ -4,6 +4,7 @@
 //! A layout lists the regions with voters first, in the order in which leaders prefer them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use crate::limits::check_learners;
 use crate::v1::{self, NodeState, RegionReplicas, ReplicaRole, Survive};
@@ -13,6 +14,44 @@ pub const DEFAULT_RING: &str = "default";
 
 /// Zones, or regions, that a majority needs to outlast the loss of any one.
 const DOMAINS_MIN: usize = 3;
+
+/// A zone. Zones of one name in two regions are different zones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Zone<'a> {
+    /// The region that contains it; empty if none of its nodes names one.
+    pub region: &'a str,
+    /// Its name within the region.
+    pub name: &'a str,
+}
+
+/// Writes `a of fra`, or `a` without a region.
+impl fmt::Display for Zone<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.region {
+            "" => f.write_str(self.name),
+            region => write!(f, "{} of {region}", self.name),
+        }
+    }
+}
+
+/// Returns the zone of each node, by its id.
+///
+/// A node without a region shares the zone of the first node that has a region and the same name of
+/// a zone. Otherwise each zone would count as two while its nodes get their region one by one.
+pub fn zones<'a>(nodes: impl IntoIterator<Item = &'a v1::Node> + Clone) -> BTreeMap<u64, Zone<'a>> {
+    let mut first: BTreeMap<&str, &str> = BTreeMap::new();
+    for node in nodes.clone().into_iter().filter(|it| !it.region.is_empty() && !has_left(it)) {
+        first.entry(&node.zone).or_insert(&node.region);
+    }
+    let zone = |node: &'a v1::Node| {
+        let region = match node.region.as_str() {
+            "" => first.get(node.zone.as_str()).copied().unwrap_or_default(),
+            region => region,
+        };
+        (node.id, Zone { region, name: &node.zone })
+    };
+    nodes.into_iter().map(zone).collect()
+}
 
 /// Returns the layout of the ring `default`; empty if it has none.
 pub fn of(map: &v1::ShardMap) -> &[RegionReplicas] {
@@ -142,22 +181,13 @@ pub fn check_nodes(layout: &[RegionReplicas], nodes: &[v1::Node]) -> Result<(), 
     Ok(())
 }
 
-/// Checks that a node may name `region` for its `zone`, given the other nodes of the map.
-pub fn check_region(map: &v1::ShardMap, id: u64, zone: &str, region: &str) -> Result<(), String> {
+/// Checks that the map can hold a node's `region`. Nodes before version 4 would drop it.
+pub fn check_region(map: &v1::ShardMap, region: &str) -> Result<(), String> {
     if region.is_empty() {
         return Ok(());
     }
     let (active, needed) = (map.active_version, crate::formats::FULLER_RECORDS);
-    crate::formats::require(active, needed, "a node's region").map_err(|fault| fault.message)?;
-    let mut others = map.nodes.iter().filter(|it| it.id != id && !has_left(it) && it.zone == zone);
-    match others.find(|other| !other.region.is_empty() && other.region != region) {
-        None => Ok(()),
-        Some(other) => Err(format!(
-            "zone {zone} is in region {}, as n{} says, and cannot be in {region} too: give the \
-             nodes of each region their own --zone",
-            other.region, other.id
-        )),
-    }
+    crate::formats::require(active, needed, "a node's region").map_err(|fault| fault.message)
 }
 
 fn has_left(node: &v1::Node) -> bool {
@@ -322,13 +352,26 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_has_one_region_from_version_4_on() {
+    fn a_region_needs_version_4() {
         let mut map = map_with(&[]);
-        assert_eq!(check_region(&map, 7, "z1", "a"), Ok(()));
-        assert!(check_region(&map, 7, "z1", "b").unwrap_err().contains("is in region a"));
+        assert_eq!(check_region(&map, "a"), Ok(()));
         map.active_version = 3;
-        assert!(check_region(&map, 7, "z1", "a").unwrap_err().contains("upgrade finalize"));
-        assert_eq!(check_region(&map, 7, "z1", ""), Ok(()));
+        assert!(check_region(&map, "a").unwrap_err().contains("upgrade finalize"));
+        assert_eq!(check_region(&map, ""), Ok(()));
+    }
+
+    #[test]
+    fn a_zone_is_known_by_its_region_and_name() {
+        let node = |((region, zone), id): ((&str, &str), u64)| v1::Node {
+            id,
+            zone: zone.to_owned(),
+            region: region.to_owned(),
+            ..Default::default()
+        };
+        let labels = [("", "a"), ("fra", "a"), ("ams", "a"), ("", "b")];
+        let nodes: Vec<v1::Node> = labels.into_iter().zip(1_u64..).map(node).collect();
+        let found: Vec<String> = zones(&nodes).values().map(Zone::to_string).collect();
+        assert_eq!(found, ["a of fra", "a of fra", "a of ams", "b"]);
     }
 
     #[test]

@@ -759,7 +759,7 @@ type Node struct {
 	JoinNonce uint64 `protobuf:"varint,8,opt,name=join_nonce,json=joinNonce,proto3" json:"join_nonce,omitempty"`
 	// Share of replicas in thousandths of the default; 0 means 1,000.
 	Weight uint32 `protobuf:"varint,9,opt,name=weight,proto3" json:"weight,omitempty"`
-	// The region that contains its zone; empty if it names none. Set once. Needs active version 4.
+	// The region that contains its zone; empty if it names none. Needs active version 4.
 	Region        string `protobuf:"bytes,10,opt,name=region,proto3" json:"region,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -179,6 +179,13 @@ fn only_serving_nodes_have_readable_replicas() {
     assert_eq!(actual, [(A, false, true), (B, true, false)], "voters and learners alike");
     let anywhere = routes.table().readable_replicas(SHARD, None, None);
     assert!(anywhere.iter().all(|entry| entry.is_in_zone), "without a zone all are near");
+    for (region, is_near) in [("", true), ("fra", true), ("ams", false)] {
+        wire.epoch += 1;
+        wire.nodes[1].region = region.to_owned();
+        routes.install(&wire).expect("a map");
+        let readable = routes.table().readable_replicas(SHARD, Some("z2"), Some("fra"));
+        assert_eq!(readable[1].is_in_zone, is_near, "z2 of {region:?}");
+    }
     // A joining replica serves no reads, whatever its node's state.
     wire.epoch += 1;
     for shard in &mut wire.shards {

@@ -2707,7 +2707,7 @@ pub struct Node {
     /// Share of replicas in thousandths of the default; 0 means 1,000.
     #[prost(uint32, tag = "9")]
     pub weight: u32,
-    /// The region that contains its zone; empty if it names none. Set once. Needs active version 4.
+    /// The region that contains its zone; empty if it names none. Needs active version 4.
     #[prost(string, tag = "10")]
     pub region: ::prost::alloc::string::String,
 }

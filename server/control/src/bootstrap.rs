@@ -137,7 +137,7 @@ pub fn store_new_plan(
 
 fn check_and_store(store: &dyn IdentityStore, plan: &v1::ShardMap) -> Result<(), InitError> {
     for node in &plan.nodes {
-        layout::check_region(plan, node.id, &node.zone, &node.region).map_err(InitError::Failed)?;
+        layout::check_region(plan, &node.region).map_err(InitError::Failed)?;
     }
     if !plan.rings.is_empty() {
         layout::check_nodes(layout::of(plan), &plan.nodes).map_err(InitError::Failed)?;
@@ -519,9 +519,10 @@ fn first_map(
 }
 
 fn first_placement(nodes: &[v1::Node], shards: usize, options: &InitOptions) -> Vec<Vec<NodeId>> {
+    let zones = layout::zones(nodes);
     let candidate = |node: &v1::Node| Candidate {
         node: NodeId(node.id),
-        zone: node.zone.clone(),
+        zone: zones[&node.id].to_string(),
         region: node.region.clone(),
     };
     let settings = PlanSettings {

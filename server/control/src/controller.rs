@@ -258,13 +258,6 @@ impl Controller {
             );
             return refused_for(Reason::Conflict, &why);
         }
-        // Only a refusal with a reason appears in the joining node's log.
-        let cached = self.map.current().map(|map| map.to_proto());
-        if let Some(Err(why)) =
-            cached.map(|it| layout::check_region(&it, 0, &from.zone, &from.region))
-        {
-            return refused_for(Reason::Conflict, &why);
-        }
         let changed = self.records.change_all(|records| {
             let is_needed = scale::check_join(records, &from.region, join.slot);
             let (map, ids) = (&mut records.map, &mut records.ids);
@@ -279,7 +272,7 @@ impl Controller {
             if map.nodes.iter().any(|node| node.join_nonce == from.start_count) {
                 return Ok(false);
             }
-            is_needed.and_then(|()| layout::check_region(map, 0, &from.zone, &from.region))?;
+            is_needed.and_then(|()| layout::check_region(map, &from.region))?;
             map.nodes.push(v1::Node {
                 id: ids.next_node,
                 address: from.address.clone(),
@@ -384,7 +377,6 @@ impl Controller {
             )
             .await;
             self.refresh_addresses(&records.map).await;
-            self.record_regions(&records.map).await;
             // A leader keeps its role without a quorum. See `map_to_relay` for the danger.
             if self.host.group(META_SHARD).is_some_and(|group| !group.leads_without_quorum()) {
                 sending.extend(self.push_map(&records.map, &mut in_flight));
@@ -550,20 +542,22 @@ impl Controller {
         run_on_peer(&*self.commands, NodeId(node), Kind::Create(create), COMMAND_TIMEOUT).await
     }
 
-    /// Records the new addresses, zones and versions of nodes that restarted.
+    /// Records the new addresses, zones, regions and versions of nodes that restarted.
     async fn refresh_addresses(&self, map: &v1::ShardMap) {
         let peer = self.commands.known_nodes();
         let moved = |node: &v1::Node| {
             let peer = peer.iter().find(|peer| peer.node == node.id)?;
-            // A zone of another region is not recorded.
-            let fits = layout::check_region(map, node.id, &peer.zone, &node.region).is_ok();
-            let zone = if fits { &peer.zone } else { &node.zone };
+            // The file of peers has no regions, so an empty one may just be unknown.
+            let is_named =
+                !peer.region.is_empty() && layout::check_region(map, &peer.region).is_ok();
+            let region = if is_named { &peer.region } else { &node.region };
             let same = peer.address == node.address
                 && peer.peer_address == node.peer_address
                 && peer.http_address == node.http_address
-                && *zone == node.zone
+                && peer.zone == node.zone
+                && *region == node.region
                 && (peer.version.is_empty() || peer.version == node.version);
-            (!same).then(|| peer::KnownNode { zone: zone.clone(), ..peer.clone() })
+            (!same).then(|| peer::KnownNode { region: region.clone(), ..peer.clone() })
         };
         if map.nodes.iter().all(|node| moved(node).is_none()) {
             return;
@@ -576,6 +570,7 @@ impl Controller {
                     node.peer_address = peer.peer_address;
                     node.http_address = peer.http_address;
                     node.zone = peer.zone;
+                    node.region = peer.region;
                     if !peer.version.is_empty() {
                         node.version = peer.version;
                     }

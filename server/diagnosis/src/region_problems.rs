@@ -1,7 +1,7 @@
 //! Finds lost regions, shards and leaders that are not where the layout wants them, and regions that
 //! are too distant for the timeouts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::layout;
 use coracle_proto::v1::{self, NodeState, OperationState, Severity};
@@ -17,7 +17,7 @@ const DOWN_AFTER_MS: u64 = 300_000;
 
 pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     let Some(map) = &view.snapshot.map else { return };
-    unrecorded_regions(view, map, findings);
+    unused_regions(view, map, findings);
     let regions = Regions::of_view(view);
     let holds_replicas =
         |it: &&Region| it.nodes.iter().any(|node| !view.shards_on(*node).is_empty());
@@ -43,22 +43,29 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
     }
 }
 
-/// Reports the nodes whose region the cluster has not accepted.
-fn unrecorded_regions(view: &View<'_>, map: &v1::ShardMap, findings: &mut Findings) {
-    for (id, status) in view.reports() {
-        let Some(named) = status.node.as_ref().filter(|it| !it.region.is_empty()) else { continue };
-        let why = match region_of(view, id) {
-            recorded if recorded.is_empty() || recorded == named.region => {
-                layout::check_region(map, id, &named.zone, &named.region).err()
-            }
-            recorded => Some(format!("it was in {recorded} first, and a region is set once")),
-        };
-        if let Some(why) = why {
-            let evidence = format!("n{id} names region {} in vain: {why}", named.region);
-            let advice =
-                format!("unless an upgrade is under way, correct --region or --zone of n{id}");
-            findings.add(Draft::new(Problem::SettingsDiffer, id, evidence).advice(advice));
+/// Reports the empty nodes whose region rules them out, as a mistyped one does.
+fn unused_regions(view: &View<'_>, map: &v1::ShardMap, findings: &mut Findings) {
+    let (wanted, abroad) = (layout::of(map), layout::nodes_abroad(map));
+    let mut unused: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    for id in view.members_in(NodeState::Active) {
+        let region = layout::region_of(map, id);
+        let is_unlisted = !wanted.is_empty() && wanted.iter().all(|it| it.region != region);
+        let is_idle = view.shards_on(id).is_empty() && !view.is_down(id);
+        if is_idle && (is_unlisted || abroad.contains(&id)) {
+            unused.entry(region).or_default().push(id);
         }
+    }
+    for (region, nodes) in unused {
+        let place = match region {
+            "" => "without a region".to_owned(),
+            region => format!("in region {region}"),
+        };
+        let evidence =
+            format!("the ring keeps no replicas on nodes {place}: {}", node_list(&nodes));
+        let advice = "restart a node with another --region, name its region with coracle ring \
+                      set, or decommission it";
+        let draft = Draft::new(Problem::SettingsDiffer, nodes[0], evidence);
+        findings.add(draft.severity(Severity::Info).advice(advice));
     }
 }
 
@@ -90,11 +97,25 @@ fn layout_unmet(
     // Only the controller knows the operations, but every node sees their replicas.
     let is_moving = view.snapshot.operations.iter().any(|it| it.state() == OperationState::Running)
         || map.shards.iter().flat_map(|shard| &shard.replicas).any(|it| it.becomes_voter);
-    findings.add(match is_moving {
-        true => {
+    let is_short = |wanted: &&v1::RegionReplicas| {
+        let there = view.members.values().filter(|node| node.region == wanted.region);
+        let staying = there.filter(|it| it.state() != NodeState::Decommissioning);
+        staying.filter(|node| !is_lost(node.id)).count() < wanted.voters as usize
+    };
+    let paused = view.snapshot.operations.iter().find(|it| it.state() == OperationState::Paused);
+    findings.add(match (layout::of(map).iter().find(is_short), paused) {
+        (Some(short), _) => draft.advice(format!(
+            "start a node with --region {}, or choose other regions with coracle ring set",
+            short.region
+        )),
+        _ if is_moving => {
             draft.severity(Severity::Info).advice("wait for the moves: see coracle operation ls")
         }
-        false => draft.advice("start a node in the region that lacks one: see coracle region ls"),
+        (None, Some(paused)) => draft.advice(format!(
+            "the moves wait for a paused operation: coracle rebalance resume {}",
+            paused.id
+        )),
+        (None, None) => draft.advice("see why nothing moves: coracle rebalance status"),
     });
 }
 

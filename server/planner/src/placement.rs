@@ -43,7 +43,7 @@ pub use plan::{plan, plan_leaders, plan_towards, truncate_plan};
 pub struct Candidate {
     /// Its id.
     pub node: NodeId,
-    /// Its failure domain.
+    /// Its failure domain, under a name that no other region uses.
     pub zone: String,
     /// The region that contains its zone; empty if it names none.
     pub region: String,

@@ -140,8 +140,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "node.region",
         kind: Kind::Name,
         default_value: DefaultValue::Unset("none"),
-        doc: "The region that contains the node's zone, for coracle ring set. The cluster records \
-             it once, and ignores later changes. An empty environment variable is ignored.",
+        doc: "The region that contains the node's zone, for coracle ring set. A node that drops \
+             the setting keeps its last region. An empty environment variable is ignored.",
     },
     Key {
         name: "node.stop_delay",

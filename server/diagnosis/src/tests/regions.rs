@@ -43,6 +43,35 @@ fn voters_outside_the_layout_are_found() {
 }
 
 #[test]
+fn the_advice_for_an_unmet_layout_names_what_it_waits_for() {
+    let mut snapshot = spread(["a", "b", "c"]);
+    map(&mut snapshot).nodes[2].region = "b".to_owned();
+    assert!(!Health::of(&snapshot).summary().contains("any 1 region"));
+    let advice = |snapshot: &Snapshot| {
+        let findings = diagnose(snapshot).findings().to_vec();
+        findings.into_iter().find(|it| it.problem == "layout_unmet").expect("a finding").advice
+    };
+    assert!(advice(&snapshot).starts_with("start a node with --region c"));
+    let spare = v1::Node { id: 4, region: "c".to_owned(), ..map(&mut snapshot).nodes[0].clone() };
+    map(&mut snapshot).nodes.push(spare);
+    let state = v1::OperationState::Paused.into();
+    snapshot.operations.push(v1::ClusterOperation { id: 7, state, ..Default::default() });
+    assert!(advice(&snapshot).ends_with("coracle rebalance resume 7"));
+}
+
+#[test]
+fn an_empty_node_outside_the_regions_of_the_ring_is_named() {
+    let mut snapshot = cluster(4);
+    map(&mut snapshot).nodes.iter_mut().for_each(|node| node.region = "fra".to_owned());
+    assert!(!has(&snapshot, "settings_differ"));
+    map(&mut snapshot).nodes[3].region = "fr".to_owned();
+    assert!(has(&snapshot, "settings_differ n4"), "without a layout");
+    let home = v1::RegionReplicas { region: "fra".to_owned(), voters: 3, read_replicas: 0 };
+    layout::set(map(&mut snapshot), vec![home]);
+    assert!(has(&snapshot, "settings_differ n4"), "with a layout");
+}
+
+#[test]
 fn a_long_round_trip_names_the_value_to_set() {
     let mut snapshot = spread(["a", "b", "c"]);
     status(&mut snapshot, 1).peers[0].round_trip_us = 93_000;

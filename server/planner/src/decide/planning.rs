@@ -59,9 +59,10 @@ pub fn view(
 
 fn node_views(records: &RecordSet, observed: &ObservedState, now: Instant) -> Vec<NodeView> {
     let abroad = layout::nodes_abroad(&records.map);
+    let zones = layout::zones(&records.map.nodes);
     let nodes = records.map.nodes.iter().map(|node| NodeView {
         id: NodeId(node.id),
-        zone: node.zone.clone(),
+        zone: zones[&node.id].to_string(),
         region: node.region.clone(),
         weight: weight(node.weight),
         role: match observed.role(node, &records.operations, now) {

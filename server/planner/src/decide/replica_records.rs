@@ -98,12 +98,17 @@ pub fn plan_learners(records: &RecordSet, constraints: &Constraints) -> LearnerP
         )
     });
     let abroad = layout::nodes_abroad(map);
+    // A setting leads abroad only if no node at home has a zone of that name.
+    let at_home = nodes.clone().filter(|node| !abroad.contains(&node.id));
+    let zones_at_home: BTreeSet<&str> = at_home.map(|node| node.zone.as_str()).collect();
+    let is_asked_for = |zone: &str| {
+        !zones_at_home.contains(zone) && map.read_replicas.iter().any(|it| it.zone == zone)
+    };
     let learner_nodes = nodes.map(|node| LearnerNode {
         node: NodeId(node.id),
         zone: if layout::of(map).is_empty() { node.zone.clone() } else { node.region.clone() },
         accepts: node.state() == v1::NodeState::Active
-            && (!abroad.contains(&node.id)
-                || map.read_replicas.iter().any(|it| it.zone == node.zone))
+            && (!abroad.contains(&node.id) || is_asked_for(&node.zone))
             && !constraints.unreachable.contains_key(&node.id)
             && !constraints.avoided.nodes.contains(&node.id),
     });

@@ -69,7 +69,7 @@ impl Disk {
 pub struct NodeView {
     /// Its id.
     pub id: NodeId,
-    /// Its failure domain.
+    /// Its failure domain, under a name that no other region uses.
     pub zone: String,
     /// The region that contains its zone; empty if it names none.
     pub region: String,
