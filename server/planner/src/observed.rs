@@ -63,6 +63,8 @@ pub struct ObservedState {
     pub missed_at: BTreeMap<u64, Instant>,
     /// Unreachable nodes whose peer address belongs to a node that joined later.
     pub replaced: BTreeSet<u64>,
+    /// Unreachable nodes with a replica for which the layout has no place in their region.
+    pub dropped: BTreeSet<u64>,
     /// Last reported disk usage of each node.
     pub disks: BTreeMap<u64, Disk>,
     /// Nodes whose free disk space is below the reserve.
@@ -288,6 +290,22 @@ impl ObservedState {
         self.replaced = map.nodes.iter().filter(is_replaced).map(|node| node.id).collect();
     }
 
+    /// Finds the unreachable nodes in regions that the layout has dropped. They count as lost at
+    /// once: their replicas must move anyway, and a repair waits for no other operation.
+    pub fn note_dropped(&mut self, map: &v1::ShardMap) {
+        let regions = layout::of(map);
+        if regions.is_empty() || self.unreachable.is_empty() {
+            return self.dropped.clear();
+        }
+        let has_no_place = |replica: &&v1::Replica| {
+            let share = regions.get(layout::rank(regions, layout::region_of(map, replica.node)));
+            share.is_none_or(|it| it.voters == 0 && replica.role() == v1::ReplicaRole::Voter)
+        };
+        let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let out = replicas.filter(|replica| self.unreachable.contains_key(&replica.node));
+        self.dropped = out.filter(has_no_place).map(|replica| replica.node).collect();
+    }
+
     /// Returns whether a node has been unreachable for as long as the cluster waits for one.
     pub(crate) fn is_overdue(&self, node: u64, operations: &Operations, now: Instant) -> bool {
         let down_after = Duration::from_millis(operations.down_after_ms());
@@ -298,25 +316,8 @@ impl ObservedState {
     pub fn is_node_lost(&self, node: &v1::Node, operations: &Operations, now: Instant) -> bool {
         node.state() == NodeState::Gone
             || self.replaced.contains(&node.id)
+            || self.dropped.contains(&node.id)
             || self.is_overdue(node.id, operations, now)
-    }
-
-    /// Returns the nodes for which no merge waits. Besides the lost ones, these are unreachable in
-    /// a region that is to have no voters, while the layout's moves wait for the merge.
-    pub fn given_up(
-        &self,
-        map: &v1::ShardMap,
-        operations: &Operations,
-        now: Instant,
-    ) -> BTreeSet<u64> {
-        let is_due = !self.unreachable.is_empty()
-            && map.shards.iter().any(|shard| !layout::is_met(map, shard));
-        let votes = |it: &str| layout::of(map).iter().any(|of| of.region == it && of.voters > 0);
-        let nodes = map.nodes.iter().filter(|node| {
-            self.is_node_lost(node, operations, now)
-                || (is_due && self.unreachable.contains_key(&node.id) && !votes(&node.region))
-        });
-        nodes.map(|node| node.id).collect()
     }
 
     pub(crate) fn role(&self, node: &v1::Node, operations: &Operations, now: Instant) -> NodeRole {

@@ -392,10 +392,12 @@ impl Controller {
             Some((replica.id, status))
         });
         let replicas = futures_util::future::join_all(probes).await.into_iter().flatten().collect();
+        let nodes = records.map.nodes.iter();
+        let lost = nodes.filter(|node| observed.is_node_lost(node, &records.operations, now));
         ReshapeFacts {
             replicas,
             unreachable: observed.unreachable.keys().copied().collect(),
-            lost: observed.given_up(&records.map, &records.operations, now),
+            lost: lost.map(|node| node.id).collect(),
             full: observed.full.clone(),
             stranded: observed.stranded(&records.leaving),
             refused_by,

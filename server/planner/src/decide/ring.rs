@@ -137,24 +137,6 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_node_is_given_up_while_the_voters_must_leave_its_region() {
-        let ((mut records, mut observed), now) = (world(), Instant::now());
-        observed.unreachable = [(1, now), (4, now)].into();
-        let mut given_up = |regions: &[(&str, u32)]| {
-            let regions = regions.iter().map(|(region, voters)| v1::RegionReplicas {
-                region: (*region).to_owned(),
-                voters: *voters,
-                read_replicas: 1,
-            });
-            layout::set(&mut records.map, regions.collect());
-            Vec::from_iter(observed.given_up(&records.map, &records.operations, now))
-        };
-        assert_eq!(given_up(&[("a", 3), ("b", 0)]), [0; 0], "the layout is met");
-        assert_eq!(given_up(&[("b", 2), ("c", 1)]), [1]);
-        assert_eq!(given_up(&[("b", 2), ("c", 1), ("a", 0)]), [1]);
-    }
-
-    #[test]
     fn a_layout_is_previewed_and_followed_even_without_balancing() {
         let ((mut records, observed), now) = (world(), Instant::now());
         records.operations.balancing_off = true;

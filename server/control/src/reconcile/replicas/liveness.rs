@@ -26,6 +26,7 @@ impl Controller {
             observed.nodes = Some((nodes, Instant::now()));
         }
         observed.prune(map);
+        observed.note_dropped(map);
         let is_new = |node: u64| {
             self.commands.known_nodes().iter().any(|it| it.node == node && it.start_count == 1)
         };

@@ -1,6 +1,7 @@
 //! Tests which operations start automatically, given records and observed state.
 
 mod failures;
+mod regions;
 
 use coracle_proto::peer;
 use v1::ReplicaRole;
