@@ -345,6 +345,7 @@ impl Controller {
             }
             self.learn_leaders();
             self.rank_successors();
+            self.note_silences();
             self.forget_pruned();
             if relayed_at.elapsed() >= RELAY_INTERVAL {
                 relayed_at = Instant::now();

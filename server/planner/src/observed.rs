@@ -30,6 +30,8 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a node must be reachable again before leaders come home to it. A link that flaps
 /// would otherwise cost an election each time.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
+/// Shortest silence that shows a broken link. An idle connection carries a message every second.
+const SILENCE_MIN: Duration = Duration::from_millis(1_500);
 /// Time for which a voter must be reported damaged or absent before it is replaced. Its node's map
 /// may briefly differ from the controller's.
 const REPLICA_LOST_AFTER: Duration = Duration::from_secs(10);
@@ -50,7 +52,7 @@ pub struct BalancerSettings {
     pub split_load: u64,
 }
 
-/// Observed state of the cluster. Reset when this node loses meta leadership.
+/// Observed state of the cluster. See [`ObservedState::reset`] for nodes other than the controller.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedState {
     /// Balancer settings.
@@ -59,7 +61,7 @@ pub struct ObservedState {
     pub scale: ScaleState,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
-    /// The last time at which each node was unreachable, if it ever was.
+    /// The last time at which each node was unreachable, or silent for long enough to be deposed.
     pub missed_at: BTreeMap<u64, Instant>,
     /// Unreachable nodes whose peer address belongs to a node that joined later.
     pub replaced: BTreeSet<u64>,
@@ -115,6 +117,34 @@ pub fn contact_age(age: Option<Duration>, uptime: Duration) -> Duration {
 }
 
 impl ObservedState {
+    /// Forgets what only the controller observes. The missed nodes stay, because a failure of the
+    /// home is often what makes this node the controller.
+    pub fn reset(&mut self, now: Instant) {
+        let mut missed_at = std::mem::take(&mut self.missed_at);
+        missed_at.retain(|_, at| now.duration_since(*at) < STEADY_AFTER);
+        *self = ObservedState { missed_at, ..ObservedState::default() };
+    }
+
+    /// Notes the nodes that have been silent for a lease, given the time since the last contact with
+    /// each. That is enough for a failover, and long before they count as unreachable.
+    ///
+    /// Notes none unless most of the `meta` voters are heard: the fault may be this node's own.
+    pub fn note_silences(
+        &mut self,
+        silences: &BTreeMap<u64, Duration>,
+        meta: &[u64],
+        lease: Duration,
+        now: Instant,
+    ) {
+        let limit = lease.max(SILENCE_MIN);
+        // Links that broke together fell silent at slightly different times.
+        let is_heard = |node: &&u64| silences.get(*node).is_some_and(|it| *it < limit * 2 / 3);
+        if 2 * meta.iter().filter(is_heard).count() > meta.len() {
+            let silent = silences.iter().filter(|(_, silence)| **silence >= limit);
+            self.missed_at.extend(silent.map(|(node, _)| (*node, now)));
+        }
+    }
+
     /// Applies a node's report. Returns the term of each shard that the node leads.
     pub fn apply_report(
         &mut self,
@@ -517,6 +547,23 @@ mod tests {
             !observed.is_node_lost(&map.nodes[3], &operations, later - SECOND),
             "and not sooner"
         );
+    }
+
+    #[test]
+    fn a_silence_of_one_lease_is_remembered_for_the_next_controller() {
+        let now = Instant::now();
+        let steady_after = |silences_ms: [u64; 3], lease: Duration, wait: Duration| {
+            let mut observed = ObservedState::default();
+            let silences = (1..).zip(silences_ms.map(Duration::from_millis)).collect();
+            observed.note_silences(&silences, &[1, 2, 3], lease, now);
+            observed.reset(now + wait);
+            observed.is_steady(1, now + wait)
+        };
+        assert!(!steady_after([2_000, 0, 100], 2 * SECOND, 29 * SECOND));
+        assert!(steady_after([2_000, 0, 100], 2 * SECOND, 30 * SECOND));
+        assert!(steady_after([1_900, 0, 100], 2 * SECOND, SECOND), "within the lease");
+        assert!(steady_after([1_100, 0, 100], SECOND / 2, SECOND), "an idle connection");
+        assert!(steady_after([2_000, 0, 1_900], 2 * SECOND, SECOND), "n2 itself is cut off");
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! Tells the local replicas which regions should lead.
+//! Tells the local replicas which regions should lead, and notes the nodes that should not yet.
 
 use coracle_proto::layout;
+use coracle_proto::shard_map::Node;
+use tokio::time::Instant;
 
 use crate::controller::Controller;
 
@@ -10,5 +12,15 @@ impl Controller {
         let Some(map) = self.map.current().filter(|map| !map.layout().is_empty()) else { return };
         let ranks = map.nodes().map(|node| (node.id, layout::rank(map.layout(), &node.region)));
         self.host.rank_leaders(ranks.collect());
+    }
+
+    /// Notes the nodes that are silent. Every node does, since it may soon be the controller.
+    pub(crate) fn note_silences(&self) {
+        let Some(map) = self.map.current().filter(|map| !map.layout().is_empty()) else { return };
+        let silence = |node: &Node| Some((node.id.0, self.commands.since_contact(node.id)?));
+        let silences = map.nodes().filter_map(silence).collect();
+        let meta: Vec<u64> = map.meta().voters().map(|voter| voter.node.0).collect();
+        let lease = self.host.timing().lease();
+        self.observed.lock().note_silences(&silences, &meta, lease, Instant::now());
     }
 }

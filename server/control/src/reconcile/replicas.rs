@@ -34,7 +34,7 @@ use coracle_server_planner::decide::balancer;
 use coracle_server_planner::decide::operations::{self, Reachability};
 use coracle_server_planner::decide::replica_records::{ReplicaChange, apply_change, apply_plan};
 use coracle_server_planner::decide::replica_step::{MemberState, Recorded, ReplicaStep};
-use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
+use coracle_server_planner::observed::UNREACHABLE_AFTER;
 use coracle_server_planner::operations_record::Operations;
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use coracle_server_planner::replica_status::is_lost_role;
@@ -87,7 +87,7 @@ impl Controller {
             let leads = self.leads_meta();
             if !leads {
                 state = Reconciler::default();
-                *self.observed.lock() = ObservedState::default();
+                self.observed.lock().reset(Instant::now());
             }
             let round = async {
                 match leads {
