@@ -6,6 +6,7 @@
 mod clocks;
 mod compare;
 mod keyspaces;
+mod regions;
 mod sick_nodes;
 mod simulation;
 mod slow;

@@ -26,7 +26,7 @@ const AMPLE: u64 = 1 << 40;
 const NEARLY_FULL: u64 = 24 << 20;
 
 /// Polls long enough for nodes to settle and for sequential moves.
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + 90 * SECOND;
     while !holds() {
         assert!(Instant::now() < deadline, "{what}");
