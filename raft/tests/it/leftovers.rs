@@ -73,8 +73,10 @@ async fn last_data_shard_takes_its_values_along_and_the_other_records_stay() {
     assert!(!has_value(&disk));
     let host = boot(&disk, &[]).await;
     assert_eq!(host.condition(META), ReplicaCondition::Running);
-    let after = host.group(META_SHARD).expect("a replica").status();
-    assert!(after.term >= before.term && after.last_index >= before.last_index, "{after:?}");
+    let meta = host.group(META_SHARD).expect("a replica");
+    until("the meta group resumes from its log", || meta.leads()).await;
+    let after = meta.status();
+    assert!(after.term > before.term && after.last_index >= before.last_index, "{after:?}");
     assert!(host.create(DATA, DESCRIPTOR).await.is_err(), "the tombstone is lost");
     host.destroy(META_SHARD, META).await.expect("a healthy disk");
     assert_eq!(host.remaining_data(), None);
