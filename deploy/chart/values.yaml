@@ -15,7 +15,7 @@ replicas: 3
 # Allows one upgrade to remove pods. Decommission their nodes first.
 scaleIn: false
 autoscaling:
-  # Runs as many pods as `coracle scale` asks for. Needs KEDA.
+  # Runs as many pods as `coracle scale` asks for. Needs KEDA, 2.18 from Kubernetes 1.35 on.
   enabled: false
   # Lets only `users` lower the number of pods. Needs Kubernetes 1.30, and the right to create a
   # ValidatingAdmissionPolicy.

@@ -27,6 +27,8 @@ SMALL = (
 SIZES = (6, 3, 6)
 # Shards that the cluster makes for each node, once the default of 16 is too few.
 SHARDS_PER_NODE = 4
+# With so many pods, a missing one is within the tolerance of an HPA.
+PODS_WITHIN_TOLERANCE = 12
 
 # Limits one change of size, with all its moves.
 STEP_SECONDS = 600
@@ -56,6 +58,10 @@ def guard(chart: Path) -> None:
         retry(lambda: _expect_hpa_fails(api), TIMEOUT)
         api.wait_for_pods(6)
         expect(api.uids() == before, "an upgrade or a missing metric has removed a pod")
+        wanted.append(PODS_WITHIN_TOLERANCE)
+        api.wait_for_pods(PODS_WITHIN_TOLERANCE)
+        _expect_last_pod_stays(api)
+        api.upgrade(*VALUES, "persistence.whenScaled=Delete")
         wanted.append(3)
         api.wait_for_pods(3)
         retry(lambda: expect(len(api.get("pvc")["items"]) == 3, "claims remain"), TIMEOUT)
@@ -107,7 +113,8 @@ def _poll(api: ApiServer, pods: LoopbackPods) -> int:
     ready = sorted(pods.ready)
     expect(ready, "no pod is ready")
     slot = ready[int(time.monotonic()) % len(ready)]
-    answer = json.loads(pods.get(slot, urlsplit(trigger["metadata"]["url"]).path))
+    url = urlsplit(trigger["metadata"]["url"])
+    answer = json.loads(pods.get(slot, f"{url.path}?{url.query}"))
     return int(answer[trigger["metadata"]["valueLocation"]])
 
 
@@ -152,6 +159,22 @@ def _expect_denied(api: ApiServer, *words: str) -> None:
         expect("coracle scale to" in str(error), f"the guard itself should refuse: {error}")
         return
     raise Failure(f"the guard allowed {words}")
+
+
+def _expect_last_pod_stays(api: ApiServer) -> None:
+    """Keeps a pod from being created, until the HPA asks for the number of those that exist."""
+    # No pod is admitted without its account, which the next upgrade restores.
+    api.run("kubectl", "delete", "serviceaccount/coracle", "pod/coracle-4")
+
+    def is_kept() -> bool:
+        return bool(api.get("sts", "coracle")["spec"]["replicas"] == PODS_WITHIN_TOLERANCE)
+
+    def has_asked() -> None:
+        status = json.dumps(api.get("hpa", "keda-hpa-coracle")["status"])
+        expect("lacks pods" in status or not is_kept(), f"the HPA should ask for fewer: {status}")
+
+    retry(has_asked, TIMEOUT)
+    expect(is_kept(), "the HPA has removed the last pod because another one is missing")
 
 
 def _expect_hpa_fails(api: ApiServer) -> None:

@@ -248,7 +248,8 @@ fn an_autoscaler_follows_the_wanted_number_behind_a_guard() {
     let object = &scaled.find("ScaledObject", "")["spec"];
     assert_eq!(object["scaleTargetRef"]["name"], after["metadata"]["name"]);
     assert!(object["maxReplicaCount"] == 1000 && object["fallback"].is_null(), "{object}");
-    let url = "http://coracle-scale.db.svc.cluster.local:7600/scale";
+    let pods = &after["spec"]["replicas"];
+    let url = format!("http://coracle-scale.db.svc.cluster.local:7600/scale?default={pods}");
     assert_eq!(object["triggers"][0]["metadata"]["url"], url);
     assert_eq!(scaled.find("Service", "coracle-scale")["spec"]["ports"][0]["port"], 7600);
     let policy = &scaled.find("ValidatingAdmissionPolicy", "")["metadata"]["name"];

@@ -23,7 +23,7 @@ spec:
       behavior:
         # Within its tolerance, an HPA asks for the pods that exist, which is one too few while a
         # pod is being replaced. The window outlasts that, and is well below the five minutes for
-        # which the cluster allows a late removal.
+        # which the cluster allows a late removal. The guard covers a pod that is missing for longer.
         {{- range $direction, $window := dict "scaleDown" 60 "scaleUp" 0 }}
         {{ $direction }}:
           stabilizationWindowSeconds: {{ $window }}
@@ -36,7 +36,8 @@ spec:
     - type: metrics-api
       metricType: AverageValue
       metadata:
-        url: http://{{ $name }}-scale.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7600/scale
+        # Without the default there is no answer until a size is set, and this object is not ready.
+        url: http://{{ $name }}-scale.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7600/scale?default={{ include "coracle.replicas" . }}
         valueLocation: wanted
         targetValue: "1"
 {{- end }}

@@ -27,6 +27,15 @@ spec:
       message: >-
         only the autoscaler may lower the replicas of {{ $name }}, because the other pods may hold
         data. Run `coracle scale to N`, or first upgrade with autoscaling.enabled=false
+    # Within its tolerance, an HPA asks for the number of pods that exist. While one cannot be
+    # created, that would remove the last. Any lower number is at least the wanted one.
+    - expression: >-
+        object.spec.?replicas.orValue(0) >= oldObject.spec.?replicas.orValue(0) ||
+        object.spec.?replicas.orValue(0) < oldObject.?status.?replicas.orValue(0)
+      reason: Forbidden
+      message: >-
+        {{ $name }} lacks pods, so the autoscaler may not have followed the cluster, and the last pod
+        may hold data. `kubectl describe statefulset {{ $name }}` says why a pod is missing
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
