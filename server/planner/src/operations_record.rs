@@ -151,11 +151,6 @@ impl Operations {
         self.split_pause_ms.unwrap_or(SPLIT_PAUSE_MS)
     }
 
-    /// Notes an operator's split, if the requested shard count is known.
-    pub(crate) fn raise_shard_count(&mut self) {
-        self.shards_requested += u64::from(self.shards_requested > 0);
-    }
-
     /// Returns the running and paused operations.
     pub fn active(&self) -> impl Iterator<Item = &v1::ClusterOperation> {
         self.list.iter().filter(|operation| is_active(operation))

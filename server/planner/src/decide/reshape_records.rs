@@ -140,7 +140,7 @@ fn apply_split(
             };
             split.set_step(SplitStep::Done);
             if !split.automatic {
-                records.operations.raise_shard_count();
+                shard_count::note_split(records);
             }
             let shards = &mut records.map.shards;
             (shards[index].end, shards[index].epoch) = (split.at, *epoch);
@@ -224,10 +224,7 @@ fn apply_merge(
             records.map.shards[left].epoch = *epoch;
             merge.set_step(MergeStep::Done);
             if !merge.automatic {
-                // Shards that were split automatically may make up for this one.
-                let remaining = shard_count::present(records);
-                let requested = &mut records.operations.shards_requested;
-                *requested = remaining.min(*requested);
+                shard_count::note_merge(records);
             }
             finish(operation, OperationState::Done, String::new(), now_ms);
         }

@@ -46,8 +46,19 @@ pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant)
     needed.min(SHARDS_MAX as u64).max(requested)
 }
 
+/// Raises the requested count after an operator's split, unless it is unknown.
+pub(super) fn note_split(records: &mut RecordSet) {
+    let requested = &mut records.operations.shards_requested;
+    *requested += u64::from(*requested > 0);
+}
+
+/// Lowers the requested count after an operator's merge, but only to the shards that remain.
+pub(super) fn note_merge(records: &mut RecordSet) {
+    records.operations.shards_requested = records.operations.shards_requested.min(present(records));
+}
+
 /// Returns the number of data shards.
-pub(super) fn present(records: &RecordSet) -> u64 {
+fn present(records: &RecordSet) -> u64 {
     records.map.shards.iter().filter(|shard| shard.id != 0).count() as u64
 }
 
