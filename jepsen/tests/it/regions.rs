@@ -89,7 +89,7 @@ fn leaders_wait_30_seconds_after_a_short_cut_of_the_home() {
         until("the leaders are at home", || led_by(cluster, 0) == GROUPS).await;
         cluster.net.cut_off(0);
         until("a failover", || led_by(cluster, 1) + led_by(cluster, 2) == GROUPS).await;
-        sleep(SECOND).await;
+        sleep(SECOND / 4).await;
         cluster.net.heal();
         let healed = Instant::now();
         until("the home learns of the failover", || led_by(cluster, 0) == 0).await;

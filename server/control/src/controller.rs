@@ -343,9 +343,10 @@ impl Controller {
                     }
                 }
             }
+            // First, while the map still names a leader that has just been deposed.
+            self.note_silences();
             self.learn_leaders();
             self.rank_successors();
-            self.note_silences();
             self.forget_pruned();
             if relayed_at.elapsed() >= RELAY_INTERVAL {
                 relayed_at = Instant::now();

@@ -126,21 +126,24 @@ impl ObservedState {
     }
 
     /// Notes the nodes that have been silent for a lease, given the time since the last contact with
-    /// each. That is enough for a failover, and long before they count as unreachable.
+    /// each. That is enough for a failover, and long before they count as unreachable. Only the
+    /// `followed` leaders send heartbeats, so the others may also be silent for `SILENCE_MIN`.
     ///
     /// Notes none unless most of the `meta` voters are heard: the fault may be this node's own.
     pub fn note_silences(
         &mut self,
         silences: &BTreeMap<u64, Duration>,
+        followed: &BTreeSet<u64>,
         meta: &[u64],
         lease: Duration,
         now: Instant,
     ) {
-        let limit = lease.max(SILENCE_MIN);
+        let idle = lease.max(SILENCE_MIN);
         // Links that broke together fell silent at slightly different times.
-        let is_heard = |node: &&u64| silences.get(*node).is_some_and(|it| *it < limit * 2 / 3);
+        let is_heard = |node: &&u64| silences.get(*node).is_some_and(|it| *it < idle * 2 / 3);
         if 2 * meta.iter().filter(is_heard).count() > meta.len() {
-            let silent = silences.iter().filter(|(_, silence)| **silence >= limit);
+            let limit = |node: &u64| if followed.contains(node) { lease } else { idle };
+            let silent = silences.iter().filter(|(node, silence)| **silence >= limit(node));
             self.missed_at.extend(silent.map(|(node, _)| (*node, now)));
         }
     }
@@ -552,18 +555,19 @@ mod tests {
     #[test]
     fn a_silence_of_one_lease_is_remembered_for_the_next_controller() {
         let now = Instant::now();
-        let steady_after = |silences_ms: [u64; 3], lease: Duration, wait: Duration| {
+        let is_steady = |silences_ms: [u64; 3], leader: u64, wait: Duration| {
             let mut observed = ObservedState::default();
             let silences = (1..).zip(silences_ms.map(Duration::from_millis)).collect();
-            observed.note_silences(&silences, &[1, 2, 3], lease, now);
+            observed.note_silences(&silences, &[leader].into(), &[1, 2, 3], SECOND / 2, now);
             observed.reset(now + wait);
             observed.is_steady(1, now + wait)
         };
-        assert!(!steady_after([2_000, 0, 100], 2 * SECOND, 29 * SECOND));
-        assert!(steady_after([2_000, 0, 100], 2 * SECOND, 30 * SECOND));
-        assert!(steady_after([1_900, 0, 100], 2 * SECOND, SECOND), "within the lease");
-        assert!(steady_after([1_100, 0, 100], SECOND / 2, SECOND), "an idle connection");
-        assert!(steady_after([2_000, 0, 1_900], 2 * SECOND, SECOND), "n2 itself is cut off");
+        assert!(!is_steady([500, 0, 100], 1, 29 * SECOND));
+        assert!(is_steady([500, 0, 100], 1, 30 * SECOND));
+        assert!(is_steady([400, 0, 100], 1, SECOND), "within the lease");
+        assert!(is_steady([1_100, 0, 100], 3, SECOND), "an idle connection");
+        assert!(!is_steady([1_500, 0, 100], 3, SECOND));
+        assert!(is_steady([1_500, 0, 1_400], 1, SECOND), "n2 itself is cut off");
     }
 
     #[test]
