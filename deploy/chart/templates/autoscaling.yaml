@@ -23,7 +23,7 @@ spec:
       behavior:
         # Within its tolerance, an HPA asks for the pods that exist, which is one too few while a
         # pod is being replaced. The window outlasts that, and is well below the five minutes for
-        # which the cluster allows a late removal. The guard covers a pod that is missing for longer.
+        # which the cluster allows a late removal. The guard covers a longer absence.
         {{- range $direction, $window := dict "scaleDown" 60 "scaleUp" 0 }}
         {{ $direction }}:
           stabilizationWindowSeconds: {{ $window }}

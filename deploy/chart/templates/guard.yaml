@@ -34,8 +34,8 @@ spec:
         object.spec.?replicas.orValue(0) < oldObject.?status.?replicas.orValue(0)
       reason: Forbidden
       message: >-
-        {{ $name }} lacks pods, so the autoscaler may not have followed the cluster, and the last pod
-        may hold data. `kubectl describe statefulset {{ $name }}` says why a pod is missing
+        {{ $name }} lacks pods, so the autoscaler may not have followed the cluster, and the last
+        pod may hold data. `kubectl describe statefulset {{ $name }}` says why one is missing
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -52,7 +52,7 @@ impl Controller {
     }
 
     /// Asks the controller for the size that this node's autoscaler should follow. While none is
-    /// set, that is the number of slots in use, but at least `default_nodes`; with 0, it is an error.
+    /// set, that is the number of slots in use, but at least `default_nodes`; with 0, it fails.
     pub async fn own_scale(&self, default_nodes: u32) -> Result<v1::Scale, String> {
         let (_, id) = self.identity_store.identity().ok_or("the node has not joined a cluster")?;
         let query = peer::ScaleQuery { node: id.0, default_nodes };

@@ -14,8 +14,8 @@ use crate::record_set::RecordSet;
 
 /// Shards for each node. One more leader than the others then means a quarter more work.
 const PER_NODE: u64 = 4;
-/// The fewest nodes that need more shards. Fewer have at least three each of the default count.
-const NODES_MIN: u64 = 6;
+/// Shards per node with which the requested count is left alone.
+const PER_NODE_ENOUGH: u64 = 3;
 /// The default count. Whoever asks for fewer means it.
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
@@ -23,11 +23,28 @@ const SPLIT_AFTER: Duration = Duration::from_secs(120);
 /// Splits that start together: half of all that may run, so that an operator can start some too.
 const TOGETHER_MAX: u64 = 8;
 
-/// Returns the fewest shards that the cluster should have; 0 if the requested count is unknown.
+/// Returns the fewest shards that automatic merges leave; 0 if the requested count is unknown. An
+/// operator's splits raise that count, which must not undo the splits for the nodes.
 pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
+    let needed = needed(counted_nodes(records, observed, now), REQUESTED_MIN);
+    needed.max(records.operations.shards_requested)
+}
+
+/// Returns the number of shards to which the cluster splits for its nodes; 0 if it does not.
+fn goal(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
+    needed(counted_nodes(records, observed, now), records.operations.shards_requested)
+}
+
+/// Returns the shards that these nodes need; 0 if `shards` are enough.
+fn needed(nodes: u64, shards: u64) -> u64 {
+    if nodes * PER_NODE_ENOUGH > shards { (nodes * PER_NODE).min(SHARDS_MAX as u64) } else { 0 }
+}
+
+/// Returns the number of nodes that the shards follow; 0 if they follow none.
+fn counted_nodes(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
     let (map, requested) = (&records.map, records.operations.shards_requested);
     if requested < REQUESTED_MIN || map.active_version < formats::FULLER_RECORDS {
-        return requested;
+        return 0;
     }
     let (layout, abroad) = (layout::of(map), layout::nodes_abroad(map));
     // Under a layout, each region shares out its own replicas.
@@ -41,9 +58,7 @@ pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant)
         *regions.entry(if votes { node.region.as_str() } else { "" }).or_default() +=
             u64::from(counts);
     }
-    let nodes = regions.into_values().max().unwrap_or(0);
-    let needed = if nodes < NODES_MIN { 0 } else { nodes * PER_NODE };
-    needed.min(SHARDS_MAX as u64).max(requested)
+    regions.into_values().max().unwrap_or(0)
 }
 
 /// Raises the requested count after an operator's split, unless it is unknown.
@@ -96,11 +111,8 @@ fn splits_due(records: &RecordSet, observed: &ObservedState, now: Instant) -> u6
         !sizes.is_empty() && sizes.values().all(|it| it.status.serving == it.status.target);
     let is_settled =
         |(_, since): &(_, Instant)| has_size || now.duration_since(*since) >= SPLIT_AFTER;
-    let floor = floor(records, observed, now);
-    match observed.nodes.as_ref().is_some_and(is_settled)
-        && floor > records.operations.shards_requested
-    {
-        true => floor.saturating_sub(present(records)),
+    match observed.nodes.as_ref().is_some_and(is_settled) {
+        true => goal(records, observed, now).saturating_sub(present(records)),
         false => 0,
     }
 }
@@ -129,17 +141,16 @@ mod tests {
 
     #[test]
     fn only_a_default_or_larger_count_follows_the_nodes() {
-        let of = |records: &RecordSet| floor(records, &ObservedState::default(), Instant::now());
-        for (requested, nodes, shards) in [
-            (16, 5, 16),
-            (16, 6, 24),
-            (16, 20, 80),
-            (15, 20, 15),
-            (18, 6, 24),
-            (64, 9, 64),
-            (0, 9, 0),
-        ] {
+        let (observed, now) = (ObservedState::default(), Instant::now());
+        let of = |it: &RecordSet| goal(it, &observed, now).max(it.operations.shards_requested);
+        for (requested, nodes, shards) in
+            [(16, 5, 16), (16, 6, 24), (16, 20, 80), (15, 20, 15), (64, 21, 64), (0, 9, 0)]
+        {
             assert_eq!(of(&cluster(requested, nodes)), shards, "{requested} on {nodes} nodes");
+        }
+        for (requested, nodes, shards) in [(18, 6, 24), (18, 5, 18), (64, 9, 64), (15, 9, 15)] {
+            let kept = floor(&cluster(requested, nodes), &observed, now);
+            assert_eq!(kept, shards, "{requested} on {nodes} nodes");
         }
         let mut records = cluster(16, 9);
         records.map.nodes[8].state = NodeState::Decommissioned.into();
@@ -156,7 +167,8 @@ mod tests {
 
     #[test]
     fn the_widest_shards_are_halved_together_once_the_nodes_have_settled() {
-        let (records, start) = (cluster(22, 6), Instant::now());
+        let (mut records, start) = (cluster(22, 6), Instant::now());
+        records.operations.shards_requested = 16;
         let mut observed = ObservedState { nodes: Some((Vec::new(), start)), ..Default::default() };
         let shard = |start: u64, end: u64| v1::Shard { start, end, ..Default::default() };
         let (narrow, wide) = (shard(0, 1 << 60), shard(1 << 63, 0));

@@ -2,10 +2,11 @@
 //!
 //! A size belongs to the machines of one autoscaler, which asks any of them for it. Their region
 //! only names the size, and a rollout changes that name node by node. So a node counts for the size
-//! that has recorded its slot, whatever it names later, and a new name alone brings no node in.
+//! that has recorded its slot, whatever it names later, and a new name alone brings a node in only
+//! where the size lacks one.
 //!
-//! A node without a recorded slot may still run on those machines. Until it counts, or evidently
-//! belongs to others, the wanted number neither falls nor is published.
+//! Nodes without a recorded slot may still run on those machines. Until they count, or evidently
+//! belong to others, the wanted number does not fall, and is published only if it includes them.
 
 use std::collections::BTreeSet;
 
@@ -82,12 +83,12 @@ pub(super) fn regions<'a>(map: &'a v1::ShardMap, scale: &'a ScaleRecord) -> BTre
     own.map(|node| node.region.as_str()).chain([scale.region.as_str()]).collect()
 }
 
-/// Returns a node that counts for no size, but may run in a slot of this one.
+/// Returns the nodes that count for no size, but may run in a slot of this one.
 pub(super) fn doubtful<'a>(
     records: &'a RecordSet,
     scale: &ScaleRecord,
     inputs: Inputs<'_>,
-) -> Option<&'a v1::Node> {
+) -> Vec<&'a v1::Node> {
     let (own, uncounted) = (regions(&records.map, scale), uncounted(records, scale, inputs));
     // One autoscaler runs a slot only once, and gives every node one.
     let is_elsewhere = |node: &&&v1::Node| {
@@ -95,16 +96,21 @@ pub(super) fn doubtful<'a>(
     };
     let elsewhere: BTreeSet<&str> =
         uncounted.iter().filter(is_elsewhere).map(|node| node.region.as_str()).collect();
-    // The layout tells its regions apart even while one of them is down.
+    // Under a layout, a region that is down is another one too, also after it has been replaced.
     let is_placed = |region: &str| layout::of(&records.map).iter().any(|it| it.region == region);
-    let is_other = |region: &str| {
-        elsewhere.contains(region)
-            || (is_placed(region) && is_placed(&scale.region) && !is_named(records, region))
+    let is_lost = |node| inputs.observed.is_node_lost(node, &records.operations, inputs.now);
+    let is_other = |node: &'a v1::Node| {
+        let is_apart = is_placed(&scale.region) && (is_placed(&node.region) || is_lost(node));
+        elsewhere.contains(node.region.as_str()) || (is_apart && !is_named(records, &node.region))
     };
-    uncounted.iter().copied().find(|it| own.contains(it.region.as_str()) || !is_other(&it.region))
+    uncounted
+        .iter()
+        .copied()
+        .filter(|it| own.contains(it.region.as_str()) || !is_other(it))
+        .collect()
 }
 
-/// Returns whether the nodes that name one of a size's regions may count for it from now on. They
+/// Returns whether all nodes that name one of a size's regions may count for it from now on. They
 /// may not if they could be part of other machines, whose autoscaler would then obey this size.
 pub(super) fn may_adopt(records: &RecordSet, scale: &ScaleRecord, inputs: Inputs<'_>) -> bool {
     let own = regions(&records.map, scale);
@@ -112,6 +118,17 @@ pub(super) fn may_adopt(records: &RecordSet, scale: &ScaleRecord, inputs: Inputs
         true => !shares_slot(scale, inputs.observed, node.id),
         false => has_no_slot(inputs.observed, node.id) || is_named(records, &node.region),
     })
+}
+
+/// Returns the wanted slots for which a size has no node.
+pub(super) fn vacant(
+    records: &RecordSet,
+    scale: &ScaleRecord,
+    inputs: Inputs<'_>,
+) -> BTreeSet<u32> {
+    let live = live_nodes(records, inputs);
+    let taken: BTreeSet<u32> = live.iter().filter_map(|node| slot_of(scale, node.id)).collect();
+    (0..scale.wanted).filter(|slot| !taken.contains(slot)).collect()
 }
 
 /// Names each size after the region that all its nodes name, unless two would then share a name.

@@ -1,4 +1,4 @@
-//! Applies an operator's bounds of the size, and refuses the return of nodes that the size excludes.
+//! Applies an operator's bounds of the size, and keeps excluded nodes out of service.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,9 @@ pub fn set_size(
     let mut scale = known.unwrap_or_else(|| ScaleRecord { region, ..Default::default() });
     slots::record(records, &mut scale, inputs);
     let members = Members::of(records, &scale, inputs);
-    members.check_slots().map_err(|why| (Reason::Conflict, why))?;
+    if at.is_none() || max < scale.target {
+        members.check_slots().map_err(|why| (Reason::Conflict, why))?;
+    }
     if at.is_none() {
         (scale.target, scale.wanted) = (members.end(), members.end());
     }

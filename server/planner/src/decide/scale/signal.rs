@@ -18,7 +18,7 @@ pub fn signal(
     let node = node.ok_or_else(|| format!("there is no n{}", query.node))?;
     let (wanted, target) = match membership::size_of(records, node.id) {
         Some(scale) => {
-            Members::of(records, scale, inputs).check_slots()?;
+            Members::of(records, scale, inputs).check_doubts(scale.wanted)?;
             (scale.wanted, scale.target)
         }
         None => {
@@ -38,8 +38,7 @@ fn slots_in_use(
 ) -> Result<u32, String> {
     let advice = "run coracle scale to, or coracle scale auto";
     for scale in &records.operations.scales {
-        // The asking node may run in one of its slots.
-        if membership::doubtful(records, scale, inputs).is_some() {
+        if membership::doubtful(records, scale, inputs).iter().any(|it| it.id == asking.id) {
             Members::of(records, scale, inputs).check_slots()?;
         }
     }

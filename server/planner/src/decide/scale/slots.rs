@@ -6,6 +6,7 @@ use coracle_proto::peer::{NodeSlot, ScaleRecord};
 use coracle_proto::v1::{self, NodeState, OperationKind, OperationState};
 
 use super::{Inputs, membership};
+use crate::decide::operations::hosts_replicas;
 use crate::observed::ObservedState;
 use crate::operations_record::is_active;
 use crate::record_set::RecordSet;
@@ -35,8 +36,8 @@ impl Member {
 /// The members of one size.
 pub(super) struct Members {
     pub(super) all: Vec<Member>,
-    /// Why there may be a further one.
-    doubt: Option<String>,
+    /// The nodes that may be further ones: the smallest size that includes each, and the reason.
+    doubts: Vec<(u32, String)>,
 }
 
 impl Members {
@@ -53,17 +54,22 @@ impl Members {
             })
         };
         let doubt = |&v1::Node { id, .. }: &v1::Node| match observed.scale.slots.get(&id) {
+            // No autoscaler runs it.
             None if observed.is_available(id) => {
-                format!("n{id} has reported no slot: run it with node.slot")
+                (0, format!("n{id} has reported no slot: run it with node.slot"))
             }
-            None => format!("n{id} has reported no slot yet: see coracle node ls"),
-            Some(slot) => format!(
-                "n{id} in slot {slot} may or may not belong to this size: give each autoscaler's \
-                 nodes one region of their own, and if this remains, {RESET}"
+            None => (u32::MAX, format!("n{id} has reported no slot yet: see coracle node ls")),
+            Some(slot) => (
+                slot.saturating_add(1),
+                format!(
+                    "n{id} in slot {slot} may or may not belong to this size: give each \
+                     autoscaler's nodes one region of their own, and if this remains, {RESET}"
+                ),
             ),
         };
         let all = membership::live_nodes(records, inputs).into_iter().filter_map(member).collect();
-        Members { all, doubt: membership::doubtful(records, scale, inputs).map(doubt) }
+        let doubts = membership::doubtful(records, scale, inputs).into_iter().map(doubt).collect();
+        Members { all, doubts }
     }
 
     /// Returns the smallest size that includes every member.
@@ -102,7 +108,12 @@ impl Members {
                 it.id, it.slot
             ));
         }
-        self.doubt.clone().map_or(Ok(()), Err)
+        self.doubts.first().map_or(Ok(()), |(_, why)| Err(why.clone()))
+    }
+
+    /// Checks that `size` includes every node that may be a further member.
+    pub(super) fn check_doubts(&self, size: u32) -> Result<(), String> {
+        self.doubts.iter().find(|(end, _)| *end > size).map_or(Ok(()), |(_, why)| Err(why.clone()))
     }
 }
 
@@ -114,17 +125,22 @@ pub(super) fn filled(scale: &ScaleRecord) -> BTreeSet<u32> {
 /// Records the slots that a size's nodes have reported. A node that has left keeps its slot until a
 /// newer one takes it. A new size begins with all nodes that name its region.
 pub(super) fn record(records: &RecordSet, scale: &mut ScaleRecord, inputs: Inputs<'_>) {
-    let adopts = scale.wanted == 0 || membership::may_adopt(records, scale, inputs);
+    let is_new = scale.wanted == 0;
+    let adopts_all = is_new || membership::may_adopt(records, scale, inputs);
     let regions = membership::regions(&records.map, scale);
+    let vacant = membership::vacant(records, scale, inputs);
     let (mut slots, mut taken) = (Vec::new(), BTreeSet::new());
     for node in records.map.nodes.iter().rev() {
         let known = scale.slots.iter().find(|it| it.node == node.id);
-        let is_adopted = adopts
+        let reported = inputs.observed.scale.slots.get(&node.id).copied();
+        let Some(slot) = reported.or(known.map(|it| it.slot)) else { continue };
+        let is_adopted = (adopts_all || vacant.contains(&slot))
+            && (is_new || !is_gone_and_empty(&records.map, node.id))
             && regions.contains(node.region.as_str())
             && membership::size_of(records, node.id).is_none();
-        let reported = inputs.observed.scale.slots.get(&node.id).copied();
-        let slot = reported.or(known.map(|it| it.slot));
-        let Some(slot) = slot.filter(|_| known.is_some() || is_adopted) else { continue };
+        if known.is_none() && !is_adopted {
+            continue;
+        }
         let is_replaced = !taken.insert(slot) && node.state() == NodeState::Decommissioned;
         if !is_replaced {
             let retired = known.is_some_and(|it| it.retired);
@@ -134,6 +150,11 @@ pub(super) fn record(records: &RecordSet, scale: &mut ScaleRecord, inputs: Input
     scale.slots = slots;
 }
 
+fn is_gone_and_empty(map: &v1::ShardMap, id: u64) -> bool {
+    map.nodes.iter().any(|it| it.id == id && it.state() == NodeState::Gone)
+        && !hosts_replicas(map, id)
+}
+
 /// Decommissions the nodes beyond the size, and puts those within it back into service.
 pub(super) fn retire_and_recall(
     records: &mut RecordSet,
@@ -141,6 +162,9 @@ pub(super) fn retire_and_recall(
     observed: &ObservedState,
 ) {
     let size = scale.target.min(scale.wanted);
+    // Such a node must not stand for the one that fills its slot after growth.
+    let is_unwanted = |it: &NodeSlot| it.retired || it.slot >= size;
+    scale.slots.retain(|it| !(is_unwanted(it) && is_gone_and_empty(&records.map, it.node)));
     for entry in &mut scale.slots {
         let node = records.map.nodes.iter_mut().find(|node| node.id == entry.node);
         let Some(node) = node else { continue };

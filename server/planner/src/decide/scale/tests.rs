@@ -248,6 +248,21 @@ fn the_nodes_that_serve_decide_on_growth_while_one_is_down() {
 }
 
 #[test]
+fn a_gone_node_does_not_fill_its_slot_when_that_is_wanted_again() {
+    let mut world = World::new(6);
+    world.set(3, 3).unwrap();
+    (4..=6).for_each(|node| world.empty(node));
+    assert_eq!(world.after(1), (3, 3));
+    for node in &mut world.records.map.nodes[3..] {
+        node.set_state(NodeState::Gone);
+    }
+    world.set(3, 12).unwrap();
+    world.set_load(2_000, 100);
+    assert_eq!(world.after(HOUR), (6, 6));
+    assert_eq!(world.after(HOUR), (6, 6), "no new node has come");
+}
+
+#[test]
 fn a_new_controller_continues_the_five_busy_minutes() {
     let mut world = World::new(6);
     world.set(3, 12).unwrap();

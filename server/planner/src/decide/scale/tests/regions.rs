@@ -67,8 +67,11 @@ fn a_new_node_with_a_new_name_holds_the_size_until_it_counts() {
     world.set(7, 7).unwrap();
     assert!(world.join("fra", 7).unwrap_err().contains("in a slot below 7"));
     let new = world.join("fra", 6).unwrap();
-    assert!(world.set(6, 6).is_err() && world.signal(1, 0).is_err());
-    assert!(world.signal(new, 3).is_err());
+    assert!(world.set(6, 6).is_err() && world.signal(new, 3).is_err());
+    assert_eq!(world.signal(1, 0), Ok(7));
+    world.observed.scale.slots.insert(new, 7);
+    assert!(world.signal(1, 0).unwrap_err().contains("in slot 7"));
+    world.observed.scale.slots.insert(new, 6);
     world.name(6, "fra");
     world.decide();
     assert_eq!([1, new].map(|node| world.signal(node, 0)), [Ok(7), Ok(7)]);
@@ -85,7 +88,27 @@ fn a_region_without_a_size_holds_back_no_other() {
     coracle_proto::layout::set(&mut world.records.map, vec![share("a"), share("b")]);
     world.records.map.nodes[6].state = Decommissioning.into();
     world.observed.unreachable.extend((7..=11).map(|node| (node, world.start)));
+    (7..=11).for_each(|node| _ = world.observed.scale.slots.remove(&node));
     assert_eq!(world.signal(1, 0), Ok(7), "b is down");
+    coracle_proto::layout::set(&mut world.records.map, vec![share("a"), share("c")]);
+    world.resize("a", 9).unwrap();
+    assert_eq!(world.signal(1, 0), Ok(9), "b is replaced");
+}
+
+#[test]
+fn a_node_counts_once_it_fills_a_wanted_slot_and_delays_no_growth_before() {
+    let mut world = World::with_two_regions();
+    world.resize("a", 7).unwrap();
+    let new = world.join("b", 6).unwrap();
+    world.name(new, "a");
+    world.observed.scale.slots.remove(&new);
+    world.resize("a", 8).unwrap();
+    assert_eq!(world.signal(1, 0), Ok(8));
+    assert!(world.resize("a", 7).unwrap_err().contains("node.slot"));
+    world.observed.scale.slots.insert(new, 6);
+    world.decide();
+    assert_eq!(world.signal(new, 0), Ok(8));
+    world.resize("a", 7).unwrap();
 }
 
 #[test]
