@@ -53,6 +53,8 @@ pub mod shard_map;
 
 pub mod layout;
 
+pub mod survival;
+
 pub mod token;
 
 pub mod delete_range;

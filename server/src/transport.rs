@@ -339,6 +339,7 @@ impl PeerTransport {
                 dialled: up.map(|lane| lane.connection()).collect(),
                 accepted: self.hub.gates.lanes_of(peer.node),
                 since_contact: peer.since_contact(),
+                unreached: peer.unreached.lock().clone(),
                 sent_bytes_per_second: peer.lanes().iter().map(|lane| lane.sent_per_second()).sum(),
                 known,
             })

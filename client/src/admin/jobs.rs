@@ -65,9 +65,19 @@ pub struct Job {
 impl Admin {
     /// Returns [`Admin::operations`] and the running and recently ended jobs, newest first.
     pub async fn operations_and_jobs(&self) -> Result<(Operations, Vec<Job>), Error> {
+        let (operations, jobs, _) = self.operations_with_wire().await?;
+        Ok((operations, jobs))
+    }
+
+    /// Like [`Admin::operations_and_jobs`], and also returns the list as it was sent, without its
+    /// jobs. Not a stable API.
+    #[doc(hidden)]
+    pub async fn operations_with_wire(
+        &self,
+    ) -> Result<(Operations, Vec<Job>, v1::ListOperationsResponse), Error> {
         let mut list = self.list_operations(0).await?;
         let jobs = std::mem::take(&mut list.jobs).into_iter().map(Job::from_wire).collect();
-        Ok((Operations::from_wire(list), jobs))
+        Ok((Operations::from_wire(list.clone()), jobs, list))
     }
 
     /// Returns one job, or `None` if the id names no job or one that is no longer retained.

@@ -253,6 +253,8 @@ impl Model {
             operations: matching.cloned().collect(),
             balancing: Some(self.balancing()),
             jobs: Vec::new(),
+            deleting_nodes: Vec::new(),
+            repairs: Vec::new(),
         })
     }
 

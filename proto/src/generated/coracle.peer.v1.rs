@@ -176,6 +176,13 @@ pub struct NodeFacts {
     /// The latest stamps that the sender received, of at most 16 nodes.
     #[prost(message, repeated, tag = "9")]
     pub echoes: ::prost::alloc::vec::Vec<Echo>,
+    /// The known nodes to which the sender has no working link in both directions.
+    #[prost(uint64, repeated, tag = "10")]
+    pub unreached: ::prost::alloc::vec::Vec<u64>,
+    /// Whether `unreached` is filled in. Only requests on the control connection have it, and none up
+    /// to release 0.3.
+    #[prost(bool, tag = "11")]
+    pub lists_unreached: bool,
 }
 /// A returned stamp. It tells its node how old the reading in NodeFacts.wall_ms can be.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4391,6 +4391,12 @@ pub struct PeerStatus {
     /// Bytes recently sent to it per second.
     #[prost(uint64, tag = "9")]
     pub sent_bytes_per_second: u64,
+    /// The nodes to which it has no working link in both directions, by its latest message.
+    #[prost(uint64, repeated, tag = "10")]
+    pub unreached: ::prost::alloc::vec::Vec<u64>,
+    /// Whether it has sent `unreached`. Always false up to release 0.3.
+    #[prost(bool, tag = "11")]
+    pub lists_unreached: bool,
 }
 /// A problem that a node has detected in itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5214,6 +5220,26 @@ pub struct ListOperationsResponse {
     /// Backups and restores, newest first.
     #[prost(message, repeated, tag = "3")]
     pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// Nodes that still store replicas which have left the shard map. Empty up to release 0.3.
+    #[prost(uint64, repeated, tag = "4")]
+    pub deleting_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// One entry per unreachable node with voters. Set only in the list of all operations, and never
+    /// up to release 0.3.
+    #[prost(message, repeated, tag = "5")]
+    pub repairs: ::prost::alloc::vec::Vec<NodeRepair>,
+}
+/// What the controller would do with the voters of an unreachable node, if that were lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeRepair {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its voters that no other node can take.
+    #[prost(uint32, tag = "2")]
+    pub stuck_voters: u32,
+    /// Why not, and the remedy; empty if there are none.
+    #[prost(string, tag = "3")]
+    pub obstacle: ::prost::alloc::string::String,
 }
 /// An operation that copies data to or from a bucket. It moves no replicas, so it neither waits for
 /// other operations nor delays them.

@@ -1,10 +1,13 @@
 //! Computes a cluster's fault tolerance and lists its problems for `coracle status`.
 //!
-//! Unlike a finding, fault tolerance is a promise: only voters whose nodes reported count.
+//! Unlike a finding, fault tolerance is a promise: only voters whose nodes reported count, and
+//! only the links between them that work in both directions.
 
 use std::collections::BTreeSet;
 
+use coracle_proto::survival::Survival;
 use coracle_proto::v1::NodeState;
+use coracle_storage_env::Mutant;
 
 use super::problem::Problem;
 use super::reach::{self, REFUSES_CLIENTS, refusing_clients_advice};
@@ -101,6 +104,9 @@ pub struct Health {
     pub sick_nodes: Vec<SickNode>,
     /// Nodes in the shard map that are unreachable.
     pub silent_nodes: Vec<u64>,
+    /// Pairs of reachable nodes that share a shard, but have no contact. Nodes that are isolated or
+    /// restarting are left out.
+    pub broken_links: BTreeSet<(u64, u64)>,
     /// Damaged replicas, as reported by their nodes.
     pub recovering: Vec<String>,
     /// Nodes that are transferring their leaderships away.
@@ -116,8 +122,11 @@ pub struct Health {
 impl Health {
     /// Evaluates the snapshot of a client that asked all nodes.
     pub fn of(snapshot: &Snapshot) -> Health {
-        let view = View::new(snapshot);
-        let shards = || snapshot.map.iter().flat_map(|map| &map.shards);
+        Health::of_view(&View::new(snapshot))
+    }
+
+    pub(super) fn of_view(view: &View<'_>) -> Health {
+        let shards = || view.snapshot.map.iter().flat_map(|map| &map.shards);
         let all_replicas = shards().flat_map(|shard| &shard.replicas);
         let damage = view.reports().flat_map(|(node, status)| {
             replicas::damage_reports(status).map(move |text| format!("n{node}: {text}"))
@@ -125,11 +134,8 @@ impl Health {
         let members = view.members.keys().copied();
         let voters_expected = view.voters_expected();
         let mut health = Health {
-            nodes_to_lose: if view.shards.is_empty() { 0 } else { usize::MAX },
-            zone_to_lose: !view.shards.is_empty(),
-            region_to_lose: !view.shards.is_empty(),
-            refusing_writes: replicas::refusing_writes(&view).into_keys().collect(),
-            sick_nodes: sick_nodes(&view),
+            refusing_writes: replicas::refusing_writes(view).into_keys().collect(),
+            sick_nodes: sick_nodes(view),
             silent_nodes: members.filter(|node| view.status(*node).is_none()).collect(),
             recovering: damage.collect(),
             draining_nodes: view.members_in(NodeState::Draining).collect(),
@@ -138,48 +144,61 @@ impl Health {
             nodes_missing: view.voters_configured() - view.voters_possible(),
             ..Health::default()
         };
-        let blocked = health.sick_nodes.iter().filter(|sick| !sick.can_write());
-        let blocked: BTreeSet<u64> = blocked.map(|sick| sick.node).collect();
         for shard in shards().filter_map(|shard| view.shards.get(&shard.id)) {
-            health.add_shard(&view, shard, voters_expected, &blocked);
+            health.add_shard(view, shard, voters_expected);
         }
+        health.add_tolerance(view);
         health
     }
 
-    fn add_shard(
-        &mut self,
-        view: &View<'_>,
-        shard: &ShardView<'_>,
-        voters_expected: usize,
-        blocked: &BTreeSet<u64>,
-    ) {
-        let can_vote = |node: &u64| view.status(*node).is_some() && !shard.is_stopped_on(*node);
-        let mut live: Vec<u64> = shard.voters.iter().copied().filter(can_vote).collect();
+    fn add_shard(&mut self, view: &View<'_>, shard: &ShardView<'_>, voters_expected: usize) {
+        let can_vote = |node: &&u64| view.status(**node).is_some() && !shard.is_stopped_on(**node);
+        let live = shard.voters.iter().filter(can_vote).count();
         // Other nodes forward requests to a leader that runs but did not answer.
         let has_leader = shard.leader.is_some()
             || shard.followed().any(|node| view.presence(node) == Presence::Unresponsive);
-        if live.len() < shard.majority() {
+        if live < shard.majority() {
             self.without_quorum.push(shard.id);
         } else if !has_leader {
             self.without_leader.push(shard.id);
         }
-        if live.len() < shard.voters.len().max(voters_expected) {
+        if live < shard.voters.len().max(voters_expected) {
             self.under_replicated.push(shard.id);
         }
-        // Exclude unhealthy voters: after another failure, writes would depend on them.
-        live.retain(|node| !blocked.contains(node));
-        self.nodes_to_lose = self.nodes_to_lose.min(live.len().saturating_sub(shard.majority()));
-        let zone = |node: &u64| view.members.get(node).map(|node| node.zone.as_str());
-        let survives = |lost: &u64| {
-            live.iter().filter(|node| zone(node) != zone(lost)).count() >= shard.majority()
+    }
+
+    /// Adds what the weakest shard survives, and the broken links that bear on it.
+    fn add_tolerance(&mut self, view: &View<'_>) {
+        let blocked = self.sick_nodes.iter().filter(|sick| !sick.can_write());
+        let blocked: BTreeSet<u64> = blocked.map(|sick| sick.node).collect();
+        let cut = reach::cut_links(view);
+        let is_linked = |one: u64, other: u64| {
+            !cut.contains(&(one.min(other), one.max(other))) || Mutant::CountsCutVoters.enabled()
         };
-        self.zone_to_lose &= !live.is_empty() && live.iter().all(survives);
-        let region = |node: &u64| view.members.get(node).map(|node| node.region.as_str());
-        let survives = |lost: &u64| {
-            let others = live.iter().filter(|node| region(node) != region(lost));
-            region(lost) != Some("") && others.count() >= shard.majority()
+        let of_shard = |shard: &ShardView<'_>| {
+            // After another failure, writes would depend on a voter that is sick or stopping.
+            let works = |node: u64| {
+                let stays = view.status(node).is_some_and(|status| !status.draining);
+                stays && shard.runs_on(node) && !blocked.contains(&node)
+            };
+            let sets = shard.voter_sets(|node| shard.runs_on(node)).into_iter();
+            sets.map(|voters| Survival::of(&voters, &view.zones, works, is_linked))
+                .reduce(Survival::and)
         };
-        self.region_to_lose &= !live.is_empty() && live.iter().all(survives);
+        // A shard that takes no write now takes none after a failure either.
+        if self.is_available() && self.refusing_writes.is_empty() {
+            let all = view.shards.values().filter_map(of_shard).reduce(Survival::and);
+            let Survival { nodes, zone, region } = all.unwrap_or_default();
+            (self.nodes_to_lose, self.zone_to_lose, self.region_to_lose) = (nodes, zone, region);
+        }
+        let is_sound = |node: u64| !blocked.contains(&node) && !view.is_restarting(node);
+        let is_needed = |(one, other): &(u64, u64)| {
+            let mut shards = view.shards_on(*one).iter().filter_map(|id| view.shards.get(id));
+            is_sound(*one)
+                && is_sound(*other)
+                && shards.any(|it| it.voters.contains(one) && it.voters.contains(other))
+        };
+        self.broken_links = cut.iter().copied().filter(is_needed).collect();
     }
 
     /// Names the largest failure that leaves all keys available: region, zone, node or nothing.
@@ -204,6 +223,7 @@ impl Health {
             && self.refusing_writes.is_empty()
             && self.sick_nodes.is_empty()
             && self.silent_nodes.is_empty()
+            && self.broken_links.is_empty()
             && self.recovering.is_empty()
     }
 
@@ -228,7 +248,9 @@ impl Health {
             (None, None) if self.nodes_missing > 0 && !self.under_replicated.is_empty() => {
                 "start another node with --join to host the missing replicas".to_owned()
             }
-            (None, None) => default_hint(),
+            (None, None) => self.broken_links.first().map_or_else(default_hint, |(one, other)| {
+                format!("repair the network between n{one} and n{other}")
+            }),
         };
         Some((what, next))
     }
@@ -270,8 +292,11 @@ impl Health {
         };
         let nodes: Vec<String> = self.silent_nodes.iter().map(|id| format!("n{id}")).collect();
         let unreachable = (!nodes.is_empty()).then(|| format!("unreachable: {}", nodes.join(", ")));
+        let links = self.broken_links.iter().map(|(one, other)| format!("n{one} and n{other}"));
+        let links = links.collect::<Vec<_>>().join(", ");
         let lists = [
             unreachable,
+            (!links.is_empty()).then(|| format!("no contact between: {links}")),
             shards(&self.without_quorum, "no quorum"),
             shards(&self.without_leader, "no leader"),
             shards(&self.refusing_writes, "rejecting writes"),

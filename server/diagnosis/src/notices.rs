@@ -1,37 +1,47 @@
 //! Explains when unreachable nodes will be replaced and how to speed that up. Also reports nodes
 //! that run again after being marked as gone.
 
-use std::time::Duration;
-
-use coracle_proto::v1::NodeState;
+use coracle_proto::v1::{self, NodeState, OperationState};
 
 use super::snapshot::Snapshot;
 use super::text::span;
 use super::view::View;
 
-/// Returns one message per member that is down. A node is replaced after `down_after` without
-/// contact. Call only if every shard has a quorum, because replacement requires one.
-pub fn replacement_notices(snapshot: &Snapshot, down_after: Duration) -> Vec<String> {
+/// Returns one message per member that is down, from the controller's plan and operations. Call
+/// only if every shard has a quorum, because replacement requires one.
+pub fn replacement_notices(snapshot: &Snapshot) -> Vec<String> {
     let view = View::new(snapshot);
-    let down_after_ms = u64::try_from(down_after.as_millis()).unwrap_or(u64::MAX);
-    // A node holds at most one replica per shard.
-    let hosts = view.members_in(NodeState::Active).filter(|node| view.status(*node).is_some());
-    let is_replaceable = hosts.count() >= view.voters_max.max(view.voters_configured());
+    let Some(balancing) = &snapshot.balancing else { return Vec::new() };
+    let is_moving = |node: u64| {
+        let running = snapshot.operations.iter().filter(|it| it.state() == OperationState::Running);
+        running.flat_map(|operation| &operation.moves).any(|step| {
+            step.from_node == node
+                && matches!(step.state(), OperationState::Pending | OperationState::Running)
+        })
+    };
     let notice = |id: u64| {
         let downtime_ms = view.contact(id).heard_ms;
         let condition = downtime_ms.map_or_else(
             || "is unreachable".to_owned(),
             |downtime_ms| format!("has been unreachable for {}", span(downtime_ms)),
         );
-        let outlook = match down_after_ms.saturating_sub(downtime_ms.unwrap_or(0)) {
+        let remaining_ms = balancing.down_after_ms.saturating_sub(downtime_ms.unwrap_or(0));
+        let outlook = match snapshot.repairs.iter().find(|repair| repair.node == id) {
             _ if view.shards_on(id).is_empty() => {
                 format!("it holds no replicas. To remove it: coracle node gone n{id}")
             }
-            _ if !is_replaceable => "no other node can take its replicas. Restart it, or start \
-                                     another node with --join"
-                .to_owned(),
-            0 => "its replicas are being replaced: coracle operation ls".to_owned(),
-            remaining_ms => format!(
+            Some(v1::NodeRepair { stuck_voters: stuck @ 1.., obstacle, .. }) => {
+                format!("restart it: no other node can take {stuck} of its replicas. {obstacle}")
+            }
+            _ if is_moving(id) => {
+                "its replicas are being replaced: coracle operation ls".to_owned()
+            }
+            // The controller has not missed the node yet, or is of release 0.3 or earlier.
+            None => "restart it".to_owned(),
+            Some(_) if remaining_ms == 0 => {
+                "its replicas are due to be replaced: see coracle rebalance status".to_owned()
+            }
+            Some(_) => format!(
                 "its replicas will be replaced in {}. To replace them now: coracle node gone n{id}",
                 span(remaining_ms)
             ),

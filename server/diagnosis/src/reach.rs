@@ -199,23 +199,31 @@ fn stopping_or_starting(view: &View<'_>, node: u64, status: &NodeStatusResponse)
     })
 }
 
+/// Returns the pairs of reporting nodes of which one has no contact with the other, the lower id
+/// first. Contact proves only that one of the two nodes can dial the other.
+pub(super) fn cut_links(view: &View<'_>) -> BTreeSet<(u64, u64)> {
+    let mut links = BTreeSet::new();
+    for (node, status) in &view.snapshot.nodes {
+        let cut = status.peers.iter().filter(|it| it.node != *node && !is_in_contact(it));
+        let running = cut.filter(|peer| view.status(peer.node).is_some());
+        links.extend(running.map(|peer| (peer.node.min(*node), peer.node.max(*node))));
+    }
+    links
+}
+
 /// Returns the reporting nodes that are cut off from most others, in either direction, each with
 /// those others.
 pub(super) fn cut_off(view: &View<'_>) -> BTreeMap<u64, Vec<u64>> {
-    let reports: BTreeMap<u64, &NodeStatusResponse> = view.reports().collect();
-    let mut broken: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
-    for (node, status) in &reports {
-        // Contact proves only that one of the two nodes can dial the other.
-        let others = status.peers.iter().filter(|it| it.node != *node);
-        for peer in others.filter(|it| reports.contains_key(&it.node)) {
-            if !is_in_contact(peer) {
-                broken.entry(*node).or_default().insert(peer.node);
-                broken.entry(peer.node).or_default().insert(*node);
-            }
+    let reports: BTreeSet<u64> = view.reports().map(|(node, _)| node).collect();
+    let mut broken: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+    for (one, other) in cut_links(view) {
+        if reports.contains(&one) && reports.contains(&other) {
+            broken.entry(one).or_default().push(other);
+            broken.entry(other).or_default().push(one);
         }
     }
     broken.retain(|_, others| others.len() * 2 >= reports.len());
-    broken.into_iter().map(|(node, others)| (node, others.into_iter().collect())).collect()
+    broken
 }
 
 fn isolated(view: &View<'_>, findings: &mut Findings) {

@@ -2,27 +2,39 @@
 //!
 //! If all nodes pass, any one may stop. A node does not fail merely because others are down: they
 //! fail themselves, and clients that use only ready nodes would lose the shards that still work.
+//! For the same reason, only one end of a broken link fails.
 
+use coracle_proto::survival::Survival;
 use coracle_proto::v1::{self, NodeStatusResponse};
+use coracle_storage_env::Mutant;
 
 use super::problem::Problem;
 use super::snapshot::Snapshot;
 use super::text::count;
-use super::view::{ShardView, View, is_in_contact, share_address};
+use super::view::{ShardView, View, is_future_voter, is_in_contact, share_address};
 
 /// Problems with which a node's voters do not help to commit. A full disk is none: all disks fill
 /// together, and the deletes that free them must reach a node.
 const DISABLING: [Problem; 4] =
     [Problem::OldCopy, Problem::Isolated, Problem::DiskSlow, Problem::ReplicaStalled];
+/// Time within which the peers list a node as unreached, once its connections have closed.
+const LISTED_MS: u64 = 2_000;
 
-/// Returns why the snapshot's observer could not make up for another node that stops.
-pub fn stop_obstacle(snapshot: &Snapshot) -> Option<String> {
+/// Returns why the snapshot's observer could not make up for another node that stops. `behind`
+/// counts its replicas that have not caught up.
+pub fn stop_obstacle(snapshot: &Snapshot, behind: usize) -> Option<String> {
     let view = View::new(snapshot);
     let node = snapshot.observer?;
     let (Some(status), Some(_)) = (view.status(node), &snapshot.map) else {
         return Some("has no shard map yet".to_owned());
     };
-    if let Some(problem) = DISABLING.into_iter().find_map(|it| view.reported(node, it)) {
+    // Read replicas serve `any` reads without their voters, and no other node depends on them.
+    let reads_alone = reads_alone(&view, node, status);
+    if behind > 0 && !reads_alone {
+        return Some(format!("{behind} replicas are behind or reach no leader"));
+    }
+    let mut disabling = DISABLING.into_iter().filter(|it| *it != Problem::Isolated || !reads_alone);
+    if let Some(problem) = disabling.find_map(|it| view.reported(node, it)) {
         return Some(problem.detail.clone());
     }
     if status.peers.iter().any(is_in_contact) && !status.peers.iter().any(|peer| peer.dials_in) {
@@ -30,6 +42,14 @@ pub fn stop_obstacle(snapshot: &Snapshot) -> Option<String> {
     }
     if let Some(old) = predecessor(&view, node, status) {
         return Some(format!("the voters of n{old} have not been replaced yet"));
+    }
+    if let Some(other) = cut_voter(&view, node, status) {
+        return Some(format!(
+            "has no contact with n{other}, which runs and shares a shard with it"
+        ));
+    }
+    if let Some(shard) = view.shards.values().find(|shard| is_awaited(&view, shard, node)) {
+        return Some(format!("shard {} can lose no node until this one votes in it", shard.id));
     }
     let idle = view.shards.values().filter(|shard| is_idle(shard, node, status)).count();
     (idle > 0).then(|| format!("no leader or no working replica in {}", count(idle, "shard")))
@@ -47,17 +67,73 @@ fn predecessor(view: &View<'_>, node: u64, status: &NodeStatusResponse) -> Optio
     view.all_nodes().find(precedes).map(|other| other.id)
 }
 
+/// Returns whether the node has only read replicas, and reaches no majority of some shard's voters.
+fn reads_alone(view: &View<'_>, node: u64, status: &NodeStatusResponse) -> bool {
+    let shards = || view.shards_on(node).iter().filter_map(|id| view.shards.get(id));
+    let votes =
+        |shard: &ShardView<'_>| shard.voter_sets(|_| true).iter().any(|it| it.contains(&node));
+    !shards().any(votes) && shards().any(|shard| !reaches_majority(shard, node, status))
+}
+
+/// Returns a running node that `node` has no link to, if a shard of both can then lose no node.
+///
+/// The peers' lists of unreached nodes show who runs. The end with more broken links answers for a
+/// link, or else that with the higher id. Each end can only underrate the other's number, so at
+/// least one of them does.
+fn cut_voter(view: &View<'_>, node: u64, status: &NodeStatusResponse) -> Option<u64> {
+    let (linked, unlinked): (Vec<&v1::PeerStatus>, Vec<&v1::PeerStatus>) =
+        status.peers.iter().partition(|peer| is_in_contact(peer) && peer.dials_in);
+    let witnesses = || linked.iter().filter(|peer| peer.lists_unreached);
+    let lacking = |other: u64| witnesses().filter(|it| it.unreached.contains(&other)).count();
+    let runs = |peer: &&v1::PeerStatus| {
+        let may_have_crashed = !peer.connected && !peer.dials_in && peer.silent_ms < LISTED_MS;
+        !peer.stopping && !may_have_crashed && lacking(peer.node) < witnesses().count()
+    };
+    let cut: Vec<u64> = unlinked.into_iter().filter(runs).map(|peer| peer.node).collect();
+    // A link of which neither end says anything counts as broken.
+    let says = |from: u64, to: u64| match from == node {
+        true => Some(linked.iter().any(|peer| peer.node == to)),
+        false => witnesses().find(|it| it.node == from).map(|it| !it.unreached.contains(&to)),
+    };
+    let is_linked = |one: u64, other: u64| {
+        let ends = [says(one, other), says(other, one)];
+        ends.contains(&Some(true)) && !ends.contains(&Some(false))
+    };
+    let is_needed = |other: &u64| {
+        let shards = view.shards_on(node).iter().filter_map(|id| view.shards.get(id));
+        shards.flat_map(|shard| shard.voter_sets(|_| true)).any(|voters| {
+            voters.contains(&node)
+                && voters.contains(other)
+                && Survival::of(&voters, &view.zones, |_| true, is_linked).nodes == 0
+        })
+    };
+    let answers_for = |other: &u64| (lacking(*other) + 1, *other) < (cut.len(), node);
+    let other = cut.iter().copied().filter(answers_for).find(is_needed);
+    other.filter(|_| !Mutant::ProbeIgnoresLinks.enabled())
+}
+
+/// Returns whether the node is to vote in a shard that has too few voters to lose one.
+fn is_awaited(view: &View<'_>, shard: &ShardView<'_>, node: u64) -> bool {
+    shard.replicas.iter().any(|it| it.node == node && is_future_voter(it) && it.replaces == 0)
+        && Survival::of(&shard.voters, &view.zones, |_| true, |_, _| true).nodes == 0
+}
+
 /// Returns whether the node's voter is lost or damaged, or reaches a majority but no leader.
 fn is_idle(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> bool {
     if shard.is_forming || !shard.voters.contains(&node) {
         return false;
     }
-    let reaches = |other: u64| {
-        other == node || status.peers.iter().any(|it| it.node == other && is_in_contact(it))
-    };
-    let has_majority = shard.voters.iter().filter(|it| reaches(**it)).count() >= shard.majority();
+    let has_majority = reaches_majority(shard, node, status);
     shard.groups.iter().filter(|(host, _)| *host == node).any(|(_, group)| {
         matches!(group.role.as_str(), "absent" | "stopped" | "recovering")
-            || has_majority && !reaches(group.leader_node)
+            || has_majority && !reaches(node, status, group.leader_node)
     })
+}
+
+fn reaches_majority(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> bool {
+    shard.voters.iter().filter(|it| reaches(node, status, **it)).count() >= shard.majority()
+}
+
+fn reaches(node: u64, status: &NodeStatusResponse, other: u64) -> bool {
+    other == node || status.peers.iter().any(|it| it.node == other && is_in_contact(it))
 }

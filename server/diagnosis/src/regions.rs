@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use coracle_proto::{layout, v1};
 
+use super::health::Health;
 use super::snapshot::Snapshot;
 use super::view::View;
 
 /// A round trip may exceed the configured one by this much. Busy nodes in one room measure a few
 /// milliseconds, which the timeouts allow for.
 const ROUND_TRIP_SLACK: Duration = Duration::from_millis(10);
+/// The limit of the setting `raft.round_trip`, in milliseconds.
+const ROUND_TRIP_MAX_MS: u128 = 400;
 
 /// The way from one region to another.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -53,6 +56,8 @@ pub struct Regions {
     pub shards_in_layout: usize,
     /// The round trip that the timeouts allow for.
     pub round_trip_allowed: Duration,
+    /// Whether there are several regions, and a node may restart without stopping a shard.
+    may_restart: bool,
 }
 
 impl Regions {
@@ -71,6 +76,7 @@ impl Regions {
         names.dedup();
         let shards = || map.shards.iter().filter(|shard| shard.id != 0);
         Regions {
+            may_restart: names.len() > 1 && Health::of_view(view).nodes_to_lose > 0,
             list: names.into_iter().map(|name| region(view, wanted, name)).collect(),
             shards: shards().count(),
             shards_in_layout: shards().filter(|shard| layout::is_met(map, shard)).count(),
@@ -91,12 +97,22 @@ impl Regions {
         }
         let (measured, allowed) = (longest.as_millis(), self.round_trip_allowed.as_millis());
         // A tenth more, so that a slightly longer route needs no restart.
-        let needed = (measured + measured / 10).next_multiple_of(10);
+        let needed = (measured + measured / 10).next_multiple_of(10).min(ROUND_TRIP_MAX_MS);
         let evidence = format!(
             "the round trip between {from} and {to} takes {measured} ms, and the timeouts allow \
              for {allowed} ms"
         );
-        Some((evidence, format!("restart the nodes one by one with --round-trip {needed}ms")))
+        let remedy = if allowed >= needed || measured > needed + ROUND_TRIP_SLACK.as_millis() {
+            format!("choose closer regions: no setting allows for more than {needed} ms")
+        } else if self.may_restart {
+            format!("restart the nodes one by one with --round-trip {needed}ms")
+        } else {
+            format!(
+                "a restart could stop shards now; once coracle status says that the cluster can \
+                 lose a node, give one node after the other --round-trip {needed}ms"
+            )
+        };
+        Some((evidence, remedy))
     }
 }
 

@@ -186,9 +186,15 @@ fn of_shards(view: &View<'_>, problem: Problem, shards: &[u64], refusal: &str) -
         ),
         _ => {
             let running = view.members.keys().filter(|node| !view.is_down(**node)).count();
-            let advice = match running < view.voters_max.max(view.voters_expected()) {
-                true => "start the nodes that are down, or another node with --join",
-                false => "wait while the controller restores the voters. See coracle operation ls",
+            let advice = match view.snapshot.repairs.iter().find(|repair| repair.stuck_voters > 0) {
+                _ if running < view.voters_max.max(view.voters_expected()) => {
+                    "start the nodes that are down, or another node with --join"
+                }
+                Some(_) => {
+                    "start the nodes that are down; coracle status says why no other node can \
+                     take their replicas"
+                }
+                None => "wait while the controller restores the voters. See coracle operation ls",
             };
             (format!("{have} too few working voters"), advice)
         }

@@ -21,6 +21,8 @@ pub struct Snapshot {
     pub operations: Vec<v1::ClusterOperation>,
     /// Settings and state of the balancer.
     pub balancing: Option<v1::Balancing>,
+    /// What the controller would do with the voters of unreachable nodes.
+    pub repairs: Vec<v1::NodeRepair>,
     /// Wall-clock time in milliseconds since 1970, for the age of operations; 0 if unknown.
     pub now_ms: u64,
 }
@@ -34,5 +36,11 @@ impl Snapshot {
         let asked = map.iter().flat_map(|map| &map.nodes).map(|node| node.id);
         let unanswered = asked.filter(|node| !nodes.contains_key(node)).collect();
         Snapshot { map, nodes, unanswered, ..Snapshot::default() }
+    }
+
+    /// Adds what the controller says in its list of operations.
+    pub fn add_operations(&mut self, list: v1::ListOperationsResponse) {
+        (self.operations, self.balancing, self.repairs) =
+            (list.operations, list.balancing, list.repairs);
     }
 }

@@ -43,7 +43,8 @@ fn cluster_with(nodes: u64, shards: u64, voters: impl Fn(u64) -> Vec<u64>) -> Sn
     let role: i32 = ReplicaRole::Voter.into();
     for shard in 0..=shards {
         let voters = voters(shard);
-        let replicas = voters.iter().map(|&node| v1::Replica { node, role, ..Default::default() });
+        let replica = |&node: &u64| v1::Replica { id: node, node, role, ..Default::default() };
+        let replicas = voters.iter().map(replica);
         map.shards.push(v1::Shard {
             id: shard,
             replicas: replicas.collect(),
@@ -153,11 +154,26 @@ fn lag(snapshot: &mut Snapshot, node: u64, lag_ms: u64) {
     members.filter(|member| member.node == node).for_each(|member| member.lag_ms = lag_ms);
 }
 
+/// Adds a running read replica of shard 1 on `node`, and returns it.
+fn add_learner(snapshot: &mut Snapshot, node: u64) -> &mut v1::Replica {
+    let group = v1::GroupStatus { shard: 1, role: "learner".to_owned(), ..Default::default() };
+    status(snapshot, node).groups.push(group);
+    let role = ReplicaRole::Learner.into();
+    let replicas = &mut map(snapshot).shards[1].replicas;
+    replicas.push(v1::Replica { id: node, node, role, ..Default::default() });
+    replicas.last_mut().expect("just added")
+}
+
 /// Returns what `node` knows without asking.
 fn local(snapshot: &Snapshot, node: u64) -> Snapshot {
     let mut local = Snapshot { observer: Some(node), ..snapshot.clone() };
     local.nodes.retain(|other, _| *other == node);
     local.unanswered.clear();
+    for peer in local.nodes.values_mut().flat_map(|status| &mut status.peers) {
+        let Some(other) = snapshot.nodes.get(&peer.node) else { continue };
+        let unreached = other.peers.iter().filter(|it| !it.connected || !it.dials_in);
+        (peer.unreached, peer.lists_unreached) = (unreached.map(|it| it.node).collect(), true);
+    }
     local
 }
 

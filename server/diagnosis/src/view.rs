@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_proto::layout::{self, Zone};
 use coracle_proto::v1::{self, NodeState, NodeStatusResponse, ReplicaRole};
 
 use super::problem::Problem;
@@ -56,6 +57,7 @@ pub(super) struct ShardView<'a> {
     pub(super) id: u64,
     pub(super) is_forming: bool,
     pub(super) voters: Vec<u64>,
+    pub(super) replicas: &'a [v1::Replica],
     /// The voter that claims leadership in the highest term. The map's hint is not used.
     pub(super) leader: Option<u64>,
     /// The reporting nodes' replicas, with their nodes.
@@ -78,6 +80,40 @@ impl ShardView<'_> {
             })
     }
 
+    /// Returns whether `node` reports a replica that runs.
+    pub(super) fn runs_on(&self, node: u64) -> bool {
+        self.groups.iter().any(|(host, _)| *host == node) && !self.is_stopped_on(node)
+    }
+
+    /// Returns the sets of voters of which a write may need a majority: that of the map, that of
+    /// the leader, which the map trails, and those that follow from a change under way. A replica
+    /// becomes a voter only if `may_join` holds for its node.
+    pub(super) fn voter_sets(&self, may_join: impl Fn(u64) -> bool) -> BTreeSet<Vec<u64>> {
+        let without = |id: u64| {
+            let stays = move |it: &&v1::Replica| {
+                it.role() == ReplicaRole::Voter && (id == 0 || it.id != id)
+            };
+            self.replicas.iter().filter(stays).map(|it| it.node)
+        };
+        let mut sets = BTreeSet::from([self.voters.clone()]);
+        for replica in self.replicas {
+            if replica.goes {
+                sets.insert(without(replica.id).collect());
+            } else if is_future_voter(replica) && may_join(replica.node) {
+                sets.insert(without(replica.replaces).chain([replica.node]).collect());
+            }
+        }
+        for (_, group) in self.groups.iter().filter(|(node, _)| Some(*node) == self.leader) {
+            // In a joint configuration, a majority of all its voters is one of both halves.
+            let voters = group.members.iter().filter(|it| it.role() == ReplicaRole::Voter);
+            let voters: Vec<u64> = voters.map(|it| it.node).collect();
+            if !voters.is_empty() {
+                sets.insert(voters);
+            }
+        }
+        sets
+    }
+
     /// Returns the nodes that replicas take for the leader.
     pub(super) fn followed(&self) -> impl Iterator<Item = u64> {
         self.groups.iter().map(|(_, group)| group.leader_node).filter(|node| *node != 0)
@@ -96,6 +132,8 @@ pub(super) struct View<'a> {
     /// The nodes of the map that have not left.
     pub(super) members: BTreeMap<u64, &'a v1::Node>,
     pub(super) shards: BTreeMap<u64, ShardView<'a>>,
+    /// The zone of each node of the map.
+    pub(super) zones: BTreeMap<u64, Zone<'a>>,
     /// The most voters that any shard has.
     pub(super) voters_max: usize,
     /// The shards of each node that has replicas.
@@ -122,6 +160,7 @@ impl<'a> View<'a> {
             snapshot,
             members: nodes().filter(|node| !has_left(node)).map(|node| (node.id, node)).collect(),
             voters_max: shards.values().map(|shard| shard.voters.len()).max().unwrap_or(0),
+            zones: layout::zones(nodes()),
             shards,
             hosted,
             voting,
@@ -235,6 +274,11 @@ pub(super) fn is_in_contact(peer: &v1::PeerStatus) -> bool {
     peer.connected && peer.silent_ms <= CONTACT_MS
 }
 
+/// Returns whether a replica is catching up in order to vote.
+pub(super) fn is_future_voter(replica: &v1::Replica) -> bool {
+    replica.becomes_voter && replica.role() != ReplicaRole::Voter
+}
+
 /// Returns whether two different nodes advertise one peer address.
 pub(super) fn share_address(one: &v1::Node, other: &v1::Node) -> bool {
     one.id != other.id && !one.peer_address.is_empty() && one.peer_address == other.peer_address
@@ -252,6 +296,7 @@ fn index_shards(snapshot: &Snapshot) -> BTreeMap<u64, ShardView<'_>> {
             id: shard.id,
             is_forming: shard.forming,
             voters: voters.map(|replica| replica.node).collect(),
+            replicas: &shard.replicas,
             leader: None,
             groups: Vec::new(),
         };

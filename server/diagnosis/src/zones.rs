@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_proto::layout::Zone;
+use coracle_proto::survival::Survival;
 use coracle_proto::v1::{self, NodeState, OperationState, Severity};
 
 use super::finding::{CLUSTER, Draft, Findings};
@@ -22,17 +24,17 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
         && view.all_nodes().all(|it| view.shards_on(it.id).is_empty() || !view.is_down(it.id));
     // The zone of a decommissioned node counts, so that losing a zone that way is reported.
     let nodes = view.all_nodes().filter(|node| node.state() != NodeState::Gone);
-    let zones: BTreeSet<&str> = nodes.map(|node| node.zone.as_str()).collect();
+    let zones: BTreeSet<&Zone<'_>> = nodes.filter_map(|node| view.zones.get(&node.id)).collect();
     if !is_settled || zones.len() < 2 {
         return;
     }
     let exposed = view.shards.values().filter_map(|it| Some((it.id, vital_zone(view, it)?)));
-    let (shards, vital): (Vec<u64>, BTreeSet<&str>) = exposed.unzip();
+    let (shards, vital): (Vec<u64>, BTreeSet<Zone<'_>>) = exposed.unzip();
     if shards.is_empty() {
         return;
     }
     let needs = shards_with_verb(&shards, "needs", "need");
-    let vital = Vec::from_iter(vital).join(" or ");
+    let vital = vital.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ");
     let evidence = format!("{needs} zone {vital} for a quorum");
     let advice = match can_spread(view, None) {
         true => "spread the voters over the zones: see coracle rebalance plan",
@@ -51,7 +53,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
 pub fn zone_warning(map: v1::ShardMap, node: u64) -> Option<String> {
     let snapshot = Snapshot { map: Some(map), ..Snapshot::default() };
     let view = View::new(&snapshot);
-    let zone = &view.members.get(&node)?.zone;
+    let zone = view.zones.get(&node).filter(|_| view.members.contains_key(&node))?;
     let is_needed =
         view.voters_max >= SPREAD_MIN && can_spread(&view, None) && !can_spread(&view, Some(node));
     is_needed.then(|| {
@@ -63,28 +65,34 @@ pub fn zone_warning(map: v1::ShardMap, node: u64) -> Option<String> {
 }
 
 /// Returns a zone without which the shard has no majority of its voters.
-fn vital_zone<'a>(view: &View<'a>, shard: &ShardView<'_>) -> Option<&'a str> {
+fn vital_zone<'a>(view: &View<'a>, shard: &ShardView<'_>) -> Option<Zone<'a>> {
     if shard.is_forming || shard.voters.len() < SPREAD_MIN {
         return None;
     }
-    let spare = shard.voters.len() - shard.majority();
-    let counts = count_by_zone(shard.voters.iter().filter_map(|it| view.members.get(it).copied()));
-    counts.into_iter().find(|(_, voters)| *voters > spare).map(|(zone, _)| zone)
+    // A voter on a node that has left has its own finding.
+    let is_placed = shard.voters.iter().all(|node| view.members.contains_key(node));
+    if !is_placed || Survival::of(&shard.voters, &view.zones, |_| true, |_, _| true).zone {
+        return None;
+    }
+    let counts = count_by_zone(view, shard.voters.iter().copied());
+    counts.into_iter().rev().max_by_key(|(_, voters)| *voters).map(|(zone, _)| zone)
 }
 
 /// Returns whether the nodes that stay can hold a shard with only a minority in each zone.
 fn can_spread(view: &View<'_>, without: Option<u64>) -> bool {
-    let stays =
-        |node: &&v1::Node| node.state() != NodeState::Decommissioning && Some(node.id) != without;
+    let staying = view.members.values().filter(|node| node.state() != NodeState::Decommissioning);
     let voters = view.voters_configured();
-    let counts = count_by_zone(view.members.values().copied().filter(stays));
+    let counts = count_by_zone(view, staying.map(|it| it.id).filter(|it| Some(*it) != without));
     counts.into_values().map(|nodes| nodes.min((voters - 1) / 2)).sum::<usize>() >= voters
 }
 
-fn count_by_zone<'a>(nodes: impl Iterator<Item = &'a v1::Node>) -> BTreeMap<&'a str, usize> {
+fn count_by_zone<'a>(
+    view: &View<'a>,
+    nodes: impl Iterator<Item = u64>,
+) -> BTreeMap<Zone<'a>, usize> {
     let mut counts = BTreeMap::new();
-    for node in nodes {
-        *counts.entry(node.zone.as_str()).or_default() += 1;
+    for zone in nodes.filter_map(|node| view.zones.get(&node)) {
+        *counts.entry(*zone).or_default() += 1;
     }
     counts
 }

@@ -7,6 +7,7 @@
 pub mod operations;
 pub mod planning;
 pub mod balancer;
+pub mod outlook;
 pub mod ring;
 pub mod voters;
 pub mod scale;

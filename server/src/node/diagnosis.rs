@@ -211,8 +211,8 @@ impl NodeContext {
                 Answer::Refused => {}
             }
         }
-        let v1::ListOperationsResponse { operations, balancing, .. } = listed.unwrap_or_default();
-        Snapshot { operations, balancing, ..snapshot }
+        snapshot.add_operations(listed.unwrap_or_default());
+        snapshot
     }
 
     /// Asks the controller for operations and balancing. They are unknown without a meta quorum.

@@ -180,8 +180,7 @@ impl Probe for NodeHealth {
         let knows_cluster =
             || ctx.data_dir.node_identity().is_some() || !ctx.transport.join_targets().is_empty();
         let obstacle = match ctx.member().map(|member| member.catch_up.behind()) {
-            Some(0) => stop_obstacle(&ctx.local_snapshot()),
-            Some(behind) => Some(format!("{behind} replicas are behind or reach no leader")),
+            Some(behind) => stop_obstacle(&ctx.local_snapshot(), behind),
             None => knows_cluster().then(|| "not yet a member of its cluster".to_owned()),
         };
         let ok = obstacle.is_none();

@@ -256,5 +256,7 @@ fn peer_status(
         silent_ms: status.since_contact.map_or(u64::MAX, |silence| silence.as_millis() as u64),
         round_trip_us: round_trip.map_or(0, |trip| trip.as_micros() as u64),
         sent_bytes_per_second: status.sent_bytes_per_second,
+        lists_unreached: status.unreached.is_some(),
+        unreached: status.unreached.unwrap_or_default(),
     }
 }

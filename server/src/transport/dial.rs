@@ -272,11 +272,16 @@ async fn write_requests(
 ) -> Result<Infallible, LinkError> {
     let is_control = lane.connection() == Connection::Control;
     let mut facts_due = Instant::now();
+    let mut links_due = facts_due;
     loop {
         let (mut envelope, with_facts) = lane.next_envelope().await;
         let now = Instant::now();
         if with_facts || (is_control && now >= facts_due) {
-            envelope.facts = Some(hub.handlers().events.facts());
+            let facts = envelope.facts.insert(hub.handlers().events.facts());
+            if is_control && now >= links_due {
+                (facts.unreached, facts.lists_unreached) = (hub.unreached(), true);
+                links_due = now + FACTS_INTERVAL;
+            }
             facts_due = now + FACTS_INTERVAL;
             lane.record_facts(now);
         }

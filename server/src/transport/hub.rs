@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -29,6 +30,10 @@ use super::gate::Gates;
 use super::leases::Leases;
 use super::message::Connection;
 use super::peer::Peer;
+
+/// Silence after which a peer is listed as unreached. It is less than the 5 s after which the others
+/// miss that peer, so that they do not take a node that is down for a broken link of their own.
+const UNREACHED_AFTER: Duration = Duration::from_secs(3);
 
 /// Refusals remembered so that each is logged once.
 const REFUSALS_MAX: usize = 1024;
@@ -212,6 +217,17 @@ impl Hub {
         self.peers.load_full()
     }
 
+    /// Lists the peers that this node has not dialled, that have not dialled it, or that are silent.
+    /// With these lists, a peer tells a broken link from a node that is down.
+    pub(crate) fn unreached(&self) -> Vec<u64> {
+        let is_linked = |peer: &Peer| {
+            peer.lane(Connection::Control).is_up()
+                && peer.since_contact().is_some_and(|silence| silence <= UNREACHED_AFTER)
+                && self.gates.lanes_of(peer.node).contains(&Connection::Control)
+        };
+        self.peers().values().filter(|peer| !is_linked(peer)).map(|peer| peer.node.0).collect()
+    }
+
     /// Returns the node's timeouts; the default ones if none were set.
     pub(crate) fn timing(&self) -> Timing {
         self.timing.get().copied().unwrap_or_default()
@@ -261,7 +277,10 @@ impl Hub {
             self.apply_changes(&changes);
         }
         peer.record_contact();
-        if let Some(facts) = envelope.facts.take() {
+        if let Some(mut facts) = envelope.facts.take() {
+            if facts.lists_unreached {
+                *peer.unreached.lock() = Some(std::mem::take(&mut facts.unreached));
+            }
             self.handlers().events.on_facts(peer.node, facts, Instant::now());
         } else if !envelope.messages.is_empty() {
             // Requests and responses both arrive here, so both nodes send their status. It uses the

@@ -34,6 +34,8 @@ pub struct PeerStatus {
     pub since_contact: Option<Duration>,
     /// Bytes of requests and responses recently sent to it.
     pub sent_bytes_per_second: u64,
+    /// The nodes to which it has no working link; `None` if it has not listed them.
+    pub unreached: Option<Vec<u64>>,
 }
 
 pub(crate) struct Peer {
@@ -54,6 +56,8 @@ pub(crate) struct Peer {
     copied: AtomicBool,
     /// Fingerprint of the chain in its latest inbound TLS connection, and when that was accepted.
     presented: Mutex<Option<(Sha256, Instant)>>,
+    /// See [`PeerStatus::unreached`].
+    pub(crate) unreached: Mutex<Option<Vec<u64>>>,
 }
 
 impl Peer {
@@ -69,6 +73,7 @@ impl Peer {
             disconnected: AtomicBool::new(false),
             copied: AtomicBool::new(false),
             presented: Mutex::new(None),
+            unreached: Mutex::new(None),
         }
     }
 

@@ -282,21 +282,23 @@ struct StatusView {
 /// Prints the cluster's health. Exits with code 4 if there is any problem.
 pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
-    let (cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
+    let (mut cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
     check_reached(&cluster)?;
     let (health, regions) = (Health::of(&cluster), region::views(&cluster));
     // This fails without the meta group. The rest of the status is still worth printing.
     let admin = client.admin();
-    let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_and_jobs());
+    let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_with_wire());
     let role = role::other_role(&client);
     let (list, closed_keyspaces, can_finalize, role) =
         tokio::join!(list, closed_keyspaces(&client), can_finalize(&client), role);
-    let (list, jobs) = list.ok().and_then(Result::ok).unzip();
+    let list = list.ok().and_then(Result::ok).map(|(list, jobs, wire)| {
+        cluster.snapshot.add_operations(wire);
+        (list, jobs)
+    });
+    let (list, jobs) = list.unzip();
     let jobs: Vec<Job> = jobs.into_iter().flatten().filter(|job| !job.has_ended()).collect();
     let balancing = list.as_ref().map(|list| list.balancing.clone());
-    let notices = balancing.as_ref().filter(|_| health.is_available());
-    let notices =
-        notices.map(|balancing| replacement_notices(&cluster.snapshot, balancing.down_after));
+    let notices = health.is_available().then(|| replacement_notices(&cluster.snapshot));
     let mut notices = notices.unwrap_or_default();
     let returned = running_gone_nodes(&cluster.snapshot);
     notices.extend(returned.iter().cloned());
@@ -403,7 +405,11 @@ fn status_text(view: &StatusView) -> String {
             ),
         },
         format!("keyspaces  {}", view.keyspaces),
-        format!("data       {}, log {}", bytes(view.state_bytes), bytes(view.log_bytes)),
+        format!(
+            "data       {} in all replicas together, log {}",
+            bytes(view.state_bytes),
+            bytes(view.log_bytes)
+        ),
     ];
     if !view.regions.is_empty() {
         let regions: Vec<String> = view.regions.iter().map(RegionView::summary).collect();

@@ -1,14 +1,16 @@
 //! Implements `coracle ring`: shows the layout of the ring `default`, and changes it after showing
 //! the plan.
 
+use std::collections::BTreeSet;
+
 use coracle_client::Client;
 use coracle_client::admin::{Layout, RingChange};
 use coracle_proto::layout::{self, DEFAULT_RING};
-use coracle_server_diagnosis::Regions;
+use coracle_server_diagnosis::{Region, Regions};
 use serde::Serialize;
 
 use super::client;
-use super::cluster_state::ClusterState;
+use super::cluster_state::{ClusterState, STATUS_TIMEOUT};
 use super::health::Health;
 use crate::args::{Global, Ring};
 use crate::failure::Failure;
@@ -26,7 +28,7 @@ struct RingView {
     shards_in_layout: usize,
     /// `None` without a layout.
     leaders_at_home: Option<usize>,
-    /// Regions that the layout does not name, but that still hold replicas.
+    /// Regions that the layout does not name, but that still hold replicas or their files.
     other_regions: Vec<String>,
     survives: &'static str,
 }
@@ -79,18 +81,25 @@ pub async fn run(command: Ring, global: &Global, output: &Output) -> Result<(), 
     let (_, client) = client(global).await?;
     let Ring::Set { ring, layout, dry_run, yes } = command else {
         let cluster = ClusterState::fetch(&client).await?;
-        return output.list("RingList", COLUMNS, &[view(&cluster)]);
+        // A replica passes from the map to this list, so the list is read second.
+        let deleting = deleting_nodes(&client, output).await;
+        return output.list("RingList", COLUMNS, &[view(&cluster, &deleting)]);
     };
     let (layout, admin) = (layout.to_layout(), client.admin());
     let planned = admin.set_ring(&ring, &layout, true).await;
-    let plan = planned.map_err(|error| Failure::call("set the layout", &error))?;
-    let regions = Regions::of(&ClusterState::fetch(&client).await?.snapshot);
+    let mut plan = planned.map_err(|error| Failure::call("set the layout", &error))?;
+    let cluster = ClusterState::fetch(&client).await?;
+    // The controller knows neither the links between other nodes nor their problems.
+    let survives_region = Health::of(&cluster).region_to_lose;
     let is_named = |name: &str| plan.regions.iter().any(|it| it.region == name);
-    if let Some((evidence, remedy)) = regions.too_distant(is_named) {
-        return Err(
-            Failure::failed(printable(&format!("nothing was changed: {evidence}"))).next(remedy)
-        );
-    }
+    // This is no refusal, because the layout may replace a lost region.
+    let distant = Regions::of(&cluster.snapshot).too_distant(is_named);
+    let distant = distant.map(|(evidence, remedy)| format!("{evidence}; {remedy}"));
+    let complete = |change: &mut RingChange| {
+        change.survives_region_meanwhile &= survives_region;
+        change.warnings.extend(distant.clone());
+    };
+    complete(&mut plan);
     for warning in &plan.warnings {
         output.note(&format!("warning: {}", printable(warning)));
     }
@@ -103,24 +112,42 @@ pub async fn run(command: Ring, global: &Global, output: &Output) -> Result<(), 
         confirm_word("yes", "this layout copies data", output).await?;
     }
     let set = admin.set_ring(&ring, &layout, false).await;
-    let change = set.map_err(|error| Failure::change("set the layout", &error))?;
+    let mut change = set.map_err(|error| Failure::change("set the layout", &error))?;
+    complete(&mut change);
     output.item("RingChange", &ChangeView { dry_run, change: &change }, || {
         "the layout is set; replicas and leaders follow. Next: coracle ring ls".to_owned()
     })
 }
 
-fn view(cluster: &ClusterState) -> RingView {
-    let regions = Regions::of(&cluster.snapshot);
-    let replicas = || cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
-    let (mut named, mut others) = (Vec::new(), Vec::new());
-    for it in &regions.list {
-        let (region, voters, read_replicas) = (it.name.clone(), it.voters, it.read_replicas);
-        if voters + read_replicas > 0 {
-            named.push(ShareView { region, voters, read_replicas });
-        } else if replicas().any(|replica| it.nodes.contains(&replica.node.0)) {
-            others.push(region);
+/// Returns the nodes that have yet to delete replicas which the map has dropped.
+async fn deleting_nodes(client: &Client, output: &Output) -> Vec<u64> {
+    match tokio::time::timeout(STATUS_TIMEOUT, client.admin().operations_with_wire()).await {
+        Ok(Ok((_, _, list))) => list.deleting_nodes,
+        Ok(Err(_)) | Err(_) => {
+            output.note(
+                "warning: the controller did not answer, so ALSO IN may lack a region that still \
+                 has files. See coracle status",
+            );
+            Vec::new()
         }
     }
+}
+
+fn view(cluster: &ClusterState, deleting: &[u64]) -> RingView {
+    let regions = Regions::of(&cluster.snapshot);
+    let shares = regions.list.iter().filter(|it| it.voters + it.read_replicas > 0);
+    let share = |it: &Region| ShareView {
+        region: it.name.clone(),
+        voters: it.voters,
+        read_replicas: it.read_replicas,
+    };
+    let named: Vec<ShareView> = shares.map(share).collect();
+    let replicas = cluster.map.shards.iter().flat_map(|shard| &shard.replicas);
+    let hosts: BTreeSet<u64> = replicas.map(|it| it.node.0).chain(deleting.to_vec()).collect();
+    let nodes = cluster.snapshot.map.iter().flat_map(|map| &map.nodes);
+    let used = nodes.filter(|node| hosts.contains(&node.id)).map(|node| node.region.clone());
+    let is_other = |name: &String| !name.is_empty() && named.iter().all(|it| it.region != *name);
+    let others = Vec::from_iter(used.filter(is_other).collect::<BTreeSet<_>>());
     RingView {
         name: DEFAULT_RING,
         regions: named,
@@ -168,4 +195,26 @@ pub(super) async fn check_new_cluster(client: &Client, wanted: &Layout) -> Resul
     };
     Err(Failure::failed(printable(&format!("the cluster is initialized, but {evidence}")))
         .next(remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::v1;
+
+    use super::super::health::tests::cluster;
+    use super::*;
+
+    #[test]
+    fn a_region_is_listed_until_its_nodes_have_deleted_their_replicas() {
+        let mut cluster = cluster(&[1, 2, 3, 4]);
+        let map = cluster.snapshot.map.as_mut().unwrap();
+        for (node, region) in map.nodes.iter_mut().zip(["fra", "ams", "par", "fra", "lon"]) {
+            node.region = region.to_owned();
+        }
+        let regions = ["fra", "ams", "par"].map(str::to_owned).to_vec();
+        let options = v1::LayoutOptions { regions, voters: 3, ..Default::default() };
+        layout::set(map, layout::resolve(&[], &options).unwrap());
+        assert_eq!(view(&cluster, &[4, 5]).other_regions, ["lon"]);
+        assert!(view(&cluster, &[4]).other_regions.is_empty());
+    }
 }

@@ -189,6 +189,7 @@ impl Survey {
             unanswered,
             operations: list.operations,
             balancing: list.balancing,
+            repairs: list.repairs,
             now_ms: now_ms(),
             ..Snapshot::default()
         }

@@ -58,11 +58,11 @@ async fn init_and_ring_set_print_the_round_trip_to_set() {
     }
     let all_answer = async || bench.cluster.statuses().await.iter().all(Option::is_some);
     until("the nodes answer", TIMEOUT, all_answer).await;
-    for (command, outcome) in [
-        ("init --nodes 3 --shards 1 --regions a,b,c --voters 3", "the cluster is initialized, but"),
-        ("ring set default --regions b,a,c --voters 3", "nothing was changed"),
+    for (command, code, outcome) in [
+        ("init --nodes 3 --shards 1 --regions a,b,c --voters 3", 1, "is initialized, but"),
+        ("ring set default --regions b,a,c --voters 3", 0, "warning: the round trip"),
     ] {
-        let (_, err) = bench.expect(&Vec::from_iter(command.split(' ')), 1).await;
+        let (_, err) = bench.expect(&Vec::from_iter(command.split(' ')), code).await;
         let value = err.split_once("--round-trip ").and_then(|(_, rest)| rest.split_once("ms"));
         let value = value.and_then(|(number, _)| number.parse::<u32>().ok());
         assert!(err.contains(outcome) && value.is_some_and(|ms| ms >= 110), "{err}");

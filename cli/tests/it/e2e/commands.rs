@@ -1,8 +1,10 @@
 //! Tests the commands' output and exit codes against a real cluster, and import/export round trips.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
-use super::Testbed;
+use super::{Testbed, until};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -93,8 +95,13 @@ async fn delete_a_keyspace(bench: &Testbed) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_commands_inspect_and_change_the_cluster() {
     let mut bench = Testbed::start(3).await;
-    let status = bench.expect(&["status"], 0).await.0;
-    assert!(status.starts_with("Fault tolerance: can lose any 1 node, or any 1 zone,"), "{status}");
+    // The followers may still be dialling each other.
+    let is_tolerant = async || {
+        let status = bench.run_with(&["status"], b"").await;
+        let claim = b"Fault tolerance: can lose any 1 node, or any 1 zone,";
+        status.status.success() && status.stdout.starts_with(claim)
+    };
+    until("the cluster can lose a zone", Duration::from_secs(30), is_tolerant).await;
     let nodes = json(&bench.expect(&["node", "ls", "-o", "json"], 0).await.0);
     let nodes = nodes["items"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);

@@ -13,7 +13,7 @@ const EDGES: &Edges = &[
     ("raft", &["proto", "storage", "storage-env"]),
     ("server-base", &["backup", "proto", "storage-env"]),
     ("server-security", &["proto", "server-base", "storage-env"]),
-    ("server-diagnosis", &["proto"]),
+    ("server-diagnosis", &["proto", "storage-env"]),
     ("server-planner", &["proto", "storage-env"]),
     (
         "server-request",

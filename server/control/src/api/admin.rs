@@ -2,12 +2,15 @@
 //!
 //! The resulting work is recorded as an operation. Automatic operations start in the balancer.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use coracle_proto::reason::Reason;
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{layout, peer, v1};
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
 use coracle_server_planner::decide::operations::{self, OperationSpec};
+use coracle_server_planner::decide::outlook::repairs;
 use coracle_server_planner::decide::planning::{
     self, make_plan, plan_within, settings, to_proto, view,
 };
@@ -103,9 +106,20 @@ impl Controller {
         let jobs = self.jobs(request.id).await.map_err(|fault| self.fault_reply(fault))?;
         let observed = self.observed.lock().clone();
         let (is_long, now) = (coracle_server_planner::size::is_large(&records.map), Instant::now());
-        let status = self.run_planner(is_long, move || balancer_status(&records, &observed, now));
-        let balancing = status.await.map_err(|error| self.reply(Err(error)))?;
-        encode(&v1::ListOperationsResponse { operations, balancing: Some(balancing), jobs })
+        let deleting: BTreeSet<u64> = records.leaving.iter().map(|it| it.node).collect();
+        let lists_all = request.id == 0;
+        let status = self.run_planner(is_long, move || {
+            let repairs = lists_all.then(|| repairs(&records, &observed, now));
+            (balancer_status(&records, &observed, now), repairs.unwrap_or_default())
+        });
+        let (balancing, repairs) = status.await.map_err(|error| self.reply(Err(error)))?;
+        encode(&v1::ListOperationsResponse {
+            operations,
+            balancing: Some(balancing),
+            jobs,
+            deleting_nodes: deleting.into_iter().collect(),
+            repairs,
+        })
     }
 
     async fn handle_start(

@@ -6,7 +6,7 @@ use crate::stop_obstacle;
 /// Lists the running nodes whose probe fails.
 fn failing(snapshot: &Snapshot) -> Vec<u64> {
     let nodes = snapshot.nodes.keys().copied();
-    nodes.filter(|node| stop_obstacle(&local(snapshot, *node)).is_some()).collect()
+    nodes.filter(|node| stop_obstacle(&local(snapshot, *node), 0).is_some()).collect()
 }
 
 const NONE: [u64; 0] = [];
@@ -66,4 +66,76 @@ fn a_full_disk_or_the_loss_of_other_nodes_fails_no_probe() {
     kill(&mut snapshot, 1, 20_000);
     kill(&mut snapshot, 2, 20_000);
     assert_eq!(failing(&snapshot), NONE);
+}
+
+#[test]
+fn one_end_of_a_broken_link_fails_if_a_shard_needs_the_link() {
+    let failing_after = |mut snapshot: Snapshot, links: &[(u64, u64)]| {
+        links.iter().for_each(|(one, other)| cut(&mut snapshot, *one, *other));
+        failing(&snapshot)
+    };
+    assert_eq!(failing_after(cluster(3), &[(2, 3)]), [3]);
+    assert_eq!(failing_after(cluster(5), &[(2, 3), (2, 4)]), [2], "it has more broken links");
+    assert_eq!(failing_after(cluster(5), &[(3, 4), (4, 5)]), NONE, "they share no shard");
+    let five = || cluster_with(5, 2, |_| (1..=5).collect());
+    assert_eq!(failing_after(five(), &[(2, 3)]), NONE, "any one node may still stop");
+    assert_eq!(failing_after(five(), &[(2, 3), (4, 5)]), [3, 5]);
+    let mut one_way = cluster(3);
+    fail_dial(&mut one_way, 2, 3);
+    status(&mut one_way, 3).peers[1].dials_in = false;
+    assert_eq!(failing(&one_way), [3]);
+}
+
+#[test]
+fn whichever_links_break_the_probes_agree_with_the_status() {
+    for nodes in [3, 5] {
+        let pairs = (1..=nodes).flat_map(|one| (1..one).map(move |other| (one, other)));
+        let pairs: Vec<(u64, u64)> = pairs.collect();
+        for broken in 0..1_u32 << pairs.len() {
+            let mut snapshot = cluster_with(nodes, 0, |_| (1..=nodes).collect());
+            let links = pairs.iter().enumerate().filter(|(at, _)| broken & (1 << at) != 0);
+            links.for_each(|(_, (one, other))| cut(&mut snapshot, *one, *other));
+            for node in 1..=nodes {
+                let reached = status(&mut snapshot, node).peers.iter().filter(|it| it.connected);
+                if 2 * (reached.count() as u64 + 1) <= nodes {
+                    report(&mut snapshot, node, "isolated");
+                }
+            }
+            let may_stop = Health::of(&snapshot).nodes_to_lose > 0;
+            assert!(may_stop || !failing(&snapshot).is_empty(), "{nodes} nodes, links {broken:b}");
+        }
+    }
+}
+
+#[test]
+fn peers_that_list_no_links_prove_nothing() {
+    let mut snapshot = cluster(3);
+    kill(&mut snapshot, 2, 60_000);
+    let mut seen = local(&snapshot, 3);
+    let leader = &mut status(&mut seen, 3).peers[0];
+    (leader.unreached, leader.lists_unreached) = (Vec::new(), false);
+    assert_eq!(stop_obstacle(&seen, 0), None);
+}
+
+#[test]
+fn a_node_fails_until_it_is_the_third_voter() {
+    for (voters, expected) in [(2, vec![4]), (3, vec![])] {
+        let mut snapshot = cluster_with(4, 1, |_| (1..=voters).collect());
+        add_learner(&mut snapshot, 4).becomes_voter = true;
+        assert_eq!(failing(&snapshot), expected);
+    }
+}
+
+#[test]
+fn a_read_replica_passes_without_its_home() {
+    let mut snapshot = cluster(5);
+    add_learner(&mut snapshot, 4);
+    assert!(stop_obstacle(&local(&snapshot, 4), 1).is_some(), "it can catch up");
+    (1..=3).for_each(|node| kill(&mut snapshot, node, 60_000));
+    report(&mut snapshot, 4, "isolated");
+    report(&mut snapshot, 5, "isolated");
+    assert_eq!(failing(&snapshot), [5], "n5 has nothing to serve");
+    assert_eq!(stop_obstacle(&local(&snapshot, 4), 1), None, "it has restarted");
+    map(&mut snapshot).shards[1].replicas[3].becomes_voter = true;
+    assert_eq!(failing(&snapshot), [4, 5]);
 }

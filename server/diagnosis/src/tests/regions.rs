@@ -72,6 +72,19 @@ fn an_empty_node_outside_the_regions_of_the_ring_is_named() {
 }
 
 #[test]
+fn a_long_round_trip_advises_only_what_can_be_done() {
+    let remedy = |snapshot: &mut Snapshot, round_trip_ms: u64| {
+        status(snapshot, 1).peers[0].round_trip_us = round_trip_ms * 1_000;
+        crate::Regions::of(snapshot).too_distant(|_| true).expect("too distant").1
+    };
+    let mut snapshot = spread(["a", "b", "c"]);
+    assert_eq!(remedy(&mut snapshot, 372), "restart the nodes one by one with --round-trip 400ms");
+    assert!(remedy(&mut snapshot, 450).starts_with("choose closer regions"));
+    kill(&mut snapshot, 3, 60_000);
+    assert!(remedy(&mut snapshot, 80).starts_with("a restart could stop shards now"));
+}
+
+#[test]
 fn a_long_round_trip_names_the_value_to_set() {
     let mut snapshot = spread(["a", "b", "c"]);
     status(&mut snapshot, 1).peers[0].round_trip_us = 93_000;

@@ -1,10 +1,13 @@
 //! Tests the fault tolerance, sick nodes and notices that `coracle status` shows.
 
-use std::time::Duration;
-
 use super::*;
 
-const DOWN_AFTER: Duration = Duration::from_secs(300);
+/// Returns the notices if the controller cannot replace `stuck_voters` of n2.
+fn notices(snapshot: &Snapshot, stuck_voters: u32) -> Vec<String> {
+    let repairs = vec![v1::NodeRepair { node: 2, stuck_voters, obstacle: "Add nodes".to_owned() }];
+    let balancing = v1::Balancing { down_after_ms: 300_000, ..Default::default() };
+    replacement_notices(&Snapshot { balancing: Some(balancing), repairs, ..snapshot.clone() })
+}
 
 fn without(mut snapshot: Snapshot, down: &[u64]) -> Snapshot {
     down.iter().for_each(|node| kill(&mut snapshot, *node, 40_000));
@@ -91,7 +94,7 @@ fn removed_nodes_are_ignored_but_decommissioning_nodes_count() {
     let health = Health::of(&snapshot);
     assert!(health.is_healthy(), "{health:?}");
     assert_eq!((health.nodes_to_lose, health.decommissioning_nodes), (1, vec![3]));
-    assert_eq!(replacement_notices(&snapshot, DOWN_AFTER), NOTHING);
+    assert_eq!(notices(&snapshot, 0), NOTHING);
     assert_eq!(running_gone_nodes(&snapshot), NOTHING);
 }
 
@@ -168,7 +171,7 @@ fn node_reachable_only_by_its_peers_still_leads_and_is_not_replaced() {
     assert!(health.is_available(), "{health:?}");
     let (_, next) = health.verdict().expect("the cluster is degraded");
     assert!(next.starts_with("wait if n1 is starting") && next.contains("ulimit -Hn"), "{next}");
-    assert_eq!(replacement_notices(&snapshot, DOWN_AFTER), NOTHING);
+    assert_eq!(notices(&snapshot, 0), NOTHING);
 }
 
 #[test]
@@ -189,20 +192,71 @@ fn unreachable_node_shows_time_until_replacement() {
     let notice = |silent_ms| {
         let mut snapshot = cluster(5);
         kill(&mut snapshot, 2, silent_ms);
-        replacement_notices(&snapshot, DOWN_AFTER).concat()
+        notices(&snapshot, 0).concat()
     };
     let expected = "n2 has been unreachable for 40 s; its replicas will be replaced in 4 min 20 s. \
                     To replace them now: coracle node gone n2";
     assert_eq!(notice(40_000), expected);
-    assert!(notice(301_000).contains("are being replaced: coracle operation ls"));
+    assert!(notice(301_000).contains("are due to be replaced"));
     assert!(notice(u64::MAX).starts_with("n2 is unreachable; its replicas"));
 }
 
 #[test]
-fn replacement_requires_a_spare_node() {
-    let notices = replacement_notices(&without(cluster(4), &[2, 4]), DOWN_AFTER);
-    assert!(notices[0].contains("no other node can take its replicas"), "{notices:?}");
-    assert!(notices[1].contains("it holds no replicas"), "{notices:?}");
+fn a_notice_follows_the_plan_and_the_operations() {
+    let mut snapshot = without(cluster(6), &[2, 3, 4]);
+    let said = notices(&snapshot, 3);
+    assert!(said[0].ends_with("no other node can take 3 of its replicas. Add nodes"), "{said:?}");
+    assert!(said[1].ends_with("40 s; restart it"), "the controller says nothing: {said:?}");
+    assert!(said[2].contains("it holds no replicas"), "{said:?}");
+    let state = v1::OperationState::Running.into();
+    let moves = vec![v1::OperationMove { from_node: 2, state, ..Default::default() }];
+    snapshot.operations.push(v1::ClusterOperation { state, moves, ..Default::default() });
+    assert!(notices(&snapshot, 0)[0].ends_with("are being replaced: coracle operation ls"));
+}
+
+#[test]
+fn a_broken_link_between_followers_ends_the_tolerance() {
+    let faults: [fn(&mut Snapshot, u64, u64); 2] = [cut, fail_dial];
+    for fault in faults {
+        let mut snapshot = cluster(5);
+        fault(&mut snapshot, 3, 4);
+        assert_eq!(Health::of(&snapshot), Health::of(&cluster(5)), "they share no shard");
+        fault(&mut snapshot, 2, 3);
+        let health = Health::of(&snapshot);
+        assert_eq!((health.survives(), health.zone_to_lose), ("nothing", false));
+        assert_eq!(health.problems(), ["no contact between: n2 and n3"]);
+        assert_eq!(health.verdict().expect("degraded").1, "repair the network between n2 and n3");
+    }
+}
+
+#[test]
+fn a_voter_that_is_starting_or_stopping_does_not_count() {
+    let faults: [fn(&mut v1::NodeStatusResponse); 2] =
+        [|status| status.draining = true, |status| status.groups.clear()];
+    for fault in faults {
+        let mut snapshot = cluster(3);
+        fault(status(&mut snapshot, 2));
+        assert_eq!(Health::of(&snapshot).survives(), "nothing");
+    }
+}
+
+#[test]
+fn tolerance_holds_before_and_after_a_change_of_voters() {
+    let moving = |from: u64| {
+        let mut snapshot = cluster(4);
+        let joining = add_learner(&mut snapshot, 4);
+        (joining.becomes_voter, joining.replaces) = (true, from);
+        snapshot
+    };
+    assert_eq!(Health::of(&moving(1)).survives(), "zone");
+    assert_eq!(Health::of(&moving(3)).survives(), "node", "n1 and n4 share a zone");
+    let mut snapshot = without(moving(3), &[4]);
+    assert_eq!(Health::of(&snapshot).survives(), "zone", "n4 is not promoted while it is down");
+    status(&mut snapshot, 1).groups[1].members[2].node = 4;
+    assert_eq!(Health::of(&snapshot).survives(), "nothing", "the map trails the leader");
+    let mut snapshot = cluster(3);
+    map(&mut snapshot).shards[1].replicas[2].goes = true;
+    assert_eq!(Health::of(&snapshot).survives(), "nothing");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proto::layout::{self, DEFAULT_RING};
 use coracle_proto::reason::Reason;
+use coracle_proto::survival::Survival;
 use coracle_proto::{formats, v1};
 use tokio::time::Instant;
 
@@ -11,7 +12,7 @@ use super::planning::{make_plan, moves_of};
 use super::replica_records::{Constraints, plan_learners};
 use crate::observed::ObservedState;
 use crate::placement::model::Goal;
-use crate::record_set::RecordSet;
+use crate::record_set::{RecordSet, is_voter};
 
 /// Records a ring's layout and says what will follow, or refuses it.
 pub fn set_layout(
@@ -43,40 +44,53 @@ pub fn set_layout(
 }
 
 fn preview(records: &RecordSet, observed: &ObservedState, now: Instant) -> v1::SetRingResponse {
-    let (map, plan) = (&records.map, make_plan(records, observed, Goal::Repair, now));
+    let mut observed = observed.clone();
+    observed.note_dropped(&records.map);
+    let (map, plan) = (&records.map, make_plan(records, &observed, Goal::Repair, now));
     let learners = plan_learners(records, &Constraints::default()).add;
     let size = |shard: u64| observed.bytes.get(&shard).copied().unwrap_or(0);
     let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
     let used: BTreeSet<&str> = replicas.map(|it| layout::region_of(map, it.node)).collect();
     let regions = layout::of(map).iter().map(|it| it.region.clone());
+    let moves = moves_of(&plan);
+    // Only repairs go ahead of other operations.
+    let waits = moves.iter().any(|it| !observed.dropped.contains(&it.from_node));
+    let paused = records.operations.active().filter(|it| it.state() == v1::OperationState::Paused);
+    let paused = paused.filter(|_| waits).map(|v1::ClusterOperation { id, .. }| {
+        format!("moves wait for operation {id}, which is paused: coracle rebalance resume {id}")
+    });
     v1::SetRingResponse {
         ring: map.rings.first().cloned(),
         copies: (plan.copies() + learners.len()) as u32,
         bytes: learners.iter().fold(plan.bytes, |sum, (it, _)| sum.saturating_add(size(it.0))),
         new_regions: regions.filter(|region| !used.contains(region.as_str())).collect(),
-        survives_region_meanwhile: survives_region(map, &moves_of(&plan)),
-        warnings: plan.stalls.iter().map(ToString::to_string).collect(),
+        survives_region_meanwhile: survives_region(map, &observed, &moves),
+        warnings: plan.stalls.iter().map(ToString::to_string).chain(paused).collect(),
     }
 }
 
-/// Returns whether no region ever has half of a shard's voters, before and after each move.
-fn survives_region(map: &v1::ShardMap, moves: &[v1::PlannedMove]) -> bool {
-    let survives = |counts: &BTreeMap<&str, u32>| {
-        let all: u32 = counts.values().sum();
-        counts.values().all(|voters| 2 * voters < all)
+/// Returns whether every shard survives a region before and after each move. The controller does
+/// not know the links between other nodes.
+fn survives_region(
+    map: &v1::ShardMap,
+    observed: &ObservedState,
+    moves: &[v1::PlannedMove],
+) -> bool {
+    let zones = layout::zones(&map.nodes);
+    let works = |node: u64| !observed.unreachable.contains_key(&node);
+    let survives = |voters: &[u64]| Survival::of(voters, &zones, works, |_, _| true).region;
+    let voters_of = |shard: &v1::Shard| {
+        let voters = shard.replicas.iter().filter(|replica| is_voter(replica));
+        (shard.id, voters.map(|voter| voter.node).collect::<Vec<u64>>())
     };
-    let shards = map.shards.iter().map(|shard| (shard.id, layout::voters_by_region(map, shard)));
-    let mut shards: BTreeMap<u64, BTreeMap<&str, u32>> = shards.collect();
-    let mut always = shards.values().all(survives);
-    for step in moves {
-        let counts = shards.entry(step.shard).or_default();
-        let gained = counts.entry(layout::region_of(map, step.to_node)).or_default();
-        *gained += u32::from(step.to_node != 0);
-        let left = counts.entry(layout::region_of(map, step.from_node)).or_default();
-        *left = left.saturating_sub(u32::from(step.from_node != 0));
-        always &= survives(&*counts);
-    }
-    always
+    let mut shards: BTreeMap<u64, Vec<u64>> = map.shards.iter().map(voters_of).collect();
+    shards.values().all(|voters| survives(voters))
+        && moves.iter().all(|step| {
+            let voters = shards.entry(step.shard).or_default();
+            voters.retain(|node| *node != step.from_node);
+            voters.extend((step.to_node != 0).then_some(step.to_node));
+            survives(voters)
+        })
 }
 
 #[cfg(test)]
@@ -134,6 +148,26 @@ mod tests {
         assert_eq!(make_plan(&records, &observed, Goal::Balance, now).copies(), 0);
         let added = plan_learners(&records, &Constraints::default()).add;
         assert_eq!(added.iter().map(|(shard, on)| (shard.0, on.0)).collect::<Vec<_>>(), [(1, 5)]);
+    }
+
+    #[test]
+    fn a_preview_counts_no_unreachable_voter_and_names_a_paused_operation() {
+        let ((mut records, mut observed), now) = (world(), Instant::now());
+        for (node, region) in records.map.nodes.iter_mut().zip("abcad".chars()) {
+            node.region = region.to_string();
+        }
+        let state = v1::OperationState::Paused.into();
+        records.operations.list.push(v1::ClusterOperation { id: 7, state, ..Default::default() });
+        let regions = ["a", "b", "d"].map(str::to_owned).to_vec();
+        let layout = Some(v1::LayoutOptions { regions, voters: 3, ..Default::default() });
+        let request = v1::SetRingRequest { layout, ..Default::default() };
+        let preview = set_layout(&mut records.clone(), &observed, &request, now).unwrap();
+        assert!(preview.survives_region_meanwhile);
+        assert!(preview.warnings.concat().ends_with("rebalance resume 7"), "{preview:?}");
+        observed.unreachable.insert(3, now);
+        let preview = set_layout(&mut records, &observed, &request, now).unwrap();
+        assert_eq!((preview.copies, preview.survives_region_meanwhile), (2, false));
+        assert!(preview.warnings.is_empty(), "a repair waits for nothing: {preview:?}");
     }
 
     #[test]

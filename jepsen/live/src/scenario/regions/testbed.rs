@@ -65,8 +65,8 @@ pub(super) fn region_of(at: usize) -> &'static str {
     REGIONS[at % REGIONS.len()]
 }
 
-/// Returns the nodes' `--round-trip`. It allows for a busy machine, on which `init` and `ring set`
-/// would otherwise measure a longer one, and fail.
+/// Returns the nodes' `--round-trip`. It allows for a busy machine, on which `init` would
+/// otherwise measure a longer one, and fail.
 fn setting(round_trip: Duration) -> Duration {
     SETTING_MAX.min(round_trip + SETTING_MARGIN)
 }
