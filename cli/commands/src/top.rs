@@ -22,7 +22,7 @@ use crate::quote::printable;
 use crate::watch;
 use reading::Reading;
 
-pub use rates::p99;
+pub use rates::quantile;
 
 /// Time between the two readings from which the first rates come.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,7 +2,9 @@
 //! changes. A time that a node has no sample for is a gap, never a zero. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use coracle_cli_commands::top::quantile;
 use coracle_proto::v1::{HistorySample, LeaderChange, NodeHistoryResponse};
 use serde::Serialize;
 
@@ -172,21 +174,11 @@ fn merged(samples: &[Sample], buckets: fn(&HistorySample) -> &[u64]) -> Latencie
 }
 
 impl Latencies {
-    /// Estimates the latency that a share of the requests stayed within, if there were any. It
-    /// interpolates within a bucket and never exceeds the last bound.
     fn quantile_us(&self, share: f64) -> Option<u64> {
-        let mut rank = (self.within.values().sum::<f64>() + self.slower) * share;
-        if rank == 0.0 {
-            return None;
-        }
-        let mut lower = 0;
-        for (&upper, &requests) in &self.within {
-            if rank <= requests {
-                return Some(lower + ((upper - lower) as f64 * rank / requests).round() as u64);
-            }
-            (lower, rank) = (upper, rank - requests);
-        }
-        Some(lower)
+        let bounds: Vec<Duration> =
+            self.within.keys().copied().map(Duration::from_micros).collect();
+        let buckets: Vec<f64> = self.within.values().copied().chain([self.slower]).collect();
+        quantile(&bounds, &buckets, share).map(|it| (it.as_secs_f64() * 1e6).round() as u64)
     }
 }
 
@@ -236,9 +228,6 @@ fn rounded(rate: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use coracle_cli_commands::top::p99;
     use coracle_proto::v1::ReplicaLoad;
 
     use super::*;
@@ -290,15 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn the_median_and_the_p99_are_estimated_like_those_of_top() {
+    fn the_median_and_the_p99_are_interpolated() {
         let mut node = history(&[13], 0);
         node.latency_bounds_us = vec![1_000, 11_000];
         node.samples[0].write_latency_buckets = vec![80, 20];
         let cluster = view(&[(1, Ok(node))], &Kept::new(), false).cluster;
         assert_eq!((cluster.write_p50_us[0], cluster.write_p99_us[0]), (Some(625), Some(10_500)));
         assert_eq!(cluster.read_p50_us[0], Some(6_000));
-        let of_top = p99(&[1, 11].map(Duration::from_millis), &[80.0, 20.0]).unwrap();
-        assert!(of_top.as_micros().abs_diff(10_500) <= 1, "{of_top:?}");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_cli_commands::admin::cluster_state;
 use coracle_proto::v1::{GroupStatus, MemberStatus, NodeStatusResponse};
 use serde::Serialize;
 
@@ -49,15 +50,9 @@ pub(crate) fn lags<'a>(statuses: impl Iterator<Item = &'a NodeStatusResponse>) -
     leaders.into_iter().map(of_shard).collect()
 }
 
-/// A new leader counts its whole log against a member until that answers, which says nothing about
-/// the member.
 fn lag(member: &MemberStatus) -> ReplicaLag {
-    let is_known = member.heard_ms != NEVER_MS || member.matched_index > 0;
-    ReplicaLag {
-        replica: member.replica,
-        entries: is_known.then_some(member.lag_entries),
-        ms: is_known.then_some(member.lag_ms),
-    }
+    let (entries, ms) = cluster_state::lag(member).unzip();
+    ReplicaLag { replica: member.replica, entries, ms }
 }
 
 #[cfg(test)]

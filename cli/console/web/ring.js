@@ -33,7 +33,11 @@ const calm = matchMedia("(prefers-reduced-motion: reduce)");
 /** @param {Cluster} cluster */
 function tracksOf({ nodes }) {
   if (nodes.length <= NODE_TRACKS_MAX) return groups(nodes, (it) => `n${it.id}`);
-  const zones = groups(nodes, (it) => it.zone || "nodes");
+  // Zones of one name in two regions are different zones.
+  const isShared = nodes.some((a) => nodes.some((b) => a.zone === b.zone && a.region !== b.region));
+  const zones = groups(nodes, (it) =>
+    isShared && it.region ? `${it.region} ${it.zone}` : it.zone || "nodes",
+  );
   return zones.length <= ZONE_TRACKS_MAX ? zones : groups(nodes, (it) => it.region || "nodes");
 }
 

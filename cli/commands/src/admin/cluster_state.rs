@@ -86,6 +86,13 @@ impl ClusterState {
         led.filter_map(|(shard, leader)| leader.map(|leader| (shard, leader))).collect()
     }
 
+    /// Returns a shard's members as its leader sees them; none without a leader.
+    pub fn members(&self, shard: &Shard) -> &[v1::MemberStatus] {
+        let status = leader(shard, &self.nodes).and_then(|node| self.snapshot.nodes.get(&node.0));
+        let group = status.and_then(|it| it.groups.iter().find(|group| group.shard == shard.id.0));
+        group.map(|group| group.members.as_slice()).unwrap_or_default()
+    }
+
     /// Queries the cluster that the global options select.
     pub async fn of(global: &Global) -> Result<ClusterState, Failure> {
         let (_, client) = client(global).await?;
@@ -122,6 +129,14 @@ async fn ask(client: &Client) -> Result<((ClusterMap, v1::ShardMap), Statuses), 
 /// Returns whether a node refused the caller, and so is reachable.
 pub fn is_refusal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotAllowed | ErrorKind::Unauthenticated)
+}
+
+/// Returns the entries that a member has not acknowledged, and the age of the oldest in
+/// milliseconds. Both are unknown until it has answered the leader, which counts its whole log
+/// against the member until then.
+pub fn lag(member: &v1::MemberStatus) -> Option<(u64, u64)> {
+    let is_known = member.heard_ms != u64::MAX || member.matched_index > 0;
+    is_known.then_some((member.lag_entries, member.lag_ms))
 }
 
 /// Returns the nodes that host a shard's voters.

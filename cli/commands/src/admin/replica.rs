@@ -6,9 +6,7 @@ mod compare;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use coracle_client::admin::{
-    MemberStatus, ReadReplicas, ReadReplicasSet, ReplicaChange, ReplicaPlace, Replicas,
-};
+use coracle_client::admin::{ReadReplicas, ReadReplicasSet, ReplicaChange, ReplicaPlace, Replicas};
 use coracle_client::{Client, NodeId, ShardId};
 use serde::Serialize;
 
@@ -34,7 +32,7 @@ pub struct ReplicaView {
     role: &'static str,
     /// One of leader, following, joining, missing, damaged, down.
     state: &'static str,
-    /// Lag reported by the leader. `None` if no leader reports it.
+    /// Lag reported by the leader. `None` if no leader has heard the replica.
     lag_entries: Option<u64>,
     lag_ms: Option<u64>,
 }
@@ -142,9 +140,9 @@ pub fn view(placed: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
     let group = |node: NodeId| {
         cluster.nodes.get(&node)?.groups.iter().find(|group| group.shard == placed.shard)
     };
-    let members = leader.and_then(group).map(|group| group.members.as_slice()).unwrap_or_default();
-    let member: Option<&MemberStatus> =
-        members.iter().find(|member| member.replica == placed.replica);
+    let members = shard.map(|shard| cluster.members(shard)).unwrap_or_default();
+    let member = members.iter().find(|member| member.replica == placed.replica.0);
+    let (lag_entries, lag_ms) = member.and_then(cluster_state::lag).unzip();
     let reported = group(placed.node).filter(|group| group.replica == placed.replica);
     let (exists, role) = (reported.is_some(), reported.map_or("", |group| group.role.as_str()));
     ReplicaView {
@@ -165,8 +163,8 @@ pub fn view(placed: &ReplicaPlace, cluster: &ClusterState) -> ReplicaView {
             () if leader == Some(placed.node) => "leader",
             () => "following",
         },
-        lag_entries: member.map(|member| member.lag_entries),
-        lag_ms: member.map(|member| member.lag.as_millis() as u64),
+        lag_entries,
+        lag_ms,
     }
 }
 

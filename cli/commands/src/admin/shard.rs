@@ -43,6 +43,8 @@ struct ShardView {
     applied_index: u64,
     /// Difference between the highest and lowest applied index.
     lag: u64,
+    /// The most entries that a replica has not acknowledged. `None` unless the leader has heard all.
+    lag_entries: Option<u64>,
     #[serde(skip)]
     is_meta: bool,
 }
@@ -68,7 +70,9 @@ const COLUMNS: &[Column<ShardView>] = &[
     Column::number("LIVE", |shard| format!("{}/{}", shard.live, shard.voters.len())),
     Column::number("TERM", |shard| shard.term.to_string()),
     Column::number("APPLIED", |shard| shard.applied_index.to_string()),
-    Column::number("LAG", |shard| shard.lag.to_string()),
+    Column::number("LAG", |shard| {
+        shard.lag_entries.map_or_else(|| "-".to_owned(), |lag| lag.to_string())
+    }),
     Column::number("DATA", |shard| bytes(shard.state_bytes)),
     Column::text("TO", |shard: &ShardView| shard.end.clone()).wide(),
     Column::number("EPOCH", |shard: &ShardView| shard.epoch.to_string()).wide(),
@@ -331,6 +335,8 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
         let applied = groups.iter().map(|group| group.applied_index);
         let (applied_min, applied_max) =
             (applied.clone().min().unwrap_or(0), applied.max().unwrap_or(0));
+        let lags = cluster.members(shard).iter().map(|it| Some(cluster_state::lag(it)?.0));
+        let lags: Option<Vec<u64>> = lags.collect();
         let is_live = |node: &&u64| cluster.nodes.contains_key(&NodeId(**node));
         ShardView {
             id: shard.id.0,
@@ -350,6 +356,7 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
             writes_per_second: groups.iter().map(|group| group.writes_per_second).sum(),
             applied_index: applied_max,
             lag: applied_max - applied_min,
+            lag_entries: lags.and_then(|lags| lags.into_iter().max()),
             is_meta: shard.id == ShardId(0),
         }
     };
@@ -359,8 +366,9 @@ fn views(cluster: &ClusterState) -> Vec<ShardView> {
 #[cfg(test)]
 mod tests {
     use coracle_client::topology::ReplicaId;
+    use coracle_proto::v1;
 
-    use super::super::health::tests::{map, statuses};
+    use super::super::health::tests::{cluster, map, statuses};
     use super::*;
 
     #[test]
@@ -384,6 +392,17 @@ mod tests {
         let table = render(&COLUMNS[..5], &views, false, false);
         assert_eq!(table, "1  0000000000000000  n1  n1 n2- n3- n4+  3/3\n");
         assert_eq!((&views[0].joining, &views[0].learners), (&vec![4], &vec![5]));
+    }
+
+    #[test]
+    fn lag_counts_a_replica_that_is_down_and_is_unknown_until_all_have_answered() {
+        for (heard_ms, expected) in [(42_000, Some(449)), (u64::MAX, None)] {
+            let mut cluster = cluster(&[1, 2]);
+            let down = v1::MemberStatus { heard_ms, lag_entries: 449, ..Default::default() };
+            let leader = cluster.snapshot.nodes.get_mut(&1).unwrap();
+            leader.groups[0].members = vec![v1::MemberStatus::default(), down];
+            assert_eq!(views(&cluster)[0].lag_entries, expected);
+        }
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl<'a> Interval<'a> {
         };
         let added = |bucket| count(self.now, bucket).saturating_sub(count(self.before, bucket));
         let buckets: Vec<f64> = (0..=bounds.len()).map(|bucket| added(bucket) as f64).collect();
-        p99(bounds, &buckets)
+        quantile(bounds, &buckets, 0.99)
     }
 
     /// A count falls if its replica was removed and created again.
@@ -57,10 +57,10 @@ impl<'a> Interval<'a> {
     }
 }
 
-/// Estimates the 99th percentile of the requests in `buckets`, if there are any. As Prometheus
-/// does, it interpolates within a bucket and never exceeds the last bound.
-pub fn p99(bounds: &[Duration], buckets: &[f64]) -> Option<Duration> {
-    let mut rank = buckets.iter().sum::<f64>() * 0.99;
+/// Estimates the latency that a `share` of the requests in `buckets` stayed within, if there are
+/// any. As Prometheus does, it interpolates within a bucket and never exceeds the last bound.
+pub fn quantile(bounds: &[Duration], buckets: &[f64], share: f64) -> Option<Duration> {
+    let mut rank = buckets.iter().sum::<f64>() * share;
     if rank == 0.0 {
         return None;
     }
