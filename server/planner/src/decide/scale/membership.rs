@@ -120,15 +120,18 @@ pub(super) fn may_adopt(records: &RecordSet, scale: &ScaleRecord, inputs: Inputs
     })
 }
 
-/// Returns the wanted slots for which a size has no node.
+/// Returns the slots that should have a node in service, and in which a size has no node at all.
 pub(super) fn vacant(
     records: &RecordSet,
     scale: &ScaleRecord,
     inputs: Inputs<'_>,
 ) -> BTreeSet<u32> {
     let live = live_nodes(records, inputs);
-    let taken: BTreeSet<u32> = live.iter().filter_map(|node| slot_of(scale, node.id)).collect();
-    (0..scale.wanted).filter(|slot| !taken.contains(slot)).collect()
+    let is_there = |it: &&NodeSlot| {
+        inputs.observed.is_available(it.node) || live.iter().any(|node| node.id == it.node)
+    };
+    let taken: BTreeSet<u32> = scale.slots.iter().filter(is_there).map(|it| it.slot).collect();
+    (0..scale.target.min(scale.wanted)).filter(|slot| !taken.contains(slot)).collect()
 }
 
 /// Names each size after the region that all its nodes name, unless two would then share a name.
