@@ -50,6 +50,8 @@ pub(super) async fn run(testbed: &mut Testbed) -> Result<(), String> {
         return Err(exit);
     }
     (testbed.cluster, testbed.operator, testbed.extras.bucket) = (standby, operator, to);
+    // The schedule cannot change while the base that `promote` has started is being written.
+    testbed.wait_for_base_above(0).await?;
     testbed.schedule_backup().await
 }
 

@@ -106,13 +106,18 @@ impl Testbed {
     /// Waits until the schedule has made a base with every write that is acknowledged by now.
     pub(super) async fn wait_for_base(&self) -> Result<(), String> {
         let Version(now) = self.version().await?;
+        self.wait_for_base_above(now).await
+    }
+
+    /// Waits until a base above `version` is complete.
+    pub(super) async fn wait_for_base_above(&self, version: u64) -> Result<(), String> {
         let completed = until("a scheduled base is complete", BASE_TIMEOUT, async || {
             let listed = self.cluster.client().admin().backups().list().await;
             let listed = listed.map_err(|error| error.to_string())?;
             let mut bases = listed.iter().filter_map(|backup| backup.complete.as_ref());
-            match bases.any(|base| base.version > now) {
+            match bases.any(|base| base.version > version) {
                 true => Ok(()),
-                false => Err(format!("none is above version {now}: {listed:?}")),
+                false => Err(format!("none is above version {version}: {listed:?}")),
             }
         });
         completed.await?;
