@@ -16,6 +16,7 @@ mod long_jobs;
 pub mod exec;
 pub mod net;
 mod stores;
+pub(crate) mod operator;
 mod crash_coverage;
 #[cfg(test)]
 mod rollback_tests;

@@ -14,7 +14,8 @@
 //! One with `--disaster` adds a backup during the faults, or a lost majority after them.
 //! One with `--transactions` has a workload of transactions, and a single register client.
 //! One with `--regions` has its own faults and checks, in `regions`.
-//! So has one with `--scaling`, in `scaling`, and one with `--disaster composed`.
+//! So has one with `--scaling`, in `scaling`, one with `--claims`, in `claims`, and one with
+//! `--disaster composed`.
 
 mod params;
 mod draw;
@@ -25,6 +26,7 @@ mod write_delays;
 mod final_checks;
 mod regions;
 mod scaling;
+mod claims;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,6 +47,7 @@ use crate::disaster::backup::ContinuousBackup;
 use crate::disaster::{Disaster, composed, majority};
 use crate::nemesis::{self, Nemesis};
 use crate::progress::{self, PATIENCE};
+pub use claims::{CIRCUMSTANCES, CLAIMS};
 pub use params::{FeedWorkload, Options, RunParams, Scaling, TransactionWorkload};
 pub use regions::{EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST};
 use state::{OPERATION_TIMEOUT, Run, SAMPLE_INTERVAL, client_name};
@@ -135,6 +138,10 @@ impl Run {
         }
         if let Some(kind) = self.options.params.scaling {
             scaling::execute(&mut self, kind).await;
+            return self.report();
+        }
+        if self.options.params.claims {
+            claims::execute(&mut self).await;
             return self.report();
         }
         if self.options.params.disaster == Some(Disaster::Composed) {

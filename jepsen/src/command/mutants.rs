@@ -31,7 +31,8 @@
 //! `sim --mixed-timeouts`. Those of backups, recoveries and promotions need `sim --disaster`, and
 //! those of transactions `sim --transactions`. `repairs-abroad` needs `sim --regions`, which also
 //! detects `trusts-own-lease`. `staleness-from-response` errs by the delay of an answer, so it needs
-//! late answers. `RunKind` gives each mutant the runs that it needs.
+//! late answers. Those of `status` and the strict probe need `sim --claims`. `RunKind` gives each
+//! mutant the runs that it needs.
 //!
 //! Real processes detect some mutants with `run --only FAULTS --times 2 --mutant NAME`: `crash`
 //! detects `swaps-answers`, `ignores-conditions`, `fixes-nothing` and `applies-out-of-order`;
@@ -99,6 +100,7 @@ struct RunKind {
     disaster: Option<Disaster>,
     regions: bool,
     scaling: Option<Scaling>,
+    claims: bool,
     mixed_timeouts: bool,
 }
 
@@ -127,6 +129,9 @@ impl RunKind {
             }
             Mutant::RepairsAbroad => RunKind { regions: true, ..ordinary },
             Mutant::WantedEarly => RunKind { scaling: Some(Scaling::Nodes), ..ordinary },
+            Mutant::CountsCutVoters | Mutant::ProbeIgnoresLinks => {
+                RunKind { claims: true, ..ordinary }
+            }
             Mutant::SkipsSurvivorTail => RunKind { disaster: Some(Disaster::Majority), ..ordinary },
             Mutant::CommitsUnprepared
             | Mutant::ReportsUnstoredAbort
@@ -221,7 +226,8 @@ fn sweep(
     let (feed, slow, mixed_timeouts) = (kind.feed, kind.slow.map(Some), kind.mixed_timeouts);
     let (disaster, ordinary) = (kind.disaster, RunParams::seconds(cmd.seconds));
     let transactions = kind.transactions.map(Some);
-    let ordinary = RunParams { regions: kind.regions, scaling: kind.scaling, ..ordinary };
+    let RunKind { regions, scaling, claims, .. } = kind;
+    let ordinary = RunParams { regions, scaling, claims, ..ordinary };
     let params =
         RunParams { mutant, feed, transactions, slow, disaster, mixed_timeouts, ..ordinary };
     Ok(Sweep { program, from, seeds, jobs, until_failure: mutant.is_some(), params })

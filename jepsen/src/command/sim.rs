@@ -159,7 +159,8 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     let is_control = sim.params.mutant.is_some() || sim.params.lying_disks;
     // These runs have a fixed size.
     let is_composed = sim.params.disaster == Some(Disaster::Composed);
-    let can_shrink = !sim.params.regions && sim.params.scaling.is_none() && !is_composed;
+    let RunParams { regions, claims, scaling, .. } = sim.params;
+    let can_shrink = !(regions || claims || scaling.is_some() || is_composed);
     if let Some(failed) = failed.filter(|_| can_shrink && !is_control) {
         minimize_failure(&sweep, failed, SWEEP_SHRINK_MAX);
     }

@@ -10,7 +10,6 @@
 //! - The plan of a recovery says so if the backup has writes that the survivor lacks.
 //! - A follower deletes no acknowledged write.
 
-mod operator;
 mod sites;
 mod writes;
 mod moments;

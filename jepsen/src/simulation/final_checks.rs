@@ -337,7 +337,7 @@ async fn check_serving(run: &mut Run, timeout: Duration, when: &str) {
         while !worker.read_all().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        write_to_all(run, &mut worker).await
+        write_to_all(run, &mut worker, run.extra_clients).await
     });
     match served.await {
         Ok(missing) if missing.is_empty() => {}
@@ -356,7 +356,8 @@ async fn check_serving(run: &mut Run, timeout: Duration, when: &str) {
 }
 
 /// Writes until every shard has accepted a write; returns the shards that no probe key falls into.
-async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
+/// No two calls in a run may have the same `number`.
+pub(super) async fn write_to_all(run: &Run, worker: &mut Worker, number: u32) -> BTreeSet<u64> {
     let (mut written, mut probe) = (BTreeSet::new(), 0);
     for attempt in 0.. {
         // Reload each time: a node that has just started may not know the last split or merge.
@@ -375,7 +376,7 @@ async fn write_to_all(run: &Run, worker: &mut Worker) -> BTreeSet<u64> {
         let Some(wanted) = wanted.filter(|_| !missing.is_empty()) else { return missing };
         probe = wanted;
         // Values must be unique, also among the probing clients.
-        let value = format!("{}-{}-{attempt}", key(probe), run.extra_clients);
+        let value = format!("{}-{number}-{attempt}", key(probe));
         match worker.perform(&key(probe), Action::Put { value }).await {
             Some(Response::Written { at, .. }) => {
                 written.insert(at.shard);

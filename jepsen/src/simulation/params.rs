@@ -62,6 +62,10 @@ pub struct RunParams {
     #[arg(long, value_name = "WHAT")]
     #[arg(conflicts_with_all = ["feed", "transactions", "slow", "disaster", "regions"])]
     pub scaling: Option<Scaling>,
+    /// Take away what the cluster says that it can lose, instead of other faults
+    #[arg(long)]
+    #[arg(conflicts_with_all = ["feed", "transactions", "slow", "disaster", "regions", "scaling"])]
+    pub claims: bool,
     /// Give each start of a node its own Raft timeouts
     #[arg(long)]
     pub mixed_timeouts: bool,
@@ -135,6 +139,7 @@ impl RunParams {
             disaster,
             regions: false,
             scaling: None,
+            claims: false,
             mixed_timeouts,
             lying_disks,
             mutant,
@@ -169,6 +174,7 @@ impl RunParams {
             }
         }));
         args.extend(self.regions.then(|| "--regions".to_owned()));
+        args.extend(self.claims.then(|| "--claims".to_owned()));
         args.extend(self.mixed_timeouts.then(|| "--mixed-timeouts".to_owned()));
         args.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
         args

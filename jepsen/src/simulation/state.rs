@@ -11,6 +11,7 @@ use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
 use coracle_jepsen_check::workload::register::{Caller, Load, RegisterClient, Worker};
 
+use super::claims;
 use super::draw;
 use super::params::Options;
 use super::regions::{self, World};
@@ -84,6 +85,11 @@ impl Run {
         }
         if let Some(kind) = options.params.scaling {
             (settings, load) = (scaling::settings(kind, settings), scaling::LOAD);
+            mix.0.clear();
+            sides.clear();
+        }
+        if options.params.claims {
+            (settings, load) = (claims::settings(settings), claims::LOAD);
             mix.0.clear();
             sides.clear();
         }

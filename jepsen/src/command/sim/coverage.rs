@@ -7,15 +7,16 @@ use coracle_storage_env::Failpoint;
 use crate::disaster::{Disaster, composed};
 use crate::nemesis::COMMIT_FAILPOINTS;
 use crate::simulation::{
-    EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST, RunParams, Scaling,
+    CIRCUMSTANCES, CLAIMS, EPISODES, FAILOVER, INTERRUPTED_WORK, LATE_FAILOVER, REGION_LOST,
+    RunParams, Scaling,
 };
 use crate::sweep::Summary;
 
 /// Sweep size from which a mode must reach everything that it can.
 const LARGE_SEEDS: u64 = 1_000;
 
-/// The same for composed disasters, which have fewer kinds of events.
-const LARGE_COMPOSED_SEEDS: u64 = 200;
+/// The same for composed disasters and for claims, which have fewer kinds of events.
+const LARGE_STORY_SEEDS: u64 = 200;
 
 /// Sweep size from which a mode must reach its main events: one turn of the regions' episodes.
 const SMALL_SEEDS: u64 = 8;
@@ -66,6 +67,9 @@ impl Required {
             all.events = vec!["controller crash", "node crash"];
             let rare = ["volume deleted", "region named", "region renamed"];
             all.events.extend(rare.into_iter().filter(|_| is_large && kind == Scaling::Nodes));
+        } else if params.claims {
+            all.events = vec![CLAIMS[0]];
+            all.events.extend(CLAIMS[1..].iter().chain(&CIRCUMSTANCES).filter(|_| is_large));
         } else if params.disaster == Some(Disaster::Composed) {
             all.events = composed::MAIN_EVENTS.into();
             all.events.extend(composed::RARE_EVENTS.into_iter().filter(|_| is_large));
@@ -94,7 +98,7 @@ pub(super) fn gaps(summary: &Summary, params: &RunParams, as_large: bool) -> Vec
         return gaps;
     }
     let is_composed = params.disaster == Some(Disaster::Composed);
-    let large = if is_composed { LARGE_COMPOSED_SEEDS } else { LARGE_SEEDS };
+    let large = if is_composed || params.claims { LARGE_STORY_SEEDS } else { LARGE_SEEDS };
     // Most situations need faults, which slow runs lack.
     let required = Required::of(params, as_large || seeds >= large && params.slow.is_none());
     let events = required.events.into_iter().filter(|it| !faults.contains_key(it));

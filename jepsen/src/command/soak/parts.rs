@@ -104,6 +104,7 @@ pub(super) const PARTS: &[Part] = &[
     simulated("sim-nodes", "sim --scaling nodes --seeds 8"),
     control(simulated("sim-early", "sim --scaling nodes --mutant wanted-early --seeds 2")),
     simulated("sim-voters", "sim --scaling voters --seeds 8"),
+    simulated("sim-claims", "sim --claims --seeds 16"),
     simulated("sim-majority", "sim --disaster majority --seconds 5 --seeds 6"),
     simulated("sim-majority-faults", "sim --disaster majority-in-faults --seconds 1 --seeds 8"),
     simulated("sim-composed", "sim --disaster composed --seeds 20 --from 21"),

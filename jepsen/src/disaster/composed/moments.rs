@@ -13,8 +13,8 @@ use coracle_backup::{BucketUrl, Buckets, MemoryBuckets};
 use coracle_raft::clock::HybridTime;
 use coracle_storage_env::fs::faulty::SeededRng;
 
-use super::operator::Operator;
 use super::writes::{Keys, require_same};
+use crate::cluster::operator::Operator;
 use crate::disaster::ledger::KEYSPACE;
 use crate::disaster::text;
 

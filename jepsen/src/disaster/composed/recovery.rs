@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::operator;
 use super::story::Story;
+use crate::cluster::operator;
 use crate::disaster::{eventually, text};
 
 /// Shortest time for which a lagging survivor is down: a failover and a delta.

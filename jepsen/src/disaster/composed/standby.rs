@@ -3,9 +3,9 @@
 use coracle_cli_commands::failure::{Exit, Failure};
 use tokio::task::JoinSet;
 
-use super::operator::Operator;
 use super::sites::{Site, Sites};
 use super::writes::{Keys, keys_upto, require};
+use crate::cluster::operator::Operator;
 use crate::disaster::ledger::{self, KEYSPACE};
 use crate::disaster::{eventually, text};
 

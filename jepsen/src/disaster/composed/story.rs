@@ -10,11 +10,11 @@ use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::{Instant, sleep};
 
 use super::moments::{MARKER, Moments};
-use super::operator::Operator;
 use super::sites::{Site, Sites};
 use super::standby::Standby;
 use super::writes::{Keys, Writer, Writes, keys_upto, require, require_same};
 use crate::cluster::SimCluster;
+use crate::cluster::operator::Operator;
 use crate::disaster::eventually;
 use crate::disaster::ledger::{self, KEYSPACE};
 

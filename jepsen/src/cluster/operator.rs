@@ -26,7 +26,7 @@ use crate::cluster::net::{Down, SimHost, SimNet};
 use crate::disaster::eventually;
 
 /// The host of all commands but the followers.
-pub(super) const HOST: &str = "operator";
+pub(crate) const HOST: &str = "operator";
 
 /// Time after which a command counts as hanging. It outlasts the commands' own deadlines.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
@@ -35,7 +35,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 const REPEAT_PAUSE: Duration = Duration::from_millis(800);
 
 /// The person at the terminal.
-pub(super) struct Operator<'a> {
+pub(crate) struct Operator<'a> {
     cluster: &'a SimCluster,
     trace: &'a Trace,
     clock: SimClock,
@@ -44,16 +44,17 @@ pub(super) struct Operator<'a> {
     rng: RefCell<SeededRng>,
 }
 
-/// What a command that has succeeded has printed.
-pub(super) struct Printed {
+/// What a command has printed.
+#[derive(Default)]
+pub(crate) struct Printed {
     /// Its standard output.
-    pub(super) data: String,
+    pub(crate) data: String,
     /// Its standard error.
-    pub(super) messages: String,
+    pub(crate) messages: String,
 }
 
 /// A command that runs while it is polled. Dropping it kills its process.
-pub(super) type Process = LocalBoxFuture<'static, Result<Printed, Failure>>;
+pub(crate) type Process = LocalBoxFuture<'static, Result<Printed, Failure>>;
 
 /// The surroundings of one process.
 struct Machine {
@@ -67,19 +68,19 @@ struct Machine {
 struct Connections(SimNet, String);
 
 impl<'a> Operator<'a> {
-    pub(super) fn new(cluster: &'a SimCluster, seed: u64, trace: &'a Trace) -> Operator<'a> {
+    pub(crate) fn new(cluster: &'a SimCluster, seed: u64, trace: &'a Trace) -> Operator<'a> {
         let (parser, rng) = (RefCell::new(args::command()), RefCell::new(rng::of(seed, HOST)));
         Operator { cluster, trace, clock: SimClock::new(0, 0), parser, rng }
     }
 
     /// Runs a command to its end.
-    pub(super) async fn run(&self, line: &str) -> Result<Printed, String> {
+    pub(crate) async fn run(&self, line: &str) -> Result<Printed, String> {
         let ended = self.run_for(line, COMMAND_TIMEOUT).await;
         ended.unwrap_or_else(|| panic!("every command ends: coracle {line}"))
     }
 
     /// Runs a command, and kills it after `time`. Returns `None` if it was killed.
-    pub(super) async fn run_for(
+    pub(crate) async fn run_for(
         &self,
         line: &str,
         time: Duration,
@@ -92,7 +93,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Repeats a command until it succeeds. Otherwise returns `rule` with the last error.
-    pub(super) async fn insist(&self, rule: &str, line: &str) -> Result<Printed, String> {
+    pub(crate) async fn insist(&self, rule: &str, line: &str) -> Result<Printed, String> {
         eventually(rule, async || {
             let ended = self.run(line).await;
             if ended.is_err() {
@@ -104,13 +105,14 @@ impl<'a> Operator<'a> {
     }
 
     /// Starts a command on a host that runs no other.
-    pub(super) fn start(&self, host: &str, line: &str) -> Process {
+    pub(crate) fn start(&self, host: &str, line: &str) -> Process {
         self.trace.event(format_args!("{host}$ coracle {line}"));
         let process =
             self.spawn(host, line, self.cluster.buckets.clone(), Some(self.trace.clone()));
         let (trace, host) = (self.trace.clone(), host.to_owned());
         Box::pin(async move {
-            let ended = process.await;
+            let (printed, ended) = process.await;
+            let ended = ended.map(|()| printed);
             match &ended {
                 Ok(printed) => trace.event(format_args!("{host}: {}", printed.data.trim_end())),
                 Err(Failure { exit, what, .. }) => {
@@ -122,13 +124,20 @@ impl<'a> Operator<'a> {
     }
 
     /// Runs a command that only reads `buckets`, without tracing it.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         line: &str,
         buckets: &Arc<MemoryBuckets>,
     ) -> Result<Printed, String> {
-        let ended = self.spawn(HOST, line, buckets.clone(), None).await;
-        ended.map_err(|failure| format!("coracle {line}: {}", failure.what))
+        let (printed, ended) = self.spawn(HOST, line, buckets.clone(), None).await;
+        ended.map(|()| printed).map_err(|failure| format!("coracle {line}: {}", failure.what))
+    }
+
+    /// Returns what a command prints, whatever its exit code, without tracing it.
+    pub(crate) async fn output_of(&self, line: &str) -> Printed {
+        let (mut printed, ended) = self.spawn(HOST, line, self.cluster.buckets.clone(), None).await;
+        printed.messages.extend(ended.err().map(|failure| failure.what));
+        printed
     }
 
     fn spawn(
@@ -137,7 +146,7 @@ impl<'a> Operator<'a> {
         line: &str,
         buckets: Arc<MemoryBuckets>,
         trace: Option<Trace>,
-    ) -> Process {
+    ) -> LocalBoxFuture<'static, (Printed, Result<(), Failure>)> {
         let words = ["coracle"].into_iter().chain(line.split(' '));
         let matches = self.parser.borrow_mut().try_get_matches_from_mut(words);
         let parsed = matches.and_then(|matches| Cli::from_arg_matches(&matches));
@@ -147,7 +156,10 @@ impl<'a> Operator<'a> {
         let (connections, host) = (Connections(net.clone(), host.to_owned()), host.to_owned());
         Box::pin(async move {
             let _connections = connections;
-            let Cli { global, command } = parsed.map_err(|it| Failure::usage(it.to_string()))?;
+            let Cli { global, command } = match parsed {
+                Ok(parsed) => parsed,
+                Err(error) => return (Printed::default(), Err(Failure::usage(error.to_string()))),
+            };
             let messages = Arc::new(Mutex::new(String::new()));
             let collected = messages.clone();
             let output = Output::capturing(global.output).with_listener(move |message| {
@@ -156,10 +168,10 @@ impl<'a> Operator<'a> {
                     trace.event(format_args!("{host}: {message}"));
                 }
             });
-            world::run(machine, dispatch::run(command, &global, &output)).await?;
+            let ended = world::run(machine, dispatch::run(command, &global, &output)).await;
             let data = String::from_utf8_lossy(&output.take_captured()).into_owned();
             let messages = messages.lock().clone();
-            Ok(Printed { data, messages })
+            (Printed { data, messages }, ended)
         })
     }
 }
