@@ -27,7 +27,8 @@ impl Group {
             return None;
         }
         let others = self.status().members.into_iter().filter(|(id, _)| *id != self.replica.0);
-        let voters = others.filter(|(_, member)| member.role == Role::Voter);
+        // A voter that has never responded may not have named its lease.
+        let voters = others.filter(|(_, it)| it.role == Role::Voter && it.last_contact.is_some());
         let lease = voters.map(|(_, member)| self.context.transport.lease_of(member.node)).min()?;
         Some(self.timing.heartbeat_for(lease)).filter(|interval| *interval < self.timing.heartbeat)
     }
