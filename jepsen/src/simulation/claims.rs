@@ -40,7 +40,7 @@ pub(super) const LOAD: Load = Load { keys: 4, value_bytes: 0, pause_ms_max: 1_00
 pub const CIRCUMSTANCES: [&str; 3] =
     ["claim with a broken link", "claim with a node down", "claim during a change"];
 
-const ROUNDS: u32 = 4;
+const ROUNDS: u32 = 6;
 const SHARDS: u32 = 2;
 /// Interval between samples of the invariants.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);

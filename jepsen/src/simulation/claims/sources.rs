@@ -19,8 +19,8 @@ const UNWANTED: &str = "nodes that are not wanted";
 /// The names under which reports count the claims that were tested.
 pub const CLAIMS: [&str; 5] = [NODES, ZONE, REGION, PROBED, UNWANTED];
 
-/// The longest pause before a question. Most steps of a change take less.
-const PAUSE_MS_MAX: u64 = 1_200;
+/// The longest pause before a question. Most are shorter, because small shards move in a moment.
+const PAUSE_MS_MAX: u64 = 1_600;
 
 /// Who makes a claim.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -62,8 +62,8 @@ impl Source {
 impl Story<'_> {
     /// Asks at random moments, and returns the first claim. A shrink gets time to empty its nodes.
     pub(super) async fn wait_for_claim(&self, source: Source) -> Result<Option<Claim>, String> {
-        for _ in 0..if source == Source::Scale { 30 } else { 4 } {
-            sleep(Duration::from_millis(self.below(PAUSE_MS_MAX))).await;
+        for _ in 0..if source == Source::Scale { 50 } else { 5 } {
+            sleep(Duration::from_millis(self.below(PAUSE_MS_MAX >> self.below(4)))).await;
             let before = self.voters();
             let claim = match source {
                 Source::Status => self.status().await.ok().and_then(|it| self.spared(&it)),
