@@ -1,9 +1,10 @@
 //! Checks whether a region can do with fewer nodes, by a trial plan.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use coracle_proto::layout;
 use coracle_proto::shard_map::ShardId;
+use coracle_proto::survival::Survival;
 use coracle_proto::v1::NodeState;
 
 use super::Inputs;
@@ -87,13 +88,8 @@ pub(super) fn check_plan(
         let why: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
         return Err(format!("{size} nodes cannot take the replicas: {}", why.join("; ")));
     }
-    let zones: BTreeMap<u64, &str> =
-        records.map.nodes.iter().map(|node| (node.id, node.zone.as_str())).collect();
-    let survives_zone = |nodes: &[u64]| {
-        let shared =
-            |node: &u64| nodes.iter().filter(|it| zones.get(*it) == zones.get(node)).count();
-        nodes.iter().all(|node| 2 * shared(node) < nodes.len())
-    };
+    let zones = layout::zones(&records.map.nodes);
+    let survives_zone = |nodes: &[u64]| Survival::of(nodes, &zones, |_| true, |_, _| true).zone;
     for shard in &records.map.shards {
         let Some(placed) = plan.placement.get(&ShardId(shard.id)) else { continue };
         let voters = shard.replicas.iter().filter(|replica| is_voter(replica));
