@@ -20,7 +20,7 @@ pub struct Survival {
     pub nodes: usize,
     /// Any one zone may fail.
     pub zone: bool,
-    /// Any one region may fail. False if a working voter is in no region.
+    /// Any one region may fail. False if a working voter's zone is in no region.
     pub region: bool,
 }
 

@@ -234,6 +234,8 @@ export interface ClusterStatus {
   refusingWrites: number[];
   sickNodes: { node: number; problem: string; detail: string; next: string }[];
   silentNodes: number[];
+  /** Pairs of reachable nodes that share a shard, but have no contact. */
+  brokenLinks?: [number, number][];
   recovering: string[];
   drainingNodes: number[];
   decommissioningNodes: number[];

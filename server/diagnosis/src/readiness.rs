@@ -99,8 +99,16 @@ fn cut_voter(view: &View<'_>, node: u64, status: &NodeStatusResponse) -> Option<
         let ends = [says(one, other), says(other, one)];
         ends.contains(&Some(true)) && !ends.contains(&Some(false))
     };
+    // A voter that reaches a majority but not the leader fails by itself.
+    let fails_itself = |shard: &ShardView<'_>, other: u64| {
+        let reached = shard.voters.iter().filter(|it| **it == other || is_linked(other, **it));
+        shard.voters.contains(&other)
+            && reached.count() >= shard.majority()
+            && shard.followed().any(|leader| leader != other && says(leader, other) == Some(false))
+    };
     let is_needed = |other: &u64| {
         let shards = view.shards_on(node).iter().filter_map(|id| view.shards.get(id));
+        let shards = shards.filter(|shard| !fails_itself(shard, *other));
         shards.flat_map(|shard| shard.voter_sets(|_| true)).any(|voters| {
             voters.contains(&node)
                 && voters.contains(other)
@@ -124,16 +132,19 @@ fn is_idle(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> boo
         return false;
     }
     let has_majority = reaches_majority(shard, node, status);
+    let follows = |leader: u64| {
+        let is_linked = |it: &v1::PeerStatus| it.node == leader && is_in_contact(it) && it.dials_in;
+        leader == node || status.peers.iter().any(is_linked)
+    };
     shard.groups.iter().filter(|(host, _)| *host == node).any(|(_, group)| {
         matches!(group.role.as_str(), "absent" | "stopped" | "recovering")
-            || has_majority && !reaches(node, status, group.leader_node)
+            || has_majority && !follows(group.leader_node)
     })
 }
 
 fn reaches_majority(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> bool {
-    shard.voters.iter().filter(|it| reaches(node, status, **it)).count() >= shard.majority()
-}
-
-fn reaches(node: u64, status: &NodeStatusResponse, other: u64) -> bool {
-    other == node || status.peers.iter().any(|it| it.node == other && is_in_contact(it))
+    let reaches = |other: u64| {
+        other == node || status.peers.iter().any(|it| it.node == other && is_in_contact(it))
+    };
+    shard.voters.iter().filter(|it| reaches(**it)).count() >= shard.majority()
 }

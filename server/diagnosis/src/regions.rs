@@ -1,11 +1,12 @@
 //! Sums up a snapshot by region: nodes, leaders, round trips, and how far the layout is met.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_proto::{layout, v1};
 
 use super::health::Health;
+use super::reach;
 use super::snapshot::Snapshot;
 use super::view::View;
 
@@ -58,6 +59,8 @@ pub struct Regions {
     pub round_trip_allowed: Duration,
     /// Whether there are several regions, and a node may restart without stopping a shard.
     may_restart: bool,
+    /// The pairs of running nodes without contact.
+    cut_links: BTreeSet<(u64, u64)>,
 }
 
 impl Regions {
@@ -76,12 +79,28 @@ impl Regions {
         names.dedup();
         let shards = || map.shards.iter().filter(|shard| shard.id != 0);
         Regions {
+            cut_links: reach::cut_links(view),
             may_restart: names.len() > 1 && Health::of_view(view).nodes_to_lose > 0,
             list: names.into_iter().map(|name| region(view, wanted, name)).collect(),
             shards: shards().count(),
             shards_in_layout: shards().filter(|shard| layout::is_met(map, shard)).count(),
             round_trip_allowed: Duration::from_millis(map.round_trip_ms.into()),
         }
+    }
+
+    /// Describes a broken link between two nodes of the regions for which `counts` holds.
+    pub fn broken_link(&self, counts: impl Fn(&str) -> bool) -> Option<String> {
+        let region = |node: u64| {
+            let found = self.list.iter().find(|it| it.nodes.contains(&node));
+            found.map(|it| it.name.as_str()).filter(|name| counts(name))
+        };
+        self.cut_links.iter().find_map(|(one, other)| {
+            let (here, there) = (region(*one)?, region(*other)?);
+            Some(format!(
+                "n{one} in {here} has no contact with n{other} in {there}: repair the network \
+                 between them"
+            ))
+        })
     }
 
     /// Returns the evidence and the remedy if two regions are further apart than the timeouts allow

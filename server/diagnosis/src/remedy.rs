@@ -2,10 +2,12 @@
 //!
 //! A finding gets a command only if that ends the problem and loses no data.
 
+use coracle_proto::layout;
 use coracle_proto::v1::NodeState;
 
 use super::finding::{CLUSTER, Draft};
 use super::problem::Problem;
+use super::regions::region_of;
 use super::view::View;
 
 /// One example of each command that findings contain, so that the CLI can test that they parse.
@@ -133,5 +135,11 @@ fn can_do_without(view: &View<'_>, node: u64) -> bool {
         !view.is_down(other) && unfit.iter().all(|it| view.reported(other, *it).is_none())
     };
     let others = view.members_in(NodeState::Active).filter(|other| *other != node);
-    view.voters_max > 0 && others.filter(|other| is_healthy(*other)).count() >= view.voters_max
+    let others: Vec<u64> = others.filter(|other| is_healthy(*other)).collect();
+    // A voter stays in its region.
+    let region = region_of(view, node);
+    let mut shares = view.snapshot.map.iter().flat_map(layout::of);
+    let wanted = shares.find(|share| share.region == region).map_or(0, |share| share.voters);
+    let near = others.iter().filter(|other| region_of(view, **other) == region).count();
+    view.voters_max > 0 && others.len() >= view.voters_max && near >= wanted as usize
 }

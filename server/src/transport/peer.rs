@@ -129,6 +129,8 @@ impl Peer {
             // Keep the first incarnation: it proves the rollback of a node that repeats this start.
             Some(start) => start.log_end = start.log_end.max(log_end),
             None => {
+                // The new process may be of a release that sends no list.
+                *self.unreached.lock() = None;
                 starts.push(Start { start_count, incarnation, log_end });
                 starts.sort_by_key(|start| start.start_count);
                 let excess = starts.len().saturating_sub(STARTS_MAX);

@@ -1,5 +1,6 @@
 //! Evaluates a cluster's state with the server's diagnosis, and defines the result's JSON form.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 
 use coracle_server_diagnosis as diagnosis;
@@ -25,6 +26,7 @@ struct HealthView<'a> {
     refusing_writes: &'a [u64],
     sick_nodes: Vec<SickNodeView<'a>>,
     silent_nodes: &'a [u64],
+    broken_links: &'a BTreeSet<(u64, u64)>,
     recovering: &'a [String],
     draining_nodes: &'a [u64],
     decommissioning_nodes: &'a [u64],
@@ -66,6 +68,7 @@ impl Serialize for Health {
             refusing_writes: &self.refusing_writes,
             sick_nodes: self.sick_nodes.iter().map(sick_node_view).collect(),
             silent_nodes: &self.silent_nodes,
+            broken_links: &self.broken_links,
             recovering: &self.recovering,
             draining_nodes: &self.draining_nodes,
             decommissioning_nodes: &self.decommissioning_nodes,
@@ -196,6 +199,7 @@ pub(super) mod tests {
             "nodesToLose": 0, "zoneToLose": false, "survives": "nothing",
             "withoutQuorum": [], "withoutLeader": [],
             "underReplicated": [1], "refusingWrites": [], "sickNodes": [sick], "silentNodes": [3],
+            "brokenLinks": [],
             "recovering": [], "drainingNodes": [], "decommissioningNodes": [], "joiningReplicas": 0,
         });
         assert_eq!(json!(Health::of(&cluster)), expected);

@@ -90,14 +90,17 @@ pub async fn run(command: Ring, global: &Global, output: &Output) -> Result<(), 
     let mut plan = planned.map_err(|error| Failure::call("set the layout", &error))?;
     let cluster = ClusterState::fetch(&client).await?;
     // The controller knows neither the links between other nodes nor their problems.
-    let survives_region = Health::of(&cluster).region_to_lose;
+    let regions = Regions::of(&cluster.snapshot);
+    let broken = regions
+        .broken_link(|name| plan.regions.iter().any(|it| it.region == name && it.voters > 0));
+    let survives_region = Health::of(&cluster).region_to_lose && broken.is_none();
     let is_named = |name: &str| plan.regions.iter().any(|it| it.region == name);
     // This is no refusal, because the layout may replace a lost region.
-    let distant = Regions::of(&cluster.snapshot).too_distant(is_named);
+    let distant = regions.too_distant(is_named);
     let distant = distant.map(|(evidence, remedy)| format!("{evidence}; {remedy}"));
     let complete = |change: &mut RingChange| {
         change.survives_region_meanwhile &= survives_region;
-        change.warnings.extend(distant.clone());
+        change.warnings.extend(broken.iter().chain(&distant).cloned());
     };
     complete(&mut plan);
     for warning in &plan.warnings {

@@ -77,6 +77,8 @@ fn one_end_of_a_broken_link_fails_if_a_shard_needs_the_link() {
     assert_eq!(failing_after(cluster(3), &[(2, 3)]), [3]);
     assert_eq!(failing_after(cluster(5), &[(2, 3), (2, 4)]), [2], "it has more broken links");
     assert_eq!(failing_after(cluster(5), &[(3, 4), (4, 5)]), NONE, "they share no shard");
+    let led_by_n3 = cluster_with(3, 2, |_| vec![3, 1, 2]);
+    assert_eq!(failing_after(led_by_n3, &[(1, 3)]), [1], "the leader's end serves every shard");
     let five = || cluster_with(5, 2, |_| (1..=5).collect());
     assert_eq!(failing_after(five(), &[(2, 3)]), NONE, "any one node may still stop");
     assert_eq!(failing_after(five(), &[(2, 3), (4, 5)]), [3, 5]);

@@ -84,6 +84,36 @@ fn a_long_round_trip_advises_only_what_can_be_done() {
     assert!(remedy(&mut snapshot, 80).starts_with("a restart could stop shards now"));
 }
 
+/// Builds n1 to n3 in the layout's regions a, b and c, and the empty n4 in `region`.
+fn with_spare(region: &str) -> Snapshot {
+    let mut snapshot = cluster(4);
+    for (node, region) in map(&mut snapshot).nodes.iter_mut().zip(["a", "b", "c", region]) {
+        node.region = region.to_owned();
+    }
+    let regions = layout::of(map(&mut spread(["a", "b", "c"]))).to_vec();
+    layout::set(map(&mut snapshot), regions);
+    snapshot
+}
+
+#[test]
+fn a_decommission_is_offered_only_with_a_spare_node_in_the_region() {
+    for (region, command) in [("c", "coracle node decommission n3 --wait"), ("a", "")] {
+        let mut snapshot = with_spare(region);
+        report(&mut snapshot, 3, "disk_full");
+        assert_eq!(first(&snapshot).command, command);
+    }
+}
+
+#[test]
+fn a_broken_link_to_a_new_region_is_named() {
+    let mut snapshot = with_spare("d");
+    cut(&mut snapshot, 2, 4);
+    let regions = crate::Regions::of(&snapshot);
+    let named = regions.broken_link(|region| region != "c").expect("b and d count");
+    assert!(named.starts_with("n2 in b has no contact with n4 in d"), "{named}");
+    assert_eq!(regions.broken_link(|region| region != "d"), None);
+}
+
 #[test]
 fn a_long_round_trip_names_the_value_to_set() {
     let mut snapshot = spread(["a", "b", "c"]);
