@@ -7,7 +7,7 @@ use coracle_server_planner::decide::auto_merge::{self, AutoMerge};
 use coracle_server_planner::decide::auto_split::{self, AutoSplit};
 use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
 use coracle_server_planner::decide::shard_count;
-use coracle_server_planner::record_set::RecordSet;
+use coracle_server_planner::record_set::{RecordSet, RecordsError};
 use tokio::time::Instant;
 
 use crate::controller::Controller;
@@ -51,7 +51,15 @@ impl Controller {
                 let started = self.records.change_all(|records| {
                     reshape_records::begin_split(records, spec, now_ms).map(|_| true)
                 });
-                started.await.map(drop).map_err(|error| error.to_string())
+                match started.await {
+                    Ok(_) => Ok(()),
+                    Err(RecordsError::Refused(why) | RecordsError::Invalid(why)) => Err(why),
+                    // The shard is not at fault, so the next check tries again.
+                    Err(why) => {
+                        tracing::info!(shard = shard.id, %why, "automatic split not recorded");
+                        return;
+                    }
+                }
             }
         };
         if started.is_ok() {
