@@ -102,8 +102,9 @@ impl Reconciler {
 
     pub(super) fn liveness(&self, node: &v1::Node, grace: Duration) -> NodeLiveness {
         match (node.state(), self.unreachable.get(&node.id)) {
-            // A removed node that is still reachable can delete its replicas.
-            (v1::NodeState::Gone | v1::NodeState::Decommissioned, Some(_)) => NodeLiveness::Gone,
+            // A node that is still reachable can delete its replicas. So can a decommissioned one
+            // later, and it must, because it may return to service.
+            (v1::NodeState::Gone, Some(_)) => NodeLiveness::Gone,
             (_, Some(since)) if since.elapsed() >= grace => NodeLiveness::Unreachable,
             _ => NodeLiveness::Live,
         }
@@ -123,6 +124,18 @@ impl Reconciler {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_node_that_is_gone_need_not_delete_its_replicas() {
+        let unreachable = [(1, Instant::now())].into();
+        let state = Reconciler { unreachable, ..Reconciler::default() };
+        let liveness = |of: v1::NodeState| {
+            let node = v1::Node { id: 1, state: of.into(), ..Default::default() };
+            state.liveness(&node, Duration::ZERO)
+        };
+        assert_eq!(liveness(v1::NodeState::Gone), NodeLiveness::Gone);
+        assert_eq!(liveness(v1::NodeState::Decommissioned), NodeLiveness::Unreachable);
+    }
 
     #[test]
     fn new_controller_waits_for_node_reports() {
