@@ -144,3 +144,13 @@ fn composed_disasters_find_a_mutant_of_each_mechanism() {
         assert_eq!(output.status.code(), Some(1), "{mutant}:\n{text}");
     }
 }
+
+#[test]
+fn claims_hold_and_those_that_ignore_a_broken_link_are_found() {
+    let output = sim(&["--claims", "--seed", "2"]);
+    assert!(output.status.success(), "{}", text(&output));
+    for (mutant, seed) in [("counts-cut-voters", "2"), ("probe-ignores-links", "24")] {
+        let text = text(&sim(&["--claims", "--seed", seed, "--mutant", mutant]));
+        assert!(text.contains("every shard takes a write after a loss"), "{mutant}:\n{text}");
+    }
+}

@@ -33,3 +33,10 @@ fn many_composed_disasters_lose_nothing() {
     let output = sim(&["--disaster", "composed", "--seeds", "20"]);
     assert!(output.status.success(), "{}", text(&output));
 }
+
+/// In this seed, a node leaves while the controller cannot reach it, and later returns to service.
+#[test]
+fn node_that_left_unreachable_is_ready_when_it_returns() {
+    let output = sim(&["--claims", "--seed", "43"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
