@@ -108,10 +108,7 @@ impl Soak {
         let (real, light, simulated) = runtime.block_on(async {
             tokio::join!(lane(Lane::Real), lane(Lane::Light), lane(Lane::Virtual))
         });
-        let mut rows: Vec<Row> = real?.into_iter().chain(light?).chain(simulated?).collect();
-        if rows.iter().all(|row| row.verdict != Verdict::Interrupted) {
-            rows.extend(runtime.block_on(lane(Lane::Alone))?);
-        }
+        let rows: Vec<Row> = real?.into_iter().chain(light?).chain(simulated?).collect();
         print!("\n{}", table(&rows, start.elapsed(), &dir));
         Ok(rows.iter().all(|row| row.verdict == Verdict::Passed))
     }

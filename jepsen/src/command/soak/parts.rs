@@ -1,6 +1,6 @@
 //! Lists the parts of `soak`, each with the sizes of its quick form.
 
-/// A sequence of parts. All lanes but the last run beside each other.
+/// A sequence of parts. The lanes run beside each other.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Lane {
     /// Real processes under load, which a busy machine can make miss their deadlines.
@@ -9,8 +9,6 @@ pub(super) enum Lane {
     Light,
     /// A simulation, whose result does not depend on the machine.
     Virtual,
-    /// Real processes that need the whole machine, and so run after all others.
-    Alone,
 }
 
 /// One command of the harness.
@@ -36,10 +34,6 @@ const fn simulated(name: &'static str, command: &'static str) -> Part {
     Part { lane: Lane::Virtual, ..real(name, command) }
 }
 
-const fn alone(name: &'static str, command: &'static str) -> Part {
-    Part { lane: Lane::Alone, ..real(name, command) }
-}
-
 const fn control(part: Part) -> Part {
     Part { is_control: true, ..part }
 }
@@ -55,6 +49,7 @@ pub(super) const PARTS: &[Part] = &[
         "failover --kills 5 --p99-ms-max 2000 --seldom-clients 100 --seldom-ms-max 3000",
     ),
     real("slow", "slow --quick"),
+    real("saturation", "saturation --minutes 0.3"),
     real(
         "exactly-once",
         "exactly-once --increments 20000 --changes 4 --drops 100 --duplicates 100",
@@ -115,9 +110,6 @@ pub(super) const PARTS: &[Part] = &[
         "sim --regions --mixed-timeouts --mutant trusts-own-lease --seeds 3",
     )),
     simulated("mutants", "mutants --quick"),
-    // Beside other work, even of low priority, one node can get much less processor time than the
-    // others. It then hands over its leaderships, which counts as elections.
-    alone("saturation", "saturation --minutes 0.3"),
 ];
 
 #[cfg(test)]
