@@ -27,7 +27,7 @@ SMALL = (
 SIZES = (6, 3, 6)
 # Shards that the cluster makes for each node, once the default of 16 is too few.
 SHARDS_PER_NODE = 4
-# With so many pods, a missing one is within the tolerance of an HPA.
+# An HPA ignores changes of up to 10 %, its default tolerance. One missing pod of 12 is below that.
 PODS_WITHIN_TOLERANCE = 12
 
 # Limits one change of size, with all its moves.
