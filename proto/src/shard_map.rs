@@ -197,6 +197,7 @@ impl ShardMap {
             standby_of: self.standby_of.clone(),
             round_trip_ms: self.round_trip_ms,
             has_deltas: self.has_deltas,
+            has_default_shards: false,
             rings: self
                 .rings
                 .iter()

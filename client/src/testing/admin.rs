@@ -8,8 +8,9 @@ use coracle_proto::v1;
 use super::model::Model;
 use crate::topology::{NodeId, ShardId};
 
-/// Defaults of `coracle init`.
+/// Shards of an init that asks for no number. A real cluster counts its cores; a fake one has none.
 const SHARDS_DEFAULT: u32 = 16;
+/// Default of `coracle init`.
 const REPLICAS_DEFAULT: u32 = 3;
 
 impl Model {

@@ -631,6 +631,7 @@ fn initial_map(shape: &Shape) -> v1::ShardMap {
         standby_of: String::new(),
         round_trip_ms: 0,
         has_deltas: false,
+        has_default_shards: false,
         rings: Vec::new(),
     }
 }

@@ -36,6 +36,10 @@ pub struct KnownNode {
     /// 0.2 do not relay it.
     #[prost(string, tag = "10")]
     pub region: ::prost::alloc::string::String,
+    /// Whole cores that the node can count on, at least 1. Releases up to 0.3 neither send nor relay
+    /// it, so 0 means unknown.
+    #[prost(uint32, tag = "11")]
+    pub cores: u32,
 }
 /// One process start of a node, as a peer recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1017,6 +1021,35 @@ pub struct NodeReport {
     /// Recent processor use, in thousandths of the node's cores. Only a node with a slot reports it.
     #[prost(uint32, optional, tag = "18")]
     pub cpu_permille: ::core::option::Option<u32>,
+    /// See KnownNode.cores.
+    #[prost(uint32, tag = "19")]
+    pub cores: u32,
+    /// Absent if no replica is busy, and up to release 0.3.
+    #[prost(message, optional, tag = "20")]
+    pub work: ::core::option::Option<NodeWork>,
+}
+/// The recent work of a node that has busy replicas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeWork {
+    /// The replicas that spend at least a tenth of their time applying entries.
+    #[prost(message, repeated, tag = "1")]
+    pub replicas: ::prost::alloc::vec::Vec<BusyReplica>,
+    /// Processor time that the process has used, in thousandths of a core.
+    #[prost(uint64, tag = "2")]
+    pub used_millicores: u64,
+    /// Share of the time in which it was late, throttled or waited for a processor, in thousandths.
+    #[prost(uint64, tag = "3")]
+    pub waiting_permille: u64,
+}
+/// The time that a replica spends applying entries, which it does one after another.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BusyReplica {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Share of the recent time, in thousandths.
+    #[prost(uint64, tag = "2")]
+    pub applying_permille: u64,
 }
 /// The last contact with a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1340,7 +1373,8 @@ pub struct Operations {
     #[prost(uint64, tag = "9")]
     pub split_load: u64,
     /// Shards created at init plus manual splits since. Automatic merges never go below this number. 0
-    /// means unknown.
+    /// means unknown. 2^32 is added if init chose the count. Release 0.3 keeps that sum, and neither
+    /// merges shards nor splits them for its nodes then.
     #[prost(uint64, tag = "10")]
     pub shards_asked: u64,
     /// See coracle.v1.Balancing; absent means the default.

@@ -2773,6 +2773,9 @@ pub struct ShardMap {
     /// controller has looked there for a cluster that has taken over.
     #[prost(bool, tag = "18")]
     pub has_deltas: bool,
+    /// Whether init chose the number of shards. Set only in the plan that nodes exchange during init.
+    #[prost(bool, tag = "19")]
+    pub has_default_shards: bool,
 }
 /// A set of shards whose arcs cover all positions, and the regions of their replicas.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4117,7 +4120,7 @@ pub mod import_service_server {
 /// See AdminService.Init.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InitRequest {
-    /// Number of shards; 0 means 16.
+    /// Number of shards; with 0, it follows the nodes and their cores.
     #[prost(uint32, tag = "1")]
     pub shards: u32,
     /// Voters per shard; 0 means 3, fewer when there are fewer nodes.
@@ -5949,8 +5952,7 @@ pub mod admin_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Bootstraps a cluster from the nodes that this node knows, with 16 shards by default. Call it
-        /// once per cluster.
+        /// Bootstraps a cluster from the nodes that this node knows. Call it once per cluster.
         pub async fn init(
             &mut self,
             request: impl tonic::IntoRequest<super::InitRequest>,
@@ -6597,8 +6599,7 @@ pub mod admin_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServiceServer.
     #[async_trait]
     pub trait AdminService: std::marker::Send + std::marker::Sync + 'static {
-        /// Bootstraps a cluster from the nodes that this node knows, with 16 shards by default. Call it
-        /// once per cluster.
+        /// Bootstraps a cluster from the nodes that this node knows. Call it once per cluster.
         async fn init(
             &self,
             request: tonic::Request<super::InitRequest>,

@@ -349,6 +349,7 @@ fn the_largest_map_fits_into_a_message() {
         standby_of: "c".repeat(64),
         round_trip_ms: u32::MAX,
         has_deltas: true,
+        has_default_shards: false,
         rings: Vec::new(),
     };
     assert_fits("map", &v1::WatchMapResponse { map: Some(map), delta: None });

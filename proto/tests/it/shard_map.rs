@@ -45,6 +45,7 @@ fn map(shards: u32) -> v1::ShardMap {
         rings: Vec::new(),
         round_trip_ms: 0,
         has_deltas: false,
+        has_default_shards: false,
         cluster_id: "c1".into(),
         hash_seed: 12_626_974,
         epoch: 5,

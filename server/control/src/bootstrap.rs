@@ -502,6 +502,7 @@ fn first_map(
         rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
         round_trip_ms: 0,
         has_deltas: false,
+        has_default_shards: false,
         role: role.into(),
         standby_of,
         epoch: 1,

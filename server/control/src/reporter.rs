@@ -69,6 +69,8 @@ impl Reporter {
             disk_reserve_bytes: self.disk_reserve,
             slot: self.slot.get().map(|it| it.slot),
             cpu_permille: self.slot.get().and_then(|it| (it.cpu_permille)()),
+            cores: self.commands.local_node().cores,
+            work: None,
             replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
         }
     }

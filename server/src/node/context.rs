@@ -147,7 +147,7 @@ impl NodeContext {
             parts.on_fatal.clone(),
         );
         let transport = PeerTransport::new(
-            transport_settings(&data_dir, &parts.config, addresses, &mut rng),
+            transport_settings(&data_dir, &parts, addresses, &mut rng),
             parts.net.clone(),
             parts.exec.clone(),
             stop.clone(),
@@ -244,10 +244,12 @@ fn open_access(
 
 fn transport_settings(
     data_dir: &DataDir,
-    config: &Config,
+    parts: &NodeParts,
     addresses: &Addresses,
     rng: &mut StdRng,
 ) -> Settings {
+    let config = &parts.config;
+    let cores = config.node.available_millicores(&*parts.fs) / 1_000;
     let identity = data_dir.node_identity();
     Settings {
         cluster_id: identity
@@ -265,6 +267,7 @@ fn transport_settings(
             incarnation: rng.random_range(1..u64::MAX),
             version: config.release().to_string(),
             newest_version: config.release().newest_version(),
+            cores: u32::try_from(cores).unwrap_or(u32::MAX).max(1),
         },
         known_peers: data_dir.known_peers(),
         seed: rng.random(),

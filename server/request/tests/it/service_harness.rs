@@ -349,6 +349,7 @@ pub(crate) fn shard_map(epoch: u64) -> v1::ShardMap {
         standby_of: String::new(),
         round_trip_ms: 0,
         has_deltas: false,
+        has_default_shards: false,
         rings: Vec::new(),
     }
 }
