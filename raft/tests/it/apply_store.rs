@@ -1,5 +1,5 @@
-//! Provides the store for the apply tests: a replica's state in the map engine, with access to its
-//! raw records.
+//! Provides the store for the apply tests: a replica's state, by default in the map engine, with
+//! access to its raw records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub(crate) enum Payload {
 pub(crate) type Entry = (u64, u64, Payload);
 
 pub(crate) struct Store {
-    engines: MapEngines,
+    engines: Box<dyn Engines>,
     /// The only holder of unflushed data.
     engine: Arc<dyn Engine>,
     bounds: Bounds,
@@ -41,7 +41,10 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(bounds: Bounds) -> Store {
-        let engines = MapEngines::new(Arc::new(FaultyFs::new(0)));
+        Store::on(Box::new(MapEngines::new(Arc::new(FaultyFs::new(0)))), bounds)
+    }
+
+    pub(crate) fn on(engines: Box<dyn Engines>, bounds: Bounds) -> Store {
         let engine = engines.open(Path::new(DIR), OpenState { create: true });
         let engine = engine.expect("an empty disk");
         Store { engine, engines, bounds, keeps_state: false, running: None }

@@ -4,6 +4,7 @@ mod apply_command;
 mod apply_dedup;
 mod apply_histories;
 mod apply_generator;
+mod apply_golden;
 mod apply_model;
 mod apply_range;
 mod apply_retention;
