@@ -30,10 +30,10 @@ const SMALL: Bounds = Bounds { results: 600, result_bytes: 1 << 20, watermarks: 
 
 /// Each history's seed and limits, and its digests of records and of replies in release 0.3.0.
 const HISTORIES: [(u64, Bounds, [u32; 2]); 4] = [
-    (1, Bounds::DEFAULT, [0, 0]),
-    (2, Bounds::DEFAULT, [0, 0]),
-    (3, SMALL, [0, 0]),
-    (4, SMALL, [0, 0]),
+    (1, Bounds::DEFAULT, [2_892_248_132, 1_011_057_076]),
+    (2, Bounds::DEFAULT, [2_554_020_913, 19_711_139]),
+    (3, SMALL, [3_041_359_612, 1_464_414_387]),
+    (4, SMALL, [608_416_761, 2_519_727_810]),
 ];
 
 /// A round writes more than a memtable of the tests holds.
