@@ -52,7 +52,7 @@ pub use change_record::{ChangeRecord, ChangeWriter, change_records, mark_change_
 pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
 pub use deletes::Deletes;
 pub use engine::{
-    Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View,
+    Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View, WriteWaits,
 };
 pub use export::{LiveKey, Slice, SliceRequest, read_slice};
 pub use filter::{ArcFilter, Filter, FilterState};

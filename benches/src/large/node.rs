@@ -24,6 +24,8 @@ pub(super) const READERS: usize = 64;
 
 /// Seconds between two lines of progress.
 const PROGRESS_SECONDS: usize = 10;
+/// The number of slowest seconds whose times are reported.
+const SLOW_SECONDS_SHOWN: usize = 8;
 
 /// The node has no compactions left once it writes fewer bytes than this in that time.
 const IDLE_BYTES_MAX: u64 = 8 << 20;
@@ -43,6 +45,15 @@ pub(super) struct Second {
     pub(super) puts: u64,
     pub(super) memory_bytes: u64,
 }
+
+/// The counters of seconds that tell what a slow second went into.
+const TIMES: [(&str, &str); 5] = [
+    ("processor", "process_cpu_seconds_total"),
+    ("log syncs", "coracle_log_fsync_duration_seconds_sum"),
+    ("apply", "coracle_stage_duration_seconds_sum{stage=\"apply\"}"),
+    ("throttle", "coracle_store_throttle_seconds_total"),
+    ("flushes", "coracle_store_flush_wait_seconds_total"),
+];
 
 /// A load of gets, and what one of them cost the node.
 pub(super) struct Gets {
@@ -87,11 +98,35 @@ impl<'a> Node<'a> {
         Err(Failure::new(format!("the node still compacts after {IDLE_WAIT_MAX:?}")))
     }
 
-    /// Overwrites random keys as fast as the node allows.
+    /// Overwrites random keys as fast as the node allows, and reports the slowest seconds.
     pub(super) async fn overwrite(&self, seconds: u64) -> Result<Vec<Second>, Failure> {
         (self.progress)(&format!("overwriting for {seconds} s"));
         let mut choices = self.generator(2)?;
-        self.write(std::iter::repeat_with(|| choices.number()), seconds as usize).await
+        let writing = self.write(std::iter::repeat_with(|| choices.number()), seconds as usize);
+        let (written, times) = tokio::try_join!(writing, self.read_times(seconds + 1))?;
+        let mut slowest: Vec<_> = written.iter().enumerate().collect();
+        slowest.sort_by_key(|(_, second)| second.puts);
+        for (at, second) in slowest.into_iter().take(SLOW_SECONDS_SHOWN) {
+            // A wait counts when it ends, which may be in the next second.
+            let spent = |kind: usize| times[at + 2][kind] - times[at][kind];
+            let kinds = TIMES.iter().enumerate();
+            let spent: Vec<_> =
+                kinds.map(|(kind, (name, _))| format!("{name} {:.2} s", spent(kind))).collect();
+            let (at, puts, spent) = (at + 1, second.puts, spent.join(", "));
+            (self.progress)(&format!("second {at} had {puts} puts; with the next one: {spent}"));
+        }
+        Ok(written)
+    }
+
+    /// Reads the [`TIMES`] now, and after each of the next `seconds`.
+    async fn read_times(&self, seconds: u64) -> Result<Vec<[f64; TIMES.len()]>, Failure> {
+        let (began, mut times) = (tokio::time::Instant::now(), Vec::new());
+        for at in 0..=seconds {
+            tokio::time::sleep_until(began + Duration::from_secs(at)).await;
+            let metrics = self.cluster.metrics().await?;
+            times.push(TIMES.map(|(_, series)| metrics.sum(series)));
+        }
+        Ok(times)
     }
 
     /// Writes keys until they or the seconds run out.

@@ -271,6 +271,10 @@ metrics! {
             "Moving average of keys read per second from a shard's replica on this node";
         shard_writes_per_second: Family<Gauge, 1>, "coracle_shard_writes_per_second", ["shard"],
             "Moving average of keys written per second through a shard's replica on this node";
+        store_throttle_seconds: CounterF64, "coracle_store_throttle_seconds_total", [],
+            "Time for which the stores have delayed writes, because compactions were behind";
+        store_flush_wait_seconds: CounterF64, "coracle_store_flush_wait_seconds_total", [],
+            "Time for which writes to the stores have waited for a flush";
         disk_free_bytes: Gauge, "coracle_disk_free_bytes", [],
             "Free space on the data directory's file system";
         disk_total_bytes: Gauge, "coracle_disk_total_bytes", [],

@@ -8,7 +8,8 @@ use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
 use coracle_server_base::clock::PeerClocks;
 use coracle_server_base::config;
-use coracle_server_base::metrics::Metrics;
+use coracle_server_base::metrics::{CounterF64, Metrics};
+use coracle_storage::state::WriteWaits;
 use coracle_storage_env::fs::{Fs, Space};
 
 use super::member::Member;
@@ -26,12 +27,22 @@ pub(crate) fn collect_process(metrics: &Metrics, fs: &dyn Fs, node: &config::Nod
         metrics.process_resident_memory_bytes.set(gauge(bytes));
     }
     if let Some(time) = config::cpu_time(fs) {
-        // Positive floats are ordered like their bits, so concurrent scrapes cannot lower it.
-        let bits = time.as_secs_f64().to_bits();
-        metrics.process_cpu_seconds.inner().fetch_max(bits, Ordering::Relaxed);
+        raise(&metrics.process_cpu_seconds, time);
     }
     metrics.memory_limit_bytes.set(gauge(config::memory_bytes(fs).unwrap_or(0)));
     metrics.cpu_limit_cores.set(node.available_millicores(fs) as f64 / 1_000.0);
+}
+
+/// Updates the times for which writes have waited for the stores.
+pub(crate) fn collect_waits(metrics: &Metrics, waits: WriteWaits) {
+    raise(&metrics.store_throttle_seconds, waits.throttle);
+    raise(&metrics.store_flush_wait_seconds, waits.flush);
+}
+
+/// Sets a counter to a total that is kept elsewhere.
+fn raise(counter: &CounterF64, total: Duration) {
+    // Positive floats are ordered like their bits, so concurrent scrapes cannot lower it.
+    counter.inner().fetch_max(total.as_secs_f64().to_bits(), Ordering::Relaxed);
 }
 
 /// Updates all other gauges.

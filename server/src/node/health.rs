@@ -208,6 +208,7 @@ impl Probe for NodeHealth {
     fn metrics(&self) -> String {
         let NodeParts { fs, engines, .. } = &self.0.parts;
         gauges::collect_process(&self.0.metrics, &**fs, &self.0.parts.config.node);
+        gauges::collect_waits(&self.0.metrics, engines.write_waits());
         self.0.access.collect_metrics();
         if let Some(member) = self.0.member() {
             let (clocks, space) = (&self.0.gossip.clocks, self.0.gossip.space());

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage_env::fs::Fs;
@@ -244,8 +245,22 @@ pub trait Engines: Send + Sync + 'static {
         EngineMemory::default()
     }
 
+    /// Returns how long the writes to all stores have waited.
+    fn write_waits(&self) -> WriteWaits {
+        WriteWaits::default()
+    }
+
     /// Returns the file system that holds checkpoint directories.
     fn fs(&self) -> Arc<dyn Fs>;
+}
+
+/// Total time for which writes have waited, by cause.
+#[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
+pub struct WriteWaits {
+    /// Sleeping because compactions were behind.
+    pub throttle: Duration,
+    /// Starting a flush, and waiting for it if flushes were behind.
+    pub flush: Duration,
 }
 
 /// Memory that all stores of a factory use together, in bytes. Zero where nothing is shared.

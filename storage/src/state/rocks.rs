@@ -24,7 +24,7 @@ use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
 use crate::state::engine::{
-    self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View,
+    self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View, WriteWaits,
 };
 use crate::state::filter::{Filter, FilterState};
 use crate::state::image::{self, Entries};
@@ -255,6 +255,10 @@ impl Engines for RocksEngines {
         }
     }
 
+    fn write_waits(&self) -> WriteWaits {
+        *self.resources.waits.lock()
+    }
+
     fn rows(&self) -> &Arc<RowCache> {
         self.resources.rows()
     }
@@ -362,7 +366,7 @@ impl RocksEngine {
         self.write_buffer.deferred.set(deferred.memory_bytes());
         self.write_buffer.add(size_of_ops(&ops));
         if !ops.is_empty() {
-            self.write_buffer.throttle.wait(size_of_ops(&ops));
+            self.write_buffer.wait_for_throttle(size_of_ops(&ops));
             self.map_fatal(self.db.write_opt(&ops, &self.write_options))?;
         }
         // Without disk space the data stays buffered, and the next write retries.
@@ -371,7 +375,7 @@ impl RocksEngine {
             let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
             options.set_wait(self.write_buffer.has_flush_backlog(unflushed));
             options.set_allow_write_stall(true);
-            match self.db.flush_opt(&options) {
+            match self.write_buffer.count_flush_wait(|| self.db.flush_opt(&options)) {
                 // Writes are stalled. The data is buffered; the next write retries.
                 Err(error) if error.kind() == ErrorKind::TryAgain => {}
                 flushed => {

@@ -5,8 +5,10 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use coracle_storage_env::exec::start_in_background;
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rocksdb::{
@@ -15,6 +17,7 @@ use rocksdb::{
 };
 
 use crate::error::Error;
+use crate::state::engine::WriteWaits;
 use crate::state::key::{self, Kind};
 use crate::state::row_cache::RowCache;
 use crate::state::write_throttle::WriteThrottle;
@@ -175,6 +178,7 @@ pub(crate) struct RocksResources {
     deferred: Arc<AtomicU64>,
     /// See [`WriteThrottle::new`].
     sleepers: Arc<AtomicU64>,
+    pub(crate) waits: Arc<Mutex<WriteWaits>>,
     /// Open file limits of one database and of all together, and the sum of the shares given out.
     open_files_max: [u64; 2],
     shared_files: Arc<AtomicU64>,
@@ -199,6 +203,8 @@ pub(crate) struct WriteBuffer {
     /// Upper bound on the active memtable's size. Asking RocksDB for the size takes its mutex.
     allocated_max: AtomicU64,
     pub(crate) throttle: WriteThrottle,
+    /// Totals over all databases.
+    waits: Arc<Mutex<WriteWaits>>,
 }
 
 impl WriteBuffer {
@@ -218,6 +224,23 @@ impl WriteBuffer {
     /// Returns whether flushes are falling behind, given the `unflushed` bytes.
     pub(crate) fn has_flush_backlog(&self, unflushed: u64) -> bool {
         unflushed >= (WRITE_BUFFERS_MAX - 1) * self.bytes_max
+    }
+
+    /// Sleeps as the throttle demands for a write of `bytes`.
+    pub(crate) fn wait_for_throttle(&self, bytes: u64) {
+        let slept = self.throttle.wait(bytes);
+        if !slept.is_zero() {
+            self.waits.lock().throttle += slept;
+        }
+    }
+
+    /// Runs a flush that holds up a write, and counts its time.
+    #[allow(clippy::disallowed_methods, reason = "RocksDB waits in real time")]
+    pub(crate) fn count_flush_wait<T>(&self, flush: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let flushed = flush();
+        self.waits.lock().flush += began.elapsed();
+        flushed
     }
 
     /// Counts a write to the memtable.
@@ -353,6 +376,7 @@ impl RocksResources {
             written,
             deferred,
             sleepers: Arc::default(),
+            waits: Arc::default(),
             open_files_max: [settings.open_files_max.into(), settings.open_files_total],
             shared_files: Arc::default(),
             seed,
@@ -415,6 +439,7 @@ impl RocksResources {
             deferred: SharedCounter::new(&self.deferred),
             allocated_max: AtomicU64::new(memtable_bytes(bytes_max)),
             throttle: WriteThrottle::new(self.sleepers.clone()),
+            waits: self.waits.clone(),
         }
     }
 }
@@ -538,11 +563,12 @@ mod tests {
         std::thread::scope(|scope| {
             for buffer in &buffers {
                 buffer.throttle.set_backlog(24, 0);
-                scope.spawn(|| (0..8).for_each(|_| buffer.throttle.wait(MIB / 4)));
+                scope.spawn(|| (0..8).for_each(|_| buffer.wait_for_throttle(MIB / 4)));
             }
         });
         // 32 MiB take a second at the shared rate, and 63 ms at a rate for each store.
         assert!(began.elapsed().as_millis() >= 500, "{:?}", began.elapsed());
+        assert!(resources.waits.lock().throttle.as_millis() >= 500);
         assert_eq!(resources.sleepers.load(Ordering::Relaxed), 0);
     }
 

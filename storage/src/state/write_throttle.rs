@@ -58,15 +58,16 @@ impl WriteThrottle {
         self.l0_files.load(Ordering::Relaxed) >= SLOWDOWN_FILES
     }
 
-    /// Sleeps as needed for a write of `bytes`.
+    /// Sleeps as needed for a write of `bytes`, and returns for how long.
     #[allow(clippy::disallowed_methods, reason = "writes run on blocking threads")]
-    pub(crate) fn wait(&self, bytes: u64) {
+    pub(crate) fn wait(&self, bytes: u64) -> Duration {
         let pause = self.pause(bytes);
         if !pause.is_zero() {
             self.sleepers.fetch_add(1, Ordering::Relaxed);
             thread::sleep(pause);
             self.sleepers.fetch_sub(1, Ordering::Relaxed);
         }
+        pause
     }
 
     fn pause(&self, bytes: u64) -> Duration {
