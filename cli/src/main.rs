@@ -16,6 +16,9 @@ use coracle_cli_commands::{dispatch, lock, slips};
 /// already awaited everything important.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The variable that overrides the number of async threads.
+const WORKERS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
+
 /// The allocator, with default settings. Huge pages, per-CPU arenas and retaining free memory
 /// longer have no measurable effect on throughput. mimalloc is slower: 14,880 puts/s against
 /// 16,730.
@@ -45,7 +48,12 @@ fn main() -> ExitCode {
             return code(failure.exit);
         }
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    // tokio reads the variable itself.
+    if matches!(cli.command, Command::Server(_)) && std::env::var_os(WORKERS_VARIABLE).is_none() {
+        builder.worker_threads(server_workers());
+    }
+    let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             output.failure(&Failure::failed(format!("cannot start: {error}")));
@@ -66,6 +74,12 @@ fn main() -> ExitCode {
             code(failure.exit)
         }
     }
+}
+
+/// Returns the number of a node's async threads. One core is left to the log, to apply and to
+/// RocksDB, which have their own threads. On two cores, tasks then never move between threads.
+fn server_workers() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).saturating_sub(1).max(1)
 }
 
 fn code(exit: Exit) -> ExitCode {
