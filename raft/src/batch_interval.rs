@@ -8,9 +8,11 @@
 //! shrinks while it is below, so it settles at the shortest length that relieves the CPUs. The
 //! number of active groups limits it: few callers gain nothing by waiting, whatever else keeps the
 //! CPUs busy.
+//!
+//! The same signal tells a group with slow entries whether another entry in flight would help.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use coracle_storage_env::Mutant;
@@ -95,15 +97,20 @@ impl Schedule {
 pub(crate) struct BatchInterval {
     schedule: Mutex<Schedule>,
     active_groups: AtomicU32,
-    /// Notified when the active groups come to exceed [`GROUPS_UNPACED`].
-    many_active: Notify,
+    /// Whether a group has had a slow entry in this period.
+    has_slow_entries: AtomicBool,
+    /// Whether the last period had slow entries and a delay of [`DELAY_TARGET`] or more.
+    is_saturated: AtomicBool,
+    /// Notified when the active groups come to exceed [`GROUPS_UNPACED`], or an entry is slow.
+    busy: Notify,
 }
 
 impl BatchInterval {
     /// Creates the interval of a quiet node.
     pub(crate) fn new() -> Arc<Self> {
         let schedule = Mutex::new(Schedule { interval: Duration::ZERO, end: Instant::now() });
-        Arc::new(Self { schedule, active_groups: AtomicU32::new(0), many_active: Notify::new() })
+        let (active_groups, has_slow_entries, is_saturated, busy) = Default::default();
+        Arc::new(Self { schedule, active_groups, has_slow_entries, is_saturated, busy })
     }
 
     /// Sets the longest interval, for a node that does not follow its load.
@@ -115,8 +122,8 @@ impl BatchInterval {
     pub(crate) async fn follow_load(&self) {
         let mut interval = Duration::ZERO;
         loop {
-            while interval.is_zero() && self.active_groups() <= GROUPS_UNPACED {
-                self.many_active.notified().await;
+            while interval.is_zero() && self.is_quiet() {
+                self.busy.notified().await;
             }
             let (mut delays, mut groups) = (Duration::ZERO, 0);
             for _ in 0..PERIOD_SAMPLES {
@@ -128,7 +135,15 @@ impl BatchInterval {
             interval = adjust(interval, load);
             tracing::debug!(?load, ?interval, "adjusted the batch interval");
             self.schedule.lock().interval = interval;
+            let was_slow = self.has_slow_entries.swap(false, Ordering::Relaxed);
+            self.is_saturated.store(was_slow && load.delay >= DELAY_TARGET, Ordering::Relaxed);
         }
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.active_groups() <= GROUPS_UNPACED
+            && !self.has_slow_entries.load(Ordering::Relaxed)
+            && !self.is_saturated.load(Ordering::Relaxed)
     }
 
     fn active_groups(&self) -> u32 {
@@ -158,8 +173,20 @@ impl Pacer {
         if !is_active {
             self.node.active_groups.fetch_sub(1, Ordering::Relaxed);
         } else if self.node.active_groups.fetch_add(1, Ordering::Relaxed) == GROUPS_UNPACED {
-            self.node.many_active.notify_one();
+            self.node.busy.notify_one();
         }
+    }
+
+    /// Reports an entry that took so long that another could have been proposed meanwhile.
+    pub(crate) fn report_slow_entry(&self) {
+        if !self.node.has_slow_entries.swap(true, Ordering::Relaxed) {
+            self.node.busy.notify_one();
+        }
+    }
+
+    /// Returns whether entries are slow while the node lacks processor time.
+    pub(crate) fn is_saturated(&self) -> bool {
+        self.node.is_saturated.load(Ordering::Relaxed)
     }
 
     /// Returns when to propose the queued writes; `None` if the node has no interval. The time
@@ -259,6 +286,31 @@ mod tests {
             groups.truncate(1);
             occupy_thread().await;
             assert_eq!(interval(), Duration::ZERO, "one caller remains");
+        };
+        tokio::select! {
+            biased;
+            () = node.follow_load() => unreachable!("it never returns"),
+            () = scenario => {}
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn saturation_needs_slow_entries_and_a_scheduling_delay() {
+        let node = BatchInterval::new();
+        let group = Pacer::new(node.clone());
+        let scenario = async {
+            for _ in 0..200 {
+                group.report_slow_entry();
+                tokio::time::sleep(10 * MS).await;
+            }
+            assert!(!group.is_saturated(), "entries wait for disks or followers");
+            for _ in 0..200 {
+                group.report_slow_entry();
+                tokio::time::advance(10 * MS).await;
+            }
+            assert!(group.is_saturated());
+            occupy_thread().await;
+            assert!(node.is_quiet(), "the writes have ended");
         };
         tokio::select! {
             biased;

@@ -58,6 +58,8 @@ const ENTRIES_IN_FLIGHT_MAX: usize = 8;
 /// Maximum batching delay while an entry is in flight. With nearby followers, that entry completes
 /// first.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(20);
+/// The same on a saturated node, whose entries are slow because there are too many of them.
+const SATURATED_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Maximum wait for new writes from the callers just answered; also limited to half the last
 /// entry's latency.
 const LINGER_MAX: Duration = Duration::from_millis(10);
@@ -257,7 +259,9 @@ impl ProposerTask {
                 };
                 in_flight.push(entry);
                 if self.last_writes >= BATCH_WRITES_MIN || in_flight.len() > 1 {
-                    self.delay_batch(ENTRY_WRITES_MAX, BATCH_DELAY_MAX);
+                    let is_saturated = self.pacer.is_saturated();
+                    let delay = if is_saturated { SATURATED_DELAY_MAX } else { BATCH_DELAY_MAX };
+                    self.delay_batch(ENTRY_WRITES_MAX, delay);
                 }
             }
             let has_work = is_batching || !in_flight.is_empty();
@@ -298,6 +302,10 @@ impl ProposerTask {
             let now = Instant::now();
             self.handle.queue.lock().window.end(flight, completion.is_applied, now);
             self.handle.unanswered.lock().prune(now);
+        }
+        // Between regions every entry is slow, and waiting for it would add a round trip.
+        if completion.latency >= BATCH_DELAY_MAX && self.context.timing().round_trip.is_zero() {
+            self.pacer.report_slow_entry();
         }
         let pending = self.handle.queue.lock().items.len();
         let batch_target = (pending + completion.writes).min(ENTRY_WRITES_MAX);
