@@ -4,7 +4,10 @@
 //! the commit index too, so a notice waits briefly and is dropped if another append follows. That
 //! halves the messages of a busy group, and only delays when a follower applies.
 //!
-//! A notice leaves at once if someone may wait for the follower to apply:
+//! For a short time, the entries of a busy group also repeat an older commit index. The follower
+//! then applies many of them in one batch. A notice waits with the index that was held back.
+//!
+//! Nothing waits if someone may wait for the follower to apply:
 //!
 //! - The follower is a learner, or has recently asked for a read index or a fixed version.
 //! - It has yet to learn that an entry other than writes is committed, such as a split.
@@ -27,11 +30,17 @@ use tokio::time::{Instant, Sleep};
 
 use super::transport::Address;
 use crate::command::is_writes;
-use crate::types::{Entry, LogId, NodeId, TypeConfig};
+use crate::types::{Entry, LogId, NodeId, TypeConfig, position};
 
 /// Time after a follower's request for a read index or fixed version in which no notice to it
 /// waits. A follower that reads less often gets the waiting notice along with its read index.
 pub(crate) const READER_PERIOD: Duration = Duration::from_secs(2);
+
+/// Longest time for which entries hold back a commit index, in waits of a notice.
+const HOLD_DELAYS: u32 = 2;
+/// Bytes of entries after which they hold it back no further: some 1,500 small puts. Larger batches
+/// are no cheaper to apply, and a new leader must apply them before it serves.
+const HOLD_BYTES_MAX: usize = 512 << 10;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 type IsVoter = Box<dyn Fn(ReplicaId) -> bool + Send + Sync>;
@@ -50,6 +59,12 @@ struct Follower {
     read_at: Option<Instant>,
     /// The task of its stream, if a notice has waited there.
     stream: Option<Waker>,
+}
+
+impl Follower {
+    fn serves_reads(&self) -> bool {
+        self.read_at.is_some_and(|at| at.elapsed() < READER_PERIOD)
+    }
 }
 
 impl CommitNotices {
@@ -78,11 +93,15 @@ impl CommitNotices {
         !self.delay.is_zero() && self.is_voter.get().is_some_and(|is_voter| is_voter(replica))
     }
 
+    fn serves_reads(&self, node: NodeId) -> bool {
+        self.followers.lock().get(&node).is_some_and(Follower::serves_reads)
+    }
+
     /// Returns whether a node's replica serves reads. If not, wakes the task once it does.
     fn poll_release(&self, node: NodeId, cx: &Context<'_>) -> bool {
         let mut followers = self.followers.lock();
         let follower = followers.entry(node).or_default();
-        let reads = follower.read_at.is_some_and(|at| at.elapsed() < READER_PERIOD);
+        let reads = follower.serves_reads();
         if !reads && !follower.stream.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
             follower.stream = Some(cx.waker().clone());
         }
@@ -98,6 +117,8 @@ pub(super) struct Outgoing<S> {
     waiting: Option<Append>,
     /// End of the wait. One timer serves all notices, because postponing it is cheap.
     timer: Pin<Box<Sleep>>,
+    /// Since when a notice has been waiting, and the bytes of the entries sent meanwhile.
+    held: Option<(Instant, usize)>,
     has_sent: bool,
     /// The last entry sent that may be other than writes.
     urgent: Option<LogId>,
@@ -113,6 +134,7 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
             notices,
             waiting: None,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            held: None,
             has_sent: false,
             urgent: None,
             committed: None,
@@ -123,13 +145,18 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
     pub(super) fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Option<Append>> {
         while let Poll::Ready(next) = self.input.poll_next_unpin(cx) {
             let Some(append) = next else { return Poll::Ready(self.send_waiting()) };
-            if !append.entries.is_empty() || !self.may_delay() {
-                self.waiting = None;
+            if !self.may_delay() || (!append.entries.is_empty() && !self.may_hold(&append)) {
                 return Poll::Ready(Some(self.send(append)));
             }
-            // A notice that replaces another keeps its deadline.
-            if self.waiting.replace(append).is_none() {
-                self.timer.as_mut().reset(Instant::now() + self.notices.delay);
+            if !append.entries.is_empty() {
+                return Poll::Ready(Some(self.hold(append)));
+            }
+            let now = Instant::now();
+            self.held.get_or_insert((now, 0));
+            // A notice that replaces another never postpones its deadline.
+            let deadline = now + self.notices.delay;
+            if self.waiting.replace(append).is_none() || deadline < self.timer.deadline() {
+                self.timer.as_mut().reset(deadline);
             }
         }
         let is_due = self.waiting.is_some()
@@ -142,11 +169,38 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
         self.has_sent && self.committed >= self.urgent && self.notices.may_delay(self.to.replica)
     }
 
+    /// Returns whether an append with entries may leave without its commit index.
+    fn may_hold(&self, append: &Append) -> bool {
+        let hold_max = self.notices.delay * HOLD_DELAYS;
+        let term = self.committed.as_ref().map(|committed| position(committed).term);
+        append.leader_commit > self.committed
+            // A follower with a full disk makes room for a leader that has committed nothing yet.
+            && term == Some(append.vote.leader_id.term)
+            && self.held.is_none_or(|(at, bytes)| at.elapsed() < hold_max && bytes < HOLD_BYTES_MAX)
+            && !append.entries.iter().any(is_urgent)
+            && !self.notices.serves_reads(self.to.node)
+    }
+
+    /// Gives the append the last commit index sent, and lets a notice wait with its own.
+    fn hold(&mut self, mut append: Append) -> Append {
+        let (since, bytes) = self.held.get_or_insert_with(|| (Instant::now(), 0));
+        *bytes += append.entries.iter().map(entry_bytes).sum::<usize>();
+        self.timer.as_mut().reset(*since + self.notices.delay * (HOLD_DELAYS + 1));
+        self.waiting = Some(Append {
+            vote: append.vote,
+            prev_log_id: append.entries.last().map(|entry| entry.log_id),
+            entries: Vec::new(),
+            leader_commit: std::mem::replace(&mut append.leader_commit, self.committed),
+        });
+        append
+    }
+
     fn send_waiting(&mut self) -> Option<Append> {
         let notice = self.waiting.take()?;
         Some(self.send(notice))
     }
 
+    /// Sends an append with its own commit index, which replaces the waiting notice.
     fn send(&mut self, append: Append) -> Append {
         if !self.has_sent {
             // Earlier streams may have sent entries of any kind.
@@ -156,7 +210,15 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
             self.urgent = Some(entry.log_id);
         }
         (self.committed, self.has_sent) = (append.leader_commit, true);
+        (self.waiting, self.held) = (None, None);
         append
+    }
+}
+
+fn entry_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        _ => 0,
     }
 }
 
@@ -232,13 +294,31 @@ pub(super) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn next_entry_replaces_a_waiting_notice() {
+    async fn entries_hold_the_commit_index_back_and_then_replace_the_notice() {
         let mut stream = Fixture::new(VOTER);
         assert!(stream.offer(writes(5, 4)).is_some());
-        assert!(stream.offer(notice(5, 5)).is_none());
-        assert_eq!(stream.offer(writes(6, 5)).unwrap().entries.len(), 1);
+        for (last, sent) in [(5, 4), (6, 4), (7, 7)] {
+            assert!(stream.offer(notice(last, last)).is_none());
+            tokio::time::advance(DELAY * 3 / 4).await;
+            assert_eq!(stream.offer(writes(last + 1, last)).unwrap().leader_commit, Some(id(sent)));
+        }
         let next = poll_fn(|cx| stream.outgoing.poll_append(cx));
         assert!(tokio::time::timeout(DELAY * 10, next).await.is_err(), "the notice is dropped");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn held_index_leaves_although_nothing_more_is_committed() {
+        let (mut stream, start) = (Fixture::new(VOTER), Instant::now());
+        stream.offer(writes(5, 4));
+        assert_eq!(stream.offer(writes(6, 5)).unwrap().leader_commit, Some(id(4)));
+        let sent = stream.sent().await;
+        assert_eq!((sent.prev_log_id, sent.leader_commit), (Some(id(6)), Some(id(5))));
+        assert!((DELAY * 3..DELAY * 13 / 4).contains(&start.elapsed()), "{:?}", start.elapsed());
+
+        assert_eq!(stream.offer(writes(7, 6)).unwrap().leader_commit, Some(id(5)));
+        stream.notices.release(VOTER.node);
+        assert_eq!(stream.sent().now_or_never().unwrap().leader_commit, Some(id(6)));
+        assert_eq!(stream.offer(writes(8, 7)).unwrap().leader_commit, Some(id(7)));
     }
 
     #[tokio::test(start_paused = true)]
