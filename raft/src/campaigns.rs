@@ -7,6 +7,9 @@
 //!
 //! Over long links, two replicas often campaign within one round trip and split the vote. Their
 //! pre-votes cross then, so the one with the higher id notices it and gives way.
+//!
+//! A leader that has begun a transfer does not campaign before it has stepped down. openraft would
+//! after an election timeout, against a slow target or after the leader has resigned.
 
 use std::time::Duration;
 
@@ -44,12 +47,15 @@ struct State {
     /// The latest term with a granted pre-vote of a lower id, and the time of its first one. Later
     /// ones do not count, so a rival that cannot win holds this replica back only once.
     rival: (u64, Option<Instant>),
+    /// The latest term in which this replica began a leadership transfer.
+    transferred: Option<u64>,
 }
 
 impl Campaigns {
     pub(crate) fn new(lease: Duration) -> Self {
         let (latest, rival) = ((0, Instant::now()), (0, None));
-        let state = State { latest, elections: 0, heard_at: None, synced_at: None, rival };
+        let (heard_at, synced_at, transferred) = (None, None, None);
+        let state = State { latest, elections: 0, heard_at, synced_at, rival, transferred };
         Self { lease, state: Mutex::new(state) }
     }
 
@@ -74,6 +80,16 @@ impl Campaigns {
     /// Returns whether a rival's pre-vote has crossed this replica's, which was sent at `sent`.
     pub(crate) fn gives_way(&self, sent: Instant) -> bool {
         self.state.lock().rival.1.is_some_and(|at| at >= sent)
+    }
+
+    /// Notes that this replica, as the leader of `term`, begins a transfer.
+    pub(crate) fn transfer_began(&self, term: u64) {
+        self.state.lock().transferred = Some(term);
+    }
+
+    /// Returns whether this replica has left the election of `term` to the target of a transfer.
+    pub(crate) fn leaves_to_target(&self, term: u64) -> bool {
+        self.state.lock().transferred.is_some_and(|led| led + 1 == term)
     }
 
     /// Notes a request from a leader.

@@ -418,7 +418,7 @@ impl Group {
             {
                 Err("the node has just restarted and is under vote embargo".to_owned())
             }
-            PeerRequest::Vote { pre: true, request } => {
+            PeerRequest::Vote { pre: true, request, .. } => {
                 let rival = request.vote.leader_id;
                 let response = self.raft.pre_vote(request).await.map_err(|e| why(&e))?;
                 if response.vote_granted && rival.voted_for < self.replica.0 {
@@ -426,9 +426,12 @@ impl Group {
                 }
                 Ok(PeerResponse::Vote(response))
             }
-            PeerRequest::Vote { pre: false, request } => {
-                if !request.leadership_transfer {
-                    self.campaigns.election_began(request.vote.leader_id.term);
+            PeerRequest::Vote { pre: false, is_transfer, mut request } => {
+                let term = request.vote.leader_id.term;
+                if is_transfer {
+                    request.leadership_transfer_from = self.transferring_leader(term).await;
+                } else {
+                    self.campaigns.election_began(term);
                 }
                 Ok(PeerResponse::Vote(self.raft.vote(request).await.map_err(|e| why(&e))?))
             }
@@ -586,13 +589,14 @@ impl Group {
         self.snapshots.expire_idle();
     }
 
-    /// Counts won elections and lost leaderships, and logs a fatal replica error. A failed replica
-    /// stays down until a restart, and its entries stay in the log.
+    /// Counts won elections and lost leaderships, makes a removed leader step down, and logs a fatal
+    /// replica error. A failed replica stays down until a restart, and its entries stay in the log.
     async fn watch_role(&self) {
         let mut role = RoleWatch::new(&self.raft);
         let (mut last_term, mut led_term) = (None, None);
         loop {
-            let term = role.leader_term();
+            let leadership = role.leadership();
+            let term = leadership.map(|it| it.vote.leader_id.term);
             let has_ended = led_term.is_some() && led_term != term && !self.stop.is_cancelled();
             if has_ended && led_term != *self.transferred_term.lock() {
                 self.context.observer.deposed();
@@ -601,6 +605,9 @@ impl Group {
             if term.is_some() && term != last_term {
                 last_term = term;
                 self.context.observer.elected();
+            }
+            if let Some(removed) = leadership.filter(|it| it.is_removed) {
+                self.step_down_after_removal(removed.vote).await;
             }
             if !role.changed().await {
                 break;

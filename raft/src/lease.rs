@@ -4,7 +4,8 @@
 //! followers grant no vote until the lease expires. Three hazards need guards:
 //!
 //! - A restarted node has forgotten its acknowledgements. It neither votes nor campaigns for one
-//!   lease (the *vote embargo*).
+//!   lease (the *vote embargo*). openraft does the like only if the stored vote names an elected
+//!   leader, and `LogStore::save_vote` does not wait for that record.
 //! - Clock drift could make the leader's lease outlast the followers'. Reads use only three
 //!   quarters of it.
 //! - Nodes could use different timeouts. Each names its lease when it connects, and a leader counts

@@ -3,6 +3,8 @@
 //! Encodes log ids, votes and payloads, and maps completions to openraft's callbacks.
 //! `storage::log` provides durability.
 
+mod read_ahead;
+
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
@@ -26,6 +28,7 @@ use crate::job::blocking;
 use crate::observer::{EntryWork, Observer};
 use crate::types::{Entry, LogId, TypeConfig, Vote, id_bytes, id_from_bytes};
 use crate::wire::{Malformed, Reader};
+use read_ahead::ReadAhead;
 
 /// Entry bytes per append message or apply step: enough to amortize a sync and a round trip, yet
 /// leaving bandwidth to the follower for other groups. A larger entry is read alone.
@@ -47,12 +50,22 @@ pub(crate) struct LogStore {
     synced_vote: Option<Vote>,
     campaigns: Option<Arc<Campaigns>>,
     observer: Option<Arc<dyn Observer>>,
+    read_ahead: Arc<ReadAhead>,
 }
 
 impl LogStore {
     pub(crate) fn new(log: Log, replica: ReplicaId, exec: Arc<dyn Exec>) -> Self {
-        let (campaigns, observer) = (None, None);
-        Self { log, replica, exec, reports_committed: true, synced_vote: None, campaigns, observer }
+        let (campaigns, observer, read_ahead) = (None, None, Arc::default());
+        Self {
+            log,
+            replica,
+            exec,
+            reports_committed: true,
+            synced_vote: None,
+            campaigns,
+            observer,
+            read_ahead,
+        }
     }
 
     /// Reports when entries are synced.
@@ -147,8 +160,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + openraft::OptionalSend,
     {
-        // The default implementation loads the whole range, which after a long outage is the whole
-        // log and would exceed the memory budget.
+        // openraft calls this for the entries to apply. See `read_ahead`.
         let store = self.clone();
         // Report a stopped log as an error: an empty stream would count as fully applied.
         let (start, failed) = match self.bounds(&range) {
@@ -163,7 +175,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     Ok(entries) => {
                         assert!(!entries.is_empty(), "a non-empty range yields at least one entry");
                         let next = range.start + entries.len() as u64;
-                        let items = entries.into_iter().map(Ok).collect::<Vec<_>>();
+                        let hold = |entry| Ok(store.read_ahead.hold(entry));
+                        let items = entries.into_iter().map(hold).collect::<Vec<_>>();
                         Some((items, Some(next..range.end)))
                     }
                     Err(error) => Some((vec![Err(error)], None)),

@@ -1,7 +1,7 @@
 //! Implements openraft's network traits on the node's transport.
 //!
-//! Pipelines appends to each follower. Every request has a timeout, because openraft enforces none
-//! on streams. Every failure maps to `Unreachable`, because openraft retries other errors without
+//! Pipelines appends to each follower. Every request has a timeout, because openraft enforces
+//! none. Every failure maps to `Unreachable`, because openraft retries other errors without
 //! backoff.
 
 pub(crate) mod message;
@@ -19,14 +19,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::ReplicaId;
+use coracle_storage_env::Mutant;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use openraft::base::BoxFuture;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use crate::campaigns::Campaigns;
@@ -149,7 +150,7 @@ fn refusal_backoff(response: &Result<Bytes, TransportError>, bytes: usize) -> Du
 fn append_result(
     response: RpcResult<PeerResponse>,
     sent: Option<LogId>,
-) -> RpcResult<StreamAppendResult<TypeConfig>> {
+) -> RpcResult<AppendResult<TypeConfig>> {
     match response? {
         PeerResponse::Append(Ok(acked)) if acked > sent => Err(unreachable(format!(
             "follower acknowledged {acked:?}, but the last entry sent was {sent:?}"
@@ -170,7 +171,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let heartbeats = self.heartbeats.as_mut().ok_or_else(|| unreachable("not on a stream"))?;
         heartbeats.beat(request).await
     }
@@ -179,7 +180,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>>
             + openraft::OptionalSend
@@ -210,7 +211,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                     let response = pending.await;
                     let pause = refusal_backoff(&response, bytes);
                     let response = append_result(decode(response), last);
-                    if matches!(response, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
+                    if matches!(response, Ok(Ok(_) | Err(AppendError::Conflict { .. }))) {
                         acks.record(sent);
                     }
                     (response, has_entries, pause)
@@ -251,7 +252,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        if !request.leadership_transfer {
+        if request.leadership_transfer_from.is_none() {
             self.campaigns.election_began(request.vote.leader_id.term);
         }
         self.request_vote(false, request).await
@@ -263,7 +264,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         // openraft tries again after the next election timeout.
-        if self.campaigns.must_wait() {
+        let term = request.vote.leader_id.term;
+        if self.campaigns.must_wait() || self.campaigns.leaves_to_target(term) {
             return Err(unreachable("the campaign is postponed"));
         }
         let sent = tokio::time::Instant::now();
@@ -333,8 +335,11 @@ impl Network {
         pre: bool,
         request: VoteRequest<TypeConfig>,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = PeerRequest::Vote { pre, request }.encode();
-        match self.call(Lane::Control, message, VOTE_TIMEOUT).await? {
+        let is_transfer = request.leadership_transfer_from.is_some();
+        let message = PeerRequest::Vote { pre, is_transfer, request }.encode();
+        let drops = Mutant::DropsLateResponses.enabled();
+        let timeout = if drops { Timing::default().election_min } else { VOTE_TIMEOUT };
+        match self.call(Lane::Control, message, timeout).await? {
             PeerResponse::Vote(response) => Ok(response),
             other => Err(unreachable(format!("unexpected response to a vote request: {other:?}"))),
         }

@@ -9,12 +9,13 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
+use openraft::raft::VoteProgress;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, RaftMetrics};
 
 use crate::error::GroupError;
 use crate::state_machine::StateMachine;
-use crate::types::{NodeId, Position, Role, TypeConfig, position};
+use crate::types::{NodeId, Position, Role, TypeConfig, Vote, position};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -215,30 +216,52 @@ impl RaftStatus {
         }
     }
 
-    /// Waits for any change; returns false if the replica has stopped. Wakes on every message and
-    /// tick, hundreds of times a second, so long-lived tasks should avoid it.
+    /// Waits for any change; returns false if the replica has stopped. Wakes on every message,
+    /// hundreds of times a second, so long-lived tasks should avoid it.
     pub(crate) async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }
 }
 
-/// The metrics that change only with elections and membership.
-pub(crate) struct RoleWatch(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
+/// A view of whether a replica leads, which wakes only for elections and a leader's membership.
+pub(crate) struct RoleWatch {
+    metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    votes: VoteProgress<TypeConfig>,
+    /// The vote of the leader that the replica followed when it was last read.
+    followed: Option<Vote>,
+}
+
+/// A replica's time as the leader.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Leadership {
+    pub(crate) vote: Vote,
+    /// Whether a membership without this replica is committed.
+    pub(crate) is_removed: bool,
+}
 
 impl RoleWatch {
     pub(crate) fn new(raft: &Raft) -> Self {
-        Self(raft.server_metrics())
+        Self { metrics: raft.server_metrics(), votes: raft.watch_vote_progress(), followed: None }
     }
 
-    /// Returns the term if this replica leads.
-    pub(crate) fn leader_term(&self) -> Option<u64> {
-        let metrics = self.0.borrow_watched();
-        (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
+    /// Returns the replica's leadership, if it leads.
+    pub(crate) fn leadership(&mut self) -> Option<Leadership> {
+        let metrics = self.metrics.borrow_and_update();
+        self.followed = metrics.last_leader_contact.is_some().then_some(metrics.vote);
+        let membership = &metrics.membership_config;
+        let is_removed = membership.get_node(&metrics.id).is_none()
+            && membership.log_id() == metrics.committed_membership_config.log_id();
+        let leadership = Leadership { vote: metrics.vote, is_removed };
+        (metrics.state == ServerState::Leader).then_some(leadership)
     }
 
     /// Waits for a change; returns false if the replica has stopped. The full metrics have the
     /// cause.
     pub(crate) async fn changed(&mut self) -> bool {
-        self.0.changed().await.is_ok()
+        // A follower's metrics change with every append. It can lead only under a higher vote.
+        if let Some(followed) = self.followed {
+            let _ = self.votes.wait_until(move |vote| *vote > Some(followed)).await;
+        }
+        self.metrics.changed().await.is_ok()
     }
 }

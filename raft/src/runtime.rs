@@ -1,7 +1,6 @@
-//! Implements openraft's async runtime on tokio, with aligned ticks, longer timeouts and a seedable
-//! RNG.
+//! Implements openraft's async runtime on tokio, with aligned timers and a seedable RNG.
 //!
-//! openraft draws election timeouts and tick phases from the runtime's RNG. Production seeds it
+//! Election timeouts and the phase of the ticks come from the runtime's RNG. Production seeds it
 //! from the operating system. Simulation seeds it per thread, so that a seed reproduces a run.
 
 use std::cell::RefCell;
@@ -9,7 +8,6 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
-use coracle_storage_env::Mutant;
 use openraft_rt::{AsyncRuntime, Instant as _, OptionalSend, Select2, Select3, Select4};
 use openraft_rt_tokio::{TokioInstant, TokioRuntime};
 use rand::rngs::SmallRng;
@@ -29,16 +27,8 @@ tokio::task_local! {
     static TICKS: Ticks;
 }
 
-/// Number of openraft ticks coalesced into one. A heartbeat is sent on the first tick after its
-/// interval: by default openraft's sixth, which coincides with our second.
-const TICKS_COALESCED: u32 = 3;
-
-/// Shortest timeout that openraft gets. It would end a request for a vote after the shortest
-/// election timeout, which a slow disk exceeds. Our network gives each request its own timeout.
-const TIMEOUT_MIN: Duration = Duration::from_secs(5);
-
 /// The tick schedule shared by a node's replicas, so that a hundred idle groups wake the node once
-/// and their messages are batched.
+/// and their messages are batched. openraft's deadlines for heartbeats and elections end on a tick.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ticks {
     first: TokioInstant,
@@ -48,9 +38,8 @@ pub(crate) struct Ticks {
 impl Ticks {
     /// Creates a schedule with a random phase, so that nodes do not campaign simultaneously.
     pub(crate) fn new(heartbeat: Duration) -> Ticks {
-        // openraft's tick interval. A mismatch would only misalign the ticks.
-        let raft_tick = Duration::from_millis((heartbeat.as_millis() as u64 * 13 / 64).max(1));
-        let interval = raft_tick * TICKS_COALESCED;
+        // A heartbeat leaves on every second tick, even if the one before left a little late.
+        let interval = heartbeat * 3 / 5;
         let phase = Runtime::thread_rng().random_range(Duration::ZERO..interval);
         Ticks { first: TokioInstant::now() + phase, interval }
     }
@@ -60,7 +49,7 @@ impl Ticks {
         TICKS.scope(self, start).await
     }
 
-    /// Returns the first tick at or after `at`. openraft skips the ticks that it missed.
+    /// Returns the first tick at or after `at`.
     fn next(&self, at: TokioInstant) -> TokioInstant {
         let (since, interval) = ((at - self.first).as_nanos(), self.interval.as_nanos());
         at + Duration::from_nanos((since.next_multiple_of(interval) - since) as u64)
@@ -102,25 +91,23 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        // openraft also has microsecond sleeps, which must not be rounded up to a tick.
-        let is_tick = deadline > TokioInstant::now() + Duration::from_micros(100);
-        let next = TICKS.try_with(|ticks| ticks.next(deadline)).ok().filter(|_| is_tick);
-        TokioRuntime::sleep_until(next.unwrap_or(deadline))
+        TokioRuntime::sleep_until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        let drops = Mutant::DropsLateResponses.enabled();
-        TokioRuntime::timeout(if drops { duration } else { duration.max(TIMEOUT_MIN) }, future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        // Only a core and the tasks that it spawns have the schedule.
+        let tick = TICKS.try_with(|ticks| ticks.next(deadline));
+        TokioRuntime::timeout_at(tick.unwrap_or(deadline), future)
     }
 
     fn select2<A, B>(
@@ -205,5 +192,15 @@ mod tests {
         for (at, expected) in [(0, 0), (1, 16), (15, 16), (16, 16), (17, 32), (40, 48)] {
             assert!(ticks.next(after(at)) == after(expected), "{at} ms");
         }
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
+    #[tokio::test(start_paused = true)]
+    async fn deadline_of_a_core_ends_on_a_tick() {
+        let (first, interval) = (TokioInstant::now(), Duration::from_millis(60));
+        let deadline = first + Duration::from_millis(100);
+        let wait = async { Runtime::timeout_at(deadline, std::future::pending::<()>()).await };
+        Ticks { first, interval }.scope(wait).await.unwrap_err();
+        assert_eq!(first.elapsed(), interval * 2);
     }
 }

@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use crate::apply::{CHILD_START, SplitChild};
 use crate::command::AbsorbShard;
 use crate::job::blocking;
+use crate::log_store::LogStore;
 use crate::network::snapshot::{CHECKPOINT_TTL, CheckpointDir, SnapshotData};
 use crate::observer::{EntryWork, Observer, Stage};
 use crate::types::{
@@ -65,6 +66,8 @@ const SPACE_POLL: Duration = Duration::from_secs(1);
 pub struct StateMachine {
     parts: MachineParts,
     fs: Arc<dyn Fs>,
+    /// The log from which openraft reads the entries, if it runs this machine.
+    log: Option<LogStore>,
     /// Batches applied on this task.
     inline_batches: u64,
     /// Counter for naming checkpoints.
@@ -125,9 +128,22 @@ impl Startup {
 impl StateMachine {
     pub(crate) fn new(parts: MachineParts) -> Self {
         let fs = parts.engines.fs();
-        let machine = Self { fs, parts, inline_batches: 0, checkpoints: 0, last_checkpoint: None };
+        let machine =
+            Self { fs, parts, log: None, inline_batches: 0, checkpoints: 0, last_checkpoint: None };
         machine.parts.startup.durable.get_or_init(|| machine.meta());
         machine
+    }
+
+    /// Reads from `log` the commands that openraft was not given to hold.
+    pub(crate) fn reading_from(self, log: LogStore) -> Self {
+        Self { log: Some(log), ..self }
+    }
+
+    async fn restore(&self, entry: Entry, following: &mut VecDeque<Entry>) -> io::Result<Entry> {
+        match &self.log {
+            Some(log) => log.restore(entry, following).await,
+            None => Ok(entry),
+        }
     }
 
     #[cfg(test)]
@@ -423,15 +439,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut entries = entries.fuse();
+        let (mut entries, mut following) = (entries.fuse(), VecDeque::new());
         while let Some(first) = entries.next().await {
             let (entry, responder) = first?;
+            let entry = self.restore(entry, &mut following).await?;
             let mut bytes = entry_bytes(&entry);
             let (mut batch, mut responders) = (vec![entry], VecDeque::from([responder]));
             while bytes < BATCH_BYTES_MAX
                 && let Some(Some(next)) = entries.next().now_or_never()
             {
                 let (entry, responder) = next?;
+                let entry = self.restore(entry, &mut following).await?;
                 bytes += entry_bytes(&entry);
                 batch.push(entry);
                 responders.push_back(responder);

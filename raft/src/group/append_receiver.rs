@@ -9,7 +9,7 @@ use coracle_storage::ReplicaId;
 use coracle_storage::log::Log;
 use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -43,7 +43,7 @@ struct AppendStream {
     appends: mpsc::Sender<(AppendEntriesRequest<TypeConfig>, AppendResponder)>,
 }
 
-type AppendResponder = oneshot::Sender<StreamAppendResult<TypeConfig>>;
+type AppendResponder = oneshot::Sender<AppendResult<TypeConfig>>;
 
 impl AppendReceiver {
     pub(crate) fn new(raft: Raft, log: Log, exec: Arc<dyn Exec>, stop: CancellationToken) -> Self {

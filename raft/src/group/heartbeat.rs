@@ -1,8 +1,9 @@
 //! Responds to a leader's heartbeat without waiting for the disk, and sends heartbeats out of turn.
 //!
-//! openraft responds only once all earlier entries are synced, so slow syncs would cost a leader its
-//! quorum. The response promises only that this replica grants no vote for a lease, and the vote
-//! embargo keeps that promise after a crash.
+//! openraft's response waits behind its earlier commands, as while a snapshot is installed or the
+//! entries of a former leader are synced, which could cost a leader its quorum. The response
+//! promises only that this replica grants no vote for a lease, and the vote embargo keeps that
+//! promise after a crash.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::clock::HostServices;
 use crate::network::message::PeerResponse;
 use crate::types::{Role, TypeConfig};
 
-/// Divisor of the heartbeat interval: the time after which a response waits no longer for syncs.
+/// Divisor of the heartbeat interval: the time after which a response stops waiting for openraft.
 const WAIT_DIVISOR: u32 = 5;
 
 impl Group {
@@ -53,16 +54,22 @@ impl Group {
                     && state.vote_last_modified().is_some_and(|renewed| renewed >= received)
                     && state.log_ids.last() >= previous.as_ref()
             });
-            // A leader must notice a follower whose disk has stalled.
             matches!(is_accepted.await, Ok(true)) && self.context.healthy()
         };
         let result = tokio::select! {
             biased;
-            response = self.raft.append_entries(request) => {
-                response.map_err(|error| error.to_string())?.into_stream_result(previous, previous)
-            }
+            result = self.raft.append_entries(request) => result.map_err(|it| it.to_string())?,
             true = accepted => Ok(previous),
         };
+        // A leader must notice a follower whose disk has stalled.
+        if result.is_ok() && !self.context.healthy() && self.has_unsynced_entries() {
+            return Err("the disk has stalled".to_owned());
+        }
         Ok(PeerResponse::Append(result))
+    }
+
+    fn has_unsynced_entries(&self) -> bool {
+        let synced = self.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
+        synced.map(|id| id.index()) < self.brief_status().last_index
     }
 }

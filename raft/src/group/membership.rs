@@ -8,8 +8,9 @@
 //! membership in the log and that the replica still leads the same term. So changes run one at a
 //! time and never start from a joint configuration.
 //!
-//! Voter changes use a joint configuration and take two entries. If the leader fails between them,
-//! the joint configuration remains until [`Group::finish_change`] ends it.
+//! Adding or removing one voter takes one entry. Replacing one uses a joint configuration and takes
+//! two. If the leader fails between them, the joint configuration remains until
+//! [`Group::finish_change`] ends it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

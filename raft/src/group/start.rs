@@ -12,7 +12,7 @@ use coracle_storage::log::Log;
 use coracle_storage::{Error, ReplicaId};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Config, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use tokio_util::sync::CancellationToken;
 
 use crate::campaigns::Campaigns;
@@ -97,6 +97,7 @@ async fn start_core_unboxed(
             local_groups: context.local_groups.clone(),
             stop: stop.clone(),
         });
+        let machine = machine.reading_from(log.clone());
         let id = spec.replica.0;
         let core = Raft::new(id, config.clone(), networks.clone(), log.clone(), machine);
         match context.ticks.scope(core).await {
@@ -148,8 +149,10 @@ pub(super) fn config(timing: &Timing, may_elect: bool) -> Config {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1_024,
-        // A leader that restarts into its own term could give one log id to two entries.
+        // A former leader would campaign as it starts, under the vote embargo.
         enable_leader_restore: Some(false),
+        // openraft's task for this wakes with every append on a follower. See `Group::watch_role`.
+        removed_leader_step_down: StepDownPolicy::Never,
         // Otherwise openraft stops the leader when a follower has lost acknowledged entries. With
         // it, replication to that follower starts over. The server's `identity` keeps such a node
         // out of quorums and decides how it recovers.
@@ -180,7 +183,7 @@ mod tests {
                 };
                 assert_eq!(timing.check(), None);
                 let omission = omission_ms(&timing);
-                let gap = omission + heartbeat + heartbeat * 13 / 64 * 3;
+                let gap = omission + heartbeat + heartbeat * 3 / 5;
                 assert!(omission < heartbeat, "{timing:?}");
                 assert!(omission == 0 || gap < election_min, "{timing:?}");
                 assert!(Duration::from_millis(gap) < timing.lease() / 2, "{timing:?}");

@@ -216,17 +216,19 @@ impl Group {
     /// Starts a transfer. From then on openraft's leader irreversibly stops writes, reads and
     /// heartbeats. If the target misses the request or dies, a third voter that is still catching
     /// up blocks elections for as long as it receives entries. So this leader steps down after a
-    /// timeout; it may be re-elected.
+    /// timeout; it may be re-elected. Until then it does not campaign ([`crate::campaigns`]).
     pub(super) fn start_transfer(&self, target: u64) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(self.start_transfer_unboxed(target))
     }
 
     async fn start_transfer_unboxed(&self, target: u64) -> Result<(), GroupError> {
         let Ok(term) = self.raft_status.leader_term() else { return Ok(()) };
+        self.campaigns.transfer_began(term);
         let request = self.raft.trigger().transfer_leader(target).await;
         request.map_err(|_| GroupError::Stopped)?;
         let (raft, raft_status, wait) =
             (self.raft.clone(), self.raft_status.clone(), self.transfer_timeout());
+        let replica = self.replica.0;
         let step_down = async move {
             tokio::time::sleep(wait).await;
             if raft_status.leader_term() != Ok(term) {
@@ -238,8 +240,9 @@ impl Group {
             // granted.
             let vote = Vote::new(term + 1, target);
             if let Ok(last_log_id) = last {
-                let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
-                let _ = raft.vote(request).await;
+                let leadership_transfer_from = Some(Vote::new_committed(term, replica));
+                let _ =
+                    raft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from }).await;
             }
         };
         let stop = self.stop.clone();
@@ -248,6 +251,31 @@ impl Group {
         };
         self.context.exec.spawn("transfer", Box::pin(run));
         Ok(())
+    }
+
+    /// Ends the leadership of a replica that is not a member, as after it has completed a joint
+    /// configuration that removes it.
+    pub(super) fn step_down_after_removal(&self, vote: Vote) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // The followers learn of the commit meanwhile.
+            tokio::time::sleep(self.timing.heartbeat).await;
+            let members = self.status().members.into_iter();
+            let voters = members.filter(|(_, member)| member.role == Role::Voter);
+            if let Some((target, _)) = voters.max_by_key(|(_, it)| it.matched.map(|at| at.index)) {
+                let _ = self.start_transfer(target).await;
+            }
+            tokio::time::sleep(self.timing.heartbeat).await;
+            // This has no effect if the transfer has changed the vote.
+            let _ = self.raft.trigger().refresh_server_state(Some(vote), None).await;
+        })
+    }
+
+    /// Returns the vote of the leader that has asked for the election of `term`, if this replica
+    /// follows it. The message does not name that leader, but it has led the term before, and a
+    /// term has one leader. The lease of any other leader stays in force.
+    pub(super) async fn transferring_leader(&self, term: u64) -> Option<Vote> {
+        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()?;
+        (vote.committed && vote.leader_id.term + 1 == term).then_some(vote)
     }
 
     /// Returns the first eligible voter that has the log up to `required` and confirms it can be

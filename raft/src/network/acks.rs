@@ -4,8 +4,9 @@
 //! its lease from then on. So an acknowledgement counts from the time when its own request was
 //! sent, however late it arrives, and under the shorter of the two nodes' leases.
 //!
-//! openraft keeps such a record too, but credits an acknowledgement to later requests. That suffices
-//! to tell whether a quorum is alive, and nothing else may rely on it.
+//! openraft keeps such a record too, but it knows only its own lease, and `heartbeats` gives it late
+//! responses as those to later requests. That suffices to tell whether a quorum is alive, and
+//! nothing else may rely on it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

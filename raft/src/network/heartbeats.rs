@@ -12,7 +12,7 @@ use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendError};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ use crate::types::{LogId, TypeConfig};
 /// Timeout of a heartbeat. Divided by the interval, it limits the heartbeats in flight.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Response = AppendEntriesResponse<TypeConfig>;
+type Response = AppendResult<TypeConfig>;
 
 /// A heartbeat that has ended.
 struct Ended {
@@ -102,18 +102,11 @@ impl Heartbeats {
         self.in_flight.get_mut().push(Box::pin(async move {
             let response = pending.await.ok().and_then(|bytes| PeerResponse::decode(bytes).ok());
             let response = match response {
-                Some(PeerResponse::Append(Ok(acked))) if acked <= previous => {
-                    Some(Response::Success)
-                }
-                Some(PeerResponse::Append(Err(StreamAppendError::Conflict(_)))) => {
-                    Some(Response::Conflict)
-                }
-                Some(PeerResponse::Append(Err(StreamAppendError::HigherVote(vote)))) => {
-                    Some(Response::HigherVote(vote))
-                }
+                Some(PeerResponse::Append(Ok(acked))) if acked > previous => None,
+                Some(PeerResponse::Append(result)) => Some(result),
                 _ => None,
             };
-            if matches!(response, Some(Response::Success | Response::Conflict)) {
+            if matches!(response, Some(Ok(_) | Err(AppendError::Conflict { .. }))) {
                 acks.record(sent);
             }
             Ended { number, sent_at: sent.at, previous, response }
@@ -126,8 +119,9 @@ impl Ended {
     fn response_for(self, previous: Option<LogId>) -> Option<Response> {
         // While no heartbeat is due, a response can wait here for any time.
         match self.response.filter(|_| self.sent_at.elapsed() < HEARTBEAT_TIMEOUT)? {
+            Ok(_) => Some(Ok(previous)),
             // The follower lacks another entry. It has still accepted the leader.
-            Response::Conflict if self.previous != previous => Some(Response::Success),
+            Err(AppendError::Conflict { .. }) if self.previous != previous => Some(Ok(previous)),
             response => Some(response),
         }
     }

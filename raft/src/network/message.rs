@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 
 use crate::entry::{
@@ -28,8 +28,9 @@ pub(crate) enum PeerRequest {
     Append { session: u64, first: bool, request: AppendEntriesRequest<TypeConfig> },
     /// An empty append, outside any stream.
     Heartbeat(AppendEntriesRequest<TypeConfig>),
-    /// A vote or pre-vote request.
-    Vote { pre: bool, request: VoteRequest<TypeConfig> },
+    /// A vote or pre-vote request. `is_transfer` says that a leader has asked for the election. Which
+    /// one is not sent, so the receiver fills in `leadership_transfer_from`.
+    Vote { pre: bool, is_transfer: bool, request: VoteRequest<TypeConfig> },
     /// The leader asks this replica to campaign at once.
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// Starts a snapshot transfer with its metadata and file manifest.
@@ -55,7 +56,8 @@ pub(crate) enum PeerRequest {
 /// A replica's response.
 #[derive(Debug)]
 pub(crate) enum PeerResponse {
-    Append(StreamAppendResult<TypeConfig>),
+    /// A conflict's hint is not sent, so the leader searches for the matching entry.
+    Append(AppendResult<TypeConfig>),
     Vote(VoteResponse<TypeConfig>),
     /// False if the replica will not campaign: its vote changed, its log is not flushed, it is
     /// under vote embargo, or its disk is stalled.
@@ -107,12 +109,12 @@ impl PeerRequest {
                 out.put_u8(2);
                 put_append(&mut out, request);
             }
-            Self::Vote { pre, request } => {
+            Self::Vote { pre, is_transfer, request } => {
                 out.put_u8(3);
                 out.put_u8(u8::from(*pre));
                 put_vote(&mut out, &request.vote);
                 put_log_id(&mut out, &request.last_log_id);
-                out.put_u8(u8::from(request.leadership_transfer));
+                out.put_u8(u8::from(*is_transfer));
             }
             Self::Transfer(request) => {
                 out.put_u8(4);
@@ -168,10 +170,8 @@ impl PeerRequest {
             2 => Self::Heartbeat(get_append(&mut reader)?),
             3 => {
                 let pre = reader.bool()?;
-                let mut request =
-                    VoteRequest::new(get_vote(&mut reader)?, get_log_id(&mut reader)?);
-                request.leadership_transfer = reader.bool()?;
-                Self::Vote { pre, request }
+                let request = VoteRequest::new(get_vote(&mut reader)?, get_log_id(&mut reader)?);
+                Self::Vote { pre, is_transfer: reader.bool()?, request }
             }
             4 => Self::Transfer(TransferLeaderRequest::new(
                 get_vote(&mut reader)?,
@@ -235,11 +235,11 @@ impl PeerResponse {
                 out.put_u8(1);
                 put_log_id(&mut out, matched);
             }
-            Self::Append(Err(StreamAppendError::Conflict(at))) => {
+            Self::Append(Err(AppendError::Conflict { log_id: at, .. })) => {
                 out.put_u8(2);
                 put_log_id(&mut out, &Some(*at));
             }
-            Self::Append(Err(StreamAppendError::HigherVote(vote))) => {
+            Self::Append(Err(AppendError::HigherVote(vote))) => {
                 out.put_u8(3);
                 put_vote(&mut out, vote);
             }
@@ -300,9 +300,9 @@ impl PeerResponse {
             1 => Self::Append(Ok(get_log_id(&mut reader)?)),
             2 => {
                 let at = get_log_id(&mut reader)?.ok_or(Malformed("conflict without a log id"))?;
-                Self::Append(Err(StreamAppendError::Conflict(at)))
+                Self::Append(Err(AppendError::Conflict { log_id: at, hint: None }))
             }
-            3 => Self::Append(Err(StreamAppendError::HigherVote(get_vote(&mut reader)?))),
+            3 => Self::Append(Err(AppendError::HigherVote(get_vote(&mut reader)?))),
             4 => {
                 let (vote, last) = (get_vote(&mut reader)?, get_log_id(&mut reader)?);
                 Self::Vote(VoteResponse::new(vote, last, reader.bool()?))
@@ -389,6 +389,23 @@ mod tests {
             PeerRequest::decode(longer.into()).expect_err("trailing bytes");
             PeerRequest::decode(bytes[..bytes.len() - 1].to_vec().into()).expect_err("cut");
         }
+    }
+
+    #[test]
+    fn golden_bytes_of_a_transfers_vote_and_of_a_conflict() {
+        let (three, four, nine) = (3_u64.to_be_bytes(), 4_u64.to_be_bytes(), 9_u64.to_be_bytes());
+        let last = log_id(Position { term: 3, index: 9 });
+        let mut request = VoteRequest::new(Vote::new(4, 9), Some(last));
+        request.leadership_transfer_from = Some(Vote::new_committed(3, 7));
+        let bytes = PeerRequest::Vote { pre: false, is_transfer: true, request }.encode();
+        assert_eq!(bytes, [&[1, 3, 0][..], &four, &nine, &[0, 1], &three, &nine, &[1]].concat());
+        let decoded = PeerRequest::decode(bytes);
+        assert!(matches!(decoded, Ok(PeerRequest::Vote { pre: false, is_transfer: true, .. })));
+
+        let hint = Some(openraft::raft::ConflictHint::new(vec![last]));
+        let bytes =
+            PeerResponse::Append(Err(AppendError::Conflict { log_id: last, hint })).encode();
+        assert_eq!(bytes, [&[1, 2, 1][..], &three, &nine].concat());
     }
 
     #[test]

@@ -94,7 +94,7 @@ fn last_large(entries: &[Entry]) -> Option<usize> {
 #[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 mod tests {
     use coracle_storage::ReplicaId;
-    use openraft::raft::StreamAppendError;
+    use openraft::raft::AppendError;
 
     use super::*;
     use crate::types::{EncodedCommand, NodeId, Position, ShardId, Vote, log_id};
@@ -109,7 +109,9 @@ mod tests {
             };
             assert!(request.entries.is_empty());
             let result = match request.prev_log_id {
-                Some(prev) if prev.index() > self.0 => Err(StreamAppendError::Conflict(prev)),
+                Some(prev) if prev.index() > self.0 => {
+                    Err(AppendError::Conflict { log_id: prev, hint: None })
+                }
                 prev => Ok(prev),
             };
             Box::pin(std::future::ready(Ok(PeerResponse::Append(result).encode())))

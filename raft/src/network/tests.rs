@@ -79,7 +79,7 @@ async fn beat(network: &mut Network, ticks: u32) -> Vec<bool> {
     acked
 }
 
-/// openraft would count the lease from the notice, which the follower may never have received.
+/// The lease must not count from the notice, which the follower may never have received.
 #[tokio::test(start_paused = true)]
 async fn late_response_keeps_its_stream_and_counts_from_its_request() {
     let (mut network, _) = client(ms(450), ms(500), false);
