@@ -62,16 +62,7 @@ pub fn all(results: &Results) -> Vec<Aim> {
     let mut aims = vec![
         at_least(results, "pipelined gets", 20.0, "get"),
         gets_against_baseline(results),
-        Aim {
-            at_least: true,
-            ..quotient(
-                results,
-                "pipelined puts, 3 shards",
-                "× etcd",
-                4.0,
-                ["put, 3 shards/coracle", "put/etcd"],
-            )
-        },
+        at_least(results, "pipelined puts", 4.0, "put"),
         of_programs(results, "client's processor time per get", 0.5, CLIENT),
         Aim {
             at_least: true,
@@ -149,18 +140,7 @@ pub fn of_overwrites(results: &Results) -> [Aim; 2] {
 }
 
 /// Evaluates the aims measured by [`put_cost`].
-fn of_put_cost(results: &Results) -> [Aim; 5] {
-    let [many, few] =
-        [put_cost::MANY_SHARDS, put_cost::FEW_SHARDS].map(|load| format!("{load}/{OURS}"));
-    let shards = Aim {
-        work: "puts per s, 64 shards".to_owned(),
-        measure: "× 3 shards",
-        aim: 0.4,
-        at_least: true,
-        reached: results.ratio(&many, &few),
-        is_meaningful: true,
-        figures: format!("{} / {} per s", rate(results, &many), rate(results, &few)),
-    };
+fn of_put_cost(results: &Results) -> [Aim; 4] {
     let [ours, theirs] =
         [OURS, BASELINE].map(|program| format!("{}/{program}/{}", put_cost::MANY_SHARDS, COSTS[0]));
     let cpu_time = results.ratio_spread(&ours, &theirs);
@@ -172,7 +152,6 @@ fn of_put_cost(results: &Results) -> [Aim; 5] {
         against_baseline(&format!("{name} of put, {load}"), LATENCY_RATIO_MAX, ratio, &medians)
     };
     [
-        shards,
         against_baseline("CPU time of a put, 64 shards", 0.65, cpu_time, &micros),
         latency("p50", put_cost::LONE, Quantile::P50),
         latency("p99", put_cost::FEW_SHARDS_HALF, Quantile::P99),
@@ -406,14 +385,12 @@ mod tests {
     #[test]
     fn aims_against_a_baseline_say_when_it_is_missing() {
         let mut results = Results::default();
-        results.record_figure("256 callers, 3 shards/coracle", 20_000.0);
-        results.record_figure("256 callers, 64 shards/coracle", 7_000.0);
         results.record_figure("256 callers, 64 shards/coracle/µs/put", 180.0);
-        let [shards, cpu_time, ..] = of_put_cost(&results);
-        assert_eq!((shards.is_met(), cpu_time.is_met()), (Some(false), None));
+        let [cpu_time, ..] = of_put_cost(&results);
+        assert_eq!(cpu_time.is_met(), None);
         assert!(cpu_time.figures.contains("--baseline"));
         results.record_figure("256 callers, 64 shards/baseline/µs/put", 300.0);
-        assert_eq!(of_put_cost(&results)[1].is_met(), Some(true));
+        assert_eq!(of_put_cost(&results)[0].is_met(), Some(true));
     }
 
     #[test]
@@ -439,7 +416,7 @@ mod tests {
             ("get/etcd", 4_000.0),
             ("get/echo", 1_000_000.0),
             ("get/rocksdb", 1_000_000.0),
-            ("put, 3 shards/coracle", 7_000.0),
+            ("put/coracle", 7_000.0),
             ("put/etcd", 7_000.0),
             ("idle 16/cores", 0.02),
         ] {

@@ -64,8 +64,7 @@ const COMPARED: &str = "get,put,unary get,unary put,batch get,batch put,one get,
     half put,ycsb a,ycsb b,ycsb c,ycsb d,ycsb e,ycsb f";
 
 /// Cells whose rate no other table shows.
-const OTHERS: [&str; 10] = [
-    "put, 3 shards/coracle",
+const OTHERS: [&str; 9] = [
     "scan/coracle",
     "scan/rocksdb",
     "put/echo",
@@ -260,7 +259,7 @@ impl ReportPage<'_> {
              the other cells without an aim",
             window / 2
         );
-        let ours = "three nodes with default settings (16 shards), except a memory budget of 2 GiB";
+        let ours = "three nodes with default settings, except a memory budget of 2 GiB";
         let rows = [
             ("machine", format!("{}, {}", report::cpu_model(), report::machine())),
             ("kernel", format!("Linux {}", report::kernel())),

@@ -244,7 +244,6 @@ impl Suite<'_> {
         let workload = testbed.workload.with_mix(Mix::reads(0), Distribution::Uniform);
         let opts = self.opts(CALLERS);
         self.cell("put/etcd", &testbed.etcd_callers, &workload, opts).await?;
-        self.cell("put, 3 shards/coracle", &testbed.few_shards, &workload, opts).await?;
         let seen = self.cell_with_stats("put/coracle", &testbed.coracle, &workload, opts).await?;
         self.three_replicas("put", &seen, &workload)
     }

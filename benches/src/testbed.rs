@@ -29,8 +29,8 @@ pub const CONNECTIONS: usize = 64;
 /// Number of smart clients. All callers share one pipeline per node.
 const CLIENTS: usize = 1;
 
-/// Shards of a small cluster: one per node. Each shard costs CPU (see the shards axis), which is
-/// scarce on two cores.
+/// Shards of a cluster that must be alike on any machine and release: the default of three nodes
+/// with fewer than eight cores.
 pub const SHARDS: u32 = 3;
 
 /// Options of a testbed.
@@ -53,8 +53,6 @@ pub struct Testbed {
     pub coracle: System,
     /// Coracle through plain unary calls.
     pub unary: System,
-    /// Another three Coracle nodes, with [`SHARDS`] shards, through the smart client.
-    pub few_shards: System,
     /// Three etcd nodes.
     pub etcd: Etcd,
     /// Bindings to etcd.
@@ -74,7 +72,6 @@ pub struct Testbed {
     clients: Vec<Client>,
     dir: PathBuf,
     _echo: Process,
-    _few_shards: Cluster,
 }
 
 impl Testbed {
@@ -95,13 +92,6 @@ impl Testbed {
         // Early, so that the compactions of both end while the other systems load.
         progress("loading RocksDB alone");
         let plain = PlainRocksDb::load(dir, workload)?;
-
-        progress(&format!("starting three nodes with {SHARDS} shards"));
-        let _few_shards = Cluster::start(&cluster_options(opts, 3, SHARDS)).await?;
-        let few_clients = connect(&_few_shards.addresses(), CLIENTS)?;
-        let checker = Arc::new(AnswerChecker::new(keys));
-        let few_shards = System::from_clients(&few_clients, "default", checker);
-        preload(&few_shards, workload, progress).await?;
 
         progress("starting three etcd nodes");
         let etcd = Etcd::start(dir).await?;
@@ -129,7 +119,6 @@ impl Testbed {
             cluster,
             coracle,
             unary,
-            few_shards,
             etcd,
             etcd_callers,
             redis,
@@ -141,7 +130,6 @@ impl Testbed {
             clients,
             dir: dir.clone(),
             _echo,
-            _few_shards,
         })
     }
 

@@ -25,6 +25,8 @@ use crate::workload::{Distribution, Mix, OpKind, Workload};
 /// Keys per shard that are written before a turn of puts. They reach every shard with near
 /// certainty, so the warm-up begins after the elections.
 const PROBE_KEYS_PER_SHARD: u64 = 16;
+/// The most shards that any release gives three nodes by default.
+const DEFAULT_SHARDS_MAX: u32 = 16;
 
 /// Names of the figures of a [`stages::PutCost`], as the last part of a cell.
 pub const COSTS: [&str; 3] = ["µs/put", "µs/entry", "puts/entry"];
@@ -62,9 +64,8 @@ pub struct VersusOptions {
 /// A load of puts or gets on three nodes.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct TurnLoad {
-    /// Number of shards
+    /// Number of shards; 0 for each program's own default
     #[arg(long, default_value_t = SHARDS, value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub shards: u32,
     /// Number of callers, each with one operation in flight
     #[arg(long, alias = "clients", default_value_t = CALLERS, value_name = "N")]
@@ -175,7 +176,8 @@ impl Versus<'_> {
     ) -> Result<(Row, Vec<f64>), Failure> {
         let checker = Arc::new(AnswerChecker::new(KEYS));
         let mut system = System::from_clients(clients, "default", checker.clone());
-        let keys = if turn.gets { KEYS } else { u64::from(turn.shards) * PROBE_KEYS_PER_SHARD };
+        let shards = if turn.shards == 0 { DEFAULT_SHARDS_MAX } else { turn.shards };
+        let keys = if turn.gets { KEYS } else { u64::from(shards) * PROBE_KEYS_PER_SHARD };
         let preloaded = Workload::new(Mix::reads(0), Distribution::Uniform, keys, 256, 1)?;
         load::fill(&system, &preloaded).await?;
         if turn.unary {

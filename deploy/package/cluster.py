@@ -13,7 +13,7 @@ ENDPOINTS = ",".join(f"{address(number)}:7400" for number in NUMBERS)
 SEEDS = [f"{address(number)}:7500" for number in NUMBERS]
 DATA = "/var/lib/coracle"
 
-# Enough to reach most of the 16 shards.
+# Enough to reach most shards.
 KEYS_PER_ROUND = 16
 
 

@@ -246,6 +246,11 @@ impl Group {
         self.state.state_bytes()
     }
 
+    /// Returns the time spent applying entries since the replica started, including waits.
+    pub fn apply_time(&self) -> Duration {
+        self.state.apply_time()
+    }
+
     /// Checks for corruption found by background work or reads.
     pub(crate) fn check_store(&self) {
         let damage = self.damage();

@@ -463,7 +463,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let indexes = batch[0].log_id.index()..=batch[batch.len() - 1].log_id.index();
             self.apply_all(batch, responders).await?;
             self.parts.observer.entries(self.parts.replica, EntryWork::Apply, indexes, started);
-            self.parts.observer.stage(Stage::Apply, started.elapsed());
+            let took = started.elapsed();
+            self.parts.observer.stage(Stage::Apply, took);
+            *self.parts.state.0.apply_time.lock() += took;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ mod clocks;
 mod compare;
 mod keyspaces;
 mod regions;
+mod shard_count;
 mod sick_nodes;
 mod simulation;
 mod slow;

@@ -58,6 +58,8 @@ pub(super) struct Inner {
     busy: AtomicBool,
     /// Whether the last flush failed for lack of disk space.
     pub(super) disk_full: AtomicBool,
+    /// See [`AppliedState::apply_time`].
+    pub(super) apply_time: Mutex<Duration>,
     /// See [`AppliedState::stalled_for`].
     pub(super) stall: Mutex<Option<Stall>>,
     /// See [`AppliedState::add_dead_range`].
@@ -117,6 +119,7 @@ impl AppliedState {
             dead_ranges,
             locks_changed: watch::Sender::new(()),
             waiting_writers,
+            apply_time: Mutex::default(),
         };
         Ok(Self(Arc::new(inner)))
     }
@@ -124,6 +127,11 @@ impl AppliedState {
     /// Returns whether the last flush failed for lack of disk space.
     pub(crate) fn disk_full(&self) -> bool {
         self.0.disk_full.load(Ordering::Acquire)
+    }
+
+    /// Returns the time spent applying entries since the replica started.
+    pub(crate) fn apply_time(&self) -> Duration {
+        *self.0.apply_time.lock()
     }
 
     /// Returns whether a flush would wait for a split or merge with another local group.

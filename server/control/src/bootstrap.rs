@@ -3,7 +3,7 @@
 //! Init has two phases: plan the cluster and adopt its nodes, then form the meta group and write
 //! the first shard map.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use coracle_proto::{formats, layout, peer, v1};
 use coracle_server_base::identity::ClusterId;
 use coracle_server_planner::decide::operations::REPLICAS_AT_REST_MAX;
 use coracle_server_planner::decide::planning::voting_regions;
+use coracle_server_planner::decide::shard_count;
 use coracle_server_planner::placement::model::PlanSettings;
 use coracle_server_planner::placement::{Candidate, place};
 use futures_util::future::BoxFuture;
@@ -29,8 +30,9 @@ use super::controller::{COMMAND_TIMEOUT, Controller, FORMING_STALL_MAX, RECONCIL
 use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
 use super::reply::{encode, refused_for};
 
-/// Default shard count: enough to spread over dozens of nodes before the first split.
-const SHARDS_DEFAULT: u32 = 16;
+/// Default shard count if a node runs a release up to 0.3. It may write the first records, and
+/// a smaller count would then never rise.
+const OLD_SHARDS_DEFAULT: u32 = 16;
 /// Default voters per shard: tolerates the loss of one node.
 const REPLICAS_DEFAULT: u32 = 3;
 /// Probe timeout. A node that misses it is left out of the new cluster.
@@ -43,7 +45,7 @@ const JOIN_INTERVAL: Duration = Duration::from_millis(300);
 /// Options of init.
 #[derive(Debug, Clone, Default)]
 pub struct InitOptions {
-    /// 0 means 16.
+    /// 0 means a number that follows the nodes and their cores.
     pub shards: u32,
     /// 0 means 3.
     pub replicas: u32,
@@ -466,13 +468,26 @@ fn first_map(
     options: &InitOptions,
     (cluster_id, hash_seed): (String, u64),
 ) -> v1::ShardMap {
-    let shards = if options.shards == 0 { SHARDS_DEFAULT } else { options.shards };
     let replicas = replicas(options);
     let known_by_all = nodes.iter().map(|node| node.newest_version).min();
-    let nodes: Vec<v1::Node> =
-        nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect();
+    let cores: BTreeMap<u64, u32> = (1..).zip(nodes.iter().map(|node| node.cores)).collect();
+    let ring = v1::Ring { name: layout::DEFAULT_RING.to_owned(), regions: options.layout.clone() };
+    let map = v1::ShardMap {
+        nodes: nodes.into_iter().zip(1..).map(|(peer, id)| first_node(peer, id)).collect(),
+        rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
+        has_default_shards: options.shards == 0 && cores.values().all(|cores| *cores > 0),
+        ..Default::default()
+    };
+    let shards = match options.shards {
+        0 if map.has_default_shards => shard_count::for_new_cluster(&map, &cores) as u32,
+        0 => OLD_SHARDS_DEFAULT,
+        shards => shards,
+    };
     let mut next_replica = 0;
-    let placed = first_placement(&nodes, shards as usize + 1, options);
+    let mut placed = first_placement(&map.nodes, shards as usize + 1, options);
+    if map.has_default_shards {
+        put_spare_leader_first(&mut placed);
+    }
     let arcs = std::iter::once(None).chain(equal_arcs(shards).into_iter().map(Some));
     let shards = placed.into_iter().zip(arcs).zip(0..).map(|((on, arc), id)| v1::Shard {
         id: ShardId(id).0,
@@ -495,28 +510,27 @@ fn first_map(
         Some((primary, seed)) => (v1::ClusterRole::Standby, primary.to_string(), *seed),
         None => (v1::ClusterRole::Primary, String::new(), hash_seed),
     };
-    let ring = v1::Ring { name: layout::DEFAULT_RING.to_owned(), regions: options.layout.clone() };
     v1::ShardMap {
         cluster_id,
         hash_seed,
-        rings: if ring.regions.is_empty() { Vec::new() } else { vec![ring] },
-        round_trip_ms: 0,
-        has_deltas: false,
-        has_default_shards: false,
         role: role.into(),
         standby_of,
         epoch: 1,
         shards: shards.collect(),
-        nodes,
         keyspaces: vec![default_keyspace(options.closed || options.standby_of.is_some())],
-        losses: None,
-        server_time_ms: 0,
-        read_replicas: Vec::new(),
         replicas,
-        new_shards_from: 0,
         continues: options.continues.as_ref().map(ClusterId::to_string).unwrap_or_default(),
         active_version: formats::from_wire(known_by_all.unwrap_or(0)),
+        ..map
     }
+}
+
+/// Gives the meta group to a node that leads the most groups, so that no node leads only that one.
+fn put_spare_leader_first(placed: &mut [Vec<NodeId>]) {
+    let mut led: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
+    placed.iter().for_each(|voters| *led.entry(voters.first().copied()).or_default() += 1);
+    let spare = (0..placed.len()).rev().max_by_key(|at| led[&placed[*at].first().copied()]);
+    placed.swap(0, spare.unwrap_or(0));
 }
 
 fn first_placement(nodes: &[v1::Node], shards: usize, options: &InitOptions) -> Vec<Vec<NodeId>> {
@@ -615,6 +629,28 @@ mod tests {
             let nodes = known.map(node).to_vec();
             let map = first_map(nodes, &InitOptions::default(), ("c".to_owned(), 7));
             assert_eq!(map.active_version, expected, "{known:?}");
+        }
+    }
+
+    #[test]
+    fn every_node_leads_as_many_default_shards_as_its_cores_need() {
+        let leaders = |cores: &[u32], shards| {
+            let nodes = cores.iter().map(|&cores| peer::KnownNode { cores, ..Default::default() });
+            let options = InitOptions { shards, ..InitOptions::default() };
+            let map = first_map(nodes.collect(), &options, ("c".to_owned(), 7));
+            let mut leaders: Vec<u64> =
+                map.shards[1..].iter().map(|it| it.replicas[0].node).collect();
+            leaders.sort_unstable();
+            (leaders, map.has_default_shards)
+        };
+        assert_eq!(leaders(&[2; 3], 0), (vec![1, 2, 3], true));
+        assert_eq!(leaders(&[8; 3], 0), (vec![1, 1, 2, 2, 3, 3], true));
+        assert_eq!(leaders(&[2; 4], 0), (vec![1, 1, 2, 2, 3, 3, 4, 4], true));
+        assert_eq!(leaders(&[2], 0), (vec![1, 1, 1], true));
+        // The second cluster has a node of release 0.3.
+        for (cores, shards, count) in [([2, 2, 2], 3, 3), ([2, 0, 2], 0, 16)] {
+            let (leaders, is_default) = leaders(&cores, shards);
+            assert_eq!((leaders.len(), is_default), (count, false));
         }
     }
 

@@ -28,6 +28,7 @@ mod nodes;
 mod keyspace_settings;
 mod parts;
 mod publisher;
+mod work;
 mod reporter;
 mod access;
 mod restore;

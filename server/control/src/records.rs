@@ -199,12 +199,16 @@ impl Records {
     /// Writes the first map and access policy of a new cluster, unless a map exists.
     pub async fn write_first(
         &self,
-        map: v1::ShardMap,
+        mut map: v1::ShardMap,
         ids: peer::IdCounters,
         policy: Option<v1::Policy>,
     ) -> Result<(), RecordsError> {
         let shards = map.shards.iter().filter(|shard| shard.id != META_SHARD.0).count();
-        let operations = Operations { shards_requested: shards as u64, ..Operations::default() };
+        let operations = Operations {
+            shards_requested: shards as u64,
+            has_default_shards: std::mem::take(&mut map.has_default_shards),
+            ..Operations::default()
+        };
         let records = RecordSet { map, ids, leaving: Vec::new(), operations, version: 0 };
         let mut operations = puts(&records, Condition::IfAbsent);
         operations.extend(policy.map(|policy| put(Bytes::from_static(ACCESS), &policy, None)));

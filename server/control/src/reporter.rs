@@ -15,12 +15,14 @@ use coracle_server_planner::observed::contact_age;
 use coracle_server_planner::replica_status::{ABSENT, DAMAGED, STOPPED};
 use coracle_storage::ReplicaId;
 use coracle_storage_env::fs::Space;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::interfaces::{IdentityStore, PeerCommands};
 use super::parts::ControllerParts;
 use super::scale::SlotReport;
+use super::work::WorkMeter;
 
 /// The part of a controller that describes its own node.
 pub(crate) struct Reporter {
@@ -34,6 +36,8 @@ pub(crate) struct Reporter {
     disk_space: Arc<dyn Fn() -> Option<Space> + Send + Sync>,
     disk_reserve: u64,
     pub(super) slot: OnceLock<SlotReport>,
+    pub(super) vitals: OnceLock<Box<dyn Fn() -> v1::NodeVitals + Send + Sync>>,
+    work: Mutex<WorkMeter>,
 }
 
 impl Reporter {
@@ -48,6 +52,8 @@ impl Reporter {
             disk_space: parts.disk_space.clone(),
             disk_reserve: parts.disk_reserve,
             slot: OnceLock::new(),
+            vitals: OnceLock::new(),
+            work: Mutex::default(),
         }
     }
 
@@ -70,9 +76,16 @@ impl Reporter {
             slot: self.slot.get().map(|it| it.slot),
             cpu_permille: self.slot.get().and_then(|it| (it.cpu_permille)()),
             cores: self.commands.local_node().cores,
-            work: None,
+            work: self.work(),
             replicas: replicas.iter().map(|status| Bytes::from(status.encode_to_vec())).collect(),
         }
+    }
+
+    fn work(&self) -> Option<peer::NodeWork> {
+        let totals =
+            || self.host.groups().iter().map(|it| (it.shard().0, it.apply_time())).collect();
+        let vitals = || self.vitals.get().map(|read| read());
+        self.work.lock().read(totals, vitals, Instant::now())
     }
 
     /// Returns the statuses of running replicas and of those that should run here but do not. With

@@ -69,6 +69,10 @@ pub struct ObservedState {
     pub dropped: BTreeSet<u64>,
     /// Last reported disk usage of each node.
     pub disks: BTreeMap<u64, Disk>,
+    /// Cores of each node. Releases up to 0.3 report none.
+    pub cores: BTreeMap<u64, u32>,
+    /// Recent work of each node that has busy replicas.
+    pub work: BTreeMap<u64, peer::NodeWork>,
     /// Nodes whose free disk space is below the reserve.
     pub full: BTreeSet<u64>,
     /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
@@ -159,6 +163,14 @@ impl ObservedState {
         self.starting.remove(&node);
         self.scale.slots.extend(report.slot.map(|slot| (node, slot)));
         self.scale.cpu.extend(report.cpu_permille.map(|cpu| (node, cpu)));
+        match report.cores {
+            0 => self.cores.remove(&node),
+            cores => self.cores.insert(node, cores),
+        };
+        match &report.work {
+            None => self.work.remove(&node),
+            Some(work) => self.work.insert(node, work.clone()),
+        };
         for contact in &report.heard {
             let at = now.checked_sub(Duration::from_millis(contact.silent_ms)).unwrap_or(now);
             let last = self.last_contact.entry(contact.node).or_insert(at);
@@ -234,6 +246,8 @@ impl ObservedState {
         let is_node = |id: &u64| nodes.contains(id);
         let is_shard = |id: &u64| shards.contains(id);
         self.disks.retain(|node, _| is_node(node));
+        self.cores.retain(|node, _| is_node(node));
+        self.work.retain(|node, _| is_node(node));
         self.scale.slots.retain(|node, _| is_node(node));
         self.scale.cpu.retain(|node, _| is_node(node));
         // An unreachable node takes no replicas anyway, and reports its disk when it returns.

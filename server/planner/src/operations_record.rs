@@ -20,11 +20,18 @@ const DISK_FILL_MAX: u32 = 850;
 
 /// Default size threshold of automatic splits. Moving a shard of this size takes half an hour.
 const SPLIT_BYTES: u64 = 64 << 30;
+/// The same if init chose the number of shards. There are few of them, and the balancer needs
+/// smaller units than a node's whole data.
+const DEFAULT_SHARDS_SPLIT_BYTES: u64 = 16 << 30;
 /// Default load threshold of automatic splits, in keys per second. Below it, one leader suffices.
 const SPLIT_LOAD: u64 = 2_000;
 /// Default pause between reshapes on a node. Each disturbs the node for about 150 ms, a thirtieth
 /// of this.
 const SPLIT_PAUSE_MS: u64 = 5_000;
+
+/// Added to the recorded number of shards if init chose it. A controller of release 0.3 would drop
+/// a new field, but keeps this sum.
+const DEFAULT_SHARDS_FLAG: u64 = 1 << 32;
 
 /// Request ids kept for deduplication. Retries come within seconds, and operators send few
 /// requests.
@@ -56,6 +63,8 @@ pub struct Operations {
     /// Initial shard count plus operators' splits, but at most what their last merge left; 0 if
     /// unknown. Automatic merges never go below it.
     pub shards_requested: u64,
+    /// Whether init chose the number of shards, which then follows the nodes, cores and work.
+    pub has_default_shards: bool,
     /// Recent operator request ids and their operations, newest last.
     pub requests: Vec<peer::AskedOperation>,
     /// The regions whose size the cluster manages.
@@ -77,7 +86,8 @@ impl Operations {
             threshold: self.threshold,
             split_bytes: self.split_bytes,
             split_load: self.split_load,
-            shards_asked: self.shards_requested,
+            shards_asked: self.shards_requested
+                + u64::from(self.has_default_shards) * DEFAULT_SHARDS_FLAG,
             split_pause_ms: self.split_pause_ms,
             asked: self.requests.clone(),
             scales: self.scales.clone(),
@@ -98,7 +108,8 @@ impl Operations {
             threshold: record.threshold,
             split_bytes: record.split_bytes,
             split_load: record.split_load,
-            shards_requested: record.shards_asked,
+            shards_requested: record.shards_asked % DEFAULT_SHARDS_FLAG,
+            has_default_shards: record.shards_asked >= DEFAULT_SHARDS_FLAG,
             split_pause_ms: record.split_pause_ms,
             requests: record.asked,
             scales: record.scales,
@@ -138,7 +149,11 @@ impl Operations {
 
     /// Returns the size threshold of automatic splits.
     pub fn split_bytes(&self) -> u64 {
-        if self.split_bytes == 0 { SPLIT_BYTES } else { self.split_bytes }
+        match self.split_bytes {
+            0 if self.has_default_shards => DEFAULT_SHARDS_SPLIT_BYTES,
+            0 => SPLIT_BYTES,
+            bytes => bytes,
+        }
     }
 
     /// Returns the load threshold of automatic splits, in keys per second.
@@ -291,5 +306,19 @@ mod tests {
         assert_eq!(operations.find_request(100), Some(107));
         assert_eq!((operations.find_request(36), operations.find_request(37)), (None, Some(44)));
         assert_eq!(Operations::from_proto(operations.to_proto()), Ok(operations));
+    }
+
+    #[test]
+    fn default_shards_outlast_an_operators_split_under_an_older_controller() {
+        let chosen = Operations { shards_requested: 3, ..Operations::default() };
+        let default = Operations { has_default_shards: true, ..chosen.clone() };
+        assert_eq!(chosen.to_proto().shards_asked, 3);
+        assert_eq!([chosen.split_bytes(), default.split_bytes()], [64 << 30, 16 << 30]);
+        let mut record = default.to_proto();
+        record.shards_asked += 1;
+        assert_eq!(
+            Operations::from_proto(record),
+            Ok(Operations { shards_requested: 4, ..default })
+        );
     }
 }

@@ -121,7 +121,7 @@ impl Member {
             metrics: ctx.metrics.clone(),
         }));
         controller.hold_requests();
-        super::scale::report_slot(ctx, &controller);
+        super::scale::report_use(ctx, &controller);
         let router = new_router(ctx, identity.node, &controller, clock);
         controller.set_data_plane(new_data_plane(ctx, &router));
         spawn_loops(ctx, &controller, &router);

@@ -9,8 +9,10 @@ use coracle_server_diagnosis::Problem;
 
 use super::context::NodeContext;
 
-/// Adds the node's slot and processor use to its reports, if it has a slot.
-pub(super) fn report_slot(ctx: &NodeContext, controller: &Controller) {
+/// Adds the node's processor use to its reports, and its slot if it has one.
+pub(super) fn report_use(ctx: &NodeContext, controller: &Controller) {
+    let vitals = ctx.vitals.clone();
+    controller.report_vitals(Box::new(move || vitals.report()));
     let node = ctx.parts.config.node.clone();
     let Some(slot) = node.slot else { return };
     let (vitals, fs) = (ctx.vitals.clone(), ctx.parts.fs.clone());

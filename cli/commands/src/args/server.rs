@@ -80,7 +80,7 @@ pub struct Init {
     /// Wait until this many nodes are discovered
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub nodes: u32,
-    /// Number of shards (default 16)
+    /// Number of shards (default: by nodes and cores)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub shards: u32,
     /// Voters per shard (default 3, or fewer in a smaller cluster)

@@ -125,9 +125,9 @@ impl BaseView {
             grants: manifest.grants.iter().map(grant_view).collect(),
             erasures,
             init_command: format!(
-                "coracle init --nodes {} --shards {} --replicas {} --closed --continues {}",
+                "coracle init --nodes {}{} --replicas {} --closed --continues {}",
                 manifest.nodes,
-                manifest.arcs.len().min(SHARDS_MAX),
+                shards_flag(manifest.arcs.len()),
                 manifest.replicas,
                 shell_word(&manifest.cluster_id)
             ),
@@ -188,6 +188,15 @@ impl BaseView {
             lines.push(format!("without    {}", self.without.join(", ")));
         }
         lines.iter().map(|line| printable(line) + "\n").collect()
+    }
+}
+
+/// Returns the flag that gives a new cluster the old one's shards. It is empty for a number that
+/// may be a small cluster's default, because with the flag it would never follow the nodes.
+pub(super) fn shards_flag(shards: usize) -> String {
+    match shards {
+        3..16 => String::new(),
+        _ => format!(" --shards {}", shards.min(SHARDS_MAX)),
     }
 }
 

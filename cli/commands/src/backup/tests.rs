@@ -347,6 +347,11 @@ async fn ls_and_changes_cover_both_sides_of_a_recovery() {
     assert!(backup.object(&layout::verifications(&backup.series)).exists());
 }
 
+#[test]
+fn show_leaves_a_small_default_number_of_shards_to_the_new_cluster() {
+    assert_eq!([2, 3, 15, 16].map(show::shards_flag), [" --shards 2", "", "", " --shards 16"]);
+}
+
 #[tokio::test]
 async fn show_prints_commands_that_parse() {
     let backup = Fixture::new(&[1]);

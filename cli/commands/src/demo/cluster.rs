@@ -38,7 +38,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most nodes, as for `--nodes`. More would overload a laptop.
 const NODES_MAX: usize = 9;
 
-/// Number of shards, the same as a cluster's default.
+/// Number of shards: more than by default, so that a ring of few nodes shows how they spread.
 pub const SHARDS: u32 = 16;
 
 /// Node settings. Budgets are small because many nodes share the machine with other programs.

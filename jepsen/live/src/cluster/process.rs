@@ -56,7 +56,7 @@ pub struct Setup {
     pub program: Option<PathBuf>,
     /// Number of nodes.
     pub nodes: usize,
-    /// Number of shards; 0 for the default.
+    /// Number of shards; 0 means 16, whatever the release and the cores of the machine.
     pub shards: u32,
     /// Voters per shard; 0 for the default.
     pub replicas: u32,
@@ -250,6 +250,7 @@ impl Cluster {
     async fn form(&mut self, new: Option<(u32, u32)>) -> Result<(), String> {
         let deadline = Instant::now() + START_DEADLINE;
         if let Some((shards, replicas)) = new {
+            let shards = if shards == 0 { 16 } else { shards };
             let nodes = self.nodes.len() as u32;
             let replicas = if replicas == 0 { nodes.min(3) } else { replicas };
             let made = self.client.admin().init(Init { nodes, shards, replicas }).await;

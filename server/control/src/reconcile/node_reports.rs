@@ -37,6 +37,11 @@ impl Controller {
         }
     }
 
+    /// Makes the node report its processor use beside its busy replicas. Later calls have no effect.
+    pub fn report_vitals(&self, read: Box<dyn Fn() -> v1::NodeVitals + Send + Sync>) {
+        self.reporter.vitals.get_or_init(|| read);
+    }
+
     /// Returns whether this node leads the meta group.
     pub fn leads_meta(&self) -> bool {
         nodes::leads_meta(&self.host)

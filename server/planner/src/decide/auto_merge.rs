@@ -32,6 +32,9 @@ const THRESHOLD_DIVISOR: u64 = 4;
 
 /// Two adjacent shards.
 type Pair = (u64, u64);
+/// What ranks pairs: their width if the number of shards is the default, then their bytes. So few
+/// shards remain of that number that their arcs must be alike.
+type Size = (u64, u64);
 
 /// The controller's in-memory state for automatic merges.
 #[derive(Debug, Default)]
@@ -74,7 +77,7 @@ impl AutoMerge {
                 && check_backoff(&records.operations, *pair, now_ms).is_some()
         };
         let smallest = small.into_iter().filter(|(pair, _)| is_due(pair));
-        smallest.min_by_key(|(_, bytes)| *bytes).map(|(pair, _)| pair)
+        smallest.min_by_key(|(_, size)| *size).map(|(pair, _)| pair)
     }
 
     /// Notes that a pair could not be merged.
@@ -117,7 +120,11 @@ pub fn begin(records: &mut RecordSet, pair: Pair, now_ms: u64) -> Result<u64, St
 
 /// Returns the small, idle pairs with their sizes. Empty unless there are more shards than
 /// requested and needed.
-fn small_pairs(records: &RecordSet, observed: &ObservedState, now: Instant) -> BTreeMap<Pair, u64> {
+fn small_pairs(
+    records: &RecordSet,
+    observed: &ObservedState,
+    now: Instant,
+) -> BTreeMap<Pair, Size> {
     let ring: Vec<&v1::Shard> = records.map.shards.iter().filter(|shard| shard.id != 0).collect();
     let requested = shard_count::floor(records, observed, now);
     // The requested count is unknown in clusters that predate the field.
@@ -138,7 +145,10 @@ fn small_pairs(records: &RecordSet, observed: &ObservedState, now: Instant) -> B
         // An unknown size does not count as small.
         let bytes = observed.bytes.get(&left)?.saturating_add(*observed.bytes.get(&right)?);
         let load = observed.load(left).saturating_add(observed.load(right));
-        (bytes <= bytes_max && load <= load_max).then_some(((left, right), bytes))
+        // Rounded, because equal arcs differ in their last bits.
+        let width: u64 = pair.iter().map(|shard| shard_count::last_offset(shard) >> 32).sum();
+        let width = if records.operations.has_default_shards { width } else { 0 };
+        (bytes <= bytes_max && load <= load_max).then_some(((left, right), (width, bytes)))
     });
     combined.collect()
 }

@@ -1,6 +1,7 @@
 //! Chooses large or persistently hot shards for automatic splits, and their split points.
 //!
-//! A shard that is hot because of a single key or entity is left alone: no split would help.
+//! A shard is hot if it has far more load than the others, or if its own serial work limits it.
+//! One that is hot because of a single key or entity is left alone: no split would help.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,6 +24,19 @@ const BACKOFF: Duration = Duration::from_secs(300);
 const HOT_FACTOR: u64 = 2;
 /// Load that a hot shard's leader node must exceed, in percent of the mean node load.
 const OVERLOAD_PERCENT: u64 = 120;
+/// Share of the time in thousandths from which applying entries limits a group. The rest of its
+/// serial work comes on top.
+const APPLYING_MIN: u64 = 500;
+/// Least processor time of a node, in percent of the time for which its replicas apply. Applying
+/// is well below two thirds of a node's work, so with less they wait for a disk or a processor.
+const USED_MIN_PERCENT: u64 = 150;
+/// Use of a node's cores, in percent, above which none is left for another group.
+const USED_MAX_PERCENT: u64 = 75;
+/// Share of the time in thousandths for which a node with idle cores may wait for a processor. With
+/// more, other processes use them.
+const WAITING_MAX: u64 = 100;
+/// Thousandths in one core.
+const CORE: u64 = 1_000;
 /// Maximum percentage of the load on either side of a load-based split.
 const PART_MAX_PERCENT: u128 = 80;
 
@@ -49,7 +63,8 @@ impl AutoSplit {
             return Vec::new();
         }
         self.checked_at = Some(now);
-        let hot = hot_shards(records, observed);
+        let mut hot = hot_shards(records, observed);
+        hot.extend(bottlenecks(records, observed));
         self.hot_since.retain(|shard, _| hot.contains(shard));
         for shard in hot {
             self.hot_since.entry(shard).or_insert(now);
@@ -129,6 +144,36 @@ fn hot_shards(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
             && overloaded(*shard)
     });
     hot.map(|(shard, _)| *shard).collect()
+}
+
+/// Returns the shards whose leaders spend most of their time applying entries, on nodes that could
+/// do so for two halves at once. A number of shards that an operator chose stays.
+fn bottlenecks(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
+    let mut shards = Vec::new();
+    for (node, work) in &observed.work {
+        let cores = observed.cores.get(node).copied().unwrap_or(0);
+        if !records.operations.has_default_shards || !has_idle_core(work, cores) {
+            continue;
+        }
+        let is_limited = |replica: &&peer::BusyReplica| {
+            replica.applying_permille >= APPLYING_MIN
+                && observed.leaders.get(&replica.shard) == Some(node)
+                // Below a quarter of this, the halves would merge again.
+                && observed.load(replica.shard) >= records.operations.split_load()
+        };
+        shards.extend(work.replicas.iter().filter(is_limited).map(|replica| replica.shard));
+    }
+    shards
+}
+
+/// Returns whether a node's replicas compute rather than wait, and leave a core unused. Otherwise
+/// a split would only make entries smaller.
+fn has_idle_core(work: &peer::NodeWork, cores: u32) -> bool {
+    let (used, all) = (work.used_millicores, u64::from(cores) * CORE);
+    let applying = work.replicas.iter().map(|replica| replica.applying_permille.min(CORE));
+    let least = CORE.max(applying.sum::<u64>() * USED_MIN_PERCENT / 100);
+    let most = all.saturating_sub(CORE).min(all * USED_MAX_PERCENT / 100);
+    (least..most).contains(&used) && work.waiting_permille <= WAITING_MAX
 }
 
 /// Returns the split point, or why there is none.

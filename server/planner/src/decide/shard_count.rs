@@ -1,4 +1,8 @@
 //! Decides how many shards the nodes need, so that each of them leads some.
+//!
+//! Fewer shards have larger log entries, which make a write cheaper. So the default is the least
+//! number that occupies the nodes. A number that an operator or an earlier release chose rises only
+//! from [`REQUESTED_MIN`] on, by a rule of its own.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,53 +16,88 @@ use v1::{NodeState, OperationState};
 use crate::observed::ObservedState;
 use crate::record_set::RecordSet;
 
-/// Shards for each node. One more leader than the others then means a quarter more work.
+/// Shards for each node, and the most by default. One more leader than the others then means a
+/// quarter more work.
 const PER_NODE: u64 = 4;
+/// Cores of a node for each shard that it leads by default. A group works mostly on one;
+/// the others serve requests, apply as followers, and compact.
+const CORES_PER_SHARD: u32 = 4;
+/// Fewest shards by default. A single node can then grow to three that lead equal arcs.
+const DEFAULT_MIN: u64 = 3;
+/// Fewest shards per node by default, with more than [`DEFAULT_MIN`] nodes. Splits leave arcs of
+/// two widths, so with one each, some nodes would lead twice as much as others.
+const GROWN_PER_NODE_MIN: u64 = 2;
 /// Shards per node with which the requested count is left alone.
 const PER_NODE_ENOUGH: u64 = 3;
-/// The default count. Whoever asks for fewer means it.
+/// The default count of releases up to 0.3. Whoever asks for fewer means it.
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
 const SPLIT_AFTER: Duration = Duration::from_secs(120);
 /// Splits that start together: half of all that may run, so that an operator can start some too.
 const TOGETHER_MAX: u64 = 8;
 
+/// Returns the default number of shards for a map with nodes and layout, given each node's cores.
+pub fn for_new_cluster(map: &v1::ShardMap, cores: &BTreeMap<u64, u32>) -> u64 {
+    default_count(&counted_nodes(map, |_| false), cores)
+}
+
 /// Returns the fewest shards that automatic merges leave; 0 if the requested count is unknown. An
 /// operator's splits raise that count, which must not undo the splits for the nodes.
 pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    let needed = needed(counted_nodes(records, observed, now), REQUESTED_MIN);
-    needed.max(records.operations.shards_requested)
+    needed(records, observed, REQUESTED_MIN, now).max(records.operations.shards_requested)
 }
 
 /// Returns the number of shards to which the cluster splits for its nodes; 0 if it does not.
 fn goal(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    needed(counted_nodes(records, observed, now), records.operations.shards_requested)
+    needed(records, observed, records.operations.shards_requested, now)
 }
 
-/// Returns the shards that these nodes need; 0 if `shards` are enough.
-fn needed(nodes: u64, shards: u64) -> u64 {
-    if nodes * PER_NODE_ENOUGH > shards { (nodes * PER_NODE).min(SHARDS_MAX as u64) } else { 0 }
-}
-
-/// Returns the number of nodes that the shards follow; 0 if they follow none.
-fn counted_nodes(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    let (map, requested) = (&records.map, records.operations.shards_requested);
-    if requested < REQUESTED_MIN || map.active_version < formats::FULLER_RECORDS {
-        return 0;
+/// Returns the shards that the nodes need. With a requested count, that is 0 if it does not follow
+/// the nodes, or if `shards` are enough.
+fn needed(records: &RecordSet, observed: &ObservedState, shards: u64, now: Instant) -> u64 {
+    let (map, operations) = (&records.map, &records.operations);
+    let nodes = counted_nodes(map, |node| observed.is_node_lost(node, operations, now));
+    if operations.has_default_shards {
+        return default_count(&nodes, &observed.cores);
     }
+    let follows = operations.shards_requested >= REQUESTED_MIN
+        && map.active_version >= formats::FULLER_RECORDS;
+    let nodes = nodes.len() as u64;
+    match follows && nodes * PER_NODE_ENOUGH > shards {
+        true => (nodes * PER_NODE).min(SHARDS_MAX as u64),
+        false => 0,
+    }
+}
+
+/// Returns the default number of shards for these nodes. Leaders are spread without regard to
+/// cores, so the smallest node that reports its cores counts.
+fn default_count(nodes: &[u64], cores: &BTreeMap<u64, u32>) -> u64 {
+    let cores = nodes.iter().filter_map(|node| cores.get(node).copied()).min().unwrap_or(0);
+    let nodes = nodes.len() as u64;
+    let least = if nodes > DEFAULT_MIN { GROWN_PER_NODE_MIN } else { 1 };
+    let per_node = u64::from(cores / CORES_PER_SHARD).clamp(least, PER_NODE);
+    (nodes * per_node).clamp(DEFAULT_MIN, SHARDS_MAX as u64)
+}
+
+/// Returns the nodes that the shards follow. Under a layout, each region shares out its own
+/// replicas, so these are the nodes of the largest region with voters.
+fn counted_nodes(map: &v1::ShardMap, is_lost: impl Fn(&v1::Node) -> bool) -> Vec<u64> {
     let (layout, abroad) = (layout::of(map), layout::nodes_abroad(map));
-    // Under a layout, each region shares out its own replicas.
-    let mut regions: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut regions: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for node in &map.nodes {
         let votes = layout.iter().any(|it| it.region == node.region && it.voters > 0);
         let counts = matches!(node.state(), NodeState::Active | NodeState::Draining)
-            && !observed.is_node_lost(node, &records.operations, now)
+            && !is_lost(node)
             && !abroad.contains(&node.id)
             && (votes || layout.is_empty());
-        *regions.entry(if votes { node.region.as_str() } else { "" }).or_default() +=
-            u64::from(counts);
+        if counts {
+            regions.entry(if votes { node.region.as_str() } else { "" }).or_default().push(node.id);
+        }
     }
-    regions.into_values().max().unwrap_or(0)
+    // Of equally large regions, the one nearest to the home leads.
+    let size =
+        |(region, nodes): &(&str, Vec<u64>)| (nodes.len(), Reverse(layout::rank(layout, region)));
+    regions.into_iter().max_by_key(size).map(|(_, nodes)| nodes).unwrap_or_default()
 }
 
 /// Raises the requested count after an operator's split, unless it is unknown.
@@ -68,8 +107,12 @@ pub(super) fn note_split(records: &mut RecordSet) {
 }
 
 /// Lowers the requested count after an operator's merge, but only to the shards that remain.
+/// Whoever merges to fewer than any default means it.
 pub(super) fn note_merge(records: &mut RecordSet) {
-    records.operations.shards_requested = records.operations.shards_requested.min(present(records));
+    let present = present(records);
+    let operations = &mut records.operations;
+    operations.shards_requested = operations.shards_requested.min(present);
+    operations.has_default_shards &= present >= DEFAULT_MIN;
 }
 
 /// Returns the number of data shards.
@@ -122,12 +165,15 @@ pub fn middle(shard: &v1::Shard) -> u64 {
     shard.start + last_offset(shard).div_ceil(2)
 }
 
-fn last_offset(shard: &v1::Shard) -> u64 {
+/// Returns the width of a shard's arc, less one.
+pub(super) fn last_offset(shard: &v1::Shard) -> u64 {
     shard.end.wrapping_sub(1).wrapping_sub(shard.start)
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle_proto::peer;
+
     use super::*;
     use crate::decide::balancer;
     use crate::testing;
@@ -140,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_default_or_larger_count_follows_the_nodes() {
+    fn a_requested_count_follows_the_nodes_from_16_on() {
         let (observed, now) = (ObservedState::default(), Instant::now());
         let of = |it: &RecordSet| goal(it, &observed, now).max(it.operations.shards_requested);
         for (requested, nodes, shards) in
@@ -163,6 +209,62 @@ mod tests {
             |at: u32| v1::RegionReplicas { region: at.to_string(), voters: 1, read_replicas: 0 };
         layout::set(&mut records.map, (0..3).map(share).collect());
         assert_eq!(of(&records), 16, "three nodes in each region");
+    }
+
+    /// Returns the goal of a default cluster whose nodes report these cores; 0 stands for none.
+    fn default_goal(cores: &[u32], change: impl Fn(&mut v1::ShardMap)) -> u64 {
+        let (mut records, now) = (cluster(3, cores.len() as u64), Instant::now());
+        records.operations.has_default_shards = true;
+        change(&mut records.map);
+        let mut observed = ObservedState::default();
+        for (node, &cores) in (1..).zip(cores) {
+            observed.apply_report(node, &peer::NodeReport { cores, ..Default::default() }, now);
+        }
+        let goal = goal(&records, &observed, now);
+        assert_eq!(floor(&records, &observed, now), goal, "no merge undoes these splits");
+        assert_eq!(for_new_cluster(&records.map, &observed.cores), goal);
+        goal
+    }
+
+    #[test]
+    fn the_default_follows_the_nodes_and_their_cores() {
+        for (nodes, shards) in [(1, [3, 3, 4]), (3, [3, 6, 12]), (4, [8, 8, 16]), (6, [12, 12, 24])]
+        {
+            assert_eq!([2, 8, 96].map(|cores| default_goal(&vec![cores; nodes], |_| ())), shards);
+        }
+        assert_eq!(default_goal(&[16, 7, 16], |_| ()), 3, "the smallest node counts");
+        assert_eq!(default_goal(&[8, 0, 8], |_| ()), 6, "one runs release 0.3");
+        assert_eq!(default_goal(&[0; 6], |_| ()), 12);
+    }
+
+    #[test]
+    fn the_default_counts_only_one_region_with_voters() {
+        let regions = |map: &mut v1::ShardMap| {
+            let names = "bbbaaacdddd".chars().map(String::from);
+            map.nodes.iter_mut().zip(names).for_each(|(node, name)| node.region = name);
+            let share = |(region, voters): (&str, u32)| v1::RegionReplicas {
+                region: region.to_owned(),
+                voters,
+                read_replicas: 1 - voters,
+            };
+            layout::set(map, [("a", 1), ("b", 1), ("c", 1), ("d", 0)].map(share).to_vec());
+        };
+        assert_eq!(default_goal(&[2, 2, 2, 8, 8, 8, 2, 2, 2, 2, 2], regions), 6);
+    }
+
+    #[test]
+    fn an_operators_merge_ends_the_default_only_below_three_shards() {
+        for (present, is_default) in [(3, true), (2, false)] {
+            let mut records = cluster(present, 3);
+            (records.operations.shards_requested, records.operations.has_default_shards) =
+                (4, true);
+            note_merge(&mut records);
+            let operations = records.operations;
+            assert_eq!(
+                (operations.shards_requested, operations.has_default_shards),
+                (present, is_default)
+            );
+        }
     }
 
     #[test]

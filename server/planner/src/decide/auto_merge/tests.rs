@@ -130,6 +130,20 @@ fn shards_that_were_split_for_nodes_merge_when_these_have_left() {
 }
 
 #[test]
+fn default_shards_merge_the_narrowest_pair_first() {
+    let (mut records, mut observed, now) = world();
+    // The last shard has half of the ring.
+    observed.bytes.insert(SHARDS, 0);
+    observed.bytes.insert(1, 9 << 20);
+    let choice = |records: &RecordSet| {
+        first_choice(&mut AutoMerge::default(), (records, &observed), now, 600)
+    };
+    assert_eq!(choice(&records), Some((60, (4, 5))));
+    records.operations.has_default_shards = true;
+    assert_eq!(choice(&records), Some((60, (2, 3))));
+}
+
+#[test]
 fn refused_merge_backs_off() {
     let (records, observed, now) = world();
     let mut merges = AutoMerge::default();

@@ -137,6 +137,47 @@ fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
     assert_eq!(choice(&meta), None, "the meta group has no arc");
 }
 
+/// Returns the first choice under even load, if n1 leads s2 and reports this.
+fn choice_at_work(
+    has_default_shards: bool,
+    (cores, used_millicores, waiting_permille): (u32, u64, u64),
+    applying: &[(u64, u64)],
+) -> Option<(u64, (u64, SplitBy))> {
+    let (mut records, mut observed, now) = world();
+    records.operations.has_default_shards = has_default_shards;
+    let busy =
+        |&(shard, applying_permille): &(u64, u64)| peer::BusyReplica { shard, applying_permille };
+    let replicas = applying.iter().map(busy).collect();
+    let work = Some(peer::NodeWork { replicas, used_millicores, waiting_permille });
+    observed.apply_report(1, &peer::NodeReport { cores, work, ..Default::default() }, now);
+    observed.loads.extend((1..=SHARDS).map(|shard| ((shard, 1), 50_000)));
+    first_choice(&mut AutoSplit::default(), (&records, &observed), now, 200)
+}
+
+#[test]
+fn shard_that_limits_itself_is_split_under_even_load() {
+    let split = Some((60, (2, SplitBy::Load)));
+    assert_eq!(choice_at_work(true, (8, 4_000, 20), &[(2, 700), (4, 600), (7, 600)]), split);
+    assert_eq!(choice_at_work(true, (4, 1_500, 20), &[(2, 500)]), split);
+    assert_eq!(choice_at_work(false, (4, 1_500, 20), &[(2, 500)]), None, "the count was chosen");
+}
+
+#[test]
+fn no_split_where_it_would_only_make_entries_smaller() {
+    let all = [(2, 900), (4, 900), (7, 900)];
+    for (node, applying, why) in [
+        ((2, 650, 0), &all[..1], "three nodes share two cores"),
+        ((2, 1_400, 0), &all[..1], "less than a core is idle"),
+        ((8, 7_000, 0), &all[..], "the cores are busy"),
+        ((8, 4_500, 400), &all[..], "other processes use the cores"),
+        ((8, 2_500, 0), &all[..], "the stores wait for a slow disk"),
+        ((8, 2_500, 0), &[(2, 150)][..], "entries wait for a slow link or log"),
+        ((8, 4_000, 0), &all[1..], "only followers are busy"),
+    ] {
+        assert_eq!(choice_at_work(true, node, applying), None, "{why}");
+    }
+}
+
 #[test]
 fn refused_split_is_reported_and_backs_off() {
     let (records, mut observed, now) = world();
