@@ -20,8 +20,8 @@ use crate::interfaces::{CommandError, CommandTarget};
 use crate::nodes;
 use crate::reply::is_unknown_command;
 
-/// Time after which a node that reaches no other meta voter returns a refusal, so that the client
-/// can try another node within its timeout.
+/// Time after which a node that cannot reach the controller returns a refusal, so that the client
+/// can try another node within its timeout. A node that is silent for as long gets no command.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 
 impl Controller {
@@ -51,6 +51,11 @@ impl Controller {
             attempts += 1;
             let call = async {
                 match leader {
+                    // Once sent, an unanswered change could not move on to another node.
+                    Some(leader) if self.is_silent(leader) => Err(CommandError {
+                        why: format!("this node has no contact with n{}", leader.0),
+                        was_sent: false,
+                    }),
                     Some(leader) if Some(leader) != local_id => {
                         let target = CommandTarget::Node(leader);
                         self.commands.command(target, kind.clone(), COMMAND_TIMEOUT).await
@@ -71,14 +76,23 @@ impl Controller {
             };
             let (is_final, ask_node) = (!refusal.reason.is_empty(), refusal.ask_node);
             let failure = outcome.annotate(refusal);
-            let is_futile =
-                !outcome.unknown && began.elapsed() >= ISOLATED_AFTER && self.is_isolated();
+            redirect = (ask_node != 0).then_some(NodeId(ask_node));
+            // By then the voters would have stopped following a controller that is down.
+            let is_cut_off = redirect.is_some_and(|node| !self.commands.has_contact_with(node));
+            let is_futile = !outcome.unknown
+                && began.elapsed() >= ISOLATED_AFTER
+                && (is_cut_off || self.is_isolated());
             if is_final || is_futile || Instant::now() >= deadline {
                 return Err(failure);
             }
-            redirect = (ask_node != 0).then_some(NodeId(ask_node));
             tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
+    }
+
+    /// Returns whether contact with a node has broken off.
+    fn is_silent(&self, node: NodeId) -> bool {
+        let limit = self.host.timing().stretch(ISOLATED_AFTER, 2);
+        self.commands.since_contact(node).is_some_and(|age| age >= limit)
     }
 
     /// Returns whether the meta group has voters on other nodes, and this node reaches none.

@@ -112,6 +112,8 @@ struct FakePeers {
     maps: AtomicUsize,
     /// Whether the controller has no contact with the hung node.
     cut_off: AtomicBool,
+    /// Whether the hung node is the controller, and the link to it has long dropped all messages.
+    silent: AtomicBool,
     /// Whether the hung node executes commands for now.
     responsive: AtomicBool,
     /// The keyspace id in each deletion that a peer has executed.
@@ -189,6 +191,9 @@ impl PeerCommands for FakePeers {
                 let keyspace = v1::Keyspace { id: 7, name: request.name, ..Default::default() };
                 done.body = keyspace.encode_to_vec().into();
             }
+            Kind::CreateKeyspace(_) if self.silent.load(Ordering::SeqCst) => {
+                (done.error, done.ask_node) = ("not the controller".to_owned(), HUNG_NODE);
+            }
             // The peers run release 431e8ab.
             Kind::AccessUpdate(_) => done.error = "this command is not known here".to_owned(),
             _ => {}
@@ -206,7 +211,8 @@ impl PeerCommands for FakePeers {
 
     fn since_contact(&self, node: NodeId) -> Option<Duration> {
         let is_cut_off = node.0 == HUNG_NODE && self.cut_off.load(Ordering::SeqCst);
-        (!is_cut_off).then_some(Duration::ZERO)
+        let is_silent = node.0 == HUNG_NODE && self.silent.load(Ordering::SeqCst);
+        (!is_cut_off).then_some(Duration::from_secs(if is_silent { 60 } else { 0 }))
     }
 
     fn forget(&self, _: NodeId) {}
@@ -278,7 +284,8 @@ fn fake_peers() -> Arc<FakePeers> {
     let (group, split) = (Mutex::new(group), Mutex::new(None));
     let (maps, cut_off) = (AtomicUsize::new(0), AtomicBool::new(false));
     let (responsive, deleted) = (AtomicBool::new(false), Mutex::default());
-    Arc::new(FakePeers { group, split, maps, cut_off, responsive, deleted })
+    let silent = AtomicBool::new(false);
+    Arc::new(FakePeers { group, split, maps, cut_off, silent, responsive, deleted })
 }
 
 /// Starts a controller with this map and fake peers.
@@ -536,6 +543,21 @@ async fn isolated_node_refuses_a_change_before_its_deadline() {
     map.shards[0].replicas = vec![testing::voter(2, HUNG_NODE)];
     controller.map.update_from_proto(&map).expect("a valid map");
     peers.cut_off.store(true, Ordering::SeqCst);
+    let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
+    let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
+    let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
+    assert!(!refused.expect_err("no controller").unknown);
+}
+
+#[tokio::test]
+async fn node_that_is_cut_off_from_the_controller_alone_refuses_a_change_as_not_applied() {
+    let mut map = first_map();
+    let (controller, peers) = start(map.clone()).await;
+    controller.host.shutdown().await;
+    map.epoch += 1;
+    map.shards[0].replicas = vec![testing::voter(2, HUNG_NODE), testing::voter(3, 3)];
+    controller.map.update_from_proto(&map).expect("a valid map");
+    peers.silent.store(true, Ordering::SeqCst);
     let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
     let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
     let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
