@@ -360,6 +360,7 @@ fn resume(
         chain,
         last_empty: None,
         zeroed_end: 0,
+        mean_batch_bytes: 0,
         torn_end: 0,
         unsynced: None,
         closing: Arc::default(),

@@ -61,6 +61,8 @@ pub(crate) struct Writer {
     pub(crate) last_empty: Option<(u64, Vec<u8>)>,
     /// End of the written part of the active segment, including zero padding.
     pub(crate) zeroed_end: u64,
+    /// Moving average of the space that a batch uses.
+    pub(crate) mean_batch_bytes: u64,
     /// End of any partial data from a write that ran out of space; 0 if none.
     pub(crate) torn_end: u64,
     /// The batch that is written but not synced.
@@ -81,6 +83,9 @@ pub(crate) struct Unsynced {
 
 /// Zero padding per write: enough for dozens of small batches, and cheap next to a sync.
 const PADDING_BYTES: u64 = 256 << 10;
+/// Mean batch size from which there is no padding: it would double the bytes written for the sake
+/// of a few syncs.
+const UNPADDED_BYTES_MIN: u64 = PADDING_BYTES / 8;
 /// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
 const SHORT_DIVISOR: u64 = 16;
 /// Size of removed segments up to which the writer closes them itself: they have few blocks.
@@ -305,13 +310,15 @@ impl Writer {
     ///
     /// The first write to a preallocated block needs a journal update before the sync can finish.
     /// Over zeroed blocks a sync waits only for its batch and takes a quarter less time. The
-    /// content is unchanged, since preallocated blocks also read as zeros. A large batch gets no
-    /// padding, because the next one like it would end beyond that anyway.
+    /// content is unchanged, since preallocated blocks also read as zeros. There is no padding
+    /// while batches are large, not even for a small one among them.
     fn pad(&mut self, bytes: &mut Vec<u8>) {
         let len = align(bytes.len() as u64);
         let end = self.offset + len;
+        self.mean_batch_bytes = (7 * self.mean_batch_bytes + len) / 8;
         if end > self.zeroed_end {
-            let padding = if len < PADDING_BYTES { PADDING_BYTES } else { 0 };
+            let padding =
+                if self.mean_batch_bytes < UNPADDED_BYTES_MIN { PADDING_BYTES } else { 0 };
             self.zeroed_end = (end + padding).min(self.active.capacity);
             bytes.resize((self.zeroed_end - self.offset) as usize, 0);
         }
@@ -326,7 +333,7 @@ impl Writer {
         batch_header: &BatchHeader,
         records: &[NewRecord<'_>],
     ) -> (Vec<u8>, Vec<WrittenRecord>, u32) {
-        let mut bytes = Vec::with_capacity(batch_header.len as usize);
+        let mut bytes = Vec::with_capacity(align(batch_header.len.into()) as usize);
         let mut origin =
             Origin { salt: self.active.salt, segment: self.active.number, offset: self.offset };
         let body = batch_header.encode();

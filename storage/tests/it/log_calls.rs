@@ -34,6 +34,29 @@ fn entries_are_readable_at_once_and_answered_in_order_after_one_sync() {
 }
 
 #[test]
+fn log_is_padded_only_while_batches_are_small() {
+    let harness = LogHarness::new(LogOptions::default()).with(&[A]);
+    let mut last = 0;
+    // Returns the largest write of twenty rounds, each with one batch per size.
+    let mut largest_write = |sizes: &[usize]| {
+        let writes = sizes.repeat(20).into_iter().map(|size| {
+            let before = harness.fs.written_bytes();
+            last += 1;
+            harness.append(A, last..last + 1, size);
+            harness.fs.written_bytes() - before
+        });
+        writes.max().expect("there are sizes")
+    };
+    assert!(largest_write(&[100; 4]) > 256 << 10);
+    // The mean takes some batches to rise.
+    largest_write(&[100 << 10]);
+    assert!(largest_write(&[100 << 10, 100]) <= 104 << 10);
+    assert!(largest_write(&[100]) > 256 << 10);
+    let harness = harness.restart(Loss::All);
+    assert_eq!(harness.read(A).expect("readable").len() as u64, last);
+}
+
+#[test]
 fn state_ids_and_ranges() {
     let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
     let state = harness.log.state(A).expect("known");
