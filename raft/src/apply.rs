@@ -80,6 +80,10 @@ pub use reshape::{CHILD_START, SplitChild};
 /// Retry delay after `Overloaded`. Results age out in steps of one second.
 const RETRY_AFTER_MS: u64 = 1_000;
 
+/// Batch operations to expect per write: its value, its result, the removal of an older result, and
+/// a share of the entry's own records.
+const OPS_PER_WRITE: usize = 6;
+
 /// The action of every request in [`Command::Writes`].
 static WRITE: Action = Action::Write;
 
@@ -247,6 +251,7 @@ fn apply_requests<'a>(
     let mut changes =
         state.change_log.begin_entry(state.descriptor.as_ref(), &state.history, requests.len());
     let mut replies = Vec::with_capacity(requests.len());
+    batch.reserve(OPS_PER_WRITE * requests.len());
     for request in requests {
         replies.push(apply_request(batch, &mut changes, state, context, request)?);
     }

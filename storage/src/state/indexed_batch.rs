@@ -45,6 +45,11 @@ impl IndexedBatch {
         IndexedBatch { is_cached: true, ..IndexedBatch::new(engine) }
     }
 
+    /// Makes space for `ops` more operations.
+    pub fn reserve(&mut self, ops: usize) {
+        self.unindexed.reserve(ops);
+    }
+
     /// Indexes pending operations before a read.
     fn update_index(&mut self) {
         self.unindexed.drain(..).for_each(|op| self.indexed.add(op));
