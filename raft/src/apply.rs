@@ -82,7 +82,7 @@ const RETRY_AFTER_MS: u64 = 1_000;
 
 /// Batch operations to expect per write: its value, its result, the removal of an older result, and
 /// a share of the entry's own records.
-const OPS_PER_WRITE: usize = 6;
+const OPS_PER_WRITE: usize = 4;
 
 /// The action of every request in [`Command::Writes`].
 static WRITE: Action = Action::Write;

@@ -46,7 +46,7 @@ mod sample;
 mod deletes;
 mod replica_state;
 
-pub use batch::{Batch, BatchOp};
+pub use batch::{Batch, BatchOp, ResultOp};
 pub use cached_reads::CachedReads;
 pub use change_record::{ChangeRecord, ChangeWriter, change_records, mark_change_log_format};
 pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};

@@ -27,7 +27,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_storage::Error;
-use coracle_storage::state::{IndexedBatch, Key, Kind, View, key};
+use coracle_storage::state::{IndexedBatch, Key, Kind, ResultOp, View, key};
 use coracle_storage_env::Mutant;
 
 use super::result::PLAIN_RESULT_BYTES;
@@ -350,8 +350,7 @@ impl Dedup {
         let is_complete = found.len() < SCAN_RECORDS_MAX;
         watermark.dropped_below = watermark.lowest_unanswered;
         for ResultInfo { sequence, created_ms, bytes } in found {
-            batch.delete_raw(key::result(client, sequence, created_ms));
-            batch.delete_raw(key::result_age(created_ms, client, sequence));
+            batch.change_result(ResultOp { client, sequence, created: created_ms, values: None });
             self.cache.remove_result(client, (sequence, created_ms));
             self.uncount_result(bytes)?;
             if !is_complete {
@@ -499,8 +498,8 @@ impl Dedup {
             PLAIN_RESULT_BYTES => Bytes::from_static(&PLAIN_AGE),
             _ => Bytes::copy_from_slice(&encode_age(bytes)),
         };
-        batch.put_new(key::result_age(created_ms, client, sequence), age);
-        batch.put_new(key::result(client, sequence, created_ms), result);
+        let values = Some([result, age]);
+        batch.change_result(ResultOp { client, sequence, created: created_ms, values });
     }
 
     fn raise_eviction_watermark(&mut self, created_ms: u64) {

@@ -48,12 +48,13 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// Adds a single-key batch operation.
+    /// Adds a batch operation other than a range delete.
     pub(crate) fn add(&mut self, op: BatchOp) {
         match op {
             BatchOp::Put(key, value) => self.put(key, value),
             BatchOp::PutNew(key, value) => self.put_new(key, value),
             BatchOp::Delete(key) => self.delete(key),
+            BatchOp::Result(op) => op.into_ops().into_iter().for_each(|op| self.add(op)),
             BatchOp::DeleteRange(..) => unreachable!("range deletes are not buffered"),
         }
     }

@@ -52,6 +52,7 @@ impl Deferred {
                 }
                 Some(BatchOp::Delete(key)) => rest.delete(key),
                 Some(BatchOp::DeleteRange(from, to)) => rest.delete_range(from, to),
+                Some(BatchOp::Result(_)) => unreachable!("results are deferred"),
                 None => {}
             }
         }
@@ -60,15 +61,21 @@ impl Deferred {
 
     /// Buffers an operation, or returns it if the store must apply it now. Drops empty ranges.
     pub(crate) fn defer_op(&mut self, op: BatchOp) -> Option<BatchOp> {
-        match &op {
-            BatchOp::Put(key, _) | BatchOp::PutNew(key, _) | BatchOp::Delete(key) => {
+        match op {
+            BatchOp::Put(ref key, _) | BatchOp::PutNew(ref key, _) | BatchOp::Delete(ref key) => {
                 if !is_deferred(key) {
                     return Some(op);
                 }
                 self.add(op);
                 None
             }
-            BatchOp::DeleteRange(from, to) if from < to => {
+            BatchOp::Result(op) => {
+                if let Some(op) = self.results.add_both(op) {
+                    op.into_ops().into_iter().for_each(|op| self.add(op));
+                }
+                None
+            }
+            BatchOp::DeleteRange(ref from, ref to) if from < to => {
                 self.sort_results();
                 self.changes_mut().discard_range(from, to);
                 Some(op)
@@ -111,7 +118,9 @@ impl Deferred {
             match op {
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => ops.put(key, value),
                 BatchOp::Delete(key) => ops.delete(key),
-                BatchOp::DeleteRange(..) => unreachable!("range deletes are not buffered"),
+                BatchOp::DeleteRange(..) | BatchOp::Result(_) => {
+                    unreachable!("a change has one key")
+                }
             }
         }
     }
@@ -164,6 +173,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+    use crate::state::batch::ResultOp;
     use crate::state::physical::PhysicalKey;
 
     type Model = BTreeMap<PhysicalKey, Bytes>;
@@ -181,11 +191,18 @@ mod tests {
     fn random_op(random: &mut SmallRng, model: &Model) -> BatchOp {
         let (key, bytes) = (random_key(random), random.random_range(0..4));
         let value = Bytes::from(vec![random.random::<u8>(); bytes]);
-        match random.random_range(0..100) {
+        let (client, sequence, created) =
+            (random.random_range(0..2), random.random_range(0..8), random.random_range(0..2));
+        let both = ResultOp { client, sequence, created, values: None };
+        match random.random_range(0..200) {
             0 => BatchOp::DeleteRange(key.into(), random_key(random).into()),
             1..40 => BatchOp::Delete(key),
             40..90 if !model.contains_key(&key) => BatchOp::PutNew(key, value),
-            _ => BatchOp::Put(key, value),
+            40..100 => BatchOp::Put(key, value),
+            100..170 if !both.keys().iter().any(|key| model.contains_key(key)) => {
+                BatchOp::Result(ResultOp { values: Some([value, "age".into()]), ..both })
+            }
+            _ => BatchOp::Result(both),
         }
     }
 
@@ -200,6 +217,7 @@ mod tests {
             BatchOp::DeleteRange(from, to) => {
                 model.retain(|key, _| key[..] < from[..] || key[..] >= to[..]);
             }
+            BatchOp::Result(op) => op.into_ops().into_iter().for_each(|op| apply(model, op)),
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::state::batch::{Batch, BatchOp};
+use crate::state::batch::{Batch, BatchOp, ResultOp};
 use crate::state::changes::{Changes, OverlayView};
 use crate::state::engine::{Engine, View};
 use crate::state::key::{self, MetaName};
@@ -133,6 +133,12 @@ impl IndexedBatch {
         let physical = physical.into();
         self.bytes += physical.len() as u64;
         self.unindexed.push(BatchOp::Delete(physical));
+    }
+
+    /// Adds or removes a request's result and its age index record.
+    pub fn change_result(&mut self, op: ResultOp) {
+        self.bytes += op.bytes() as u64;
+        self.unindexed.push(BatchOp::Result(op));
     }
 
     /// Reads a `Meta` record.

@@ -153,6 +153,8 @@ pub enum Key {
 /// Highest distance of a change's version from the first version of its record. It tells a reader
 /// how far below its cursor to start; further changes go into the next record.
 pub const CHANGE_OFFSET_MAX: u64 = 1_023;
+/// Size of the key of a result or age index record.
+pub(crate) const RESULT_KEY_BYTES: usize = 1 + 3 * 8;
 /// Kind, keyspace, first version, shard and part.
 const CHANGE_KEY_BYTES: usize = 1 + 4 + 8 + 8 + 2;
 

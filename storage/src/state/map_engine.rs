@@ -179,6 +179,11 @@ impl Inner {
                 assert!(Mutant::repeats_requests(), "a record put as new does not exist yet");
                 BatchOp::Put(key, value)
             }
+            BatchOp::Result(op)
+                if op.values.is_some() && op.keys().iter().any(|key| self.get(key).is_some()) =>
+            {
+                return op.into_ops().into_iter().for_each(|op| self.write(op));
+            }
             op => op,
         };
         if let Some(op) = self.deferred.defer_op(op) {
@@ -199,6 +204,7 @@ impl Inner {
                 let mut tail = entries.split_off(&from);
                 entries.append(&mut tail.split_off(&to));
             }
+            BatchOp::Result(_) => unreachable!("results are deferred"),
         }
     }
 

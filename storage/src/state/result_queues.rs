@@ -8,15 +8,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::state::batch::BatchOp;
+use crate::state::batch::{BatchOp, ResultOp};
 use crate::state::changes::CHANGE_OVERHEAD_BYTES;
-use crate::state::key::{self, Key};
+use crate::state::key::{self, Key, RESULT_KEY_BYTES};
 
-/// Size of the key of a result or age index record.
-const KEY_BYTES: usize = 1 + 3 * 8;
 /// Memory counted per request besides its values: that of its two records once they are sorted, so
 /// that sorting never raises the count. It covers [`CAPACITY_FACTOR_MAX`] places in a queue.
-const REQUEST_BYTES: usize = 2 * (KEY_BYTES + CHANGE_OVERHEAD_BYTES);
+const REQUEST_BYTES: usize = 2 * (RESULT_KEY_BYTES + CHANGE_OVERHEAD_BYTES);
 /// Memory counted per client: a share of a tree node, and the rest of the smallest queue.
 const CLIENT_BYTES: usize = 128;
 /// Ratio of a queue's capacity to its length above which it shrinks. Growth alone leaves two.
@@ -92,8 +90,27 @@ impl ResultQueues {
                 Some(_) => None,
                 None => Some(BatchOp::Delete(physical)),
             },
-            BatchOp::DeleteRange(..) => unreachable!("range deletes are not buffered"),
+            BatchOp::DeleteRange(..) | BatchOp::Result(_) => unreachable!("it has several keys"),
         }
+    }
+
+    /// Adds or removes both records of a request in one step. Returns the operation, with nothing
+    /// changed, if the caller must [`add`](ResultQueues::add) its two parts instead.
+    pub(crate) fn add_both(&mut self, op: ResultOp) -> Option<ResultOp> {
+        let (client, id) = (op.client, (op.sequence, op.created));
+        let Some(queue) = self.queues.get_mut(&client) else { return Some(op) };
+        match (search(queue, id), op.values) {
+            (Err(at), Some(values)) if queue.len() < REQUESTS_MAX => {
+                let request = Request { id, records: values.map(Some) };
+                self.bytes += request.memory_bytes();
+                queue.insert(at, request);
+            }
+            (Ok(at), None) if queue[at].records.iter().all(Option::is_some) => {
+                self.remove_request(client, at);
+            }
+            (_, values) => return Some(ResultOp { values, ..op }),
+        }
+        None
     }
 
     /// Queues a record. Returns its value if the client's queue is full.
@@ -122,15 +139,20 @@ impl ResultQueues {
         let value = queue[at].records[record].take()?;
         self.bytes -= value.len();
         if queue[at].records.iter().all(Option::is_none) {
-            queue.remove(at);
-            self.bytes -= REQUEST_BYTES;
-            if queue.is_empty() {
-                self.queues.remove(&client);
-            } else if queue.capacity() > CAPACITY_MIN.max(CAPACITY_FACTOR_MAX * queue.len()) {
-                queue.shrink_to(CAPACITY_MIN.max(queue.len() * 3 / 2));
-            }
+            self.remove_request(client, at);
         }
         Some(value)
+    }
+
+    /// Removes the request at an index of a client's queue.
+    fn remove_request(&mut self, client: u64, at: usize) {
+        let queue = self.queues.get_mut(&client).expect("the request was found in it");
+        self.bytes -= queue.remove(at).expect("the request was found there").memory_bytes();
+        if queue.is_empty() {
+            self.queues.remove(&client);
+        } else if queue.capacity() > CAPACITY_MIN.max(CAPACITY_FACTOR_MAX * queue.len()) {
+            queue.shrink_to(CAPACITY_MIN.max(queue.len() * 3 / 2));
+        }
     }
 
     /// Returns the value of a queued record.
@@ -158,6 +180,10 @@ impl ResultQueues {
 }
 
 impl Request {
+    fn memory_bytes(&self) -> usize {
+        REQUEST_BYTES + self.records.iter().flatten().map(Bytes::len).sum::<usize>()
+    }
+
     fn into_ops(self, client: u64) -> impl Iterator<Item = BatchOp> {
         let Request { id: (sequence, created), records: [result, age] } = self;
         let result = result.map(|it| BatchOp::PutNew(key::result(client, sequence, created), it));
@@ -197,6 +223,23 @@ mod tests {
     }
 
     #[test]
+    fn both_records_count_like_each_alone() {
+        let (mut both, mut each) = (ResultQueues::default(), ResultQueues::default());
+        let op = |sequence, values| ResultOp { client: 1, sequence, created: 5, values };
+        let puts = (0..100).map(|sequence| op(sequence, Some(["result".into(), "age".into()])));
+        let mut returned = 0;
+        for op in puts.chain((0..100).map(|sequence| op(sequence, None))) {
+            assert_eq!(op.clone().into_ops().map(|part| each.add(part)), [None, None]);
+            if let Some(op) = both.add_both(op) {
+                assert_eq!(op.into_ops().map(|part| both.add(part)), [None, None]);
+                returned += 1;
+            }
+            assert_eq!(both.memory_bytes(), each.memory_bytes());
+        }
+        assert_eq!((returned, both.memory_bytes()), (1, 0), "the first request creates the queue");
+    }
+
+    #[test]
     fn full_queue_returns_further_requests() {
         let (mut queues, max) = (ResultQueues::default(), REQUESTS_MAX as u64);
         let put = |physical| BatchOp::PutNew(physical, Bytes::new());
@@ -207,6 +250,9 @@ mod tests {
         for op in [put(middle.clone()), BatchOp::Delete(middle)] {
             assert_eq!(queues.add(op.clone()), Some(op));
         }
+        let values = Some([Bytes::new(), Bytes::new()]);
+        let both = ResultOp { client: 1, sequence: max + 1, created: 5, values };
+        assert_eq!(queues.add_both(both.clone()), Some(both));
         assert_eq!(queues.add(put(key::result_age(5, 1, max))), None, "its request is queued");
         assert_eq!(queues.add(put(key::result(2, 1, 5))), None, "another client");
     }

@@ -174,6 +174,7 @@ impl Rows {
                 (physical, Some(stored))
             }
             BatchOp::Delete(physical) => (physical, None),
+            BatchOp::Result(_) => return,
             BatchOp::DeleteRange(..) => unreachable!("a range delete invalidates all rows"),
         };
         let Some((prefix, _)) = key::split_data(physical) else { return };

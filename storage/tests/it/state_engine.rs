@@ -110,6 +110,7 @@ fn apply(model: &mut Model, batch: &Batch) {
             BatchOp::DeleteRange(from, to) => {
                 model.retain(|key, _| key[..] < from[..] || key[..] >= to[..])
             }
+            BatchOp::Result(_) => unreachable!("the steps have no results"),
         }
     }
 }
