@@ -20,6 +20,16 @@ pub enum BatchOp {
     Result(ResultOp),
 }
 
+impl BatchOp {
+    /// Returns the key, unless the operation has several.
+    pub(crate) fn key(&self) -> Option<&PhysicalKey> {
+        match self {
+            BatchOp::Put(key, _) | BatchOp::PutNew(key, _) | BatchOp::Delete(key) => Some(key),
+            BatchOp::DeleteRange(..) | BatchOp::Result(_) => None,
+        }
+    }
+}
+
 /// Short for two [`BatchOp::PutNew`] or two [`BatchOp::Delete`]. Most results are removed before
 /// they reach the store, and then their keys are never built.
 #[derive(Clone, Eq, PartialEq, Debug)]

@@ -41,19 +41,23 @@ pub(crate) fn is_deferred(key: &[u8]) -> bool {
 }
 
 impl Deferred {
-    /// Buffers the deferrable operations of a batch and returns the rest.
+    /// Buffers the deferrable operations of a batch and returns the rest, sorted by key: RocksDB
+    /// then finds each place in the memtable from the one before.
     pub(crate) fn defer(&mut self, batch: Batch) -> WriteBatch {
         let mut rest =
             WriteBatch::with_capacity_bytes(batch.bytes() as usize + 16 * batch.ops.len());
-        for op in batch.ops {
-            match self.defer_op(op) {
-                Some(BatchOp::Put(key, value) | BatchOp::PutNew(key, value)) => {
-                    rest.put(key, value)
-                }
-                Some(BatchOp::Delete(key)) => rest.delete(key),
-                Some(BatchOp::DeleteRange(from, to)) => rest.delete_range(from, to),
-                Some(BatchOp::Result(_)) => unreachable!("results are deferred"),
-                None => {}
+        let ops: Vec<BatchOp> = batch.ops.into_iter().filter_map(|op| self.defer_op(op)).collect();
+        let mut ops: Vec<&BatchOp> = ops.iter().collect();
+        // A range delete must keep its place. The sort is stable, so a key's last operation wins.
+        if ops.iter().all(|op| op.key().is_some()) {
+            ops.sort_by_key(|&op| op.key());
+        }
+        for op in ops {
+            match op {
+                BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => rest.put(key, value),
+                BatchOp::Delete(key) => rest.delete(key),
+                BatchOp::DeleteRange(from, to) => rest.delete_range(from, to),
+                BatchOp::Result(_) => unreachable!("results are deferred"),
             }
         }
         rest

@@ -122,6 +122,9 @@ const MEMTABLES_PER_BUFFER: u64 = 8;
 /// Arena blocks per memtable. RocksDB allocates a whole block for the first record and seals the
 /// memtable within the last block.
 const ARENA_BLOCKS: u64 = 64;
+/// Has a memtable start each search at its last insert of the same `Kind`, which suits sorted
+/// batches. The option has no setter, and the hints of `WriteOptions` serve only concurrent writers.
+const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.1";
 /// Minimum memtable size. Smaller ones would be sealed after nearly every batch.
 const MEMTABLE_BYTES_MIN: u64 = MIB / 4;
 /// Unflushed write buffers of a database, including the active one, at which the writer waits for a
@@ -339,7 +342,9 @@ impl RocksResources {
         let compactors = (settings.background_threads - flushers) as i32;
         start_in_background(|| env.set_low_priority_background_threads(compactors));
 
-        let mut options = Options::default();
+        let mut options = Options::default()
+            .get_options_from_string(INSERT_HINTS)
+            .map_err(|error| Error::invalid(format!("RocksDB refuses {INSERT_HINTS}: {error}")))?;
         options.set_env(&env);
         options.set_write_buffer_manager(&write_buffers);
         if settings.write_bytes_per_second > 0 {
@@ -351,7 +356,6 @@ impl RocksResources {
         options.set_max_background_jobs(settings.background_threads as i32);
         options.set_table_cache_num_shard_bits(OPEN_FILES_SHARD_BITS);
         let memtable_bytes = memtable_bytes(bytes_max);
-        // Memtable insert hints stay off: they have no measurable effect on the cost of a put.
         options.set_write_buffer_size(memtable_bytes as usize);
         options.set_arena_block_size((memtable_bytes / ARENA_BLOCKS) as usize);
         // Only explicit flushes.

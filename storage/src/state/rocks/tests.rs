@@ -1,4 +1,5 @@
-//! Tests that RocksDB never flushes a memtable without its deferred records.
+//! Tests that RocksDB never flushes a memtable without its deferred records, and that sorting a
+//! batch does not change its effect.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -61,4 +62,36 @@ fn flush_without_deferred_records_is_corruption() {
     };
     assert_eq!(survives(false, "whole").map_err(|error| error.to_string()), Ok(()));
     assert!(matches!(survives(true, "half"), Err(Error::Corruption { .. })));
+}
+
+#[test]
+fn large_batch_has_the_effect_of_its_operations_in_order() {
+    let engines =
+        RocksEngines::in_memory(&StateOptions::test_min(), Arc::new(RealFs), Arc::new(|_| {}));
+    let engines = engines.expect("valid options");
+    let open = |dir: &str| engines.open_db(Path::new(dir), true).expect("new");
+    let (whole, singly) = (open("/whole"), open("/singly"));
+    let mut rng = SmallRng::seed_from_u64(1);
+    for round in 0..6 {
+        let mut batch = Batch::new();
+        for number in 0..300 {
+            // Inline keys and longer ones.
+            let user_key = vec![rng.random_range(1..30); rng.random_range(16..18)];
+            match number {
+                280 if round % 2 == 1 => {
+                    batch.delete_range(key::data(1, &[5], 1), key::data(1, &[25], 1));
+                }
+                _ if rng.random_ratio(1, 4) => batch.delete(key::data(1, &user_key, 1)),
+                _ => batch.put(key::data(1, &user_key, 1), format!("{round} {number}")),
+            }
+        }
+        for op in &batch.ops {
+            singly.write(Batch { ops: vec![op.clone()] }).expect("a write");
+        }
+        whole.write(batch).expect("a write");
+        let [found, expected] = [&whole, &singly]
+            .map(|engine| image::entries(&*engine.view().expect("a view")).expect("readable"));
+        assert!(found.len() > 10);
+        assert_eq!(found, expected, "in round {round}");
+    }
 }
