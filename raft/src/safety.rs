@@ -2,6 +2,7 @@
 //! covers one way in which state could fall behind the purged log, be replaced while in use, or
 //! stop a group that should only wait.
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,14 +18,16 @@ use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::fs::faulty::{FaultyFs, FsOp, Loss};
 use coracle_storage_env::fs::{Fs, OpenMode, RealFs};
-use futures_util::stream;
+use futures_util::{TryStreamExt, stream};
 use openraft::EntryPayload;
-use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{
+    IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
+};
 use openraft::type_config::TypeConfigExt;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, READ_BYTES_MAX};
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
 use crate::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
@@ -155,6 +158,46 @@ async fn store_swap_waits_for_reads_and_flushes() {
     }
     assert_eq!(applied(&mut follower).await, Some(9));
     assert_eq!(follower.state().read().expect("readable").position.index, 9);
+}
+
+#[tokio::test]
+async fn entries_that_wait_to_be_applied_take_little_memory() {
+    const BYTES: usize = 100 << 10;
+    let (fs, options) = (Arc::new(FaultyFs::new(1)), LogOptions::test_min());
+    let (log, _) = Log::open(fs, exec(), Path::new("/log"), options).expect("an empty log opens");
+    let (sender, created) = tokio::sync::oneshot::channel();
+    log.create(ReplicaId(1), Box::new(move |result| drop(sender.send(result))));
+    created.await.expect("answered").expect("created");
+    let mut store = LogStore::new(log, ReplicaId(1), exec());
+    let entry = |index: u64| Entry {
+        log_id: log_id(Position { term: 1, index }),
+        payload: match index % 7 {
+            0 => EntryPayload::Blank,
+            _ => EntryPayload::Normal(EncodedCommand(vec![index as u8; BYTES].into())),
+        },
+    };
+    for index in 1..=42 {
+        let (sender, flushed) = TypeConfig::oneshot();
+        store.append([entry(index)], IOFlushed::signal(sender)).await.expect("taken");
+        flushed.await.expect("answered").expect("synced");
+    }
+    let bytes = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        _ => 0,
+    };
+    let (mut reader, mut held) = (store.get_log_reader().await, Vec::new());
+    for range in [1..5, 5..30, 30..41] {
+        let entries = reader.entries_stream(range).await.try_collect::<Vec<_>>().await;
+        held.extend(entries.expect("readable"));
+    }
+    assert!(held.iter().map(bytes).sum::<usize>() < READ_BYTES_MAX + BYTES);
+    let (mut following, mut restored) = (VecDeque::new(), Vec::new());
+    for held in held {
+        restored.push(store.restore(held, &mut following).await.expect("readable"));
+    }
+    assert_eq!(restored, (1..41).map(entry).collect::<Vec<_>>());
+    let next = reader.entries_stream(41..42).await.try_collect::<Vec<_>>().await;
+    assert_eq!(next.expect("readable"), [entry(41)], "there is room again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

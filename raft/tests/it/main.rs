@@ -39,6 +39,7 @@ mod virtual_host;
 mod reads;
 mod reclaim;
 mod voters;
+mod wake_ups;
 mod removal;
 mod ring_harness;
 mod slow_nodes;

@@ -8,11 +8,15 @@
 //! | #1747 | a transfer with reads in flight stops all writes | `reads_and_writes_continue_during_transfers` |
 //! | #2088 | a transfer to a dead voter leaves no leader | `transfer_to_a_dead_voter_or_learner_is_refused`, `transfers::leader_steps_down_after_a_lost_transfer` |
 //! | #1805 | a transfer to a learner panics | the same |
-//! | open | a restart forgets a lease | `a_voter_that_restarts_keeps_the_lease_that_it_gave`; in simulation `no_deposed_reads` |
-//! | open | an old append response counts for later empty appends, and confirms a deposed leader | `network::tests::late_response_keeps_its_stream_and_counts_from_its_request`; in simulation `old_response_does_not_confirm_a_deposed_leader` |
+//! | in part | a restart forgets a lease | `a_voter_that_restarts_keeps_the_lease_that_it_gave`; in simulation `no_deposed_reads` |
+//! | fixed | an old append response counts for later empty appends, and confirms a deposed leader | `network::tests::late_response_keeps_its_stream_and_counts_from_its_request`; in simulation `old_response_does_not_confirm_a_deposed_leader` |
 //! | #1828 | a learner behind a fully purged log gets no snapshot | `learners::learner_catches_up_by_snapshot_and_survives_a_restart`, `split::child_starts_with_a_purged_log` |
 //! | #1871 | a joint configuration stays when its leader dies | `voters::leader_finishes_an_abandoned_joint_configuration` |
 //! | by design | a follower that lost acknowledged entries stops its leader | `rolled_back_follower_does_not_stop_the_leader` |
+//! | by design | apply reads ahead without a limit in bytes | `safety::entries_that_wait_to_be_applied_take_little_memory` |
+//! | by design | a leader campaigns against the target of its transfer | `slow_nodes::leader_does_not_campaign_against_a_slow_target` |
+//! | by design | a follower with a stalled disk answers heartbeats | `slow_nodes::leader_hears_from_a_slow_follower_but_not_from_a_stalled_one` |
+//! | by design | a follower's server metrics change with every append | `wake_ups`, `voters::leader_that_finishes_its_own_removal_hands_over` |
 //! | #2118 | a new leader counts its unsynced entries | impossible: a vote is durable only after the entries before it (the storage crate's `log_crash`) |
 //! | #1960 | out-of-order completions stall a leader | impossible: the log completes in order (the storage crate's `log_calls`, `log_crash`) |
 //! | #2080 | a leader that receives nothing blocks a healthy majority | in simulation: `check_degraded`, with a node that can send but not receive |

@@ -42,11 +42,12 @@ fn slow_exec(delays: Arc<Delays>) -> HookedExec {
     exec
 }
 
-type Hosts = Arc<Mutex<BTreeMap<NodeId, Arc<Host>>>>;
+pub(crate) type Hosts = Arc<Mutex<BTreeMap<NodeId, Arc<Host>>>>;
 
-struct Direct {
-    from: NodeId,
-    hosts: Hosts,
+/// A transport that calls the other hosts.
+pub(crate) struct Direct {
+    pub(crate) from: NodeId,
+    pub(crate) hosts: Hosts,
 }
 
 impl Transport for Direct {
@@ -132,6 +133,35 @@ async fn leader_among_equally_slow_nodes_stays() {
     sleep(20 * SECOND).await;
     assert!(nodes[0].group.leads());
     assert_eq!(nodes[0].group.status().term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_does_not_campaign_against_a_slow_target() {
+    let nodes = start(3).await;
+    let term = nodes[0].group.status().term;
+    // Saving its vote takes the target longer than an election timeout. The third voter's disk has
+    // stalled, so it does not campaign either.
+    *nodes[2].delays.sync.lock() = 10 * SECOND;
+    until("the stall is noticed", || !nodes[2].host.healthy()).await;
+    *nodes[1].delays.sync.lock() = Duration::from_millis(600);
+    let transferred = nodes[0].group.transfer_leadership(Some(nodes[1].id), soon()).await;
+    assert_eq!((transferred, nodes[0].group.status().term), (Ok(nodes[1].id), term + 1));
+    *nodes[2].delays.sync.lock() = Duration::ZERO;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_hears_from_a_slow_follower_but_not_from_a_stalled_one() {
+    for (sync, is_heard) in [(SECOND * 4 / 5, true), (10 * SECOND, false)] {
+        let nodes = start(3).await;
+        *nodes[1].delays.sync.lock() = sync;
+        for sequence in 1..=30 {
+            nodes[0].group.write(put_request(sequence), soon()).await.expect("a healthy majority");
+            sleep(SECOND / 10).await;
+        }
+        let silence = nodes[0].group.status().members[&nodes[1].id.0].last_contact;
+        assert_eq!(silence.is_some_and(|it| it < SECOND / 4), is_heard, "{sync:?}: {silence:?}");
+        *nodes[1].delays.sync.lock() = Duration::ZERO;
+    }
 }
 
 #[tokio::test(start_paused = true)]

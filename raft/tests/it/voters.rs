@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use coracle_raft::error::ChangeError;
+use coracle_raft::lease::Timing;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::{NodeId, Role};
 use coracle_storage::ReplicaId;
@@ -210,4 +211,31 @@ async fn leader_finishes_an_abandoned_joint_configuration() {
     for (key, value) in [("k0", "v0"), ("k1", "v1")] {
         assert_eq!(cluster.get(key).await.as_deref(), Some(value.as_bytes()));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_finishes_its_own_removal_hands_over() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    cluster.with_learner().await;
+    let (first, epoch) = (cluster.leading().await, cluster.epoch().await);
+    let old = cluster.other_voter().await;
+    // The caller gives up before the first step is committed, so the second is never proposed.
+    *cluster.net.append_delay.lock() = Some(Duration::from_millis(100));
+    let brief = Instant::now() + Duration::from_millis(50);
+    let gone = first.change_voters(Some(LEARNER), Some(on(old)), epoch, brief).await;
+    assert!(matches!(gone, Err(ChangeError::Unknown(_))), "{gone:?}");
+    *cluster.net.append_delay.lock() = None;
+    cluster.put("k1", "v1").await;
+    assert_eq!(first.transfer_leadership(Some(old), soon()).await, Ok(old));
+    cluster.put("k2", "v2").await;
+
+    let removed = cluster.leading().await;
+    assert!(removed.status().joint);
+    removed.finish_change(soon()).await.expect("all nodes are healthy");
+    let since = Instant::now();
+    cluster.await_new_leader(old).await;
+    assert!(since.elapsed() < Timing::default().election_min, "{:?}", since.elapsed());
+    until("the removed leader steps down", || !removed.leads()).await;
+    cluster.put("k3", "v3").await;
 }

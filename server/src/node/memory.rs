@@ -6,8 +6,7 @@ use coracle_storage::Log;
 use coracle_storage::state::Engines;
 
 /// Memory of a busy node that no cache counts: groups, threads, open files, the buffers of
-/// compactions, freed pages that the allocator keeps, and 27 MiB of tables that openraft's
-/// histogram library builds once.
+/// compactions, and freed pages that the allocator keeps.
 const PROCESS_BYTES: u64 = 96 << 20;
 /// Memory that the shares keep even if the process then exceeds the budget. With less, the stores
 /// would mostly flush and compact.

@@ -89,6 +89,7 @@ async fn split(client: &Client, shard: ShardId) -> Result<ShardId, String> {
 async fn roll_forward(testbed: &mut Testbed, shard: ShardId, active: u32) -> Result<(), String> {
     let refuses_watches = active < formats::CHANGE_LOG;
     testbed.roll(&[N3], Release::New).await?;
+    testbed.transfer_both_ways(shard, N1, N3).await?;
     testbed.cluster.lead_all(N3).await?;
     testbed.switch(N4, Release::New).await?;
     testbed.move_replica(shard, N1, N4).await?;
@@ -123,21 +124,16 @@ async fn use_new_release(
     Ok((child, kept))
 }
 
-/// Downgrades all nodes. Meanwhile a new leader sends a snapshot to an old node.
+/// Downgrades all nodes. Meanwhile a new leader sends a snapshot to an old node, and the leadership
+/// moves between the two.
 async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
     testbed.roll(&[N1], Release::Old).await?;
     testbed.move_replica(shard, N4, N1).await?;
+    testbed.transfer_both_ways(shard, N2, N1).await?;
     testbed.roll(&[N2, N3, N4], Release::Old).await?;
     // Only a leader's copy is read, so let the node with that snapshot lead.
-    let (admin, to) = (testbed.cluster.client().admin(), testbed.id(N1).await?);
-    until("n1 leads the moved shard", TIMEOUT, async || {
-        // The old release refuses a transfer to the leader itself.
-        if testbed.cluster.leaders().await.get(&shard).is_some_and(|leader| leader.at == N1) {
-            return Ok(());
-        }
-        admin.transfer_leader(shard, Some(to)).await.map(drop).map_err(text)
-    })
-    .await
+    until("n1 leads the moved shard", TIMEOUT, async || testbed.lead(shard, N1).await.map(drop))
+        .await
 }
 
 async fn check_expiring(client: &Client, kept: &Entry) -> Result<(), String> {

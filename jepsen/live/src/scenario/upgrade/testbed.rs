@@ -75,6 +75,44 @@ impl Testbed {
         Ok(())
     }
 
+    /// Transfers a shard's leadership between two nodes, in each direction. A transfer must succeed
+    /// in one election, since those after a timeout could hide that the releases disagree on it.
+    pub(super) async fn transfer_both_ways(
+        &self,
+        shard: ShardId,
+        one: usize,
+        other: usize,
+    ) -> Result<(), String> {
+        for (from, to) in [(one, other), (other, one)] {
+            let what = format!("n{} transfers shard {shard} to n{}", from + 1, to + 1);
+            until(&what, TIMEOUT, async || {
+                let term = self.lead(shard, from).await?;
+                match self.lead(shard, to).await? - term {
+                    1 => Ok(()),
+                    elections => Err(format!("it took {elections} elections")),
+                }
+            })
+            .await?;
+            println!("        {what} in one election");
+        }
+        Ok(())
+    }
+
+    /// Makes a node the leader of a shard by at most one transfer, and returns its term.
+    pub(super) async fn lead(&self, shard: ShardId, at: usize) -> Result<u64, String> {
+        let term = async || {
+            let leaders = self.cluster.leaders().await;
+            leaders.get(&shard).filter(|leader| leader.at == at).map(|leader| leader.term)
+        };
+        // The old release refuses a transfer to the leader itself.
+        if let Some(term) = term().await {
+            return Ok(term);
+        }
+        let (admin, to) = (self.cluster.client().admin(), self.id(at).await?);
+        admin.transfer_leader(shard, Some(to)).await.map_err(|error| error.to_string())?;
+        term().await.ok_or_else(|| format!("n{to} does not lead after the transfer"))
+    }
+
     /// Moves a replica while n2 leads, so that its release writes the snapshot. Fails without one.
     pub(super) async fn move_replica(
         &self,
