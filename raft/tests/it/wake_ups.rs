@@ -18,9 +18,10 @@ use crate::learners::{soon, until};
 use crate::slow_nodes::{Direct, Hosts};
 use crate::virtual_host::{put_request, start_replica};
 
-/// Polls of three nodes with one group in an idle second, and for a lone put.
-const IDLE_POLLS_MAX: u64 = 1;
-const PUT_POLLS_MAX: u64 = 1;
+/// Polls of three nodes with one group in an idle second, and for a lone put. One more poll per
+/// entry on each follower exceeds the second limit.
+const IDLE_POLLS_MAX: u64 = 230;
+const PUT_POLLS_MAX: u64 = 32;
 
 /// An executor whose tasks pass a gate before each poll.
 struct GatedExec(VirtualExec, Gate);
