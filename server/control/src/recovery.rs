@@ -13,6 +13,7 @@ use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Condition, Operation};
 use coracle_raft::state_machine::ReadView;
+use coracle_server_planner::decide::shard_count;
 use coracle_server_planner::operations_record::{Operations, is_active};
 use coracle_server_planner::record_set::{RecordSet, RecordsError, is_voter};
 use futures_util::future::BoxFuture;
@@ -323,7 +324,11 @@ impl Records {
 
 /// Returns the records of a meta group that began empty.
 fn first_records(plan: &Plan) -> RecordSet {
-    let (ids, operations) = (peer::IdCounters::default(), Operations::default());
+    // Whether init chose the count is lost. If a small one stayed, later nodes would lead nothing.
+    let default = shard_count::possible_default(&plan.map);
+    let (shards_requested, has_default_shards) = (default.unwrap_or(0), default.is_some());
+    let operations = Operations { shards_requested, has_default_shards, ..Operations::default() };
+    let ids = peer::IdCounters::default();
     RecordSet { map: plan.map.clone(), ids, leaving: Vec::new(), operations, version: 0 }
 }
 

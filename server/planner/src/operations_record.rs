@@ -30,7 +30,8 @@ const SPLIT_LOAD: u64 = 2_000;
 const SPLIT_PAUSE_MS: u64 = 5_000;
 
 /// Added to the recorded number of shards if init chose it. A controller of release 0.3 would drop
-/// a new field, but keeps this sum.
+/// a new field, but keeps this sum. It subtracts 1 for each of an operator's merges, so any
+/// number from half of this on has the flag.
 const DEFAULT_SHARDS_FLAG: u64 = 1 << 32;
 
 /// Request ids kept for deduplication. Retries come within seconds, and operators send few
@@ -98,6 +99,7 @@ impl Operations {
     /// Decodes the record.
     pub fn from_proto(record: peer::Operations) -> Result<Self, prost::DecodeError> {
         let list = record.operations.into_iter().map(v1::ClusterOperation::decode);
+        let has_default_shards = record.shards_asked >= DEFAULT_SHARDS_FLAG / 2;
         Ok(Self {
             list: list.collect::<Result<_, _>>()?,
             last_id: record.last_id,
@@ -108,8 +110,11 @@ impl Operations {
             threshold: record.threshold,
             split_bytes: record.split_bytes,
             split_load: record.split_load,
-            shards_requested: record.shards_asked % DEFAULT_SHARDS_FLAG,
-            has_default_shards: record.shards_asked >= DEFAULT_SHARDS_FLAG,
+            shards_requested: match has_default_shards {
+                true => record.shards_asked.saturating_sub(DEFAULT_SHARDS_FLAG).max(1),
+                false => record.shards_asked,
+            },
+            has_default_shards,
             split_pause_ms: record.split_pause_ms,
             requests: record.asked,
             scales: record.scales,
@@ -309,16 +314,16 @@ mod tests {
     }
 
     #[test]
-    fn default_shards_outlast_an_operators_split_under_an_older_controller() {
+    fn default_shards_outlast_an_operators_reshapes_under_an_older_controller() {
         let chosen = Operations { shards_requested: 3, ..Operations::default() };
         let default = Operations { has_default_shards: true, ..chosen.clone() };
         assert_eq!(chosen.to_proto().shards_asked, 3);
         assert_eq!([chosen.split_bytes(), default.split_bytes()], [64 << 30, 16 << 30]);
-        let mut record = default.to_proto();
-        record.shards_asked += 1;
-        assert_eq!(
-            Operations::from_proto(record),
-            Ok(Operations { shards_requested: 4, ..default })
-        );
+        for (change, shards_requested) in [(1, 4), (-1, 2), (-3, 1), (-9, 1)] {
+            let mut record = default.to_proto();
+            record.shards_asked = record.shards_asked.saturating_add_signed(change);
+            let expected = Operations { shards_requested, ..default.clone() };
+            assert_eq!(Operations::from_proto(record), Ok(expected));
+        }
     }
 }

@@ -152,6 +152,10 @@ impl BaseView {
             });
         }
         sections.push(format!(
+            "With --shards {}, a new cluster keeps that number. Without, it follows nodes and cores.",
+            self.shards
+        ));
+        sections.push(format!(
             "To replace a lost cluster, start empty nodes, then:\n  {}\n  {}",
             self.init_command, self.restore_command
         ));

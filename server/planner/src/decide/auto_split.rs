@@ -22,6 +22,9 @@ const HOT_FOR: Duration = Duration::from_secs(60);
 const BACKOFF: Duration = Duration::from_secs(300);
 /// Minimum load of a hot shard, in multiples of the mean shard load.
 const HOT_FACTOR: u64 = 2;
+/// The same in percent with the default number of shards, where twice the mean may be two thirds
+/// of all load. The load must then also exceed the arc's share by as much, unlike even load.
+const DEFAULT_HOT_PERCENT: u128 = 150;
 /// Load that a hot shard's leader node must exceed, in percent of the mean node load.
 const OVERLOAD_PERCENT: u64 = 120;
 /// Share of the time in thousandths from which applying entries limits a group. The rest of its
@@ -137,13 +140,19 @@ fn hot_shards(records: &RecordSet, observed: &ObservedState) -> Vec<u64> {
     };
     let load_min = records.operations.split_load();
     let mean = total / (shards.len() as u64).max(1);
-    let hot = shards.iter().filter(|(shard, load)| {
+    let is_skewed = |shard: &v1::Shard, load: u64| {
+        let share = (u128::from(total) * u128::from(shard_count::last_offset(shard))) >> 64;
+        records.operations.has_default_shards
+            && u128::from(load) * 100 >= share.max(mean.into()) * DEFAULT_HOT_PERCENT
+    };
+    let data_shards = records.map.shards.iter().filter(|shard| shard.id != 0);
+    let hot = data_shards.zip(&shards).filter(|(shard, (_, load))| {
         *load >= load_min
-            && *load >= mean.saturating_mul(HOT_FACTOR)
+            && (*load >= mean.saturating_mul(HOT_FACTOR) || is_skewed(shard, *load))
             && count > 1
-            && overloaded(*shard)
+            && overloaded(shard.id)
     });
-    hot.map(|(shard, _)| *shard).collect()
+    hot.map(|(shard, _)| shard.id).collect()
 }
 
 /// Returns the shards whose leaders spend most of their time applying entries, on nodes that could

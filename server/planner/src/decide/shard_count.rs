@@ -41,6 +41,12 @@ pub fn for_new_cluster(map: &v1::ShardMap, cores: &BTreeMap<u64, u32>) -> u64 {
     default_count(&counted_nodes(map, |_| false), cores)
 }
 
+/// Returns the number of a map's shards if it may be a default that only the default's rule raises.
+pub fn possible_default(map: &v1::ShardMap) -> Option<u64> {
+    let shards = map.shards.iter().filter(|shard| shard.id != 0).count() as u64;
+    (for_new_cluster(map, &BTreeMap::new())..REQUESTED_MIN).contains(&shards).then_some(shards)
+}
+
 /// Returns the fewest shards that automatic merges leave; 0 if the requested count is unknown. An
 /// operator's splits raise that count, which must not undo the splits for the nodes.
 pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
@@ -250,6 +256,13 @@ mod tests {
             layout::set(map, [("a", 1), ("b", 1), ("c", 1), ("d", 0)].map(share).to_vec());
         };
         assert_eq!(default_goal(&[2, 2, 2, 8, 8, 8, 2, 2, 2, 2, 2], regions), 6);
+    }
+
+    #[test]
+    fn a_small_count_that_suffices_for_the_nodes_may_be_the_default() {
+        let of = |(shards, nodes)| possible_default(&cluster(shards, nodes).map);
+        let clusters = [(3, 3), (12, 6), (2, 3), (8, 5), (16, 3)];
+        assert_eq!(clusters.map(of), [Some(3), Some(12), None, None, None]);
     }
 
     #[test]

@@ -137,6 +137,27 @@ fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
     assert_eq!(choice(&meta), None, "the meta group has no arc");
 }
 
+#[test]
+fn one_of_three_default_shards_is_hot_with_half_of_the_load() {
+    let choice = |has_default_shards, first_end: u64, loads: [u64; 3]| {
+        let (mut records, mut observed, now) = world();
+        records.operations.has_default_shards = has_default_shards;
+        let shards = &mut records.map.shards;
+        shards.truncate(4);
+        (shards[1].end, shards[2].start) = (first_end, first_end);
+        (shards[2].end, shards[3].start, shards[3].end) = (3 << 62, 3 << 62, 0);
+        observed.leaders = (1..=3).map(|shard| (shard, shard)).collect();
+        observed.loads = (1..).zip(loads).map(|(shard, load)| ((shard, shard), load)).collect();
+        let next = first_choice(&mut AutoSplit::default(), (&records, &observed), now, 200);
+        next.map(|(_, what)| what)
+    };
+    let third = u64::MAX / 3;
+    assert_eq!(choice(true, third, [6_000, 2_000, 2_000]), Some((1, SplitBy::Load)));
+    assert_eq!(choice(false, third, [6_000, 2_000, 2_000]), None, "the count was chosen");
+    assert_eq!(choice(true, third, [4_400, 2_800, 2_800]), None, "a few popular keys");
+    assert_eq!(choice(true, 1 << 63, [5_000, 2_500, 2_500]), None, "even load on unequal arcs");
+}
+
 /// Returns the first choice under even load, if n1 leads s2 and reports this.
 fn choice_at_work(
     has_default_shards: bool,
