@@ -16,6 +16,14 @@ use crate::wire::{Malformed, Reader};
 const BLANK: u8 = 0;
 const MEMBERSHIP: u8 = 255;
 
+/// Returns the approximate size of an entry.
+pub(crate) fn entry_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => command.0.len(),
+        _ => 64,
+    }
+}
+
 pub(crate) fn encode_payload(entry: &Entry) -> Bytes {
     match &entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[BLANK]),

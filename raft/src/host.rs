@@ -602,14 +602,23 @@ impl Host {
     /// Transfers leadership away from suspect replicas, and opens replicas that were waiting for
     /// disk space.
     async fn watch_stores(self: Arc<Self>) {
+        let mut checking = None;
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(PURGE_INTERVAL) => {}
             }
             self.open_awaiting_space().await;
+            // A check asks the file system, which may hang. The transfers must not wait for that.
+            let check = checking.get_or_insert_with(|| {
+                let groups = self.groups();
+                let check = move || groups.iter().for_each(|group| group.check_store());
+                Box::pin(blocking(&*self.context.exec, check))
+            });
+            if tokio::time::timeout(PURGE_INTERVAL, check).await.is_ok() {
+                checking = None;
+            }
             for group in self.groups() {
-                group.check_store();
                 if group.is_suspect() && group.leads() {
                     // Without an eligible voter it stays leader until the next attempt.
                     let _ = group.transfer_leadership(None, transfer_deadline(self.timing())).await;

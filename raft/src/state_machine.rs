@@ -37,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::apply::{CHILD_START, SplitChild};
 use crate::command::AbsorbShard;
+use crate::entry::entry_bytes;
 use crate::job::blocking;
 use crate::log_store::LogStore;
 use crate::network::snapshot::{CHECKPOINT_TTL, CheckpointDir, SnapshotData};
@@ -45,7 +46,7 @@ use crate::types::{
     Entry, LogId, Membership, Replies, ShardId, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     position,
 };
-use applied_state::{BATCH_BYTES_MAX, BusyGuard, ExtraStep, PreparedBatch, entry_bytes};
+use applied_state::{BATCH_BYTES_MAX, BusyGuard, ExtraStep, PreparedBatch, no_store};
 use durability::PendingFlush;
 use inline::{Attempt, BATCHES_PER_YIELD};
 use live_state::LiveState;
@@ -130,7 +131,11 @@ impl StateMachine {
         let fs = parts.engines.fs();
         let machine =
             Self { fs, parts, log: None, inline_batches: 0, checkpoints: 0, last_checkpoint: None };
-        machine.parts.startup.durable.get_or_init(|| machine.meta());
+        machine
+            .parts
+            .startup
+            .durable
+            .get_or_init(|| snapshot_meta(&machine.parts.state.0.current.read()));
         machine
     }
 
@@ -151,12 +156,8 @@ impl StateMachine {
         &self.parts.state
     }
 
-    fn meta(&self) -> SnapshotMeta {
-        let current = self.parts.state.0.current.read();
-        SnapshotMeta {
-            last_log_id: current.last_applied,
-            last_membership: (*current.membership).clone(),
-        }
+    async fn meta(&self) -> SnapshotMeta {
+        self.parts.state.read_without_blocking(snapshot_meta).await
     }
 
     async fn failpoint(&self, failpoint: Failpoint) {
@@ -203,7 +204,7 @@ impl StateMachine {
         if Mutant::SnapshotBehindIndex.enabled()
             && let Some(dir) = self.last_checkpoint.as_ref().and_then(|(_, _, dir)| dir.upgrade())
         {
-            return Ok((self.meta(), dir));
+            return Ok((self.meta().await, dir));
         }
         if let Some((created, meta, dir)) = &self.last_checkpoint
             && created.elapsed() < CHECKPOINT_TTL
@@ -216,12 +217,13 @@ impl StateMachine {
         let mut path = self.parts.store_path.as_os_str().to_os_string();
         path.push(format!(".checkpoint-{}", self.checkpoints));
         let path = PathBuf::from(path);
-        let (store, fs, target) = (self.parts.state.store()?, self.fs.clone(), path.clone());
+        let capture = |current: &LiveState| (current.store.clone(), snapshot_meta(current));
+        let (store, meta) = self.parts.state.read_without_blocking(capture).await;
+        let (store, fs, target) = (store.ok_or_else(no_store)?, self.fs.clone(), path.clone());
         // Dropping the handle removes a partial checkpoint.
         let source = Some(Arc::downgrade(store.engine()));
         let dir = CheckpointDir::new(self.fs.clone(), self.parts.exec.clone(), path, source);
         let dir = Arc::new(dir);
-        let meta = self.meta();
         self.run_blocking(move || {
             if fs.exists(&target) {
                 fs.remove_dir_all(&target)?;
@@ -479,13 +481,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Senders have their own handle. Reusing this checkpoint would pin obsolete files, and the
         // log is about to be purged beyond it.
         self.last_checkpoint = None;
-        DurableBuilder {
-            meta: self.meta(),
-            // Captured between batches; the later flush includes at least this state.
-            pending_flush: self.parts.state.pending_flush(),
-            exec,
-            replica: self.parts.replica,
-        }
+        let state = &self.parts.state;
+        // Captured between batches; the later flush includes at least this state.
+        let capture = |current: &LiveState| (snapshot_meta(current), state.pending_flush(current));
+        let (meta, pending_flush) = state.read_without_blocking(capture).await;
+        DurableBuilder { meta, pending_flush, exec, replica: self.parts.replica }
     }
 
     async fn install_snapshot(
@@ -521,7 +521,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<openraft::alias::SnapshotOf<TypeConfig, SnapshotData>>, io::Error> {
-        if self.meta().last_log_id.is_none() {
+        if self.meta().await.last_log_id.is_none() {
             return Ok(None);
         }
         if !self.parts.startup.has_ended() {
@@ -539,11 +539,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // An error would stop the group because of one follower. A snapshot without files
                 // is not sent, and openraft retries.
                 tracing::warn!(%error, live = %self.parts.store_path.display(), "failed to create a checkpoint");
-                (self.meta(), SnapshotData::Durable)
+                (self.meta().await, SnapshotData::Durable)
             }
         };
         Ok(Some(openraft::Snapshot { meta, snapshot }))
     }
+}
+
+fn snapshot_meta(current: &LiveState) -> SnapshotMeta {
+    let last_membership = (*current.membership).clone();
+    SnapshotMeta { last_log_id: current.last_applied, last_membership }
 }
 
 /// Returns the parent's membership with the child's replica ids.

@@ -30,6 +30,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::transport::Address;
 use crate::command::is_writes;
+use crate::entry::entry_bytes;
 use crate::types::{Entry, LogId, NodeId, TypeConfig, position};
 
 /// Time after a follower's request for a read index or fixed version in which no notice to it
@@ -212,13 +213,6 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
         (self.committed, self.has_sent) = (append.leader_commit, true);
         (self.waiting, self.held) = (None, None);
         append
-    }
-}
-
-fn entry_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        EntryPayload::Normal(command) => command.0.len(),
-        _ => 0,
     }
 }
 

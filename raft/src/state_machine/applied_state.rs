@@ -36,6 +36,8 @@ pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 const SAMPLES_MAX: usize = 20_000;
 /// Wait of a retry's lookup for a batch to be written. A store that hangs must not hold threads.
 const LOOKUP_WAIT: Duration = Duration::from_millis(20);
+/// Interval at which an async task tries again to read the state.
+const LOCK_POLL: Duration = Duration::from_millis(1);
 
 /// A shared handle to a replica's applied state.
 #[derive(Clone)]
@@ -319,6 +321,17 @@ impl AppliedState {
         self.0.summary.read().engine.upgrade()
     }
 
+    /// Reads the state on an async thread. A sweep may hold the lock during a slow write, and the
+    /// node may have no other thread for its heartbeats.
+    pub(super) async fn read_without_blocking<T>(&self, read: impl FnOnce(&LiveState) -> T) -> T {
+        loop {
+            if let Some(current) = self.0.current.try_read() {
+                return read(&current);
+            }
+            tokio::time::sleep(LOCK_POLL).await;
+        }
+    }
+
     /// Returns the last index whose state survives a crash. Blocks while a batch is written.
     pub(crate) fn durable_index(&self) -> Option<u64> {
         let applied = self.store().ok()?.applied_bytes()?;
@@ -577,13 +590,6 @@ pub(super) enum ExtraStep {
     Flush,
     /// Copy the neighbour's keys, then evaluate the entry again.
     Neighbour(Box<AbsorbShard>),
-}
-
-pub(super) fn entry_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        EntryPayload::Normal(command) => command.0.len(),
-        _ => 64,
-    }
 }
 
 fn needs_own_batch(entry: &Entry) -> bool {

@@ -7,7 +7,7 @@ use coracle_storage::state::{FilterState, ReplicaState};
 use coracle_storage_env::Mutant;
 
 use super::applied_state::{AppliedState, no_store};
-use super::live_state::DurableProgress;
+use super::live_state::{DurableProgress, LiveState};
 
 /// A pending flush and the state that it will make durable.
 pub(crate) struct PendingFlush {
@@ -21,12 +21,12 @@ pub(crate) struct PendingFlush {
 impl AppliedState {
     /// Flushes the state and publishes it as durable to compaction and the controller.
     pub(crate) fn flush(&self) -> io::Result<()> {
-        self.pending_flush()?.run().map(|_| ())
+        let pending = self.pending_flush(&self.0.current.read())?;
+        pending.run().map(|_| ())
     }
 
     /// Captures the current state for a later flush.
-    pub(crate) fn pending_flush(&self) -> io::Result<PendingFlush> {
-        let current = self.0.current.read();
+    pub(super) fn pending_flush(&self, current: &LiveState) -> io::Result<PendingFlush> {
         let store = current.store.clone().ok_or_else(no_store)?;
         let (filter, durable) = (current.filter(), current.progress());
         Ok(PendingFlush { state: self.clone(), store, filter, durable })

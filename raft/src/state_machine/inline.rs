@@ -16,10 +16,11 @@ use coracle_storage::state::{ReplicaState, WriteAttempt};
 use coracle_storage_env::Mutant;
 use openraft::EntryPayload;
 
-use super::applied_state::{AppliedState, PreparedBatch, entry_bytes};
+use super::applied_state::{AppliedState, PreparedBatch};
 use crate::apply::GroupState;
 use crate::apply::history::physical_ms;
 use crate::command::{Action, Change, Command, Step, TimestampedCommand, Write, request_count};
+use crate::entry::entry_bytes;
 use crate::types::{Entry, Replies};
 
 /// Operations and reads of data keys in an inline batch: about 200 µs, for which the thread's other
