@@ -152,7 +152,7 @@ impl BaseView {
             });
         }
         sections.push(format!(
-            "With --shards {}, a new cluster keeps that number. Without, it follows nodes and cores.",
+            "With --shards {}, a new cluster keeps that number. Without, it follows the nodes.",
             self.shards
         ));
         sections.push(format!(
