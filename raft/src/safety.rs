@@ -163,7 +163,8 @@ async fn store_swap_waits_for_reads_and_flushes() {
 #[tokio::test]
 async fn entries_that_wait_to_be_applied_take_little_memory() {
     const BYTES: usize = 100 << 10;
-    let (fs, options) = (Arc::new(FaultyFs::new(1)), LogOptions::test_min());
+    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+    let fs = Arc::new(FaultyFs::new(1));
     let (log, _) = Log::open(fs, exec(), Path::new("/log"), options).expect("an empty log opens");
     let (sender, created) = tokio::sync::oneshot::channel();
     log.create(ReplicaId(1), Box::new(move |result| drop(sender.send(result))));
