@@ -491,16 +491,10 @@ impl Group {
         if status.leader != Some(node) {
             return;
         }
-        let preferred = self.context.leader_ranks.lock().clone();
-        let Some(rank) = crate::successor::campaign_rank(&status, self.replica, &preferred) else {
-            return;
-        };
+        let Some(pause) = self.campaign_pause(&status) else { return };
         let group = self.clone();
         let campaign = async move {
-            // A campaign takes one round trip for the pre-vote, and one for the vote.
-            let pause = group.timing.stretch(group.timing.heartbeat / 2, 2);
-            let wait = group.timing.lease() + pause * rank;
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(group.timing.lease() + pause).await;
             let current = group.status();
             let unchanged = current.leader == Some(node) && current.term == status.term;
             if unchanged {
@@ -515,6 +509,30 @@ impl Group {
                 tokio::select! { () = stop.cancelled() => {}, () = campaign => {} }
             }),
         );
+    }
+
+    /// Returns the time that a voter leaves to the campaigns of those with a better rank.
+    fn campaign_pause(&self, status: &GroupStatus) -> Option<Duration> {
+        let preferred = self.context.leader_ranks.lock().clone();
+        let rank = crate::successor::campaign_rank(status, self.replica, &preferred)?;
+        // A campaign takes one round trip for the pre-vote, and one for the vote.
+        Some(self.timing.stretch(self.timing.heartbeat / 2, 2) * rank)
+    }
+
+    /// Lifts the vote embargo at `end`, and campaigns unless a leader has been heard. openraft gives
+    /// the stored leader a new lease when it starts, and would wait an election timeout beyond it.
+    async fn lift_embargo(&self, end: Instant) {
+        // The core may start a little later than this task.
+        let lease_end = Instant::now() + self.timing.lease() + self.timing.heartbeat / 4;
+        tokio::time::sleep_until(end).await;
+        let status = self.status();
+        self.update_toggles();
+        let Some(pause) = self.campaign_pause(&status) else { return };
+        tokio::time::sleep_until(end.max(lease_end) + pause).await;
+        // openraft ignores the request during a leader's lease.
+        if self.status().term == status.term {
+            self.campaign().await;
+        }
     }
 
     /// Campaigns now, unless the vote embargo, a stalled disk or a stalled apply prevents it.
@@ -631,8 +649,7 @@ impl Group {
         let lift_embargo = async {
             self.await_planned_leader().await;
             if let Some(end) = embargo {
-                tokio::time::sleep_until(end).await;
-                self.update_toggles();
+                self.lift_embargo(end).await;
             }
         };
         let init_descriptor = async {

@@ -14,7 +14,7 @@ mod probe;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -196,10 +196,21 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let mut outgoing = Outgoing::new(prober.trim(input), to, self.notices.clone());
         let (mut first, mut accepts_entries) = (true, false);
         let (snapshots, acks) = (self.snapshots.clone(), self.acks.clone());
+        let in_flight = Arc::new(AtomicUsize::new(0));
+        let (requested, responded) = (in_flight.clone(), in_flight.clone());
+        // A full window polls no input. If that is reading the log, it holds a lock for which a purge
+        // waits, and the core with it. So a waiting notice never takes the last place.
+        let requests = stream::poll_fn(move |cx| {
+            match in_flight.load(Ordering::Relaxed) + 1 < APPENDS_IN_FLIGHT_MAX {
+                true => outgoing.poll_append(cx),
+                false => outgoing.poll_input(cx),
+            }
+        });
         // `ask` enqueues the request when called, so wire order equals stream order. `buffered`
         // yields responses in that order.
-        let responses = stream::poll_fn(move |cx| outgoing.poll_append(cx))
+        let responses = requests
             .map(move |request| {
+                requested.fetch_add(1, Ordering::Relaxed);
                 let (has_entries, acks) = (!request.entries.is_empty(), acks.clone());
                 let sent = acks.sending(to, request.vote.leader_id.term);
                 let last = last_sent(&request);
@@ -219,6 +230,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             })
             .buffered(APPENDS_IN_FLIGHT_MAX)
             .map(move |(response, has_entries, pause)| {
+                responded.fetch_sub(1, Ordering::Relaxed);
                 accepts_entries |= has_entries && matches!(response, Ok(Ok(_)));
                 let pause = if accepts_entries { Duration::ZERO } else { pause };
                 let response = match response {
@@ -238,11 +250,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let until_failure = stream::unfold(Some(responses), |responses| async move {
             let mut responses = responses?;
             let (response, pause) = responses.next().await?;
+            // The input is dropped before the pause, which releases that lock.
+            let rest = matches!(response, Ok(Ok(_))).then_some(responses);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            let continues = matches!(response, Ok(Ok(_)));
-            Some((response, continues.then_some(responses)))
+            Some((response, rest))
         });
         Box::pin(async move { Ok(until_failure.boxed()) })
     }

@@ -8,9 +8,9 @@
 //! membership in the log and that the replica still leads the same term. So changes run one at a
 //! time and never start from a joint configuration.
 //!
-//! Adding or removing one voter takes one entry. Replacing one uses a joint configuration and takes
-//! two. If the leader fails between them, the joint configuration remains until
-//! [`Group::finish_change`] ends it.
+//! A voter change takes one entry if every old majority overlaps every new one. Otherwise, as when
+//! one of three or five voters is replaced, it uses a joint configuration and takes two. If the
+//! leader fails between them, that remains until [`Group::finish_change`] ends it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

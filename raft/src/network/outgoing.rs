@@ -144,6 +144,17 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
 
     /// Returns the next append to send; `None` at the end of the stream.
     pub(super) fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Option<Append>> {
+        if let Poll::Ready(next) = self.poll_input(cx) {
+            return Poll::Ready(next);
+        }
+        let is_due = self.waiting.is_some()
+            && (self.notices.poll_release(self.to.node, cx)
+                || (self.timer.poll_unpin(cx).is_ready() && !Mutant::KeepsNotices.enabled()));
+        if is_due { Poll::Ready(self.send_waiting()) } else { Poll::Pending }
+    }
+
+    /// Like [`Outgoing::poll_append`], but a notice keeps waiting while the input is pending.
+    pub(super) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Option<Append>> {
         while let Poll::Ready(next) = self.input.poll_next_unpin(cx) {
             let Some(append) = next else { return Poll::Ready(self.send_waiting()) };
             if !self.may_delay() || (!append.entries.is_empty() && !self.may_hold(&append)) {
@@ -160,10 +171,7 @@ impl<S: Stream<Item = Append> + Unpin> Outgoing<S> {
                 self.timer.as_mut().reset(deadline);
             }
         }
-        let is_due = self.waiting.is_some()
-            && (self.notices.poll_release(self.to.node, cx)
-                || (self.timer.poll_unpin(cx).is_ready() && !Mutant::KeepsNotices.enabled()));
-        if is_due { Poll::Ready(self.send_waiting()) } else { Poll::Pending }
+        Poll::Pending
     }
 
     fn may_delay(&self) -> bool {

@@ -1,7 +1,6 @@
 //! Tests what late responses count for, and when a leader keeps quiet.
 
 use std::path::Path;
-use std::sync::atomic::AtomicUsize;
 
 use coracle_storage_env::exec::RealExec;
 use coracle_storage_env::fs::faulty::FaultyFs;
@@ -94,6 +93,18 @@ async fn late_response_keeps_its_stream_and_counts_from_its_request() {
     assert!(!acks.holds_lease(TERM));
     assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
     assert!(acks.confirms(TERM, between) && !acks.confirms(TERM + 1, before));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_notice_leaves_the_last_place_to_a_pending_read() {
+    let (mut network, follower) = client(ms(2_000), ms(500), false);
+    let entries = (5..).take(APPENDS_IN_FLIGHT_MAX - 1).map(|index| writes(index, 4));
+    let input = stream::iter(entries.chain([notice(11, 5)])).chain(stream::pending());
+    let mut responses = network.stream_append(input, RPCOption::new(TICK)).await.unwrap();
+    assert!(tokio::time::timeout(ms(1_000), responses.next()).await.is_err());
+    assert_eq!(follower.requests.load(Ordering::Relaxed), APPENDS_IN_FLIGHT_MAX - 1);
+    let all = responses.take(APPENDS_IN_FLIGHT_MAX).count();
+    assert_eq!(tokio::time::timeout(ms(5_000), all).await, Ok(APPENDS_IN_FLIGHT_MAX));
 }
 
 #[tokio::test(start_paused = true)]

@@ -30,6 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
+use coracle_raft::lease::Timing;
 use coracle_raft::raft_status::RaftRole;
 use coracle_raft::types::NodeId;
 use coracle_storage_env::fs::Fs;
@@ -212,6 +213,22 @@ async fn a_voter_that_restarts_keeps_the_lease_that_it_gave() {
         cluster.net.partitioned.lock().clear();
     }
     assert!(elected > 0, "no new leader was elected");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_followers_elect_soon_after_their_embargo() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let (led, _) = cluster.leader().expect("a leader");
+    for node in (1..=3).map(NodeId) {
+        cluster.stop(node).await;
+    }
+    for node in (1..=3).map(NodeId).filter(|node| *node != led) {
+        cluster.restart(node, 2).await;
+    }
+    let (since, timing) = (Instant::now(), Timing::default());
+    cluster.await_new_leader(led).await;
+    assert!(since.elapsed() < timing.lease() + timing.election_min, "{:?}", since.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
