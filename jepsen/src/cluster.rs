@@ -57,8 +57,10 @@ use clock::SimClock;
 use cpu::SimCpu;
 use exec::{DiskSpeed, Machine, SimDisk, SimExec};
 use failpoints::Failpoints;
-use net::{Down, LinkSpeed, SimNet};
+use net::{CLIENT_PORT, Down, LinkSpeed, PEER_PORT, SimNet};
 use stores::SlowStores;
+
+use crate::observer::{ObservedFs, Observer};
 
 /// Timeout for cleaning up a crashed node. Anything left stays in memory, without disk or network.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,6 +106,8 @@ pub struct SimCluster {
     pub net: SimNet,
     /// The failpoints of all nodes.
     pub failpoints: Failpoints,
+    /// The observer of all connections, logs and stores. It is idle until it is started.
+    pub observer: Observer,
     /// The object storage that all nodes share.
     pub buckets: Arc<MemoryBuckets>,
     /// Time of each machine's last power loss.
@@ -148,6 +152,7 @@ impl SimCluster {
     pub fn new(settings: Settings, seed: u64, trace: Trace) -> SimCluster {
         let mut rng = SeededRng::new(seed);
         let net = SimNet::new(rng.next_u64(), settings.link, trace.clone());
+        let observer = net.observer();
         let machines =
             (0..settings.nodes).map(|at| RefCell::new(MachineState::new(at, &settings, &mut rng)));
         let machines = machines.collect();
@@ -157,6 +162,7 @@ impl SimCluster {
             settings,
             net,
             failpoints,
+            observer,
             buckets,
             power_losses,
             mixes_timeouts,
@@ -226,12 +232,12 @@ impl SimCluster {
 
     /// Returns a machine's client address.
     pub fn client_address(&self, at: usize) -> String {
-        listen_address(at, 7400)
+        listen_address(at, CLIENT_PORT)
     }
 
     /// Returns a machine's peer address.
     pub fn peer_address(&self, at: usize) -> String {
-        listen_address(at, 7500)
+        listen_address(at, PEER_PORT)
     }
 
     /// Returns the node on a machine, if it is running.
@@ -289,7 +295,7 @@ impl SimCluster {
 
     /// Returns a builder for a client with its own host and random seed.
     pub fn client(&self, name: &str) -> Builder {
-        let seeds = (0..self.len()).map(|at| listen_address(at, 7400));
+        let seeds = (0..self.len()).map(|at| listen_address(at, CLIENT_PORT));
         let builder = Client::builder()
             .seeds(seeds)
             .name(name)
@@ -349,7 +355,8 @@ impl SimCluster {
             let _ = machine.files.remove_file(Path::new("/data/LEASE"));
         }
         machine.files.lie_about_sync(self.settings.lying_disks);
-        let fs = Arc::new(machine.files.clone());
+        let (files, observer) = (machine.files.clone(), self.observer.clone());
+        let fs = Arc::new(ObservedFs { files, machine: at, observer: observer.clone() });
         self.failpoints.clear_injected_errors(at);
         let stop_reason: Arc<Mutex<Option<String>>> = Arc::default();
         let (fatal, ended) = (stop_reason.clone(), stop_reason.clone());
@@ -374,9 +381,8 @@ impl SimCluster {
         let store_fatal = on_fatal.clone();
         let engines = MapEngines::new(fs.clone())
             .with_on_fatal(Arc::new(move |error| store_fatal(error.to_string())));
-        let coverage = self.failpoints.coverage.clone();
-        let engines =
-            SlowStores { engines: Arc::new(engines), coverage, disk: machine.disk.clone() };
+        let (coverage, disk) = (self.failpoints.coverage.clone(), machine.disk.clone());
+        let engines = SlowStores { engines: Arc::new(engines), coverage, disk, observer };
         let parts = NodeParts {
             config: config(at, self.settings.nodes, &machine),
             net: self.net.host(&machine.name),
@@ -479,12 +485,12 @@ fn listen_address(at: usize, port: u16) -> String {
 
 fn config(at: usize, nodes: usize, machine: &MachineState) -> Config {
     let [heartbeat, election_min, election_max] = machine.raft_ms;
-    let join: Vec<String> = (0..nodes).map(|at| listen_address(at, 7500)).collect();
+    let join: Vec<String> = (0..nodes).map(|at| listen_address(at, PEER_PORT)).collect();
     let set = [
         ("node.data_dir", "/data".to_owned()),
         ("node.zone", format!("z{}", at % 3)),
-        ("listen.client", listen_address(at, 7400)),
-        ("listen.peer", listen_address(at, 7500)),
+        ("listen.client", listen_address(at, CLIENT_PORT)),
+        ("listen.peer", listen_address(at, PEER_PORT)),
         ("listen.http", listen_address(at, 7600)),
         ("cluster.join", join.join(",")),
         ("raft.heartbeat_interval", format!("{heartbeat}ms")),

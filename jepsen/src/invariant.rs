@@ -1,5 +1,6 @@
 //! Samples the running nodes and checks the invariants that must hold in every run, in addition to
 //! the history checkers. Each invariant has its own file and keeps its own state.
+//! The rules that samples would miss are in `observer`.
 
 mod unique_replica_ids;
 mod monotonic_applied;
@@ -22,11 +23,10 @@ mod progress_is_in_order;
 pub mod replicas_agree;
 mod vote_embargo;
 mod terms_rise_with_the_log;
-mod no_deposed_reads;
+pub mod reads;
 
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::raft_status::{GroupStatus, RaftRole};
-use tokio::time::Instant;
 
 use crate::cluster::SimCluster;
 use committed_is_final::CommittedIsFinal;
@@ -39,7 +39,6 @@ use maps_agree::MapsAgree;
 use monotonic_applied::MonotonicApplied;
 use monotonic_epochs::MonotonicEpochs;
 use monotonic_terms::MonotonicTerms;
-use no_deposed_reads::NoDeposedReads;
 use no_replica_fails::NoReplicaFails;
 use one_arc_per_epoch::OneArcPerEpoch;
 use one_leader_per_term::OneLeaderPerTerm;
@@ -59,10 +58,6 @@ pub struct Sample {
     pub replica: u64,
     /// The machine's boot count; with the replica id it identifies the process.
     pub boot: u64,
-    /// The time of the sample.
-    pub now: Instant,
-    /// The earliest time at which the replica's last passed leadership check can have started.
-    pub passed_check_started: Option<Instant>,
     /// The Raft status.
     pub status: GroupStatus,
     /// The applied descriptor.
@@ -117,7 +112,6 @@ impl Default for Monitor {
                 Box::<ProgressIsInOrder>::default(),
                 Box::<VoteEmbargo>::default(),
                 Box::<TermsRiseWithTheLog>::default(),
-                Box::<NoDeposedReads>::default(),
             ],
             violations: Vec::new(),
             elections: OneLeaderPerTerm::default(),
@@ -162,8 +156,6 @@ impl Monitor {
                     shard,
                     replica: group.replica().0,
                     boot,
-                    now: Instant::now(),
-                    passed_check_started: cluster.failpoints.coverage.last_check(group.replica().0),
                     status,
                     descriptor: group.descriptor(),
                     clock: group.clock(),
@@ -213,14 +205,9 @@ impl Monitor {
 #[cfg(test)]
 mod tests {
     use coracle_raft::raft_status::Member;
-    use std::sync::LazyLock;
-    use std::time::Duration;
-
     use coracle_raft::types::{NodeId, Position, Role};
 
     use super::*;
-
-    static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
 
     fn at(term: u64, index: u64) -> Option<Position> {
         Some(Position { term, index })
@@ -237,8 +224,6 @@ mod tests {
             shard: 1,
             replica: 11,
             boot: 1,
-            now: *NOW,
-            passed_check_started: None,
             status: GroupStatus {
                 state: RaftRole::Leader,
                 term: 3,
@@ -329,24 +314,6 @@ mod tests {
             let found = violations(&[good(), bad]);
             assert!(found.iter().any(|one| one.contains(rule)), "{rule}: {found:?}");
         }
-    }
-
-    #[test]
-    fn deposed_leader_must_fail_leadership_checks() {
-        let at = |replica, term, now_ms, checked_ms: Option<u64>| {
-            let mut sample = good();
-            (sample.replica, sample.status.term, sample.status.leader_replica) =
-                (replica, term, Some(replica));
-            sample.now = *NOW + Duration::from_millis(now_ms);
-            sample.passed_check_started = checked_ms.map(|ms| *NOW + Duration::from_millis(ms));
-            sample
-        };
-        let checked = |ms| {
-            let samples = [at(11, 3, 0, Some(0)), at(12, 4, 50, None), at(11, 3, 100, Some(ms))];
-            violations(&samples).iter().any(|one| one.contains("a deposed leader"))
-        };
-        assert!(!checked(40), "before the other was elected");
-        assert!(checked(60));
     }
 
     #[test]

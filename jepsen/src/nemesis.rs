@@ -18,6 +18,8 @@ mod lost_responses;
 mod rollbacks;
 mod lagging_leader;
 mod scenarios;
+mod steps;
+mod duplicates;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,8 +72,10 @@ pub enum Fault {
     Sluggish,
     /// A disk is rolled back to an earlier state
     Copies,
-    /// Several faults are combined with worst-case timing
+    /// Faults are combined, and timed to the steps of the protocol
     Scenes,
+    /// Clients' writes arrive again, some of them very late
+    Duplicates,
     /// Leaderships are transferred
     Handovers,
     /// Read replicas are added and removed
@@ -219,7 +223,8 @@ impl<'a> Nemesis<'a> {
         let (transfers, initial_clock) = (injector("handovers"), injector("first clock"));
         let (slow_nodes, rollbacks, connections) =
             (injector("sluggish"), injector("copies"), injector("crowds"));
-        let slowness = injector("slowness");
+        let (slowness, steps, duplicates) =
+            (injector("slowness"), injector("steps"), injector("duplicates"));
         tokio::join!(
             biased;
             crashes.crash_nodes(end),
@@ -240,6 +245,8 @@ impl<'a> Nemesis<'a> {
             rollbacks.roll_back_disk(end),
             connections.exhaust_connections(end),
             slowness.stay_slow(end),
+            steps.strike_at_steps(end),
+            duplicates.duplicate_requests(end),
         );
     }
 

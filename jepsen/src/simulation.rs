@@ -165,6 +165,7 @@ impl Run {
                 let loses_majority = in_faults || disaster == Some(Disaster::Majority);
                 if loses_majority && self.violations.is_empty() {
                     let (cluster, trace) = (&self.cluster, &self.trace);
+                    cluster.observer.stop();
                     let recovered =
                         majority::destroy_and_recover(cluster, self.seed, trace, in_faults).await;
                     self.violations.extend(recovered.err());
@@ -291,6 +292,7 @@ impl Run {
             finished = inject => finished,
             () = sample => unreachable!("the sampling loop never ends"),
             () = reclaim => unreachable!("the reclaim loop never ends"),
+            () = self.probe_reads() => unreachable!("the reads never end"),
         };
         if !finished {
             self.violations.push("every call ends within its timeout: clients hang".to_owned());
@@ -308,6 +310,7 @@ impl Run {
         self.violations.extend(unexplained.map(|violation| violation.to_string()));
         self.violations.extend(self.sides.iter().flat_map(|side| side.check()));
         self.violations.extend(self.monitor.borrow().violations().iter().cloned());
+        self.violations.extend(self.cluster.observer.violations());
         if self.slowness.is_some() {
             self.violations.extend(progress::check(&history, self.clients));
         }

@@ -29,6 +29,13 @@ use pipe::{Connection, EndState, Pull, Push};
 use regions::Regions;
 use tokio::sync::{mpsc, watch};
 
+use crate::observer::Observer;
+
+/// The port of every node's client listener.
+pub(super) const CLIENT_PORT: u16 = 7400;
+/// The port of every node's peer listener.
+pub(super) const PEER_PORT: u16 = 7500;
+
 /// How a host goes down.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Down {
@@ -77,6 +84,7 @@ struct NetState {
     connections: BTreeMap<u64, Connection>,
     last_connection_id: u64,
     stats: NetStats,
+    observer: Observer,
 }
 
 impl SimNet {
@@ -98,8 +106,14 @@ impl SimNet {
             connections: BTreeMap::new(),
             last_connection_id: 0,
             stats: NetStats::default(),
+            observer: Observer::default(),
         };
         SimNet { state: Arc::new(Mutex::new(state)), changes: Arc::new(watch::Sender::new(0)) }
+    }
+
+    /// Returns the observer of the connections.
+    pub(super) fn observer(&self) -> Observer {
+        self.state.lock().observer.clone()
     }
 
     /// Blocks traffic in one direction until it is healed.
@@ -236,6 +250,9 @@ impl SimNet {
         let inbound = &connection.directions[1 - side];
         let (is_blocked, link) = (state.blocked.contains(inbound), state.limits.get_mut(inbound));
         let (pulled, woken) = connection.pull(side, capacity, is_blocked, link, context);
+        if let (Pull::Bytes(bytes, _), Some(wire)) = (&pulled, &mut connection.wire) {
+            wire.received(side, bytes.len());
+        }
         if let Pull::Bytes(_, true) = &pulled {
             // Trace neither sizes nor read counts: a change in the length of a message alone
             // should not change the hash.
@@ -261,6 +278,9 @@ impl SimNet {
         let bytes = state.limits.get(outbound).map_or(data.len(), |link| link.accepts(data.len()));
         let (pushed, woken) =
             connection.push(side, &data[..bytes], slowdown, is_reachable, is_off, context);
+        if let (Push::Accepted(bytes), Some(wire)) = (&pushed, &mut connection.wire) {
+            wire.sent(side, &data[..*bytes]);
+        }
         if let Some(waker) = woken {
             waker.wake();
         }

@@ -1,9 +1,10 @@
 //! Wraps the map engine so that checkpoints and compactions take time: they suspend before and
-//! after the work. Also makes some cached lookups miss, and records the stores' situations.
+//! after the work. Also makes some cached lookups miss, records the stores' situations, and shows
+//! each applied batch to the observer.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use coracle_storage_env::Fs;
 
 use super::exec::SimDisk;
 use super::long_jobs::suspend;
+use crate::observer::{Observer, StoreChanges};
 
 /// One in this many cached lookups misses, as if its block had just been evicted. Rare, because a
 /// miss in an inline batch discards the dedup cache, and the next writes then cannot be inline.
@@ -28,6 +30,7 @@ pub(super) struct SlowStores {
     /// Situation coverage, notified of writes, flushes and checkpoints.
     pub(super) coverage: Coverage,
     pub(super) disk: SimDisk,
+    pub(super) observer: Observer,
 }
 
 impl Engines for SlowStores {
@@ -38,6 +41,8 @@ impl Engines for SlowStores {
             dir: dir.to_path_buf(),
             coverage: self.coverage.clone(),
             disk: self.disk.clone(),
+            observer: self.observer.clone(),
+            has_applied: AtomicBool::new(false),
             busy: AtomicU64::new(0),
             lookups: AtomicU64::new(0),
         }))
@@ -70,6 +75,9 @@ struct SlowStore {
     dir: PathBuf,
     coverage: Coverage,
     disk: SimDisk,
+    observer: Observer,
+    /// Whether it has applied a batch since it was opened.
+    has_applied: AtomicBool,
     /// Number of checkpoints and compactions in progress.
     busy: AtomicU64,
     /// Number of cached lookups so far.
@@ -77,6 +85,13 @@ struct SlowStore {
 }
 
 impl SlowStore {
+    fn report(&self, changes: Option<StoreChanges>) {
+        if let Some(changes) = changes {
+            let is_first = !self.has_applied.swap(true, Ordering::Relaxed);
+            self.observer.applied(&self.engine, &changes, is_first);
+        }
+    }
+
     fn record_if_results_are_queued(&self, situation: Situation) {
         if self.engines.has_queued_results(&self.dir) {
             self.coverage.record(situation);
@@ -127,7 +142,8 @@ impl Engine for SlowStore {
         if self.busy.load(Ordering::Relaxed) > 0 {
             self.coverage.record(Situation::WrittenWhileCopied);
         }
-        self.engine.write(batch)
+        let changes = self.observer.changes(&batch);
+        self.engine.write(batch).map(|()| self.report(changes))
     }
 
     fn try_write(
@@ -137,11 +153,13 @@ impl Engine for SlowStore {
     ) -> Result<WriteAttempt, Error> {
         // A client's write stores a new result; a raised ceiling does not.
         let has_write = batch.ops.iter().any(|op| matches!(op, BatchOp::PutNew(..)));
+        let changes = self.observer.changes(&batch);
         let attempt = match self.busy.load(Ordering::Relaxed) {
             0 if !self.disk.stores_hang() => self.engine.try_write(batch, accepted)?,
             // RocksDB refuses too.
             _ => WriteAttempt::WouldBlock(batch),
         };
+        self.report(changes.filter(|_| matches!(attempt, WriteAttempt::Written)));
         if has_write {
             self.coverage.record(match attempt {
                 WriteAttempt::Written => Situation::AppliedInline,

@@ -98,7 +98,7 @@ impl Injector<'_> {
     }
 
     /// Kills the node on a machine in a random way.
-    fn kill(&self, at: usize) {
+    pub(super) fn kill(&self, at: usize) {
         let loss = self.draw_loss();
         // Peers get no reset after a power loss, or if the link fails with the process.
         let sends_reset = loss == Loss::Nothing && !self.one_in(3);

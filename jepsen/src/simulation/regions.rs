@@ -94,6 +94,7 @@ pub(super) async fn execute(run: &mut Run, world: World) {
         biased;
         result = story.tell() => result,
         violation = story.sample() => Err(violation),
+        () = story.run.probe_reads() => unreachable!("the reads never end"),
     };
     let counts = story.counts.take();
     drop(story);

@@ -19,7 +19,7 @@ use super::scaling;
 use super::side_workload::{self, SideWorkload};
 use crate::cluster::SimCluster;
 use crate::disaster::{Disaster, composed};
-use crate::invariant::Monitor;
+use crate::invariant::{Monitor, reads};
 use crate::nemesis::{Fault, Mix, Slowness};
 use crate::progress::{PATIENCE, Patient};
 
@@ -103,6 +103,9 @@ impl Run {
             sides.iter().map(|side| side.name).collect::<Vec<_>>().join(", ")
         ));
         let cluster = SimCluster::new(settings, rng::of(seed, "cluster").next_u64(), trace.clone());
+        if options.params.disaster != Some(Disaster::Composed) {
+            cluster.observer.start();
+        }
         if options.params.mixed_timeouts && world.is_none() {
             cluster.mix_timeouts();
         }
@@ -125,6 +128,15 @@ impl Run {
             violations: Vec::new(),
             faults: BTreeMap::new(),
         }
+    }
+
+    /// Reads from the replicas for the observer, until it is dropped. A run that promises progress
+    /// gets only reads on leaders.
+    pub(super) async fn probe_reads(&self) {
+        let versions = self.mix.0.iter().any(|fault| !fault.is_work());
+        let followers = versions && draw::reads_on_followers(self.seed);
+        let extent = reads::Extent { followers, versions };
+        reads::probe(&self.cluster, extent, rng::of(self.seed, "probes")).await;
     }
 
     /// Creates a client of the register workload.

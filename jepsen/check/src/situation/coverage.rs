@@ -56,11 +56,6 @@ impl Coverage {
         self.0.lock().tracker.last_ack.get(&shard).copied()
     }
 
-    /// Returns the earliest possible start of a replica's last passed leadership check.
-    pub fn last_check(&self, replica: u64) -> Option<Instant> {
-        self.0.lock().tracker.last_check.get(&replica).copied()
-    }
-
     /// Records a node's crash and returns its work in progress.
     pub fn record_crash(&self, node: usize) -> Unfinished {
         self.0.lock().tracker.record_crash(node)

@@ -2,16 +2,11 @@
 //! runtime's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use coracle_storage_env::Failpoint;
 use tokio::time::Instant;
 
 use super::Situation;
-
-/// Age at which a leadership check that has not passed counts as failed, which no failpoint
-/// reports. Above the longest lease plus two delays at failpoints.
-const CHECK_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A node's work in progress when it crashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,10 +32,6 @@ pub(super) struct Tracker {
     /// The shard of every replica that ever led.
     shard_of: BTreeMap<u64, u64>,
     pub(super) last_ack: BTreeMap<u64, Instant>,
-    /// Start times of each replica's leadership checks that may still pass, oldest first.
-    open_checks: BTreeMap<u64, Vec<Instant>>,
-    /// The earliest time at which each replica's last passed leadership check can have started.
-    pub(super) last_check: BTreeMap<u64, Instant>,
 }
 
 /// The tracked state of one node process.
@@ -99,30 +90,12 @@ impl Tracker {
             Failpoint::Thawed if self.frozen.remove(&subject) => {
                 return Some(Situation::CancelledWhenFrozen);
             }
-            Failpoint::ReadChecked => self.pass_check(subject),
             Failpoint::ReadAsked => {
-                self.start_check(subject, Instant::now());
                 return self.is_deposed(subject).then_some(Situation::DeposedLeaderIsAsked);
             }
             _ => {}
         }
         None
-    }
-
-    fn start_check(&mut self, replica: u64, now: Instant) {
-        let open = self.open_checks.entry(replica).or_default();
-        open.retain(|started| now - *started <= CHECK_AGE_MAX);
-        open.push(now);
-    }
-
-    /// Records a passed check. Checks overlap and failpoints do not identify them, so it assumes
-    /// the oldest start, and keeps that start for the checks that remain open.
-    fn pass_check(&mut self, replica: u64) {
-        let open = self.open_checks.entry(replica).or_default();
-        if let Some(oldest) = open.first() {
-            self.last_check.insert(replica, *oldest);
-        }
-        open.pop();
     }
 
     pub(super) fn record_leader(&mut self, shard: u64, term: u64, replica: u64) {
@@ -208,20 +181,6 @@ mod tests {
         tracker.record_hit(0, Failpoint::Applied, 7);
         let situation = tracker.record_hit(0, Failpoint::SnapshotInstalled, 7);
         assert_eq!(situation, Some(Situation::SnapshotBehindThePurge));
-    }
-
-    #[test]
-    fn passed_check_counts_from_its_earliest_possible_start() {
-        let (mut tracker, first) = (Tracker::default(), Instant::now());
-        let second = first + Duration::from_millis(100);
-        tracker.start_check(11, first);
-        tracker.start_check(11, second);
-        tracker.pass_check(11);
-        assert_eq!(tracker.last_check[&11], first, "either check may have passed");
-        let later = second + CHECK_AGE_MAX;
-        tracker.start_check(11, later);
-        tracker.pass_check(11);
-        assert_eq!(tracker.last_check[&11], later, "the other check has failed");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::pipe::{Connection, Pipe};
 use super::stream::SimStream;
-use super::{NetState, SimNet};
+use super::{CLIENT_PORT, NetState, PEER_PORT, SimNet};
 
 /// One host's handle to the network. Implements the `Net` traits of server and client.
 pub struct SimHost {
@@ -161,7 +161,11 @@ impl NetState {
                 delays_ms[side as usize],
             )
         };
-        let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)]);
+        let wire = match address.rsplit(':').next().and_then(|port| port.parse().ok()) {
+            Some(port @ (CLIENT_PORT | PEER_PORT)) => self.observer.wire(port == PEER_PORT),
+            _ => None,
+        };
+        let connection = Connection::new([from.to_owned(), owner], [pipe(0), pipe(1)], wire);
         self.connections.insert(id, connection);
         self.stats.connections += 1;
         self.trace.detail(format_args!("connection {id}: from {from} to {address}"));

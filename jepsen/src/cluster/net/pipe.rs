@@ -10,6 +10,7 @@ use coracle_storage_env::fs::faulty::SeededRng;
 use tokio::time::Instant;
 
 use super::limit::{LimitedLink, Segment};
+use crate::observer::Wire;
 
 /// Limit on in-flight bytes per direction, like socket buffers. Beyond it the sender waits.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
@@ -152,12 +153,14 @@ pub(super) struct Connection {
     pub(super) directions: [(String, String); 2],
     pub(super) ends: [EndState; 2],
     pub(super) pipes: [Pipe; 2],
+    /// The decoder of its bytes, if it is observed.
+    pub(super) wire: Option<Wire>,
 }
 
 impl Connection {
-    pub(super) fn new(hosts: [String; 2], pipes: [Pipe; 2]) -> Connection {
+    pub(super) fn new(hosts: [String; 2], pipes: [Pipe; 2], wire: Option<Wire>) -> Connection {
         let directions = [0, 1].map(|side| (hosts[side].clone(), hosts[1 - side].clone()));
-        Connection { hosts, directions, ends: [EndState::Open; 2], pipes }
+        Connection { hosts, directions, ends: [EndState::Open; 2], pipes, wire }
     }
 
     /// Returns whether both ends are closed or dead.

@@ -1,0 +1,148 @@
+//! Delivers copies of the clients' writes, of every outcome and age, like a proxy that repeats
+//! requests. They go to any node, so most are forwarded. The observer checks results and answers.
+//!
+//! A run is far shorter than the retention of results, and its clients soon give theirs up. So this
+//! fault also sends writes of its own, which change no key, under ids that are never given up. Half
+//! of those are so old that their results are evicted during the run.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coracle_client::net::{Net, Stream};
+use coracle_proto::v1::kv_service_client::KvServiceClient;
+use coracle_proto::v1::{self, PipelineRequest, PipelineRequests};
+use coracle_server_base::clock::Clock;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, timeout};
+use tonic::codegen::Service;
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use super::{Fault, Injector};
+use crate::cluster::net::SimHost;
+use crate::observer::{Fate, RESULT_AGE_MS, for_any_node};
+
+/// Timeout of one message of requests.
+const TIMEOUT: Duration = Duration::from_millis(400);
+/// Requests per message, at most.
+const REQUESTS_MAX: u64 = 4;
+/// The newest requests of a fate, which their clients may not have given up yet.
+const RECENT: u64 = 8;
+/// The longest time that an old id has left until its result may be evicted.
+const REMAINING_MS_MAX: u64 = 6_000;
+
+const FATES: [(Fate, &str); 4] = [
+    (Fate::Applied, "copy of an applied write"),
+    (Fate::Failed, "copy of a failed condition"),
+    (Fate::Refused, "copy of a refused write"),
+    (Fate::Unknown, "copy of an unknown write"),
+];
+
+impl Injector<'_> {
+    /// Delivers copies until `end`.
+    pub(super) async fn duplicate_requests(&self, end: Instant) {
+        if !self.mix.has(Fault::Duplicates) {
+            return;
+        }
+        let channels: Vec<Channel> = (0..self.cluster.len()).map(|at| self.channel(at)).collect();
+        let mut own: Vec<PipelineRequest> = Vec::new();
+        while self.pause(20, 300, end).await {
+            let mut requests = Vec::new();
+            for id in 1..=1 + self.below(REQUESTS_MAX) {
+                let request = match self.below(8) {
+                    0 => {
+                        own.push(self.own_write());
+                        own.last().cloned()
+                    }
+                    1..=2 => own.get(self.below(own.len().max(1) as u64) as usize).cloned(),
+                    _ => self.copy(),
+                };
+                let timeout_ms = TIMEOUT.as_millis() as u64;
+                requests.extend(request.map(|it| PipelineRequest { id, timeout_ms, ..it }));
+            }
+            // Nodes may be down or refuse; the observer sees the answers that there are.
+            let _ = timeout(TIMEOUT, send(channels[self.any_node()].clone(), requests)).await;
+        }
+    }
+
+    fn copy(&self) -> Option<PipelineRequest> {
+        let map = self.cluster.node(self.any_node())?.map()?;
+        let (fate, name) = FATES[self.below(FATES.len() as u64) as usize];
+        let mut request = self.cluster.observer.pick_request(fate, &map, |count| {
+            let among = if self.one_in(2) { RECENT.min(count as u64) } else { count as u64 };
+            count - 1 - self.below(among) as usize
+        })?;
+        if !self.one_in(4) {
+            for_any_node(&mut request);
+        }
+        self.count(name);
+        Some(request)
+    }
+
+    /// Returns a new client's write that only checks a key which never exists.
+    fn own_write(&self) -> PipelineRequest {
+        let clock = self.cluster.clock(0);
+        let mut birth = clock.now_ms().saturating_add_signed(-clock.error_ms());
+        if self.one_in(2) {
+            self.count("write near the end of its retention");
+            birth -= RESULT_AGE_MS - self.below(REMAINING_MS_MAX);
+        }
+        let client = 1 + self.below(u64::MAX - 1);
+        let condition = match self.one_in(2) {
+            true => v1::condition::Kind::IfAbsent(true),
+            false => v1::condition::Kind::IfVersion(1),
+        };
+        let write = v1::WriteRequest {
+            operations: vec![v1::Operation {
+                key: format!("absent-{client}").into(),
+                condition: Some(v1::Condition { kind: Some(condition) }),
+                kind: Some(v1::operation::Kind::Check(v1::CheckOperation {})),
+            }],
+            request_id: Some(v1::RequestId { client, sequence: 1, birth, lowest_unanswered: 1 }),
+            ..Default::default()
+        };
+        let operation = Some(v1::pipeline_request::Operation::Write(write));
+        PipelineRequest { operation, ..Default::default() }
+    }
+
+    fn channel(&self, at: usize) -> Channel {
+        let (host, address) = (self.cluster.net.host("proxy"), self.cluster.client_address(at));
+        let endpoint = Endpoint::from_shared(format!("http://{address}"));
+        let endpoint = endpoint.expect("a node's address is a valid authority");
+        endpoint.connect_with_connector_lazy(Connector { host, address })
+    }
+}
+
+/// Sends one message on a new pipeline, and waits for its answers.
+async fn send(channel: Channel, requests: Vec<PipelineRequest>) -> Option<()> {
+    let mut unanswered = requests.len();
+    let messages = stream::iter([PipelineRequests { requests }]);
+    let mut answers = KvServiceClient::new(channel).pipeline(messages).await.ok()?.into_inner();
+    while unanswered > 0 {
+        unanswered -= answers.next().await?.ok()?.responses.len();
+    }
+    Some(())
+}
+
+/// Opens connections to one node over the simulated network.
+struct Connector {
+    host: Arc<SimHost>,
+    address: String,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Box<dyn Stream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        Net::connect(&*self.host, &self.address).map(|stream| stream.map(TokioIo::new)).boxed()
+    }
+}
