@@ -5,10 +5,8 @@
 //! the code that it breaks. `mutants --only NAME` searches for it, and `sim --mutant NAME --seed N
 //! --trace` shows one run.
 //!
-//! The hardest mutants depend on specific faults. `acknowledges-before-sync` needs a power loss on
-//! all nodes just after an acknowledgement, and virtual time between a batch's write and its sync.
-//! `lease-too-long` needs clients that keep reading from a partitioned leader while others write to
-//! its successor.
+//! The observer detects most mutants of leases, syncs and request ids when they first act. Others
+//! depend on specific faults.
 //! `no-embargo` rarely causes a stale read, so the monitor looks for the early vote itself.
 //! `forgets-truncations` needs a restart after a truncation, and shows only as a damaged log.
 //! `ignores-ceilings` needs reads at future versions just before a transfer to a node whose clock

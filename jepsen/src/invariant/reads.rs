@@ -65,7 +65,8 @@ pub async fn probe(cluster: &SimCluster, extent: Extent, mut rng: SeededRng) {
             for group in host.iter().flat_map(|host| host.groups()) {
                 let (shard, replica, leads) = (group.shard().0, group.replica().0, group.leads());
                 let is_free = only.map_or(!busy.contains(&replica), |only| only == shard);
-                if !is_free || !(leads || extent.followers) {
+                let may_ask = is_free && (leads || extent.followers);
+                if !may_ask {
                     continue;
                 }
                 if extent.versions && leads && shard != 0 && rng.one_in(ASKED_ONE_IN) {

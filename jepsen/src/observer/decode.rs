@@ -69,8 +69,3 @@ pub(super) fn sides(bytes: &mut &[u8]) -> Option<Sides> {
     };
     (0..count).map(|_| side()).collect()
 }
-
-/// Returns whether most of `voters` count.
-pub(super) fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(u64) -> bool) -> bool {
-    2 * voters.iter().filter(|voter| counts(**voter)).count() > voters.len()
-}

@@ -6,15 +6,16 @@
 //! snapshot, so only entries beyond the highest applied index are checked.
 //!
 //! Writes are acknowledged after they are applied, so the rule for the first apply covers them. The
-//! entry was committed under the applied membership or the next, and these share a set of voters.
-//! What is applied anywhere is committed, so every later read index covers it.
+//! entry was committed under the applied membership or the next. These share a set of voters, or
+//! differ by one voter, so at least half of one applied set have the entry. What is applied anywhere
+//! is committed, so every later read index covers it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_raft::types::Position;
 use coracle_storage::state::{Engine, MetaName};
 
-use super::decode::{self, Applied, Sides, is_majority};
+use super::decode::{self, Applied, Sides};
 use super::{Checked, ReadStart};
 
 /// A record of a replica's log.
@@ -94,7 +95,9 @@ impl Durability {
         let record = decode::meta(store, MetaName::MEMBERSHIP).unwrap_or_default();
         let mut bytes = &record[..];
         let sides = decode::log_id(&mut bytes).and_then(|_| decode::sides(&mut bytes));
-        let has_entry = |voters: &BTreeSet<u64>| is_majority(voters, |it| self.has(it, last));
+        let has_entry = |voters: &BTreeSet<u64>| {
+            2 * voters.iter().filter(|it| self.has(**it, last)).count() >= voters.len()
+        };
         if sides.iter().flatten().any(has_entry) {
             return Ok(());
         }

@@ -8,15 +8,15 @@
 //! may start once the leader has asked for a transfer or its successor has sent a message.
 //!
 //! **Votes.** A replica's lease begins after the request entered the network, and it decides on a
-//! vote before that vote enters the network. So the rule sees less than the real distance between
-//! the two only if the vote was early. A transfer or a successor releases the replica.
+//! vote before that vote enters the network. So the time that the rule sees between the two is at
+//! least the real one. A transfer or a successor releases the replica.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::decode::{Sides, is_majority};
+use super::decode::Sides;
 use super::{Checked, ReadStart};
 
 /// A follower's acknowledgement of a leader's request.
@@ -98,7 +98,10 @@ impl Leases {
         let is_bound = |voter: u64| {
             voter == leader || self.counted.get(&(voter, term)).is_some_and(|end| start.at <= *end)
         };
-        match sides.iter().find(|voters| !is_majority(voters, is_bound)) {
+        match sides
+            .iter()
+            .find(|voters| 2 * voters.iter().filter(|it| is_bound(**it)).count() <= voters.len())
+        {
             Some(voters) => Err((
                 "a leader serves reads only while a majority is bound to it",
                 format!("{}, with the voters {voters:?}", who()),

@@ -27,8 +27,27 @@ fn many_seeds_pass() {
     assert!(output.status.success(), "{}", text(&output));
     // Seeds without faults would pass trivially.
     let summary = text(&output);
-    for happened in ["crash of", "crash point", "isolated", "clock jump", "disk stall", "reset"] {
+    let random = ["crash of", "crash point", "isolated", "clock jump", "disk stall", "reset"];
+    let aimed = ["fault of the leader", "fault after an election", "copy of a failed condition"];
+    for happened in random.into_iter().chain(aimed) {
         assert!(summary.contains(happened), "no seed injected {happened:?}:\n{summary}");
+    }
+}
+
+/// Without faults that break something, clients see little or nothing of these mutants. The seed
+/// needs only transfers and duplicates in its mix.
+#[test]
+fn broken_rules_are_found_without_harm() {
+    for (mutant, rule) in [
+        ("forgets-votes", "a vote is synced before it counts"),
+        ("acknowledges-before-sync", "a follower acknowledges only synced entries"),
+        ("skips-read-index", "a leader serves no read after a transfer or an election"),
+        ("forgets-request-ids", "a request id has one result"),
+    ] {
+        let small =
+            ["--seed", "3", "--seconds", "5", "--nodes", "3", "--clients", "1", "--shards", "1"];
+        let text = text(&sim(&[&small[..], &["--without", BREAKING, "--mutant", mutant]].concat()));
+        assert!(text.contains(rule), "{mutant} does not violate {rule:?}:\n{text}");
     }
 }
 
