@@ -5,6 +5,7 @@
 //! even within one microsecond.
 
 pub mod calls;
+pub mod model;
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};

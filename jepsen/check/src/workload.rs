@@ -7,7 +7,7 @@ pub mod counter;
 pub mod bank;
 pub mod list;
 pub mod session;
-pub mod scan;
+pub mod model;
 pub mod expiry;
 pub mod range;
 pub mod feed;

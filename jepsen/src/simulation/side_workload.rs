@@ -1,6 +1,6 @@
-//! Picks and runs a seed's side workload, concurrently with the registers: counters, atomic
-//! batches, lists, sets, scans, delete-ranges or expiring keys, or in a quarter of the seeds one of
-//! the change feed. Each has its own keyspace and checker.
+//! Picks and runs a seed's side workloads, concurrently with the registers. One checks every
+//! operation against a model. The other has counters, atomic batches, lists, sets, delete-ranges or
+//! expiring keys, or in a quarter of the seeds the change feed. Each has its own keyspace.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use coracle_client::{Builder, Client, Error};
 use coracle_jepsen_check::history::calls::{CallEnd, Calls};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::workload::{
-    Actor, Workload, append, bank, cached, counter, expiry, feed, list, queue, range, scan, set,
+    Actor, Workload, append, bank, cached, counter, expiry, feed, list, model, queue, range, set,
     snapshot, subscription, ticket, transfer,
 };
 use futures_util::future::BoxFuture;
@@ -41,7 +41,7 @@ pub(super) struct SideWorkload {
     pub(super) count: Box<dyn Fn(CallEnd) -> u64>,
 }
 
-/// Draws a seed's workload, unless one is `named`.
+/// Draws a seed's workloads, unless one is `named`.
 pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> {
     // The feed's workloads cost the most, so they are rare. They take turns, so that any 32
     // consecutive seeds run each. Watches have the most defects to find.
@@ -60,7 +60,9 @@ pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> 
         FeedWorkload::Queue => of::<queue::Queues>(),
         FeedWorkload::Subscription => of::<subscription::Subscriptions>(),
     });
-    vec![of_feed.unwrap_or_else(|| draw_basic(seed))]
+    let mut sides = vec![of_feed.unwrap_or_else(|| draw_basic(seed))];
+    sides.extend(named.is_none().then(of::<model::Model>));
+    sides
 }
 
 /// Returns a workload of transactions. Unless one is `named`, they take turns.
@@ -89,7 +91,6 @@ fn draw_basic(seed: u64) -> SideWorkload {
         of::<bank::Bank>,
         of::<list::List>,
         of::<set::Set>,
-        of::<scan::Scan>,
         of::<expiry::Expiry>,
         of::<range::Range>,
     ];

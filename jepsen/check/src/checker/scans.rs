@@ -95,7 +95,7 @@ impl ScanVerdict {
     }
 }
 
-/// An operation in a history of writes and scans.
+/// An operation in a stored history of the workload `scan`, which releases up to 0.3.0 ran.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ScanOp {

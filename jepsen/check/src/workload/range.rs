@@ -31,7 +31,7 @@ impl Workload for Range {
             let range = actor.rng.below(RANGES);
             if actor.number == 1 {
                 match actor.rng.one_in(3) {
-                    true => clear(&keyspace, &calls, range).await,
+                    true => clear(&keyspace, &calls, range, actor.rng.one_in(3)).await,
                     // A failed read observes nothing, so it is not recorded.
                     false => drop(read(&keyspace, &calls, actor.number, range).await),
                 }
@@ -60,13 +60,19 @@ impl Workload for Range {
 }
 
 /// Deletes a range, and records when the first response confirmed the fence: later writes survive.
-async fn clear(keyspace: &Keyspace, calls: &Calls<RangeOp>, range: u64) {
+/// If it `resumes`, each response's token begins a new call.
+async fn clear(keyspace: &Keyspace, calls: &Calls<RangeOp>, range: u64, resumes: bool) {
     let (began, mut fixed_us) = (calls.now_us(), None);
-    let deleted = keyspace.delete_range(..).prefix(format!("{range}/")).step_keys(STEP_KEYS);
-    let mut steps = deleted.stream();
+    let delete = || keyspace.delete_range(..).prefix(format!("{range}/")).step_keys(STEP_KEYS);
+    let mut steps = delete().stream();
     let end = loop {
         match steps.try_next().await {
-            Ok(Some(_)) => fixed_us = fixed_us.or_else(|| Some(calls.now_us())),
+            Ok(Some(progress)) => {
+                fixed_us = fixed_us.or_else(|| Some(calls.now_us()));
+                if resumes && !progress.done {
+                    steps = delete().resume(progress.resume_token).stream();
+                }
+            }
             Ok(None) => break CallEnd::Ok,
             // The range may be partly deleted.
             Err(_) => break CallEnd::Unknown,
