@@ -152,7 +152,8 @@ impl Engine for SlowStore {
         accepted: &mut dyn FnMut(&Batch),
     ) -> Result<WriteAttempt, Error> {
         // A client's write stores a new result; a raised ceiling does not.
-        let has_write = batch.ops.iter().any(|op| matches!(op, BatchOp::PutNew(..)));
+        let stores_result = |op: &BatchOp| matches!(op, BatchOp::Result(it) if it.values.is_some());
+        let has_write = batch.ops.iter().any(stores_result);
         let changes = self.observer.changes(&batch);
         let attempt = match self.busy.load(Ordering::Relaxed) {
             0 if !self.disk.stores_hang() => self.engine.try_write(batch, accepted)?,

@@ -50,6 +50,14 @@ impl StoreChanges {
                 BatchOp::Put(key, value) | BatchOp::PutNew(key, value) => (&key[..], Some(value)),
                 BatchOp::Delete(key) => (&key[..], None),
                 BatchOp::DeleteRange(..) => continue,
+                BatchOp::Result(op) => {
+                    let id = (op.client, op.sequence, op.created);
+                    match &op.values {
+                        Some([result, _]) => changes.results.push((id, result.clone())),
+                        None => changes.may_lose_results = true,
+                    }
+                    continue;
+                }
             };
             if key[0] > Kind::Watermark as u8 {
                 continue;
