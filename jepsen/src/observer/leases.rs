@@ -9,7 +9,7 @@
 //!
 //! **Votes.** A replica's lease begins after the request entered the network, and it decides on a
 //! vote before that vote enters the network. So the time that the rule sees between the two is at
-//! least the real one. A transfer or a successor releases the replica.
+//! least the real one. A transfer, a successor or the leader's own campaign releases the replica.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub(super) struct Ack {
 
 #[derive(Default)]
 pub(super) struct Leases {
-    /// By shard: the newest term whose leader has sent a message.
-    newest_terms: BTreeMap<u64, u64>,
+    /// By shard: the newest term whose leader has sent a message, and that leader.
+    newest_terms: BTreeMap<u64, (u64, u64)>,
     /// By shard: the newest term whose leader has a successor or has asked for one.
     ended_terms: BTreeMap<u64, u64>,
     /// By follower: the newest term that it has acknowledged, and the end of that promise.
@@ -44,10 +44,21 @@ pub(super) struct Leases {
 
 impl Leases {
     /// Notes a leader's message, and returns whether it is the first of a new term.
-    pub(super) fn lead(&mut self, shard: u64, term: u64) -> bool {
+    pub(super) fn lead(&mut self, shard: u64, vote @ (term, _): (u64, u64)) -> bool {
         self.end_term(shard, term.saturating_sub(1));
         let newest = self.newest_terms.entry(shard).or_default();
-        std::mem::replace(newest, term.max(*newest)) < term
+        std::mem::replace(newest, vote.max(*newest)).0 < term
+    }
+
+    /// Checks a request for votes. A leader that makes one has left its term.
+    pub(super) fn campaign(&mut self, shard: u64, (term, candidate): (u64, u64)) -> Checked {
+        if let Some(&(led, leader)) = self.newest_terms.get(&shard)
+            && leader == candidate
+            && led < term
+        {
+            self.end_term(shard, led);
+        }
+        self.check_vote(shard, candidate, term)
     }
 
     pub(super) fn end_term(&mut self, shard: u64, term: u64) {
@@ -125,15 +136,15 @@ mod tests {
             leases.check_read(ReadStart { shard: 1, at, applied: 0, ended_term }, 11, 3, &sides)
         };
         let voters = [11, 12, 13];
-        assert!(leases.lead(1, 3) && !leases.lead(1, 3));
+        assert!(leases.lead(1, (3, 11)) && !leases.lead(1, (3, 11)));
         leases.promise(ack);
         assert!(reads(&leases, 0, &[voters]).is_err(), "the acknowledgement has not arrived");
         leases.count(ack);
         assert!(reads(&leases, 300, &[voters]).is_ok());
         assert!(reads(&leases, 301, &[voters]).is_err());
         assert!(reads(&leases, 0, &[voters, [11, 13, 14]]).is_err(), "both sides count");
-        assert!(leases.check_vote(1, 12, 4).is_err() && leases.check_vote(1, 13, 4).is_ok());
-        leases.end_term(1, 3);
+        assert!(leases.check_vote(1, 12, 4).is_err() && leases.campaign(1, (4, 13)).is_ok());
+        assert!(leases.campaign(1, (4, 12)).is_err() && leases.campaign(1, (4, 11)).is_ok());
         assert!(reads(&leases, 0, &[voters]).is_err() && leases.check_vote(1, 12, 4).is_ok());
     }
 }

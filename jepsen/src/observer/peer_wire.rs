@@ -124,10 +124,10 @@ impl PeerWire {
         let publish =
             |kind| observer.with(|state| state.publish(Step { kind, shard, leader, peer: to }));
         if kind == VOTE {
-            observer.check(|state| state.leases.check_vote(shard, leader, term));
+            observer.check(|state| state.leases.campaign(shard, vote));
             return Some(());
         }
-        if observer.with(|state| state.leases.lead(shard, term))? {
+        if observer.with(|state| state.leases.lead(shard, vote))? {
             observer.check(|state| state.durability.check_vote(shard, leader, vote));
             publish(StepKind::Election);
         }
