@@ -1,6 +1,6 @@
-//! Picks and runs a seed's side workloads, concurrently with the registers. One checks every
-//! operation against a model. The other has counters, atomic batches, lists, sets, delete-ranges or
-//! expiring keys, or in a quarter of the seeds the change feed. Each has its own keyspace.
+//! Picks and runs a seed's side workloads, concurrently with the registers. A quarter of the seeds
+//! use the change feed. The others check every operation against a model, and a third of them add
+//! counters, atomic batches, lists, sets, delete-ranges or expiring keys. Each has a keyspace.
 
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ const CLIENTS: u32 = 2;
 const TRANSACTION_CLIENTS: u32 = 4;
 /// Mean pause between a client's operations.
 const PAUSE: Duration = Duration::from_millis(60);
+/// The same for the model, whose scans of several pages cost more.
+const MODEL_PAUSE: Duration = Duration::from_millis(100);
 
 /// A type-erased workload.
 pub(super) struct SideWorkload {
@@ -32,6 +34,7 @@ pub(super) struct SideWorkload {
     pub(super) name: &'static str,
     /// The host names of its clients.
     pub(super) clients: Vec<String>,
+    pause: Duration,
     set_up: fn(Client) -> BoxFuture<'static, Result<(), Error>>,
     configure: fn(Builder) -> Builder,
     work: Box<dyn Fn(Actor) -> BoxFuture<'static, ()>>,
@@ -60,8 +63,12 @@ pub(super) fn draw(seed: u64, named: Option<FeedWorkload>) -> Vec<SideWorkload> 
         FeedWorkload::Queue => of::<queue::Queues>(),
         FeedWorkload::Subscription => of::<subscription::Subscriptions>(),
     });
-    let mut sides = vec![of_feed.unwrap_or_else(|| draw_basic(seed))];
-    sides.extend(named.is_none().then(of::<model::Model>));
+    if let Some(side) = of_feed {
+        return vec![side];
+    }
+    let mut sides = vec![SideWorkload { pause: MODEL_PAUSE, ..of::<model::Model>() }];
+    // The model covers most of what these check, except after unknown outcomes.
+    sides.extend(seed.is_multiple_of(4).then(|| draw_basic(seed)));
     sides
 }
 
@@ -103,6 +110,7 @@ fn of<W: Workload>() -> SideWorkload {
     SideWorkload {
         name: W::NAME,
         clients: client_names(W::NAME, CLIENTS),
+        pause: PAUSE,
         set_up: |client| Box::pin(W::set_up(client)),
         configure: W::configure,
         work: Box::new(move |actor| Box::pin(W::work(actor, for_work.clone()))),
@@ -137,7 +145,7 @@ impl SideWorkload {
             let client = (self.configure)(builder);
             let client = client.connect_lazy().map_err(|error| format!("{name}: {error}"))?;
             let rng = rng::of(seed, name);
-            let actor = Actor { number, client, rng, stop: stop.clone(), pause: PAUSE };
+            let actor = Actor { number, client, rng, stop: stop.clone(), pause: self.pause };
             workers.spawn((self.work)(actor));
         }
         Ok(())

@@ -29,7 +29,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 /// may get another leader, split or merge.
 const SCAN_PAUSES_MS: [u64; 4] = [0, 100, 500, 1_500];
 /// A scan pauses, and resumes after an error, only for this long.
-const SCAN_TIME_US: u64 = 5_000_000;
+const SCAN_TIME_US: u64 = 3_000_000;
 /// Pages after which a scan is given up; far more than all keys need.
 const PAGES_MAX: usize = 200;
 /// Drawn scans that must succeed at the end, because one that fails during faults proves nothing.
