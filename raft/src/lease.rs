@@ -17,7 +17,7 @@ use coracle_storage_env::Mutant;
 use tokio::time::Instant;
 
 /// Longest wait of a commit notice for the next entry. It spans the gaps between the entries of a
-/// busy group, and adds as much to the staleness of a follower that nobody waits for.
+/// busy group. A follower that nobody waits for may learn of a commit three times as late.
 const NOTICE_DELAY_MAX: Duration = Duration::from_millis(30);
 
 /// Round trip up to which the windows of entries, chunks and reads suffice as they are.
