@@ -8,11 +8,13 @@ use coracle_raft::types::{Role, ShardId};
 use coracle_storage_env::fs::faulty::Loss;
 use tokio::time::Instant;
 
-use super::{Fault, Injector};
+use super::{Fault, Injector, TARGET_SHARDS};
 use crate::cluster::net::Down;
 
 /// Maximum wait for an acknowledged write to trigger the power loss.
 const ACK_WAIT: Duration = Duration::from_millis(500);
+/// Maximum wait for a joint configuration.
+const JOINT_WAIT: Duration = Duration::from_secs(3);
 
 impl Injector<'_> {
     /// Runs scenarios until `end`.
@@ -21,12 +23,13 @@ impl Injector<'_> {
             return;
         }
         while self.pause(500, 4_000, end).await {
-            match self.below(11) {
+            match self.below(12) {
                 0..=2 => self.lose_power_after_ack(end).await,
-                3..=5 if self.mix.has(Fault::Reshapes) => {
+                3 if self.mix.has(Fault::Moves) => self.crash_in_joint_config(end).await,
+                4..=6 if self.mix.has(Fault::Reshapes) => {
                     self.drop_responses_in_reshape(end).await;
                 }
-                6..=7 => self.transfer_to_lagging_follower(end).await,
+                7..=8 => self.transfer_to_lagging_follower(end).await,
                 _ => self.read_from_a_deposed_leader(end).await,
             }
         }
@@ -67,6 +70,33 @@ impl Injector<'_> {
             self.pause(0, 1_200, end).await;
             self.restart(at, false).await;
             self.claimed.borrow_mut().remove(&at);
+        }
+    }
+
+    /// Kills a leader while its group is in a joint configuration.
+    async fn crash_in_joint_config(&self, end: Instant) {
+        let deadline = end.min(Instant::now() + JOINT_WAIT);
+        while Instant::now() < deadline {
+            let is_joint = |(shard, leader): &(u64, usize)| {
+                let host = self.cluster.node(*leader).and_then(|node| node.host());
+                let group = host.and_then(|host| host.group(ShardId(*shard)));
+                group.is_some_and(|group| group.leads() && group.status().joint)
+            };
+            let leaders = (0..TARGET_SHARDS)
+                .filter_map(|shard| Some((shard, self.monitor.borrow().leader(shard)?)))
+                .find(is_joint);
+            if let Some((_, at)) = leaders {
+                if !self.claim(at) {
+                    return;
+                }
+                self.count("leader killed in a joint configuration");
+                self.cluster.crash(at, Down::Process, Loss::Nothing);
+                self.pause(200, 2_000, end).await;
+                self.restart(at, false).await;
+                self.claimed.borrow_mut().remove(&at);
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
