@@ -3,7 +3,8 @@
 //!
 //! A run is far shorter than the retention of results, and its clients soon give theirs up. So this
 //! fault also sends writes of its own, which change no key, under ids that are never given up. Half
-//! of those are so old that their results are evicted during the run.
+//! of those are so old that their results are evicted during the run. One more client gives up
+//! its results only several writes later, so that cleanups and merges meet open ones.
 
 use std::io;
 use std::sync::Arc;
@@ -27,12 +28,16 @@ use crate::observer::{Fate, RESULT_AGE_MS, for_any_node};
 
 /// Timeout of one message of requests.
 const TIMEOUT: Duration = Duration::from_millis(400);
-/// Requests per message, at most.
+/// Copies and first writes of new clients per message, at most.
 const REQUESTS_MAX: u64 = 4;
 /// The newest requests of a fate, which their clients may not have given up yet.
 const RECENT: u64 = 8;
 /// The longest time that an old id has left until its result may be evicted.
 const REMAINING_MS_MAX: u64 = 6_000;
+/// Earlier writes that the lagging client has not given up.
+const OPEN_WRITES: u64 = 8;
+/// Distance between its sequences: as many as make a shard delete the results that are given up.
+const SEQUENCE_STEP: u64 = 64;
 
 const FATES: [(Fate, &str); 4] = [
     (Fate::Applied, "copy of an applied write"),
@@ -49,9 +54,11 @@ impl Injector<'_> {
         }
         let channels: Vec<Channel> = (0..self.cluster.len()).map(|at| self.channel(at)).collect();
         let mut own: Vec<PipelineRequest> = Vec::new();
+        let (lagging_client, mut lagging_writes) = (1 + self.below(u64::MAX - 1), 0);
         while self.pause(20, 300, end).await {
-            let mut requests = Vec::new();
-            for id in 1..=1 + self.below(REQUESTS_MAX) {
+            lagging_writes += 1;
+            let mut requests = vec![self.lagging_write(lagging_client, lagging_writes)];
+            for _ in 0..=self.below(REQUESTS_MAX) {
                 let request = match self.below(8) {
                     0 => {
                         own.push(self.own_write());
@@ -60,8 +67,10 @@ impl Injector<'_> {
                     1..=2 => own.get(self.below(own.len().max(1) as u64) as usize).cloned(),
                     _ => self.copy(),
                 };
-                let timeout_ms = TIMEOUT.as_millis() as u64;
-                requests.extend(request.map(|it| PipelineRequest { id, timeout_ms, ..it }));
+                requests.extend(request);
+            }
+            for (id, request) in (1..).zip(&mut requests) {
+                (request.id, request.timeout_ms) = (id, TIMEOUT.as_millis() as u64);
             }
             // Nodes may be down or refuse; the observer sees the answers that there are.
             let _ = timeout(TIMEOUT, send(channels[self.any_node()].clone(), requests)).await;
@@ -82,26 +91,47 @@ impl Injector<'_> {
         Some(request)
     }
 
-    /// Returns a new client's write that only checks a key which never exists.
-    fn own_write(&self) -> PipelineRequest {
+    fn now_ms(&self) -> u64 {
         let clock = self.cluster.clock(0);
-        let mut birth = clock.now_ms().saturating_add_signed(-clock.error_ms());
+        clock.now_ms().saturating_add_signed(-clock.error_ms())
+    }
+
+    /// Returns the write with this `number` of the lagging client.
+    fn lagging_write(&self, client: u64, number: u64) -> PipelineRequest {
+        let sequence = number * SEQUENCE_STEP;
+        let lowest_unanswered = number.saturating_sub(OPEN_WRITES).max(1) * SEQUENCE_STEP;
+        self.check_write(v1::RequestId {
+            client,
+            sequence,
+            birth: self.now_ms(),
+            lowest_unanswered,
+        })
+    }
+
+    /// Returns a new client's write.
+    fn own_write(&self) -> PipelineRequest {
+        let mut birth = self.now_ms();
         if self.one_in(2) {
             self.count("write near the end of its retention");
             birth -= RESULT_AGE_MS - self.below(REMAINING_MS_MAX);
         }
         let client = 1 + self.below(u64::MAX - 1);
+        self.check_write(v1::RequestId { client, sequence: 1, birth, lowest_unanswered: 1 })
+    }
+
+    /// Returns a write that only checks a key which never exists.
+    fn check_write(&self, id: v1::RequestId) -> PipelineRequest {
         let condition = match self.one_in(2) {
             true => v1::condition::Kind::IfAbsent(true),
             false => v1::condition::Kind::IfVersion(1),
         };
         let write = v1::WriteRequest {
             operations: vec![v1::Operation {
-                key: format!("absent-{client}").into(),
+                key: format!("absent-{}-{}", id.client, id.sequence).into(),
                 condition: Some(v1::Condition { kind: Some(condition) }),
                 kind: Some(v1::operation::Kind::Check(v1::CheckOperation {})),
             }],
-            request_id: Some(v1::RequestId { client, sequence: 1, birth, lowest_unanswered: 1 }),
+            request_id: Some(id),
             ..Default::default()
         };
         let operation = Some(v1::pipeline_request::Operation::Write(write));
