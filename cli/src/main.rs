@@ -78,8 +78,11 @@ fn main() -> ExitCode {
 
 /// Returns the number of a node's async threads. One core is left to the log, to apply and to
 /// RocksDB, which have their own threads. On two cores, tasks then never move between threads.
+///
+/// A debug build leaves none: its tasks take so long that they would delay each other's heartbeats.
 fn server_workers() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).saturating_sub(1).max(1)
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    if cfg!(debug_assertions) { cores } else { (cores - 1).max(1) }
 }
 
 fn code(exit: Exit) -> ExitCode {
