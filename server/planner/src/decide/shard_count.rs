@@ -2,7 +2,7 @@
 //!
 //! Fewer shards have larger log entries, which make a write cheaper. So the default is the least
 //! number that occupies the nodes. A number that an operator or an earlier release chose rises only
-//! from [`REQUESTED_MIN`] on, by a rule of its own.
+//! from 16 on, by a rule of its own.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
