@@ -29,7 +29,7 @@ const DEFAULT_MIN: u64 = 3;
 const GROWN_PER_NODE_MIN: u64 = 2;
 /// Shards per node with which the requested count is left alone.
 const PER_NODE_ENOUGH: u64 = 3;
-/// The default count of releases up to 0.3. Whoever asks for fewer means it.
+/// The default count of releases up to 0.3. A lower requested count does not follow the nodes.
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
 const SPLIT_AFTER: Duration = Duration::from_secs(120);
@@ -113,7 +113,7 @@ pub(super) fn note_split(records: &mut RecordSet) {
 }
 
 /// Lowers the requested count after an operator's merge, but only to the shards that remain.
-/// Whoever merges to fewer than any default means it.
+/// With fewer than three shards left, the count stops following the nodes.
 pub(super) fn note_merge(records: &mut RecordSet) {
     let present = present(records);
     let operations = &mut records.operations;
