@@ -31,6 +31,8 @@ pub(super) struct Connection {
     ping_delay: PingDelay,
     /// Set while the connection counts as unauthenticated.
     stranger: Option<(Stranger, Channel)>,
+    /// Whether the HTTP/2 codec exists, which has then flushed its settings.
+    has_flushed: bool,
     _slot: ConnectionSlot,
     _closed: DropGuard,
 }
@@ -87,7 +89,10 @@ impl Connection {
             calls: CallCounter::default(),
         };
         let (ping_delay, _closed) = (PingDelay::new(close_signal.0.clone()), closed.drop_guard());
-        (Connection { stream, close_signal, ping_delay, stranger, _slot: slot, _closed }, closer)
+        let (has_flushed, _slot) = (false, slot);
+        let connection =
+            Connection { stream, close_signal, ping_delay, stranger, has_flushed, _slot, _closed };
+        (connection, closer)
     }
 
     /// Fails once the connection is evicted. Reads and writes both call it, since a client can
@@ -162,6 +167,7 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_evicted(context)?;
+        self.has_flushed = true;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
@@ -179,7 +185,10 @@ impl AsyncWrite for Connection {
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
+    /// Denies vectored writes while h2 creates its codec. h2 then copies messages of up to 1 KiB,
+    /// instead of 256 bytes, so that they share one write with their trailers and with other
+    /// responses. It asks again for each write, and so still sends larger ones without a copy.
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        self.has_flushed && self.stream.is_write_vectored()
     }
 }

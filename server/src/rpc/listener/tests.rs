@@ -1,6 +1,7 @@
 //! Tests the client listener over real sockets with tonic's client.
 #![allow(clippy::disallowed_methods, reason = "the tests use real sockets")]
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::extract::Request as HttpRequest;
@@ -8,7 +9,9 @@ use axum::middleware::{Next, from_fn};
 use coracle_server_base::net::{Net, RealNet};
 use coracle_storage_env::RealFs;
 use coracle_storage_env::exec::RealExec;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, WriteHalf};
 use tokio::time::{Instant, timeout};
 use tonic::service::Routes;
 use tonic::transport::Endpoint;
@@ -103,6 +106,69 @@ async fn stalled_stream_does_not_block_its_connection() {
     }
     assert!(!stalled.is_finished());
     stalled.abort();
+}
+
+/// A writer that records the size of each write.
+struct Recorded(WriteHalf<DuplexStream>, Arc<Mutex<Vec<usize>>>);
+
+impl AsyncWrite for Recorded {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.1.lock().push(slices.iter().map(|slice| slice.len()).sum());
+        Pin::new(&mut self.0).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_response_takes_one_write_and_a_large_one_two() {
+    let handler = Handler::new(|request| {
+        let bytes = request.uri().path()[1..].parse().unwrap();
+        let trailers = std::future::ready(Some(Ok(axum::http::HeaderMap::new())));
+        let body = Body::from(vec![0_u8; bytes]).with_trailers(trailers);
+        Box::pin(std::future::ready(Ok(Response::new(Body::new(body)))))
+    });
+    let (client, server) = tokio::io::duplex(1 << 20);
+    let ((reader, writer), writes) = (tokio::io::split(server), Arc::new(Mutex::default()));
+    let stream = Box::new(tokio::io::join(reader, Recorded(writer, writes.clone())));
+    let slot = ConnectionLimiter::new(1, Arc::new(RealFs)).try_acquire().unwrap();
+    let (address, stranger, age, closing) = Default::default();
+    let admitted = Admitted { address, slot, stranger, age, jitter: 1.0, closing };
+    let routes = Arc::new(ArcSwap::from_pointee(handler));
+    tokio::spawn(serve(stream, Channel::plain(), admitted, routes));
+    let opened = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
+    let (mut sender, connection) = opened.await.unwrap();
+    tokio::spawn(connection);
+    let mut writes_of = async |bytes: usize| {
+        let request = Request::post(format!("http://node/{bytes}")).body(Body::empty()).unwrap();
+        sender.send_request(request).await.unwrap().collect().await.unwrap();
+        std::mem::take(&mut *writes.lock()).len()
+    };
+    // The first call also exchanges the settings.
+    writes_of(1).await;
+    assert_eq!([writes_of(1_000).await, writes_of(10_000).await], [1, 2]);
 }
 
 async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
