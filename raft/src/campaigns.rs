@@ -97,6 +97,11 @@ impl Campaigns {
         self.state.lock().heard_at = Some(Instant::now());
     }
 
+    /// Returns the time since the last request from a leader, or since the last new vote.
+    pub(crate) fn silence(&self) -> Duration {
+        self.state.lock().heard_at.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
     /// Notes how long the sync of a vote took.
     pub(crate) fn vote_synced(&self, took: Duration) {
         self.state.lock().synced_at = Some(Instant::now() + SYNC_WAIT_MAX.min(took * 2));

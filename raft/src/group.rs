@@ -486,6 +486,10 @@ impl Group {
     /// Handles a lost peer connection. If the peer was the leader, campaigns once its lease
     /// expires, staggered by rank so that the first candidate usually wins. Pre-vote stays on, so a
     /// partition between just two nodes does not depose a healthy leader.
+    ///
+    /// The lease runs from the leader's last request, which may be well before the close: a killed
+    /// process first frees its memory and its clients' connections. Another voter may have had a
+    /// later request and refuse, so a second campaign follows a whole lease after the close.
     pub(crate) fn peer_lost(self: &Arc<Self>, node: NodeId) {
         let status = self.status();
         if status.leader != Some(node) {
@@ -493,11 +497,20 @@ impl Group {
         }
         let Some(pause) = self.campaign_pause(&status) else { return };
         let group = self.clone();
+        let late = Instant::now() + self.timing.lease() + pause;
+        // The core renews the lease a little after a request has arrived.
+        let lead = self.campaigns.silence().saturating_sub(self.timing.heartbeat / 10);
+        // The second campaign would abandon a pre-vote that is still under way.
+        let has_time = lead > self.timing.stretch(self.timing.heartbeat / 10, 1);
+        // A worse rank would overtake the best one's second campaign.
+        let early = (has_time && pause.is_zero()).then(|| late - lead.min(self.timing.lease()));
         let campaign = async move {
-            tokio::time::sleep(group.timing.lease() + pause).await;
-            let current = group.status();
-            let unchanged = current.leader == Some(node) && current.term == status.term;
-            if unchanged {
+            for due in early.into_iter().chain([late]) {
+                tokio::time::sleep_until(due).await;
+                let current = group.status();
+                if current.leader != Some(node) || current.term != status.term {
+                    return;
+                }
                 group.campaigns.allow();
                 group.campaign().await;
             }

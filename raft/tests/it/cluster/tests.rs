@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_raft::apply::Outcome;
 use coracle_raft::error::GroupError;
+use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
 use coracle_storage_env::fs::faulty::FsOp;
 use coracle_storage_env::testing::block_for;
@@ -52,6 +53,19 @@ async fn acknowledged_writes_survive_the_loss_of_leaders_and_a_restart_of_all() 
         cluster.restart(id, 100).await;
     }
     check(&cluster, 40).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_close_of_the_leaders_connection_does_not_delay_the_election() {
+    let mut cluster = TestCluster::new().await;
+    cluster.put("k0", "v0").await;
+    let (id, _) = cluster.leader().expect("a leader");
+    cluster.stop(id).await;
+    let (stopped, lease) = (Instant::now(), Timing::default().lease());
+    tokio::time::sleep(lease * 3 / 4).await;
+    cluster.nodes.values().for_each(|other| other.host.peer_lost(id));
+    cluster.put("k1", "v1").await;
+    assert!(stopped.elapsed() < lease * 5 / 4, "{:?}", stopped.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
