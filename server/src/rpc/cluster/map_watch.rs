@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep};
 const MESSAGES_PER_SECOND_MAX: u32 = 2_000;
 /// The same limit in bytes, for whole maps: less than half of a link of 1 Gbit/s.
 const BYTES_PER_SECOND_MAX: u64 = 50_000_000;
-/// A node that has been quiet sends the allowance of this time at once.
-const BURST: Duration = Duration::from_secs(1);
+/// A node that has been quiet sends the allowance of this time at once. It is short, because the
+/// first new leader of a failover is announced while other shards still elect theirs.
+const BURST: Duration = Duration::from_millis(100);
 
 /// Gives all watchers of a node their turns, in the order in which they ask.
 ///
@@ -142,13 +143,13 @@ mod tests {
     #[test]
     fn many_watchers_get_their_turns_within_both_limits() {
         let now = Instant::now();
-        for (bytes, at_once) in [(200, 2_000), (500_000, 100)] {
+        for (bytes, at_once) in [(200, 200), (500_000, 10)] {
             let pacer = Pacer::default();
             let waits: Vec<_> = (0..3 * at_once).map(|_| pacer.book(bytes, now)).collect();
             assert_eq!(waits.iter().filter(|wait| wait.is_zero()).count(), at_once);
             assert!(waits.is_sorted());
-            assert_eq!(waits.last(), Some(&Duration::from_secs(2)));
-            assert_eq!(pacer.book(bytes, now + Duration::from_secs(3)), Duration::ZERO);
+            assert_eq!(waits.last(), Some(&Duration::from_millis(200)));
+            assert_eq!(pacer.book(bytes, now + Duration::from_millis(300)), Duration::ZERO);
         }
     }
 }
