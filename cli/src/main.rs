@@ -48,12 +48,15 @@ fn main() -> ExitCode {
             return code(failure.exit);
         }
     }
+    let workers = match workers(&cli.command) {
+        Ok(workers) => workers,
+        Err(failure) => {
+            output.failure(&failure);
+            return code(failure.exit);
+        }
+    };
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    // tokio reads the variable itself.
-    if matches!(cli.command, Command::Server(_)) && std::env::var_os(WORKERS_VARIABLE).is_none() {
-        builder.worker_threads(server_workers());
-    }
-    let runtime = match builder.enable_all().build() {
+    let runtime = match builder.worker_threads(workers).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             output.failure(&Failure::failed(format!("cannot start: {error}")));
@@ -76,13 +79,23 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the number of a node's async threads. One core is left to the log, to apply and to
-/// RocksDB, which have their own threads. On two cores, tasks then never move between threads.
+/// Returns the number of async threads. A node leaves one core to the log, to apply and to RocksDB,
+/// which have their own threads. On two cores, tasks then never move between threads.
 ///
 /// A debug build leaves none: its tasks take so long that they would delay each other's heartbeats.
-fn server_workers() -> usize {
+fn workers(command: &Command) -> Result<usize, Failure> {
+    let chosen = std::env::var_os(WORKERS_VARIABLE).unwrap_or_default();
+    if !chosen.is_empty() {
+        let count = chosen.to_str().and_then(|text| text.trim().parse().ok());
+        return count.filter(|count| *count > 0).ok_or_else(|| {
+            Failure::usage(format!(
+                "{WORKERS_VARIABLE} is {chosen:?}: set it to a number above 0, or unset it"
+            ))
+        });
+    }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    if cfg!(debug_assertions) { cores } else { (cores - 1).max(1) }
+    let leaves_one = matches!(command, Command::Server(_)) && !cfg!(debug_assertions);
+    Ok(if leaves_one { (cores - 1).max(1) } else { cores })
 }
 
 fn code(exit: Exit) -> ExitCode {

@@ -309,3 +309,14 @@ fn support_reports_that_nothing_answers() {
     assert_eq!(parts, ["status", "diagnosis", "shardMap", "operations"]);
     assert_eq!(report["cliVersion"], env!("CARGO_PKG_VERSION"));
 }
+
+#[test]
+fn a_bad_number_of_threads_is_named_and_an_empty_one_is_unset() {
+    let home = home();
+    for (threads, code) in [("", 0), ("2", 0), ("0", 2), ("two", 2)] {
+        let mut command = coracle(home.path(), &["completion", "bash"]);
+        let output = command.env("TOKIO_WORKER_THREADS", threads).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{threads:?}");
+        assert_eq!(text(&output.stderr).contains("TOKIO_WORKER_THREADS is"), code == 2);
+    }
+}
