@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_proto::limits::BATCH_GET_KEYS_MAX;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -294,10 +293,10 @@ async fn write_all(
 
 /// Reads every key once with point reads, to warm the caches as in a long-running cluster.
 pub async fn read_all(system: &System, workload: &Workload) -> Result<(), Failure> {
-    let firsts = (0..workload.keys).step_by(BATCH_GET_KEYS_MAX).enumerate();
+    let firsts = (0..workload.keys).step_by(FILL_BATCH).enumerate();
     let reads = firsts.map(|(at, first)| {
         let mut binding = system.bindings[at % system.bindings.len()].clone();
-        let end = (first + BATCH_GET_KEYS_MAX as u64).min(workload.keys);
+        let end = (first + FILL_BATCH as u64).min(workload.keys);
         async move { binding.get_many((first..end).map(key).collect()).await.map(drop) }
     });
     let reads = stream::iter(reads).buffer_unordered(READERS);

@@ -144,6 +144,8 @@ enum Command {
     Echo {
         /// ip:port
         address: SocketAddr,
+        /// Size of the value that gets return
+        value_bytes: usize,
     },
 }
 
@@ -355,7 +357,9 @@ fn main() -> ExitCode {
             println!("etcd:   {}\nValkey: {}", Etcd::version(), Redis::version());
             Ok(())
         }
-        Command::Echo { address } => runtime.block_on(echo::serve(address)),
+        Command::Echo { address, value_bytes } => {
+            runtime.block_on(echo::serve(address, value_bytes))
+        }
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,

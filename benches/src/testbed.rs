@@ -106,7 +106,7 @@ impl Testbed {
         let redis_callers = System::new("Valkey", bindings, Arc::new(AnswerChecker::new(keys)));
         preload(&redis_callers, workload, progress).await?;
 
-        let (_echo, echo) = start_echo(dir).await?;
+        let (_echo, echo) = start_echo(dir, workload.value_bytes()).await?;
         // The echo server has no keys to check.
         let none = Arc::new(AnswerChecker::new(0));
         let echo_callers = System::from_unary(&[echo.to_string()], CONNECTIONS, none)?;
@@ -114,7 +114,9 @@ impl Testbed {
         progress("warming the caches");
         plain.scan()?;
         scan(&clients[0]).await?;
-        read_all(&coracle, workload).await?;
+        for system in [&redis_callers, &etcd_callers, &coracle] {
+            read_all(system, workload).await?;
+        }
         Ok(Testbed {
             cluster,
             coracle,
@@ -189,10 +191,10 @@ pub async fn scan(client: &Client) -> Result<(u64, u64), Failure> {
     Ok((keys, bytes))
 }
 
-async fn start_echo(dir: &Path) -> Result<(Process, SocketAddr), Failure> {
+async fn start_echo(dir: &Path, value_bytes: usize) -> Result<(Process, SocketAddr), Failure> {
     let address = free_ports(Ipv4Addr::LOCALHOST.into(), 1)?[0];
     let this = std::env::current_exe().map_err(Failure::of("locate the current executable"))?;
-    let args = ["echo".to_owned(), address.to_string()];
+    let args = ["echo".to_owned(), address.to_string(), value_bytes.to_string()];
     let log = dir.join(format!("coracle-bench-echo-{}.log", std::process::id()));
     let mut process = Process::start(&this, &args, log.clone())?;
     let answers = || async move { tokio::net::TcpStream::connect(address).await.is_ok() };

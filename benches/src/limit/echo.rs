@@ -1,5 +1,5 @@
-//! Measures the gRPC limit of this machine: callers send pipeline frames to a server that returns
-//! empty responses.
+//! Measures the gRPC limit of this machine: callers send pipeline frames to a server that stores
+//! nothing, and makes up the values of gets.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::answer_check;
@@ -23,8 +23,31 @@ use crate::failure::Failure;
 use crate::peer::etcd::dial;
 use crate::workload::{Generator, OpKind, Workload, key};
 
-/// A server that returns empty responses.
-struct EchoService;
+/// A server that stores nothing.
+#[derive(Clone, Copy)]
+struct EchoService {
+    value_bytes: usize,
+}
+
+impl EchoService {
+    /// Returns a value that names its key, so that the caller checks it like any other.
+    fn got(self, request: &v1::GetRequest) -> v1::GetResponse {
+        let digits = request.key.iter().filter(|byte| byte.is_ascii_digit());
+        let number = digits.fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'));
+        let mut value = answer_check::loaded(number).to_vec();
+        value.resize(self.value_bytes, 0);
+        let entry = v1::Entry { value: value.into(), ..Default::default() };
+        v1::GetResponse { entry: Some(entry), served: None }
+    }
+
+    fn answer(self, request: v1::PipelineRequest) -> v1::PipelineResponse {
+        let result = match &request.operation {
+            Some(Operation::Get(get)) => Some(v1::pipeline_response::Result::Get(self.got(get))),
+            _ => None,
+        };
+        v1::PipelineResponse { id: request.id, result }
+    }
+}
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -38,8 +61,8 @@ impl KvService for EchoService {
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
     type PipelineStream = BoxStream<'static, Result<v1::PipelineResponses, Status>>;
 
-    async fn get(&self, _: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
-        Ok(Response::new(v1::GetResponse::default()))
+    async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
+        Ok(Response::new(self.got(request.get_ref())))
     }
 
     async fn put(&self, _: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
@@ -77,12 +100,9 @@ impl KvService for EchoService {
         &self,
         request: Request<Streaming<v1::PipelineRequests>>,
     ) -> Answer<Self::PipelineStream> {
-        let echo = |batch: v1::PipelineRequests| {
-            let nothing = |request: v1::PipelineRequest| v1::PipelineResponse {
-                id: request.id,
-                ..Default::default()
-            };
-            let responses = batch.requests.into_iter().map(nothing).collect();
+        let service = *self;
+        let echo = move |batch: v1::PipelineRequests| {
+            let responses = batch.requests.into_iter().map(|it| service.answer(it)).collect();
             v1::PipelineResponses { responses }
         };
         let answers = request.into_inner().map(move |batch| batch.map(echo));
@@ -91,12 +111,13 @@ impl KvService for EchoService {
 }
 
 /// Serves until the process exits.
-pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
+pub async fn serve(address: SocketAddr, value_bytes: usize) -> Result<(), Failure> {
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(Failure::of(format!("listen on {address}")))?;
-    let service = KvServiceServer::new(EchoService).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let served = Server::builder().tcp_nodelay(true).add_service(service);
-    let served = served.serve_with_incoming(TcpListenerStream::new(listener)).await;
+    let echo = EchoService { value_bytes };
+    let service = KvServiceServer::new(echo).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let served = Server::builder().add_service(service).serve_with_incoming(incoming).await;
     served.map_err(Failure::of("serve"))
 }
 
@@ -204,10 +225,18 @@ mod tests {
     use crate::process::free_ports;
     use crate::workload::{Distribution, Mix};
 
+    #[test]
+    fn a_get_returns_a_whole_value_that_passes_the_check() {
+        let request = v1::GetRequest { key: key(1_203), ..Default::default() };
+        let value = EchoService { value_bytes: 256 }.got(&request).entry.unwrap().value;
+        assert_eq!(value.len(), 256);
+        assert_eq!(answer_check::AnswerChecker::new(0).check(1_203, 0, Some(&value)), Ok(()));
+    }
+
     #[tokio::test]
     async fn every_operation_is_echoed() {
         let address = free_ports(Ipv4Addr::LOCALHOST.into(), 1).unwrap()[0];
-        let serving = tokio::spawn(serve(address));
+        let serving = tokio::spawn(serve(address, 64));
         let workload = Workload::new(Mix::reads(0), Distribution::Uniform, 100, 64, 1).unwrap();
         let window = Duration::from_millis(50);
         for kind in [OpKind::Get, OpKind::Put] {
