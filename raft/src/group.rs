@@ -127,7 +127,7 @@ impl Group {
         let snapshots =
             Arc::new(Snapshots::new(fs, context.exec.clone(), slots, &spec.store_path, first_id));
         let networks = start::networks(spec.shard, &context, snapshots.clone(), first_id);
-        let NetworkFactory { notices, acks, campaigns, .. } = networks.clone();
+        let NetworkFactory { notices, acks, lease_reads, campaigns, .. } = networks.clone();
         let defers = !spec.restarted && has_only_bootstrap_entry(&context.log, spec.replica)?;
         let config = config(&timing, !embargo.is_active() && !defers);
         let raft = start_core(&spec, &context, networks, config, &stop).await?;
@@ -144,7 +144,7 @@ impl Group {
             raft.clone(),
             raft_status.clone(),
             proposer.clone(),
-            (context.transport.clone(), acks.clone()),
+            (context.transport.clone(), acks.clone(), lease_reads),
             context.clone(),
         );
         let (reads, read) = ReadBatcher::new(read_index, spec.state.clone(), stop.clone());
@@ -299,13 +299,28 @@ impl Group {
 
     /// Like [`Group::read`], but tries a cached read first; for the newest versions of a few keys.
     /// On a cache miss the reader returns an error, which `read` must propagate, and `read` runs
-    /// again on a full view. The cached attempt blocks the group's other reads.
+    /// again on a full view. The cached attempt blocks an async thread.
     pub async fn read_cached_first<T: Send + 'static>(
         &self,
         deadline: Instant,
         read: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         self.reads.read_cached_first(deadline, read).await
+    }
+
+    /// Returns the index at which [`Group::read_cached_first`] would now read in the caller's task,
+    /// or `None` if it would ask for a read index.
+    pub fn index_under_lease(&self) -> Option<u64> {
+        self.reads.index_under_lease()
+    }
+
+    /// Like [`Group::read_cached_first`], but reads the local state, however stale.
+    pub async fn read_local_cached_first<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        read: impl Fn(&ReadView) -> T + Send + 'static,
+    ) -> Result<T, GroupError> {
+        self.reads.local_cached_first(deadline, read).await
     }
 
     /// Reads a state that includes every write acknowledged more than `bound` ago, and returns its

@@ -15,6 +15,7 @@ pub mod error;
 pub mod observer;
 mod entry;
 pub mod lease;
+mod lease_reads;
 mod campaigns;
 mod log_store;
 pub mod network;

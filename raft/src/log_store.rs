@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use crate::campaigns::Campaigns;
 use crate::entry::{decode_payload, encode_payload, get_log_id, get_vote, put_log_id, put_vote};
 use crate::job::blocking;
+use crate::lease_reads::LeaseReads;
 use crate::observer::{EntryWork, Observer};
 use crate::types::{Entry, LogId, TypeConfig, Vote, id_bytes, id_from_bytes};
 use crate::wire::{Malformed, Reader};
@@ -49,6 +50,7 @@ pub(crate) struct LogStore {
     /// The last vote that this store has synced.
     synced_vote: Option<Vote>,
     campaigns: Option<Arc<Campaigns>>,
+    lease_reads: Arc<LeaseReads>,
     observer: Option<Arc<dyn Observer>>,
     read_ahead: Arc<ReadAhead>,
 }
@@ -63,6 +65,7 @@ impl LogStore {
             reports_committed: true,
             synced_vote: None,
             campaigns,
+            lease_reads: Arc::default(),
             observer,
             read_ahead,
         }
@@ -73,9 +76,13 @@ impl LogStore {
         Self { observer: Some(observer), ..self }
     }
 
-    /// Reports how long votes take to sync.
-    pub(crate) fn reporting_to(self, campaigns: Arc<Campaigns>) -> Self {
-        Self { campaigns: Some(campaigns), ..self }
+    /// Reports how long votes take to sync, and the terms and commits that restrict reads.
+    pub(crate) fn reporting_to(
+        self,
+        campaigns: Arc<Campaigns>,
+        lease_reads: Arc<LeaseReads>,
+    ) -> Self {
+        Self { campaigns: Some(campaigns), lease_reads, ..self }
     }
 
     /// Hides the saved commit index, which is only a hint to openraft.
@@ -239,6 +246,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        self.lease_reads.note_term(vote.leader_id.term);
         let mut bytes = BytesMut::new();
         put_vote(&mut bytes, vote);
         self.failpoint(Failpoint::VoteSave).await;
@@ -260,6 +268,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        self.lease_reads.note_commit(committed);
         let mut bytes = BytesMut::new();
         put_log_id(&mut bytes, &committed);
         self.log.save_committed(self.replica, bytes.freeze());

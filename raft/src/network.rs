@@ -32,6 +32,7 @@ use openraft::raft::{
 
 use crate::campaigns::Campaigns;
 use crate::lease::Timing;
+use crate::lease_reads::LeaseReads;
 use crate::log_store::READ_BYTES_MAX;
 use crate::types::{LogId, MemberNode, ShardId, TypeConfig, Vote};
 use acks::Acks;
@@ -65,6 +66,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) timing: Timing,
     pub(crate) notices: Arc<CommitNotices>,
     pub(crate) acks: Arc<Acks>,
+    pub(crate) lease_reads: Arc<LeaseReads>,
     pub(crate) campaigns: Arc<Campaigns>,
 }
 
@@ -79,6 +81,7 @@ impl NetworkFactory {
             snapshot_attempts: 0,
             notices: self.notices.clone(),
             acks: self.acks.clone(),
+            lease_reads: self.lease_reads.clone(),
             campaigns: self.campaigns.clone(),
             heartbeats: heartbeat.then(|| Heartbeats::new(to, self)),
         }
@@ -105,6 +108,7 @@ pub(crate) struct Network {
     sessions: Arc<AtomicU64>,
     notices: Arc<CommitNotices>,
     acks: Arc<Acks>,
+    lease_reads: Arc<LeaseReads>,
     campaigns: Arc<Campaigns>,
     /// Present in the client that openraft uses for heartbeats.
     heartbeats: Option<Heartbeats>,
@@ -173,6 +177,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
         let heartbeats = self.heartbeats.as_mut().ok_or_else(|| unreachable("not on a stream"))?;
+        self.lease_reads.note_commit(request.leader_commit);
         heartbeats.beat(request).await
     }
 
@@ -190,6 +195,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         if self.heartbeats.is_some() {
             return openraft::network::stream_append_sequential(self, input, option);
         }
+        let lease_reads = self.lease_reads.clone();
+        let input = input.inspect(move |request| lease_reads.note_commit(request.leader_commit));
         let session = self.sessions.fetch_add(1, Ordering::Relaxed);
         let (transport, to) = (self.transport.clone(), self.to);
         let prober = Prober { transport: transport.clone(), to, session, timeout: APPEND_TIMEOUT };
@@ -322,6 +329,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> RpcResult<Result<(), TransferLeaderError<TypeConfig>>> {
         let vote = *request.from_leader();
+        self.lease_reads.note_term(vote.leader_id.term + 1);
         let message = PeerRequest::Transfer(request).encode();
         match self.call(Lane::Control, message, VOTE_TIMEOUT).await? {
             PeerResponse::Transfer(true) => Ok(Ok(())),

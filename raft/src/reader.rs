@@ -3,6 +3,8 @@
 //! A leadership check or read index request serves only the reads that arrived before it. Otherwise
 //! a paused and deposed leader could serve new reads from an old check. Peers' requests join the
 //! leader's own batches. `read_index` obtains the index.
+//!
+//! A point lookup joins no batch if the leader's lease covers it ([`crate::lease_reads`]).
 
 pub(crate) mod read_index;
 mod read_pool;
@@ -128,8 +130,34 @@ impl ReadBatcher {
         deadline: Instant,
         read_fn: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
+        if self.index_under_lease().is_some() {
+            self.read_index.context().observer().read_indexes(ReadPath::Lease, 1);
+            return self.local_cached_first(deadline, read_fn).await;
+        }
         let (sender, receiver) = oneshot::channel();
         self.submit(deadline, read_pool::cached_read_fn(sender, read_fn), receiver).await
+    }
+
+    /// Returns the applied index if a linearizable read needs no other.
+    pub(crate) fn index_under_lease(&self) -> Option<u64> {
+        let applied = self.state.applied();
+        self.read_index.lease_covers(applied).then_some(applied.index)
+    }
+
+    /// Reads the local state in the caller's task, or after a cache miss on a blocking thread.
+    pub(crate) async fn local_cached_first<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        read_fn: impl Fn(&ReadView) -> T + Send + 'static,
+    ) -> Result<T, GroupError> {
+        // A task whose reads never wait must still leave its thread to the heartbeats.
+        tokio::task::coop::consume_budget().await;
+        if let Some(found) = self.pool.run_cached(&read_fn) {
+            return Ok(found);
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.pool.push([read_pool::read_fn(sender, read_fn)]);
+        receive(deadline, receiver).await
     }
 
     async fn submit<T>(
@@ -139,11 +167,7 @@ impl ReadBatcher {
         receiver: oneshot::Receiver<Result<T, GroupError>>,
     ) -> Result<T, GroupError> {
         self.push(ReadItem::Read(PendingRead { deadline, read_fn }))?;
-        match tokio::time::timeout_at(deadline, receiver).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(GroupError::Stopped),
-            Err(_) => Err(GroupError::Expired),
-        }
+        receive(deadline, receiver).await
     }
 
     /// Reads a state no older than `bound` and returns its maximum staleness. Skips the leader if
@@ -361,6 +385,17 @@ impl ReadBatcher {
         drop(queue);
         self.wake.notify_one();
         Ok(())
+    }
+}
+
+async fn receive<T>(
+    deadline: Instant,
+    receiver: oneshot::Receiver<Result<T, GroupError>>,
+) -> Result<T, GroupError> {
+    match tokio::time::timeout_at(deadline, receiver).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_)) => Err(GroupError::Stopped),
+        Err(_) => Err(GroupError::Expired),
     }
 }
 

@@ -3,6 +3,9 @@
 //!
 //! A leader is asked whenever the observer finds that it must not answer, at each transfer and
 //! election, and now and then otherwise. A read that fails proves nothing, and is ignored.
+//!
+//! The index at which a leader would read under its lease is checked in every round, because asking
+//! for it has no effect on the node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,6 +67,11 @@ pub async fn probe(cluster: &SimCluster, extent: Extent, mut rng: SeededRng) {
             let host = cluster.node(at).and_then(|node| node.host());
             for group in host.iter().flat_map(|host| host.groups()) {
                 let (shard, replica, leads) = (group.shard().0, group.replica().0, group.leads());
+                if let Some((index, start)) =
+                    group.index_under_lease().zip(observer.begin_read(shard))
+                {
+                    observer.check_read_index(start, replica, index);
+                }
                 let is_free = only.map_or(!busy.contains(&replica), |only| only == shard);
                 let may_ask = is_free && (leads || extent.followers);
                 if !may_ask {

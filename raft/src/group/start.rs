@@ -56,6 +56,7 @@ pub(super) fn networks(
         timing: context.timing,
         notices: Arc::new(CommitNotices::new(delay)),
         acks: Arc::new(Acks::new(context.timing, context.transport.clone())),
+        lease_reads: Arc::default(),
         campaigns: Arc::new(Campaigns::new(context.timing.lease())),
     }
 }
@@ -82,7 +83,7 @@ async fn start_core_unboxed(
 ) -> Result<Raft, Error> {
     let mut log = LogStore::new(context.log.clone(), spec.replica, context.exec.clone())
         .observed_by(context.observer.clone())
-        .reporting_to(networks.campaigns.clone());
+        .reporting_to(networks.campaigns.clone(), networks.lease_reads.clone());
     let config = Arc::new(config);
     let mut startup = Arc::new(Startup::default());
     loop {

@@ -61,6 +61,7 @@ fn client(round_trip: Duration, lease: Duration, heartbeat: bool) -> (Network, A
         timing,
         notices: Arc::new(CommitNotices::new(DELAY)),
         acks: Arc::new(Acks::new(timing, follower.clone())),
+        lease_reads: Arc::default(),
         campaigns: Arc::new(Campaigns::new(timing.lease())),
     };
     factory.notices.set_voters(|_| true);

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 
 use crate::clock::HostServices;
 use crate::error::GroupError;
+use crate::lease_reads::LeaseReads;
 use crate::network::acks::Acks;
 use crate::network::message::{PeerRequest, PeerResponse, Refused};
 use crate::network::outgoing::READER_PERIOD;
@@ -75,6 +76,7 @@ struct Inner {
     proposer: Proposer,
     transport: Arc<dyn Transport>,
     acks: Arc<Acks>,
+    lease_reads: Arc<LeaseReads>,
     context: Arc<dyn HostServices>,
     samples: Mutex<FreshnessLog>,
     remote_fixes: Semaphore,
@@ -88,7 +90,7 @@ impl ReadIndex {
         raft: Raft,
         raft_status: RaftStatus,
         proposer: Proposer,
-        (transport, acks): (Arc<dyn Transport>, Arc<Acks>),
+        (transport, acks, lease_reads): (Arc<dyn Transport>, Arc<Acks>, Arc<LeaseReads>),
         context: Arc<dyn HostServices>,
     ) -> Self {
         let (samples, remote_fixes) = (Mutex::default(), Semaphore::new(REMOTE_FIXES_MAX));
@@ -99,6 +101,7 @@ impl ReadIndex {
             proposer,
             transport,
             acks,
+            lease_reads,
             context,
             samples,
             remote_fixes,
@@ -132,6 +135,14 @@ impl ReadIndex {
             *announced = Some((leader, Instant::now()));
         }
         !is_known
+    }
+
+    /// Returns whether the lease alone makes a read of a state at `applied` linearizable. See
+    /// [`crate::lease_reads`].
+    pub(crate) fn lease_covers(&self, applied: Position) -> bool {
+        let Inner { acks, context, lease_reads, raft_status, .. } = &*self.0;
+        let Ok(term) = raft_status.leader_term() else { return false };
+        context.healthy() && acks.holds_lease(term) && lease_reads.allows(term, applied)
     }
 
     /// Confirms leadership and returns the read index. A non-leader fails with the known leader.

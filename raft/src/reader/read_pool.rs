@@ -85,8 +85,7 @@ pub(crate) fn cached_read_fn<T: Send + 'static>(
     })
 }
 
-/// Reads that no job has taken yet. Bounded elsewhere: linearizable reads by `reader`, all reads by
-/// the node's admission control.
+/// Reads that no job has taken yet. The node's admission control bounds them.
 #[derive(Default)]
 struct Queue {
     reads: Vec<ReadFn>,
@@ -109,12 +108,20 @@ impl ReadPool {
         Self { queue: Arc::default(), state, exec, skips: Arc::default() }
     }
 
+    /// Runs one cached read in the caller's task; `None` if it needs a full view.
+    pub(crate) fn run_cached<T>(&self, read_fn: impl FnOnce(&ReadView) -> T) -> Option<T> {
+        let view = self.cached_view()?;
+        let found = read_fn(&view);
+        if view.reader.missed() {
+            self.skips.store(SKIPS_AFTER_MISS, Ordering::Relaxed);
+            return None;
+        }
+        Some(found)
+    }
+
     /// Serves reads from the cache if possible and queues the rest.
     pub(crate) fn run_cached_or_push(&self, mut reads: Vec<ReadFn>) {
-        let skips = self.skips.load(Ordering::Relaxed);
-        if skips > 0 {
-            self.skips.store(skips - 1, Ordering::Relaxed);
-        } else if let Some(view) = self.state.cached_view(SEEKS_MAX) {
+        if let Some(view) = self.cached_view() {
             let until = Instant::now() + CACHED_READS_MAX;
             reads.retain_mut(|read_fn| {
                 let status = (Instant::now() < until).then(|| read_fn(Ok(&view)));
@@ -137,6 +144,16 @@ impl ReadPool {
         }
         drop(queue);
         self.spawn_job();
+    }
+
+    /// Returns a view for cached reads, unless one has missed recently.
+    fn cached_view(&self) -> Option<ReadView> {
+        let skips = self.skips.load(Ordering::Relaxed);
+        if skips > 0 {
+            self.skips.store(skips - 1, Ordering::Relaxed);
+            return None;
+        }
+        self.state.cached_view(SEEKS_MAX)
     }
 
     fn spawn_job(&self) {

@@ -29,6 +29,7 @@ mod import;
 mod lock_waits;
 mod lost_replicas;
 mod learners;
+mod lease_reads;
 mod leftovers;
 mod openraft_bugs;
 mod transaction_model;

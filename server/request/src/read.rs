@@ -143,8 +143,13 @@ async fn look_up_relaxed(
     match consistency {
         ReadConsistency::Any => {
             let query = KeyQuery { locks_upto: NO_LOCKS, ..query };
+            let keys = query.keys.len();
             let read_fn = move |view: &ReadView| query.read(view, u64::MAX);
-            let mut found = group.read_local(0, deadline, read_fn).await??;
+            let mut found = match keys {
+                1 => group.read_local_cached_first(deadline, read_fn).await??,
+                // A cached read could see a part of an ignored lock's batch.
+                _ => group.read_local(0, deadline, read_fn).await??,
+            };
             let expiry_version = found.clock.max(HybridTime::at_ms(now_ms).0);
             found.drop_absent(expiry_version);
             Ok(found)

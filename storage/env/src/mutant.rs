@@ -65,6 +65,12 @@ mutants! {
     ValidatesNothing = "validates-nothing",
     /// A leader trusts its last check for twenty leases.
     LeaseTooLong = "lease-too-long",
+    /// A leader reads under its lease before it has applied an entry of its term.
+    LeaseSkipsFirstEntry = "lease-skips-first-entry",
+    /// A leader reads under its lease although a follower may have applied more.
+    LeaseIgnoresCommits = "lease-ignores-commits",
+    /// A leader reads under its lease after it has asked another replica to take over.
+    LeaseOutlivesTransfer = "lease-outlives-transfer",
     /// A leader reads under its own lease, although its followers' leases are shorter.
     TrustsOwnLease = "trusts-own-lease",
     /// A leader counts an acknowledgement from its arrival.

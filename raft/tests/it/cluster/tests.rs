@@ -121,6 +121,7 @@ async fn leader_with_a_stalled_disk_steps_down() {
         assert!(Instant::now() < until, "a stalled disk went unnoticed");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+    assert_eq!(old.index_under_lease(), None);
     let deadline = Instant::now() + Duration::from_millis(500);
     old.read(deadline, |state| state.position).await.expect_err("a read on a stalled leader");
     cluster.await_new_leader(id).await;
