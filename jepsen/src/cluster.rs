@@ -8,6 +8,7 @@
 //! from what the disk kept.
 
 mod buckets;
+mod channel;
 pub mod clock;
 pub mod cpu;
 pub mod failpoints;

@@ -5,31 +5,29 @@
 //! fault also sends writes of its own, which change no key, under ids that are never given up. Half
 //! of those are so old that their results are evicted during the run. One more client gives up
 //! its results only several writes later, so that cleanups and merges meet open ones.
+//!
+//! Each message also has plain gets, which followers forward and our clients never send.
 
-use std::io;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_client::net::{Net, Stream};
 use coracle_proto::v1::kv_service_client::KvServiceClient;
+use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::v1::{self, PipelineRequest, PipelineRequests};
 use coracle_server_base::clock::Clock;
-use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, StreamExt, stream};
-use hyper_util::rt::TokioIo;
+use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout};
-use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::Channel;
 
 use super::{Fault, Injector};
-use crate::cluster::net::SimHost;
 use crate::observer::{Fate, RESULT_AGE_MS, for_any_node};
 
 /// Timeout of one message of requests.
 const TIMEOUT: Duration = Duration::from_millis(400);
 /// Copies and first writes of new clients per message, at most.
 const REQUESTS_MAX: u64 = 4;
+/// Plain gets per message, so that some share a shard.
+const GETS: usize = 3;
 /// The newest requests of a fate, which their clients may not have given up yet.
 const RECENT: u64 = 8;
 /// The longest time that an old id has left until its result may be evicted.
@@ -52,7 +50,8 @@ impl Injector<'_> {
         if !self.mix.has(Fault::Duplicates) {
             return;
         }
-        let channels: Vec<Channel> = (0..self.cluster.len()).map(|at| self.channel(at)).collect();
+        let channels: Vec<Channel> =
+            (0..self.cluster.len()).map(|at| self.cluster.channel(at)).collect();
         let mut own: Vec<PipelineRequest> = Vec::new();
         let (lagging_client, mut lagging_writes) = (1 + self.below(u64::MAX - 1), 0);
         while self.pause(20, 300, end).await {
@@ -69,11 +68,12 @@ impl Injector<'_> {
                 };
                 requests.extend(request);
             }
+            requests.extend((lagging_writes..).take(GETS).map(plain_get));
             for (id, request) in (1..).zip(&mut requests) {
                 (request.id, request.timeout_ms) = (id, TIMEOUT.as_millis() as u64);
             }
             // Nodes may be down or refuse; the observer sees the answers that there are.
-            let _ = timeout(TIMEOUT, send(channels[self.any_node()].clone(), requests)).await;
+            let _ = timeout(TIMEOUT, self.send(channels[self.any_node()].clone(), requests)).await;
         }
     }
 
@@ -138,41 +138,35 @@ impl Injector<'_> {
         PipelineRequest { operation, ..Default::default() }
     }
 
-    fn channel(&self, at: usize) -> Channel {
-        let (host, address) = (self.cluster.net.host("proxy"), self.cluster.client_address(at));
-        let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        let endpoint = endpoint.expect("a node's address is a valid authority");
-        endpoint.connect_with_connector_lazy(Connector { host, address })
+    /// Sends one message on a new pipeline, waits for its answers, and checks those to gets.
+    async fn send(&self, channel: Channel, requests: Vec<PipelineRequest>) -> Option<()> {
+        let observer = &self.cluster.observer;
+        let map = (0..self.cluster.len()).find_map(|at| self.cluster.node(at)?.map());
+        let shards = map.iter().flat_map(|map| map.shards()).map(|shard| shard.id.0);
+        let starts: BTreeMap<_, _> =
+            shards.filter_map(|shard| Some((shard, observer.begin_read(shard)?))).collect();
+        let mut unanswered = requests.len();
+        let messages = stream::iter([PipelineRequests { requests }]);
+        let mut answers = KvServiceClient::new(channel).pipeline(messages).await.ok()?.into_inner();
+        while unanswered > 0 {
+            for response in answers.next().await?.ok()?.responses {
+                unanswered -= 1;
+                if let Some(Answer::Get(v1::GetResponse { served: Some(served), .. })) =
+                    response.result
+                    && let Some(start) = starts.get(&served.shard)
+                {
+                    self.count("plain get");
+                    // A response names no replica, so a violation shows the node's id.
+                    observer.check_read_index(*start, served.node, served.index);
+                }
+            }
+        }
+        Some(())
     }
 }
 
-/// Sends one message on a new pipeline, and waits for its answers.
-async fn send(channel: Channel, requests: Vec<PipelineRequest>) -> Option<()> {
-    let mut unanswered = requests.len();
-    let messages = stream::iter([PipelineRequests { requests }]);
-    let mut answers = KvServiceClient::new(channel).pipeline(messages).await.ok()?.into_inner();
-    while unanswered > 0 {
-        unanswered -= answers.next().await?.ok()?.responses.len();
-    }
-    Some(())
-}
-
-/// Opens connections to one node over the simulated network.
-struct Connector {
-    host: Arc<SimHost>,
-    address: String,
-}
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Stream>>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        Net::connect(&*self.host, &self.address).map(|stream| stream.map(TokioIo::new)).boxed()
-    }
+fn plain_get(number: u64) -> PipelineRequest {
+    let get = v1::GetRequest { key: format!("absent-{number}").into(), ..Default::default() };
+    let operation = Some(v1::pipeline_request::Operation::Get(get));
+    PipelineRequest { operation, ..Default::default() }
 }

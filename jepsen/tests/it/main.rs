@@ -6,6 +6,7 @@
 mod clocks;
 mod compare;
 mod keyspaces;
+mod plain_gets;
 mod regions;
 mod shard_count;
 mod sick_nodes;

@@ -12,7 +12,7 @@
 //! 6. `response` converts the result.
 //!
 //! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
-//! `put_batch` instead.
+//! `put_batch` instead. On a follower, `forward_gets` sends plain gets to the leader.
 //! [`scan`], [`delete_range`] and [`import`] span shards, and send each part through the router.
 //! `commit` serves batches over several entities.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
@@ -38,6 +38,7 @@ mod batch_get;
 mod closed;
 mod local;
 mod forward;
+mod forward_gets;
 mod newer_owner;
 pub mod growth;
 pub mod authorize;

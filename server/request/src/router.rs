@@ -31,6 +31,7 @@ use super::admission::{Admission, Permit};
 use super::commit::{Transactions, step};
 use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint};
+use super::forward_gets::ForwardedGets;
 use super::growth::Growth;
 use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
@@ -122,6 +123,7 @@ pub struct Router {
     pub(super) writes: WriteTracker,
     pub(super) pacer: RefreshPacer,
     pub(super) transactions: Transactions,
+    pub(super) forwarded_gets: parking_lot::Mutex<ForwardedGets>,
     /// Set if the node exports spans.
     pub(super) tracer: OnceLock<Arc<Tracer>>,
     activity: Arc<Activity>,
@@ -359,6 +361,13 @@ impl Router {
         };
         match (target, group) {
             (RouteTarget::Local, Some(group)) => {
+                let scope = (request.shard, request.keyspace);
+                if let (Operation::Get(get), Some(leader), 0) = (operation, local, attempt)
+                    && self.forwards_get(&map, get, scope, leader.node, ctx)
+                    && let Some(response) = self.forward_get(get, scope, leader, ctx, trace).await
+                {
+                    return Ok(Answer::Get(response));
+                }
                 self.serve_local(&map, &group, request, ctx, trace).await
             }
             (RouteTarget::Node(node), _) if ctx.may_forward => {
@@ -562,6 +571,7 @@ impl Router {
             writes,
             pacer,
             transactions: Transactions::new(router.clone()),
+            forwarded_gets: parking_lot::Mutex::default(),
             tracer: OnceLock::new(),
             activity,
             slow_log,
