@@ -34,6 +34,8 @@ use read_pool::{ReadFn, ReadPool};
 const READS_QUEUED_MAX: usize = 8_192;
 /// Concurrent batches, so that a batch need not wait for the previous one's heartbeat round.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// Units of a task's 128 that a cached read takes. One can last 0.2 ms, so a task yields within 3 ms.
+const CACHED_READ_BUDGET: usize = 8;
 /// Time for a non-leader to apply the read index: a few heartbeats, which carry the commit index.
 /// After it the read fails with `TooStale` and can go to the leader.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
@@ -132,6 +134,7 @@ impl ReadBatcher {
     ) -> Result<T, GroupError> {
         if self.index_under_lease().is_some() {
             self.read_index.context().observer().read_indexes(ReadPath::Lease, 1);
+            self.read_index.after_check().await;
             return self.local_cached_first(deadline, read_fn).await;
         }
         let (sender, receiver) = oneshot::channel();
@@ -151,7 +154,9 @@ impl ReadBatcher {
         read_fn: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         // A task whose reads never wait must still leave its thread to the heartbeats.
-        tokio::task::coop::consume_budget().await;
+        for _ in 0..CACHED_READ_BUDGET {
+            tokio::task::coop::consume_budget().await;
+        }
         if let Some(found) = self.pool.run_cached(&read_fn) {
             return Ok(found);
         }

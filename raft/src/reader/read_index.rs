@@ -145,6 +145,12 @@ impl ReadIndex {
         context.healthy() && acks.holds_lease(term) && lease_reads.allows(term, applied)
     }
 
+    /// Passes the failpoint between a check of leadership and its read.
+    pub(crate) async fn after_check(&self) {
+        let replica = self.0.raft_status.replica_id();
+        self.0.context.exec().failpoint(Failpoint::ReadChecked, replica).await;
+    }
+
     /// Confirms leadership and returns the read index. A non-leader fails with the known leader.
     pub(crate) async fn confirm_leadership(&self) -> Result<(u64, ReadPath), GroupError> {
         let term = self.0.raft_status.leader_term()?;
@@ -171,11 +177,7 @@ impl ReadIndex {
         if read_term != term {
             return Err(GroupError::NotLeader { leader: None });
         }
-        self.0
-            .context
-            .exec()
-            .failpoint(Failpoint::ReadChecked, self.0.raft_status.replica_id())
-            .await;
+        self.after_check().await;
         self.sample(sent_at, index);
         Ok((if Mutant::ReadsBeforeApply.enabled() { 0 } else { index }, path))
     }
