@@ -6,7 +6,7 @@
 //! of those are so old that their results are evicted during the run. One more client gives up
 //! its results only several writes later, so that cleanups and merges meet open ones.
 //!
-//! Each message also has plain gets, which followers forward and our clients never send.
+//! Each message also has plain gets, which followers forward and the Rust client never sends.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

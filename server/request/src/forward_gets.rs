@@ -45,6 +45,8 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
 const VALUE_BYTES_MAX: usize = 4 << 10;
 /// Time for which a follower reads by itself after a batch has failed or brought large values.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Time after which the pause of a scope without gets may be forgotten.
+const PAUSE_KEPT: Duration = Duration::from_secs(60);
 
 /// What the gets of a batch have in common.
 type Scope = (ShardId, KeyspaceId);
@@ -77,12 +79,26 @@ impl ForwardedGets {
     }
 
     fn pause(&mut self, scope: Scope, now: Instant) {
-        self.paused_until.retain(|_, until| now < *until);
+        self.paused_until.retain(|_, until| now < *until + PAUSE_KEPT);
         self.paused_until.insert(scope, now + PAUSE);
     }
 
-    fn is_paused(&self, scope: Scope, now: Instant) -> bool {
-        self.paused_until.get(&scope).is_some_and(|until| now < *until)
+    /// Returns whether a get may be forwarded. After a pause, one get probes the leader and starts
+    /// the next pause: all of them together would flood a slow link again.
+    fn admits(&mut self, scope: Scope, now: Instant) -> bool {
+        let Some(until) = self.paused_until.get_mut(&scope) else { return true };
+        let is_probe = now >= *until;
+        if is_probe {
+            *until = now + PAUSE;
+        }
+        is_probe
+    }
+
+    /// Ends a pause after a good batch, unless that batch is older than the pause.
+    fn resume(&mut self, scope: Scope, began: Instant) {
+        if self.paused_until.get(&scope).is_some_and(|until| *until <= began + PAUSE) {
+            self.paused_until.remove(&scope);
+        }
     }
 }
 
@@ -110,7 +126,7 @@ impl Router {
             && map.shard(shard).is_some_and(|shard| shard.voters().any(|it| it.node == node))
             && map.region_of(leader) == map.region_of(node)
             && self.parts.forwarder.round_trip(leader).is_none_or(|it| it <= ROUND_TRIP_MAX)
-            && !self.forwarded_gets.lock().is_paused(scope, Instant::now())
+            && self.forwarded_gets.lock().admits(scope, Instant::now())
     }
 
     /// Forwards a get in a batch. On `None`, the caller reads from the local replica.
@@ -128,8 +144,9 @@ impl Router {
             tokio::task::yield_now().await;
             let gets = std::mem::take(&mut *batch.lock());
             drop(batch);
-            if !Box::pin(self.send_gets(gets, get.keyspace.clone(), scope, leader, ctx)).await {
-                self.forwarded_gets.lock().pause(scope, Instant::now());
+            match Box::pin(self.send_gets(gets, get.keyspace.clone(), scope, leader, ctx)).await {
+                true => self.forwarded_gets.lock().resume(scope, began),
+                false => self.forwarded_gets.lock().pause(scope, Instant::now()),
             }
         }
         let response = receiver.await.ok();
@@ -179,6 +196,18 @@ mod tests {
 
     fn get() -> PendingGet {
         (Bytes::new(), oneshot::channel().0)
+    }
+
+    #[test]
+    fn only_a_successful_probe_ends_a_pause() {
+        let (mut gets, began) = (ForwardedGets::default(), Instant::now());
+        gets.pause(SCOPE, began + BATCH_TIMEOUT);
+        gets.resume(SCOPE, began);
+        assert!(!gets.admits(SCOPE, began + PAUSE));
+        let later = began + 2 * PAUSE;
+        assert_eq!([gets.admits(SCOPE, later), gets.admits(SCOPE, later)], [true, false]);
+        gets.resume(SCOPE, later);
+        assert!(gets.admits(SCOPE, later) && gets.admits(SCOPE, later));
     }
 
     #[test]
