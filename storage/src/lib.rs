@@ -2,6 +2,7 @@
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 pub mod error;
+pub mod encryption;
 pub mod options;
 pub mod log;
 pub mod state;

@@ -43,6 +43,7 @@ use bytes::Bytes;
 use coracle_storage_env::exec::{Exec, Wake};
 use coracle_storage_env::fs::Fs;
 
+use crate::encryption::TAG_BYTES;
 use crate::error::Error;
 use crate::options::LogOptions;
 use index::{Location, OpSeq, ReplicaLog, SLOT_BYTES};
@@ -61,7 +62,7 @@ const ENTRY_QUARTERS: u64 = 2;
 /// The same limit for the first entries of a new leader, without which its group cannot read.
 const FIRST_ENTRY_QUARTERS: u64 = 3;
 
-/// Per-operation overhead charged against the queue limit.
+/// Per-operation overhead charged against the queue limit. It covers an entry's header, id and tag.
 const OP_BYTES: u64 = 64;
 /// Upper limit of the size settings: offsets within a batch are 32 bits wide.
 const BATCH_BYTES_MAX: u64 = 1 << 30;
@@ -227,16 +228,21 @@ impl Log {
     ///
     /// Fails with `Invalid` if they do not follow the last entry (or the purge position) or one is
     /// too large. Over the queue limit it fails with `Overloaded`, or `Full` on a full disk.
-    pub fn append(&self, replica: ReplicaId, entries: Vec<LogEntry>, done: Done) {
+    pub fn append(&self, replica: ReplicaId, mut entries: Vec<LogEntry>, done: Done) {
         let entry_bytes = |entry: &LogEntry| entry.payload.len() as u64 + OP_BYTES;
         let bytes = OP_BYTES + entries.iter().map(entry_bytes).sum::<u64>();
         let options = &self.shared.options;
+        // Limits apply before sealing, so that plain and encrypted nodes accept the same entries.
+        let mut sizes = entries.iter().map(|entry| (entry.index, entry.payload.len() as u64));
+        let oversized = sizes.find(|(_, len)| *len > options.entry_bytes);
+        if let Some(key) = &options.key {
+            for entry in &mut entries {
+                entry.payload = key.seal(replica, entry.index, entry.id, &entry.payload);
+            }
+        }
         self.submit(replica, bytes, done, OpClass::Append, |state, seq| {
-            if let Some(oversized) =
-                entries.iter().find(|entry| entry.payload.len() as u64 > options.entry_bytes)
-            {
-                let (index, len, max) =
-                    (oversized.index, oversized.payload.len(), options.entry_bytes);
+            if let Some((index, len)) = oversized {
+                let max = options.entry_bytes;
                 return Err(Error::invalid(format!(
                     "entry {index} of replica {replica} has {len} bytes, more than {max}"
                 )));
@@ -356,7 +362,7 @@ impl Log {
             purged: log.purged(),
             last: log.last(),
             first_index,
-            bytes: log.payload_bytes,
+            bytes: log.payload_bytes.saturating_sub((log.entries.len() * self.tag_bytes()) as u64),
         })
     }
 
@@ -371,7 +377,8 @@ impl Log {
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
         let sources = self.sources(replica, range, bytes_max)?;
-        sources.into_iter().map(|source| self.fetch(replica, source)).collect()
+        let entries = sources.into_iter().map(|source| self.fetch(replica, source));
+        self.unseal(replica, entries.collect::<Result<_, _>>()?)
     }
 
     /// Reads like [`Log::read`], but returns `None` on a cache miss. For callers that must not
@@ -386,7 +393,38 @@ impl Log {
             EntrySource::Cached(entry) => Some(entry),
             EntrySource::OnDisk(..) => None,
         };
-        Ok(self.sources(replica, range, bytes_max)?.into_iter().map(cached).collect())
+        let entries: Option<_> =
+            self.sources(replica, range, bytes_max)?.into_iter().map(cached).collect();
+        entries.map(|entries| self.unseal(replica, entries)).transpose()
+    }
+
+    /// Decrypts the entries of an encrypted log, which the cache holds as they are on disk.
+    fn unseal(
+        &self,
+        replica: ReplicaId,
+        mut entries: Vec<LogEntry>,
+    ) -> Result<Vec<LogEntry>, Error> {
+        let Some(key) = &self.shared.options.key else { return Ok(entries) };
+        for LogEntry { index, id, payload } in &mut entries {
+            let Some(plain) = key.open(replica, *index, *id, payload) else {
+                let why = format!("entry {index} of replica {replica} fails authentication");
+                let error = Error::corruption(&self.shared.dir, 0, why);
+                self.mark_damaged(replica, &error);
+                return Err(error);
+            };
+            *payload = plain;
+        }
+        Ok(entries)
+    }
+
+    /// Returns the bytes of each stored payload that callers do not see.
+    fn tag_bytes(&self) -> usize {
+        if self.shared.options.key.is_some() { TAG_BYTES } else { 0 }
+    }
+
+    fn mark_damaged(&self, replica: ReplicaId, error: &Error) {
+        writer::mark_damaged(&mut self.shared.state.lock(), replica, error);
+        self.wake.wake();
     }
 
     fn sources(
@@ -403,7 +441,7 @@ impl Log {
             let mut bytes = 0;
             for index in range.start.max(log.first)..range.end.min(log.end()) {
                 let slot = log.slot(index).expect("the range is clipped to existing entries");
-                bytes += slot.payload_len as usize;
+                bytes += (slot.payload_len as usize).saturating_sub(self.tag_bytes());
                 if bytes > bytes_max && !sources.is_empty() {
                     break;
                 }
@@ -432,8 +470,7 @@ impl Log {
         };
         let body = segment.read_body(location.body_offset(), location.body_len, location.body_crc);
         if let Err(error @ Error::Corruption { .. }) = &body {
-            writer::mark_damaged(&mut self.shared.state.lock(), replica, error);
-            self.wake.wake();
+            self.mark_damaged(replica, error);
         }
         let body = Bytes::from(body?);
         let (id, _) = record::split_id(&body).expect("an entry's record holds an id");

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_storage_env::mutant::Mutant;
 
+use crate::encryption::DataKey;
 use crate::error::Error;
 
 /// Callback invoked once after a failed write or sync; the node then exits.
@@ -40,6 +41,8 @@ pub struct LogOptions {
     /// Per-node number unknown to clients (0 is fine in tests). It is part of every segment and
     /// checksum, so client data can never be mistaken for log records.
     pub salt: u64,
+    /// The key that seals the payloads of entries. A log has one for all its life, or never.
+    pub key: Option<Arc<DataKey>>,
     /// Called once after a failed write or sync.
     pub on_fatal: OnFatal,
     /// Called after each sync with its duration.
@@ -61,6 +64,7 @@ impl Default for LogOptions {
             batch_bytes: 8 << 20,
             entry_bytes: 8 << 20,
             salt: 0,
+            key: None,
             on_fatal: Arc::new(|error| tracing::error!(%error, "the log has stopped")),
             on_sync: Arc::new(|_| {}),
             mutant: None,

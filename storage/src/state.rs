@@ -29,6 +29,7 @@ mod deferred;
 mod image;
 mod map_engine;
 mod write_throttle;
+mod encrypted_env;
 mod rocks_options;
 mod garbage;
 mod rocks_view;
@@ -51,6 +52,8 @@ pub use cached_reads::CachedReads;
 pub use change_record::{ChangeRecord, ChangeWriter, change_records, mark_change_log_format};
 pub use checkpoint::{CHUNK_BYTES, FileEntry, IncomingCheckpoint, Manifest};
 pub use deletes::Deletes;
+#[doc(hidden)]
+pub use encrypted_env::EncryptedEnv;
 pub use engine::{
     Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View, WriteWaits,
 };

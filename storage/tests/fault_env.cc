@@ -111,6 +111,38 @@ class CountedDirectory : public FSDirectoryWrapper {
   Countdown* countdown_;
 };
 
+// Reports a file's size with its unsynced bytes, as a real file does. The fault-injecting file
+// system omits them, but encryption takes the size for the offset of the next write.
+class SizedFile : public FSWritableFileOwnerWrapper {
+ public:
+  using FSWritableFileOwnerWrapper::FSWritableFileOwnerWrapper;
+
+  IOStatus Append(const Slice& data, const IOOptions& options, IODebugContext* dbg) override {
+    IOStatus appended = target()->Append(data, options, dbg);
+    if (appended.ok()) size_ += data.size();
+    return appended;
+  }
+
+  uint64_t GetFileSize(const IOOptions&, IODebugContext*) override { return size_; }
+
+ private:
+  uint64_t size_ = 0;
+};
+
+class SizedFiles : public FileSystemWrapper {
+ public:
+  using FileSystemWrapper::FileSystemWrapper;
+
+  const char* Name() const override { return "SizedFiles"; }
+
+  IOStatus NewWritableFile(const std::string& name, const FileOptions& options,
+                           std::unique_ptr<FSWritableFile>* file, IODebugContext* dbg) override {
+    IOStatus made = target()->NewWritableFile(name, options, file, dbg);
+    if (made.ok()) file->reset(new SizedFile(std::move(*file)));
+    return made;
+  }
+};
+
 // RocksDB sleeps for a second after a failed flush.
 class ImpatientClock : public SystemClockWrapper {
  public:
@@ -142,6 +174,7 @@ IOStatus Countdown::NewDirectory(const std::string& name, const IOOptions& optio
 struct coracle_power {
   std::shared_ptr<Countdown> countdown;
   std::shared_ptr<FaultInjectionTestFS> faults;
+  std::unique_ptr<Env> base;
 };
 
 extern "C" {
@@ -152,6 +185,9 @@ coracle_power* coracle_power_new() {
   power->faults = std::make_shared<FaultInjectionTestFS>(power->countdown);
   // Keep unsynced data in memory; in the files it would survive the power loss.
   power->faults->SetInjectUnsyncedDataLoss(true);
+  power->base = std::make_unique<CompositeEnvWrapper>(
+      Env::Default(), std::make_shared<SizedFiles>(power->faults),
+      std::make_shared<ImpatientClock>());
   return power;
 }
 
@@ -162,6 +198,9 @@ rocksdb_env_t* coracle_power_env(coracle_power* power) {
   auto clock = std::make_shared<ImpatientClock>();
   return new rocksdb_env_t{new CompositeEnvWrapper(Env::Default(), power->faults, clock), false};
 }
+
+// Returns an environment to put encryption on. The power handle owns it.
+Env* coracle_power_base(coracle_power* power) { return power->base.get(); }
 
 // Operations so far.
 uint64_t coracle_power_done(coracle_power* power) { return power->countdown->done.load(); }

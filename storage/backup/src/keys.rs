@@ -27,8 +27,13 @@ impl Key {
     /// Parses a key file: exactly 32 bytes, or text with 64 hex digits or with 32 bytes in base64.
     /// Text may have surrounding white space and a byte order mark.
     pub fn parse(file_bytes: &[u8]) -> Result<Key, Error> {
+        Key::parse_secret(file_bytes).map(Key::from_secret)
+    }
+
+    /// Returns the bytes of the key in such a file. Keys of data directories have the same form.
+    pub fn parse_secret(file_bytes: &[u8]) -> Result<[u8; KEY_BYTES], Error> {
         let secret = file_bytes.try_into().ok().or_else(|| decode(text_of(file_bytes)?.trim()));
-        secret.map(Key::from_secret).ok_or_else(|| {
+        secret.ok_or_else(|| {
             Error::Invalid(format!(
                 "a key file holds 64 hex digits, 32 bytes in base64, or exactly 32 raw bytes; this \
                  one has {} bytes and is none of these. Make a key with `openssl rand -hex 32`",

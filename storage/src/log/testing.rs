@@ -20,6 +20,7 @@ use coracle_storage_env::mutant::Mutant;
 use parking_lot::Mutex;
 
 use super::{Done, Log, LogEntry, ReplicaId};
+use crate::encryption::{DataKey, Entropy};
 use crate::error::Error;
 use crate::options::LogOptions;
 use model::{Change, Model};
@@ -122,7 +123,7 @@ pub struct HistoryReport {
     pub opened_full: u64,
 }
 
-/// Runs the history of a seed. The error names the violation and the seed.
+/// Runs the history of a seed; an odd one is encrypted. The error names the violation and the seed.
 pub fn run_history(seed: u64, mutant: Option<Mutant>) -> Result<HistoryReport, String> {
     let outcome = catch_unwind(AssertUnwindSafe(|| CrashHistory::new(seed, mutant).run()));
     let outcome = outcome.unwrap_or_else(|panic| {
@@ -173,6 +174,8 @@ impl CrashHistory {
             cache_bytes: [0, 2 << 10, 1 << 20][rng.below(3) as usize],
             batch_bytes: [8 << 10, 64 << 10][rng.below(2) as usize],
             salt: rng.next_u64(),
+            key: (seed % 2 == 1)
+                .then(|| DataKey::new([1; 32], Entropy::predictable_for_tests(seed))),
             on_fatal: Arc::new(move |_| {
                 counter.fetch_add(1, Ordering::SeqCst);
             }),

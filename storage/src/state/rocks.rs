@@ -16,6 +16,7 @@ use rocksdb::{
     WriteBatch, WriteOptions, properties,
 };
 
+use crate::encryption::Encryption;
 use crate::error::Error;
 use crate::options::OnFatal;
 use crate::state::batch::Batch;
@@ -23,6 +24,7 @@ use crate::state::changes::OverlayView;
 use crate::state::checkpoint;
 use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
+use crate::state::encrypted_env::EncryptedEnv;
 use crate::state::engine::{
     self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View, WriteWaits,
 };
@@ -60,6 +62,7 @@ const VERIFY_FILES_MAX: i32 = 16;
 pub struct RocksEngines {
     resources: RocksResources,
     backend: Backend,
+    encrypted: Option<EncryptedEnv>,
     /// Disk space accounting, for stores on a real disk.
     pub(super) space: Option<SpaceManager>,
     fs: Arc<dyn Fs>,
@@ -84,6 +87,29 @@ impl RocksEngines {
         Ok(RocksEngines { space: Some(SpaceManager::new(engines.fs.clone())), ..engines })
     }
 
+    /// Creates a factory like [`RocksEngines::on_disk`], for a directory that may be encrypted.
+    pub fn in_directory(
+        options: &StateOptions,
+        encryption: &Encryption,
+        on_fatal: OnFatal,
+    ) -> Result<RocksEngines, Error> {
+        let Some(key) = encryption.data_key() else { return Self::on_disk(options, on_fatal) };
+        let engines = Self::on_encrypted_env(options, EncryptedEnv::new(key), on_fatal)?;
+        let fs = encryption.wrap(engines.fs.clone());
+        Ok(RocksEngines { space: Some(SpaceManager::new(fs.clone())), fs, ..engines })
+    }
+
+    /// Creates a factory on a crash test's encrypted env.
+    #[doc(hidden)]
+    pub fn on_encrypted_env(
+        options: &StateOptions,
+        env: EncryptedEnv,
+        on_fatal: OnFatal,
+    ) -> Result<RocksEngines, Error> {
+        let engines = Self::on_env(options, env.0.clone(), on_fatal)?;
+        Ok(RocksEngines { encrypted: Some(env), ..engines })
+    }
+
     /// Creates a factory on a crash test's RocksDB env.
     #[doc(hidden)]
     pub fn on_env(
@@ -94,6 +120,7 @@ impl RocksEngines {
         Ok(RocksEngines {
             resources: RocksResources::new(options, env)?,
             backend: Backend::Disk,
+            encrypted: None,
             space: None,
             fs: Arc::new(RealFs),
             on_fatal,
@@ -112,6 +139,7 @@ impl RocksEngines {
         Ok(RocksEngines {
             resources: RocksResources::new(options, env)?,
             backend: Backend::Memory(Mutex::default()),
+            encrypted: None,
             space: None,
             fs,
             on_fatal,
@@ -121,6 +149,9 @@ impl RocksEngines {
     fn open_db(&self, dir: &Path, create: bool) -> Result<RocksEngine, Error> {
         let filter = Arc::new(Filter::default());
         let mut options = self.resources.options(dir);
+        if let Some(env) = &self.encrypted {
+            env.configure(&mut options);
+        }
         options.create_if_missing(create);
         let (open_files_max, _file_share) = self.resources.share_files();
         options.set_max_open_files(open_files_max);
@@ -163,6 +194,7 @@ impl RocksEngines {
             closing: AtomicBool::new(false),
             on_fatal: self.on_fatal.clone(),
             write_options,
+            encrypted: self.encrypted.clone(),
             in_memory: matches!(self.backend, Backend::Memory(_)),
         })
     }
@@ -232,7 +264,7 @@ impl Engines for RocksEngines {
             Backend::Disk if !self.fs.try_exists(dir).map_err(|error| Error::io(dir, error))? => {
                 Err(engine::missing_error(dir))
             }
-            Backend::Disk => Ok(Box::new(CheckpointView::open(dir)?)),
+            Backend::Disk => Ok(Box::new(CheckpointView::open(dir, self.encrypted.as_ref())?)),
             Backend::Memory(_) => image_view(&*self.fs, dir),
         }
     }
@@ -284,6 +316,7 @@ struct RocksEngine {
     closing: AtomicBool,
     on_fatal: OnFatal,
     write_options: WriteOptions,
+    encrypted: Option<EncryptedEnv>,
     in_memory: bool,
 }
 
@@ -636,6 +669,9 @@ impl Engine for RocksEngine {
         let mut options = Options::default();
         options.set_block_based_table_factory(&table);
         options.set_max_open_files(VERIFY_FILES_MAX);
+        if let Some(env) = &self.encrypted {
+            env.configure(&mut options);
+        }
         let checkpoint = DB::open_for_read_only(&options, dir, false);
         let verified = checkpoint.and_then(|checkpoint| checkpoint.verify_checksum());
         verified.map_err(|error| map_error(dir, &error))

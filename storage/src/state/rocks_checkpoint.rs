@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rocksdb::{BlockBasedOptions, Cache, DB, Options, ReadOptions};
 
 use crate::error::Error;
+use crate::state::encrypted_env::EncryptedEnv;
 use crate::state::engine::{Cursor, View};
 use crate::state::key::{self, MetaName};
 use crate::state::rocks_view::{self, OpenDb, map_error};
@@ -23,7 +24,10 @@ const OPEN_FILES_MAX: i32 = 40;
 pub(crate) struct CheckpointView(OpenDb);
 
 impl CheckpointView {
-    pub(crate) fn open(dir: &Path) -> Result<CheckpointView, Error> {
+    pub(crate) fn open(
+        dir: &Path,
+        encrypted: Option<&EncryptedEnv>,
+    ) -> Result<CheckpointView, Error> {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&Cache::new_lru_cache(CACHE_BYTES));
         let mut options = Options::default();
@@ -34,6 +38,9 @@ impl CheckpointView {
         options.set_max_file_opening_threads(1);
         // Files are read in order, so the kernel should read ahead.
         options.set_advise_random_on_open(false);
+        if let Some(env) = encrypted {
+            env.configure(&mut options);
+        }
         let db = DB::open_for_read_only(&options, dir, false);
         let db = OpenDb::new(db.map_err(|error| map_error(dir, &error))?);
         if db.get_latest(&key::meta(MetaName::DEFERRED))?.is_some() {

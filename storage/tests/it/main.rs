@@ -1,5 +1,6 @@
 //! Lists the integration test modules.
 
+mod encryption;
 mod log_calls;
 mod log_crash;
 mod log_damage;

@@ -501,7 +501,8 @@ fn damage_in_a_checkpoint_is_found_there_after_the_store_has_replaced_the_file()
         );
         let is_data = |name: &&String| name.ends_with(".sst") || name.ends_with(".image");
         let data = before.iter().find(is_data).expect("a data file");
-        flip_byte_in_place(&*harness.fs(), &checkpoint.join(data), 5_000);
+        let disk = if kind.is_on_disk() { Arc::new(RealFs) } else { harness.fs() };
+        flip_byte_in_place(&*disk, &checkpoint.join(data), 5_000);
         engine.compact(None).expect("a compaction from cached blocks");
         engine.verify().expect("the store itself is intact");
         let found = engine.verify_checkpoint(&checkpoint);

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use coracle_storage::Error;
 use coracle_storage::state::{FilterState, Manifest, ReplicaState, SliceRequest, View, read_slice};
 
-use crate::state_harness::{ALL, EngineKind, StoreHarness, flip_byte};
+use crate::state_harness::{ALL, StoreHarness, flip_byte};
 
 const VERSION: u64 = 50;
 
@@ -90,7 +90,7 @@ fn damaged_or_missing_checkpoint_is_an_error() {
         assert!(harness.engines.open_checkpoint(&dir).is_err(), "{kind:?}");
         fill(&state);
         state.checkpoint(&dir).expect("a healthy disk");
-        let suffix = if kind == EngineKind::RocksOnDisk { ".sst" } else { ".image" };
+        let suffix = if kind.is_on_disk() { ".sst" } else { ".image" };
         let names = harness.fs().read_dir(&dir).expect("a directory");
         let newest = names.iter().rfind(|name| name.ends_with(suffix)).expect("a data file");
         flip_byte(&*harness.fs(), &dir.join(newest), 40);

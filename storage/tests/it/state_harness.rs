@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_storage::Error;
+use coracle_storage::encryption::{Encryption, Entropy, StorageKey};
 use coracle_storage::state::{
     Engine, Engines, MapEngines, OpenState, ReplicaState, RocksEngines, StateOptions,
 };
@@ -15,12 +16,23 @@ use coracle_storage_env::fs::{OpenMode, read_file, write_file_atomic};
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum EngineKind {
     RocksOnDisk,
+    RocksEncrypted,
     RocksInMemory,
     Map,
 }
 
-pub(crate) const ALL: [EngineKind; 3] =
-    [EngineKind::RocksOnDisk, EngineKind::RocksInMemory, EngineKind::Map];
+impl EngineKind {
+    pub(crate) fn is_on_disk(self) -> bool {
+        matches!(self, EngineKind::RocksOnDisk | EngineKind::RocksEncrypted)
+    }
+}
+
+pub(crate) const ALL: [EngineKind; 4] = [
+    EngineKind::RocksOnDisk,
+    EngineKind::RocksEncrypted,
+    EngineKind::RocksInMemory,
+    EngineKind::Map,
+];
 
 /// A factory with a directory for its stores.
 pub(crate) struct StoreHarness {
@@ -33,9 +45,14 @@ impl StoreHarness {
     pub(crate) fn new(kind: EngineKind) -> StoreHarness {
         let options = StateOptions::test_min();
         let on_fatal = || Arc::new(|error: &Error| panic!("background error: {error}"));
-        if kind == EngineKind::RocksOnDisk {
+        if kind.is_on_disk() {
             let temporary = tempfile::tempdir().expect("a temporary directory");
-            let engines = RocksEngines::on_disk(&options, on_fatal()).expect("valid options");
+            let encryption = match kind {
+                EngineKind::RocksEncrypted => new_encryption(temporary.path()),
+                _ => Encryption::default(),
+            };
+            let engines = RocksEngines::in_directory(&options, &encryption, on_fatal())
+                .expect("valid options");
             let root = temporary.path().to_path_buf();
             return StoreHarness { engines: Arc::new(engines), root, _temporary: Some(temporary) };
         }
@@ -71,6 +88,13 @@ impl StoreHarness {
         ReplicaState::open(&*self.engines, &self.dir(name), OpenState { create: true })
             .expect("the state opens")
     }
+}
+
+/// Draws a data key for `dir`, without storing it.
+pub(crate) fn new_encryption(dir: &Path) -> Encryption {
+    let keys = [StorageKey::new([1; 32])];
+    Encryption::read(&FaultyFs::new(1), dir, &keys, false, Entropy::system())
+        .expect("an empty disk")
 }
 
 /// Reads all entries of an engine through a view.

@@ -6,10 +6,13 @@ use std::ffi::c_void;
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_storage::state::{Batch, Engine, Engines, OpenState, RocksEngines, StateOptions};
+use coracle_storage::encryption::DataKey;
+use coracle_storage::state::{
+    Batch, EncryptedEnv, Engine, Engines, OpenState, RocksEngines, StateOptions,
+};
 use coracle_storage_env::fs::faulty::SeededRng;
 
-use crate::state_harness::dump;
+use crate::state_harness::{dump, new_encryption};
 
 /// Bindings to `fault_env.cc`.
 #[allow(unsafe_code, reason = "the shim is C++")]
@@ -20,27 +23,34 @@ mod shim {
         pub(super) fn coracle_power_new() -> *mut c_void;
         pub(super) fn coracle_power_free(power: *mut c_void);
         pub(super) fn coracle_power_env(power: *mut c_void) -> *mut c_void;
+        pub(super) fn coracle_power_base(power: *mut c_void) -> *mut c_void;
         pub(super) fn coracle_power_done(power: *mut c_void) -> u64;
         pub(super) fn coracle_power_cut_at(power: *mut c_void, operation: u64);
         pub(super) fn coracle_power_lose(power: *mut c_void, seed: u32) -> bool;
     }
 }
 
-/// A machine whose power can be cut under RocksDB.
-struct Power(*mut c_void);
+/// A machine whose power can be cut under RocksDB, and its key if it has one.
+struct Power(*mut c_void, Option<Arc<DataKey>>);
 
 #[allow(unsafe_code, reason = "the shim is C++")]
 impl Power {
-    fn new() -> Power {
+    fn new(key: Option<Arc<DataKey>>) -> Power {
         // SAFETY: no arguments; freed in drop.
-        Power(unsafe { shim::coracle_power_new() })
+        Power(unsafe { shim::coracle_power_new() }, key)
     }
 
     /// Creates engines on this machine's files. Drop them before `self`.
     fn engines(&self) -> RocksEngines {
+        let quiet = Arc::new(assert_no_reuse);
+        if let Some(key) = self.1.clone() {
+            // SAFETY: the base is alive as long as self.
+            let env = unsafe { EncryptedEnv::above(shim::coracle_power_base(self.0), key) };
+            return RocksEngines::on_encrypted_env(&StateOptions::test_min(), env, quiet)
+                .expect("valid options");
+        }
         // SAFETY: a fresh environment, whose ownership goes to the binding.
         let env = unsafe { rocksdb::Env::from_raw(shim::coracle_power_env(self.0).cast()) };
-        let quiet = Arc::new(|_: &coracle_storage::Error| {});
         RocksEngines::on_env(&StateOptions::test_min(), env, quiet).expect("valid options")
     }
 
@@ -67,6 +77,11 @@ impl Drop for Power {
         // SAFETY: made by new, freed once.
         unsafe { shim::coracle_power_free(self.0) }
     }
+}
+
+/// The cipher refuses a write that could reuse a keystream. That must not pass for a power cut.
+fn assert_no_reuse(error: &coracle_storage::Error) {
+    assert!(!error.to_string().contains("no offset is encrypted twice"), "{error}");
 }
 
 type State = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -106,11 +121,11 @@ fn next(before: &State, rng: &mut SeededRng) -> (Batch, State) {
 }
 
 /// Runs a store through several power cuts. Returns how many interrupted a flush or compaction.
-fn run_power_cuts(seed: u64) -> u64 {
+fn run_power_cuts(seed: u64, key: Option<Arc<DataKey>>) -> u64 {
     let mut rng = SeededRng::new(seed);
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path().join("1");
-    let power = Power::new();
+    let power = Power::new(key);
     // States that a restart may find: from the last successful flush to the latest write.
     let mut possible = vec![State::new()];
     let (mut exists, mut in_the_middle) = (false, 0);
@@ -118,7 +133,7 @@ fn run_power_cuts(seed: u64) -> u64 {
         power.cut_at(power.done() + 1 + rng.below(60));
         let engines = power.engines();
         let create = OpenState { create: true };
-        if let Ok(engine) = engines.open(&dir, create) {
+        if let Ok(engine) = engines.open(&dir, create).inspect_err(assert_no_reuse) {
             exists = true;
             possible = vec![found(&*engine, &possible, seed)];
             for _ in 0..40 {
@@ -132,7 +147,7 @@ fn run_power_cuts(seed: u64) -> u64 {
                     3 => engine.compact(None),
                     _ => continue,
                 };
-                if settled.is_err() {
+                if settled.inspect_err(assert_no_reuse).is_err() {
                     in_the_middle += 1;
                     break;
                 }
@@ -162,15 +177,17 @@ fn found(engine: &dyn Engine, possible: &[State], seed: u64) -> State {
 
 #[test]
 fn a_power_cut_at_any_operation_leaves_a_whole_state_no_older_than_the_last_flush() {
-    let in_the_middle: u64 = (0..40).map(run_power_cuts).sum();
-    assert!(in_the_middle >= 20, "only {in_the_middle} cuts hit a flush or compaction");
+    for key in [None, new_encryption(Path::new("/data")).data_key()] {
+        let in_the_middle: u64 = (0..40).map(|seed| run_power_cuts(seed, key.clone())).sum();
+        assert!(in_the_middle >= 20, "only {in_the_middle} cuts hit a flush or compaction");
+    }
 }
 
 #[test]
 fn only_flushed_data_survives_power_loss() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path().join("1");
-    let power = Power::new();
+    let power = Power::new(None);
     let write = |engine: &dyn Engine, value: &'static [u8]| {
         let mut batch = Batch::new();
         batch.put(&b"k"[..], value);

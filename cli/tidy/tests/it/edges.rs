@@ -121,6 +121,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("openraft-rt", &["raft"]),
     ("openraft-rt-tokio", &["raft"]),
     ("pyo3", &["python"]),
+    ("rust-librocksdb-sys", &["storage"]),
     ("rust-rocksdb", &["storage", "benches"]),
 ];
 

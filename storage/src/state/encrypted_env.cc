@@ -1,0 +1,100 @@
+// Connects RocksDB's encrypted env, which its C interface lacks, to the cipher in encrypted_env.rs.
+// It holds no cryptography, and uses only public headers. `build.rs` compiles it.
+
+#include <cstdint>
+#include <memory>
+#include <string>
+
+#include "rocksdb/env.h"
+#include "rocksdb/env_encryption.h"
+
+using namespace rocksdb;
+
+// Copied from RocksDB's C interface (db/c.cc, of the version that Cargo.lock pins).
+struct rocksdb_env_t {
+  Env* rep;
+  bool is_default;
+};
+
+// Must match `Callbacks` in encrypted_env.rs.
+struct coracle_callbacks {
+  size_t salt_bytes;
+  void (*new_salt)(const void* key, char* salt);
+  void* (*new_stream)(const void* key, const char* salt, size_t len);
+  void (*apply)(const void* stream, uint64_t offset, char* data, size_t len);
+  void (*free_stream)(void* stream);
+  void (*free_key)(void* key);
+};
+
+namespace {
+
+// The cipher of one open file. Offsets include the salt. Many threads may decrypt at once.
+class Stream final : public BlockAccessCipherStream {
+ public:
+  Stream(const coracle_callbacks& rust, void* stream)
+      : rust_(rust), stream_(stream, rust.free_stream), end_(rust.salt_bytes) {}
+
+  // Allows only writing a file from its start to its end. Appending to a reopened file could
+  // repeat the offsets of a tail that a power cut has removed.
+  Status Encrypt(uint64_t offset, char* data, size_t len) override {
+    if (offset != end_) return Status::IOError("no offset is encrypted twice");
+    end_ += len;
+    return Decrypt(offset, data, len);
+  }
+
+  Status Decrypt(uint64_t offset, char* data, size_t len) override {
+    if (len > 0) rust_.apply(stream_.get(), offset, data, len);
+    return Status::OK();
+  }
+
+  // Only the base class's Encrypt and Decrypt call these.
+  size_t BlockSize() override { return 16; }
+  void AllocateScratch(std::string&) override {}
+  Status EncryptBlock(uint64_t, char*, char*) override { return Status::NotSupported(); }
+  Status DecryptBlock(uint64_t, char*, char*) override { return Status::NotSupported(); }
+
+ private:
+  const coracle_callbacks& rust_;
+  std::unique_ptr<void, void (*)(void*)> stream_;
+  uint64_t end_;
+};
+
+class Provider final : public EncryptionProvider {
+ public:
+  Provider(const coracle_callbacks& rust, void* key) : rust_(rust), key_(key, rust.free_key) {}
+
+  const char* Name() const override { return "Coracle"; }
+
+  size_t GetPrefixLength() const override { return rust_.salt_bytes; }
+
+  Status CreateNewPrefix(const std::string&, char* prefix, size_t len) const override {
+    if (len != rust_.salt_bytes) return Status::InvalidArgument("wrong length of a salt");
+    rust_.new_salt(key_.get(), prefix);
+    return Status::OK();
+  }
+
+  // Accepts a torn prefix, because RocksDB always creates a WAL, and never syncs it.
+  Status CreateCipherStream(const std::string&, const EnvOptions&, Slice& prefix,
+                            std::unique_ptr<BlockAccessCipherStream>* result) override {
+    const char* salt = prefix.empty() ? "" : prefix.data();
+    result->reset(new Stream(rust_, rust_.new_stream(key_.get(), salt, prefix.size())));
+    return Status::OK();
+  }
+
+  Status AddCipher(const std::string&, const char*, size_t, bool) override {
+    return Status::NotSupported();
+  }
+
+ private:
+  const coracle_callbacks& rust_;
+  std::unique_ptr<void, void (*)(void*)> key_;
+};
+
+}  // namespace
+
+// Returns an env that owns `key`. `rust` and `base` must outlive it; a null `base` is the default.
+extern "C" rocksdb_env_t* coracle_encrypted_env(Env* base, const coracle_callbacks* rust,
+                                                void* key) noexcept {
+  std::shared_ptr<EncryptionProvider> provider(new Provider(*rust, key));
+  return new rocksdb_env_t{NewEncryptedEnv(base ? base : Env::Default(), provider), false};
+}
