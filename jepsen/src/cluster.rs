@@ -11,6 +11,7 @@ mod buckets;
 mod channel;
 pub mod clock;
 pub mod cpu;
+mod encryption;
 pub mod failpoints;
 mod http;
 mod long_jobs;
@@ -43,9 +44,10 @@ use coracle_client::{Builder, Client};
 use coracle_jepsen_check::rng;
 use coracle_jepsen_check::trace::Trace;
 use coracle_raft::gate;
-use coracle_server::node::{Node, NodeParts};
+use coracle_server::node::{AtRest, Node, NodeParts};
 use coracle_server_base::config::{Config, Sources};
 use coracle_server_base::identity::Locking;
+use coracle_storage::encryption::Encryption;
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::exec::Exec;
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss, SeededRng};
@@ -313,8 +315,10 @@ impl SimCluster {
 
     /// Starts a node from its machine's disk.
     pub async fn boot(&self, at: usize) -> Result<(), String> {
-        let (parts, exec, stop_reason) = self.prepare(at);
         let name = self.name(at);
+        let encryption =
+            self.encryption(at).map_err(|why| format!("{name} failed to start: {why}"))?;
+        let (parts, exec, stop_reason) = self.prepare(at, encryption);
         self.net.bring_up(&name);
         self.trace.event(format_args!("{name} boots"));
         // Cancelling the boot crashes the node.
@@ -342,7 +346,11 @@ impl SimCluster {
         }
     }
 
-    fn prepare(&self, at: usize) -> (NodeParts, Arc<SimExec>, Arc<Mutex<Option<String>>>) {
+    fn prepare(
+        &self,
+        at: usize,
+        encryption: Encryption,
+    ) -> (NodeParts, Arc<SimExec>, Arc<Mutex<Option<String>>>) {
         let mut machine = self.machines[at].borrow_mut();
         machine.boots += 1;
         machine.booted_at = Instant::now();
@@ -357,7 +365,9 @@ impl SimCluster {
         }
         machine.files.lie_about_sync(self.settings.lying_disks);
         let (files, observer) = (machine.files.clone(), self.observer.clone());
-        let fs = Arc::new(ObservedFs { files, machine: at, observer: observer.clone() });
+        let key = encryption.data_key();
+        let fs = ObservedFs { files, machine: at, key, observer: observer.clone() };
+        let fs = encryption.wrap(Arc::new(fs));
         self.failpoints.clear_injected_errors(at);
         let stop_reason: Arc<Mutex<Option<String>>> = Arc::default();
         let (fatal, ended) = (stop_reason.clone(), stop_reason.clone());
@@ -389,6 +399,7 @@ impl SimCluster {
             net: self.net.host(&machine.name),
             fs: fs.clone(),
             engines: Arc::new(engines),
+            at_rest: AtRest { encryption, warnings: Vec::new() },
             buckets: machine.bucket_access.guard(self.buckets.clone()),
             exec: exec.clone(),
             clock: Arc::new(machine.clock.clone()),

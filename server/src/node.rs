@@ -9,6 +9,7 @@
 //! `diagnosis` collects what `coracle_server_diagnosis` judges. `recovery` rebuilds groups that
 //! have lost their majority.
 
+mod at_rest;
 mod entry_times;
 mod adapters;
 mod catch_up;
@@ -103,6 +104,7 @@ use operator::still_starting;
 use peer_handler::PeerHandler;
 use recovery::NodeRecovery;
 
+pub use at_rest::AtRest;
 pub use context::{Addresses, NodeParts};
 
 /// How long a stopping node waits for its last audit events to be written.
@@ -128,7 +130,7 @@ impl Node {
         let config = parts.config.clone();
         let tls = load_tls(&parts)?;
         let backup_keys = load_keys(&*operator_fs(&parts), &config.backup.keys)?;
-        let data_dir = open_data_dir(&parts).map_err(|error| error.to_string())?;
+        let data_dir = open_data_dir(&parts)?;
         let audit = open_audit(&parts)?;
         let client = listen(&*parts.net, &config.listen.client, "listen.client").await?;
         let peer = listen(&*parts.net, &config.listen.peer, "listen.peer").await?;
@@ -258,16 +260,23 @@ async fn stop_groups(host: &Host, log: &Log) {
     log.close();
 }
 
-fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, identity::Error> {
+/// Locks and opens the directory, and stores its data key if that or the storage key is new.
+fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, String> {
     let dir: &Path = &parts.config.node.data_dir;
     let open = || DataDir::open_as(parts.fs.clone(), dir, parts.locking, parts.config.release());
-    match open() {
+    let opened = match open() {
         // Even startup needs some free space.
         Err(identity::Error::Full { .. }) if Log::release_spare(&*parts.fs, &dir.join("log")) => {
             open()
         }
         data_dir => data_dir,
+    };
+    let data_dir = opened.map_err(|error| error.to_string())?;
+    parts.at_rest.encryption.store(&*parts.fs, dir)?;
+    if let Some(key_id) = parts.at_rest.encryption.key_id() {
+        tracing::info!(key_id, "the data directory is encrypted");
     }
+    Ok(data_dir)
 }
 
 /// Returns the file system of credentials, keys and audit log, which are real files even if the

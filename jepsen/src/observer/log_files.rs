@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use coracle_raft::command::TimestampedCommand;
+use coracle_storage::encryption::DataKey;
 use coracle_storage_env::fs::faulty::FaultyFs;
-use coracle_storage_env::{File, Fs, OpenMode, Space};
+use coracle_storage_env::{File, Fs, OpenMode, ReplicaId, Space};
 
 use super::decode::{self, MEMBERSHIP};
 use super::durability::Record;
@@ -26,6 +27,8 @@ pub struct ObservedFs {
     pub files: FaultyFs,
     /// The machine's index.
     pub machine: usize,
+    /// The key of an encrypted log.
+    pub key: Option<Arc<DataKey>>,
     /// The receiver of the reports.
     pub observer: Observer,
 }
@@ -33,11 +36,17 @@ pub struct ObservedFs {
 struct LogFile {
     file: Arc<dyn File>,
     machine: usize,
+    key: Option<Arc<DataKey>>,
     observer: Observer,
 }
 
 /// Reports the first record of `bytes` and skips it; `None` at the end of a batch.
-fn report_record(state: &mut State, machine: usize, bytes: &mut &[u8]) -> Option<()> {
+fn report_record(
+    state: &mut State,
+    machine: usize,
+    key: Option<&DataKey>,
+    bytes: &mut &[u8],
+) -> Option<()> {
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     if header[12] != RECORD_VERSION {
         return None;
@@ -49,11 +58,18 @@ fn report_record(state: &mut State, machine: usize, bytes: &mut &[u8]) -> Option
         let (term, candidate) = decode::vote(&mut body)?;
         state.durability.write(machine, Record::Vote { replica, term, candidate });
     } else if header[13] == KIND_ENTRY {
+        let id = *body.first_chunk()?;
         let (term, index) = decode::pair(&mut body)?;
+        let body = match key {
+            Some(key) => key
+                .open(ReplicaId(replica), index, id, body)
+                .expect("a node with a key seals every entry"),
+            None => Bytes::copy_from_slice(body),
+        };
         state.durability.write(machine, Record::Entry { replica, index, term });
         if let Some(mut membership) = body.strip_prefix(&[MEMBERSHIP]) {
             state.durability.write_membership(replica, decode::sides(&mut membership)?);
-        } else if let Ok(entry) = TimestampedCommand::decode(&Bytes::copy_from_slice(body)) {
+        } else if let Ok(entry) = TimestampedCommand::decode(&body) {
             state.results.log(&entry.command);
         }
     }
@@ -65,7 +81,7 @@ impl File for LogFile {
         // Even a write that fails may reach the disk.
         self.observer.with(|state| {
             let mut rest = data;
-            while report_record(state, self.machine, &mut rest).is_some() {}
+            while report_record(state, self.machine, self.key.as_deref(), &mut rest).is_some() {}
         });
         self.file.write_at(data, offset)
     }
@@ -99,7 +115,8 @@ impl Fs for ObservedFs {
         if !path.starts_with(LOG_DIR) {
             return Ok(file);
         }
-        Ok(Arc::new(LogFile { file, machine: self.machine, observer: self.observer.clone() }))
+        let (key, observer) = (self.key.clone(), self.observer.clone());
+        Ok(Arc::new(LogFile { file, machine: self.machine, key, observer }))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {

@@ -42,7 +42,8 @@ async fn plant(cluster: &SimCluster, at: usize, shard: ShardId, key: &str) {
     let replica = host(cluster, at).group(shard).expect("a replica").replica();
     cluster.stop(at, 10 * SECOND).await;
     {
-        let engines = MapEngines::new(Arc::new(cluster.files(at)));
+        let encryption = cluster.encryption(at).expect("the directory opens");
+        let engines = MapEngines::new(encryption.wrap(Arc::new(cluster.files(at))));
         let dir = PathBuf::from(format!("/data/shards/{:016x}", replica.0));
         let store = ReplicaState::open(&engines, &dir, OpenState { create: false });
         let store = store.expect("the store opens");

@@ -4466,6 +4466,9 @@ pub struct NodeStatusResponse {
     /// while the node starts, and up to release 0.3.
     #[prost(string, optional, tag = "15")]
     pub remaining_data: ::core::option::Option<::prost::alloc::string::String>,
+    /// Id of the key in storage.keys that its data directory needs; empty if that is not encrypted.
+    #[prost(string, tag = "16")]
+    pub storage_key_id: ::prost::alloc::string::String,
 }
 /// A node's version and its recent measurements. Recent means within about 30 seconds.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -164,6 +164,10 @@ pub struct Storage {
     pub disk_reserve_bytes: u64,
     /// Time after which a deleted or overwritten value is in no file.
     pub forget_after: Duration,
+    /// Key files of the data directory. Any of them opens it, and the first then replaces that one.
+    pub keys: Vec<PathBuf>,
+    /// Whether a node with keys may start on an older, plain directory.
+    pub allow_unencrypted: bool,
 }
 
 /// Base backups.
@@ -288,17 +292,7 @@ impl Config {
             },
             cluster: values.cluster(),
             raft: values.raft(),
-            storage: Storage {
-                memory_budget: values.number("storage.memory_budget"),
-                log_segment_bytes: values.number("storage.log_segment_bytes"),
-                log_bytes_target: values.number("storage.log_bytes_target"),
-                // A full log resumes once two segments are free. With a smaller reserve, writes
-                // and deletes would hang on a node that does not report a full disk.
-                disk_reserve_bytes: values
-                    .number("storage.disk_reserve_bytes")
-                    .max(2 * values.number("storage.log_segment_bytes")),
-                forget_after: values.duration("storage.forget_after"),
-            },
+            storage: values.storage(),
             backup: values.backup(),
             limits: Limits {
                 connections: values.number("limits.connections") as usize,
@@ -406,6 +400,22 @@ impl TypedValues<'_> {
         Cluster {
             join: self.addresses("cluster.join"),
             bootstrap_expect: self.number("cluster.bootstrap_expect") as u32,
+        }
+    }
+
+    fn storage(&self) -> Storage {
+        Storage {
+            memory_budget: self.number("storage.memory_budget"),
+            log_segment_bytes: self.number("storage.log_segment_bytes"),
+            log_bytes_target: self.number("storage.log_bytes_target"),
+            // A full log resumes once two segments are free. With a smaller reserve, writes
+            // and deletes would hang on a node that does not report a full disk.
+            disk_reserve_bytes: self
+                .number("storage.disk_reserve_bytes")
+                .max(2 * self.number("storage.log_segment_bytes")),
+            forget_after: self.duration("storage.forget_after"),
+            keys: self.texts("storage.keys").iter().map(PathBuf::from).collect(),
+            allow_unencrypted: self.bool("storage.allow_unencrypted"),
         }
     }
 

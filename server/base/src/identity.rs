@@ -48,11 +48,13 @@ const LOCK: &str = "LOCK";
 /// Marker file that blocks startup and contains the reason.
 const REFUSED: &str = "REFUSED";
 
-/// Files allowed in a directory without an identity: leftovers of an interrupted start, the
-/// bootstrap plan, join nonce and version (all precede the identity), and what `mkfs` creates.
-const PRE_IDENTITY_FILES: [&str; 12] = [
+/// Files allowed in a directory without an identity: leftovers of an interrupted start, the data
+/// key, bootstrap plan, join nonce and version (all precede the identity), and what `mkfs` creates.
+const PRE_IDENTITY_FILES: [&str; 14] = [
     LOCK,
     PROBE,
+    "ENCRYPTION",
+    "ENCRYPTION.new",
     "IDENTITY.new",
     "PEERS",
     "PEERS.new",

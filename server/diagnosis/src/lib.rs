@@ -18,6 +18,7 @@ mod zones;
 mod regions;
 mod region_problems;
 mod settings;
+mod encryption;
 mod operations;
 mod outcome;
 mod health;

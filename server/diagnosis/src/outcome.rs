@@ -10,7 +10,7 @@ use super::finding::{Draft, Findings, Group};
 use super::problem::Problem;
 use super::snapshot::Snapshot;
 use super::view::View;
-use super::{capacity, operations, reach, replicas, reported, settings, vitals, zones};
+use super::{capacity, encryption, operations, reach, replicas, reported, settings, vitals, zones};
 
 /// Causes per response. Nobody reads more, and it bounds the response's size.
 const FINDINGS_MAX: usize = 100;
@@ -76,6 +76,7 @@ fn find(view: &View<'_>) -> Findings {
     zones::find(view, &mut findings);
     super::region_problems::find(view, &mut findings);
     settings::find(view, &mut findings);
+    encryption::find(view, &mut findings);
     operations::find(view, &mut findings);
     findings
 }

@@ -134,6 +134,10 @@ problems! {
         "The controller cannot fetch a JWT issuer's keys, and keeps the previous ones."
     Insecure "insecure" Warning 30
         "Others can pose as a node, in plain text or with a certificate from a client CA."
+    NotEncrypted "not_encrypted" Warning 30
+        "The cluster encrypts data at rest, but not a node's directory or its backups."
+    KeyBesideData "key_beside_data" Warning 30
+        "A node's storage key is on the same file system as its data."
     AuditLost "audit_lost" Warning 1
         "A node has lost audit events."
     BackupLate "backup_late" Warning 5

@@ -94,6 +94,15 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
              of n{node}"
         ),
         Problem::Insecure => format!("restart n{node} without --insecure"),
+        Problem::NotEncrypted if evidence.contains("backups") => {
+            format!("restart n{node} with the same backup.keys as all other nodes")
+        }
+        Problem::NotEncrypted => {
+            format!("add a new node with storage.keys, then decommission n{node} and wipe its disk")
+        }
+        Problem::KeyBesideData => {
+            format!("restart n{node} with a new key from a systemd credential, a Secret or tmpfs")
+        }
         Problem::AuditLost => format!(
             "free space for the audit log of n{node}, or audit fewer keyspaces; losses count for \
              10 min, or until it restarts"

@@ -310,6 +310,7 @@ pub(crate) fn open_log(start_count: u64, ctx: &Arc<NodeContext>) -> Result<OpenL
         log_bytes_target: parts.config.storage.log_bytes_target,
         cache_bytes: MemoryShares::of(parts.config.storage.memory_budget).log_cache_bytes,
         salt: ctx.data_dir.salt(ctx.draw("log salt"))?,
+        key: parts.at_rest.encryption.data_key(),
         on_fatal: Arc::new(move |error: &Error| on_fatal(error.to_string())),
         on_sync: {
             let (metrics, stages) = (ctx.metrics.clone(), ctx.metrics.stages());

@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::adapters::CommandsOverTransport;
+use super::at_rest::AtRest;
 use super::data_dir::DataDir;
 use super::entry_times::EntryTimes;
 use super::gossip::Gossip;
@@ -48,6 +49,8 @@ pub struct NodeParts {
     pub fs: Arc<dyn Fs>,
     /// State stores.
     pub engines: Arc<dyn Engines>,
+    /// The encryption of `fs`, `engines` and the log.
+    pub at_rest: AtRest,
     /// Object storage for backups.
     pub buckets: Arc<dyn Buckets>,
     /// Tasks, threads, blocking work.

@@ -5,6 +5,7 @@
 //! - `MAP`: cached shard map, so that a restarted cluster can route before the meta group has a
 //!   leader.
 //! - `ACCESS`: the access policy; see `access`.
+//! - `ENCRYPTION`: the sealed data key; see `coracle_storage::encryption`.
 //! - `FORGOTTEN`: progress of removing deleted values from the disk.
 //! - `INIT`: plan of a bootstrap that began on this node.
 //! - `JOIN`: nonce of this node's join request.

@@ -142,7 +142,8 @@ impl Operator for NodeContext {
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
                 let own =
                     own.chain(member.iter().flat_map(|it| super::scale::warnings(&it.controller)));
-                let own = own.chain(self.distance_warning());
+                let own =
+                    own.chain(self.distance_warning()).chain(self.parts.at_rest.warnings.clone());
                 let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
                 let own = own.chain(differences);
                 let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));
@@ -152,6 +153,7 @@ impl Operator for NodeContext {
             },
             vitals: Some(self.all_vitals()),
             remaining_data: member.as_deref().map(remaining_data),
+            storage_key_id: self.parts.at_rest.encryption.key_id().unwrap_or_default().to_owned(),
         }
     }
 }

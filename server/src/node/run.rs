@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Node;
+use super::at_rest::AtRest;
 use super::context::{Addresses, NodeParts};
 use super::memory::MemoryShares;
 
@@ -105,12 +106,15 @@ async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
     let open_files_max = files_per_store(fds_max, stores as u64);
     let (open_files_total, defaults) = (fds_max / 2, StateOptions::default());
     let options = StateOptions { memory_bytes, open_files_max, open_files_total, seed, ..defaults };
-    let (fs, engines): (Arc<dyn Fs>, _) = if config.test.in_memory {
-        // Run the same code on an in-memory file system and RocksDB environment.
-        let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(seed));
-        (fs.clone(), RocksEngines::in_memory(&options, fs, store_fatal))
-    } else {
-        (Arc::new(RealFs), RocksEngines::on_disk(&options, store_fatal))
+    // A node in memory runs the same code, on another file system and RocksDB environment.
+    let fs: Arc<dyn Fs> =
+        if config.test.in_memory { Arc::new(FaultyFs::new(seed)) } else { Arc::new(RealFs) };
+    // This precedes every other read, to which a wrong key would look like damage.
+    let at_rest = AtRest::read(&config, &*fs).map_err(StartError)?;
+    let fs = at_rest.encryption.wrap(fs);
+    let engines = match config.test.in_memory {
+        true => RocksEngines::in_memory(&options, fs.clone(), store_fatal),
+        false => RocksEngines::in_directory(&options, &at_rest.encryption, store_fatal),
     };
     let engines: Arc<dyn Engines> =
         Arc::new(engines.map_err(|error| StartError(error.to_string()))?);
@@ -122,6 +126,7 @@ async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
         net: Arc::new(RealNet),
         fs,
         engines,
+        at_rest,
         buckets: Arc::new(RealBuckets::new()),
         exec: exec.clone() as Arc<dyn Exec>,
         clock: Arc::new(RealClock),

@@ -52,6 +52,7 @@ pub(crate) fn node_parts(files: &FaultyFs, extra: &[(&str, &str)]) -> NodeParts 
         net: Arc::new(RealNet),
         fs: Arc::new(files.clone()),
         engines: Arc::new(MapEngines::new(Arc::new(files.clone()))),
+        at_rest: Default::default(),
         buckets: Arc::new(MemoryBuckets::default()),
         exec: Arc::new(RealExec::new(Handle::current(), 8)),
         clock: Arc::new(RealClock),

@@ -64,6 +64,7 @@ impl Location {
             net: Arc::new(RealNet),
             fs: Arc::new(RealFs),
             engines: Arc::new(MapEngines::new(Arc::new(RealFs))),
+            at_rest: Default::default(),
             buckets: Arc::new(MemoryBuckets::default()),
             exec: Arc::new(RealExec::new(Handle::current(), 8)),
             clock: Arc::new(RealClock),

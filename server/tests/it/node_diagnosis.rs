@@ -42,6 +42,7 @@ async fn start(addresses: &[SocketAddr], seed: SocketAddr) -> Node {
         net: Arc::new(RealNet),
         fs: fs.clone(),
         engines: Arc::new(MapEngines::new(fs)),
+        at_rest: Default::default(),
         buckets: Arc::new(MemoryBuckets::default()),
         exec: Arc::new(RealExec::new(Handle::current(), 8)),
         clock: Arc::new(RealClock),

@@ -67,6 +67,7 @@ impl Machine {
             net: Arc::new(RealNet),
             fs: fs.clone(),
             engines: Arc::new(MapEngines::new(fs)),
+            at_rest: Default::default(),
             buckets: Arc::new(MemoryBuckets::default()),
             exec: Arc::new(RealExec::new(Handle::current(), 8)),
             clock: Arc::new(RealClock),

@@ -101,6 +101,7 @@ impl Machine {
             net: Arc::new(RealNet),
             fs: Arc::new(self.files.clone()),
             engines,
+            at_rest: Default::default(),
             buckets: Arc::new(MemoryBuckets::default()),
             exec: Arc::new(RealExec::new(Handle::current(), 8)),
             clock: Arc::new(RealClock),

@@ -123,6 +123,7 @@ async fn start(config: Config) -> Node {
         net: Arc::new(RealNet),
         fs: fs.clone(),
         engines: Arc::new(MapEngines::new(fs)),
+        at_rest: Default::default(),
         buckets: Arc::new(MemoryBuckets::default()),
         exec: Arc::new(RealExec::new(tokio::runtime::Handle::current(), 2)),
         clock: Arc::new(RealClock),

@@ -339,6 +339,21 @@ pub(super) const KEYS: &[Key] = &[
              shorter time makes the node rewrite its files more often.",
     },
     Key {
+        name: "storage.keys",
+        kind: Kind::KeyFiles,
+        default_value: DefaultValue::Fixed(""),
+        doc: "Files with keys from `openssl rand -hex 32`, read at startup. With a key, a new data \
+             directory is encrypted. Any of them opens the directory, which from then on needs the \
+             first. Keep a copy elsewhere: a lost key is a lost disk.",
+    },
+    Key {
+        name: "storage.allow_unencrypted",
+        kind: Kind::Bool,
+        default_value: DefaultValue::Fixed("false"),
+        doc: "Lets a node with storage.keys start on a directory that was created without a key. \
+             That directory stays unencrypted. Set it only while you replace the nodes.",
+    },
+    Key {
         name: "backup.allow",
         kind: Kind::BucketUrls,
         default_value: DefaultValue::Fixed(""),

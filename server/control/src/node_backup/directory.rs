@@ -139,9 +139,11 @@ impl UploadDir {
 
     /// Appends a step durably. Call [`UploadDir::recover_steps`] first.
     pub(super) fn append_step(&self, step: &Step) -> io::Result<()> {
-        let file = self.fs.open(&self.path.join(PROGRESS), OpenMode::ReadWrite)?;
-        file.write_at(&frame(&serde_json::to_vec(step)?), file.len()?)?;
-        file.sync()
+        // An encrypted file cannot be reopened for writing.
+        let path = self.path.join(PROGRESS);
+        let mut content = read_file(&*self.fs, &path)?;
+        content.extend(frame(&serde_json::to_vec(step)?));
+        write_file_atomic(&*self.fs, &path, &content)
     }
 
     /// Removes the checkpoint and the progress.
@@ -149,6 +151,8 @@ impl UploadDir {
         if self.fs.try_exists(&self.store())? {
             self.fs.remove_dir_all(&self.store())?;
         }
+        // An interrupted step leaves this file, which holds keys too.
+        self.remove_file("PROGRESS.new")?;
         self.remove_file(PROGRESS)
     }
 

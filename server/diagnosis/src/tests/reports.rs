@@ -204,3 +204,13 @@ fn a_pause_becomes_a_warning_after_an_hour() {
         assert_eq!(finding.command, "coracle rebalance resume 7");
     }
 }
+
+#[test]
+fn a_plain_node_among_encrypted_ones_is_found_once() {
+    let mut snapshot = cluster(3);
+    status(&mut snapshot, 1).storage_key_id = "one".to_owned();
+    status(&mut snapshot, 3).warnings.push(node_problem("not_encrypted", "it has a key"));
+    assert_eq!(alerts(&snapshot), ["not_encrypted/n2=1", "not_encrypted/n3=1"]);
+    status(&mut snapshot, 2).storage_key_id = "another".to_owned();
+    assert_eq!(found(&snapshot), ["not_encrypted n3"]);
+}
