@@ -236,6 +236,7 @@ export interface ClusterStatus {
   silentNodes: number[];
   /** Pairs of reachable nodes that share a shard, but have no contact. */
   brokenLinks?: [number, number][];
+  storageKeyId?: string;
   recovering: string[];
   drainingNodes: number[];
   decommissioningNodes: number[];
@@ -316,6 +317,7 @@ export interface Node {
   starts?: number;
   peersConnected?: number;
   peers?: number;
+  storageKeyId?: string;
 }
 
 export interface NodeProblem {

@@ -49,6 +49,9 @@ struct NodeStats {
     starts: u64,
     peers_connected: usize,
     peers: usize,
+    /// Absent if the data directory is not encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    storage_key_id: Option<String>,
 }
 
 const COLUMNS: &[Column<NodeView>] = &[
@@ -81,6 +84,11 @@ const COLUMNS: &[Column<NodeView>] = &[
         .wide(),
 ];
 
+/// A last column, which appears once a node is encrypted.
+const KEY: Column<NodeView> = Column::text("KEY", |node| {
+    stat(node, |stats| stats.storage_key_id.as_deref().unwrap_or("none").to_owned())
+});
+
 fn stat(node: &NodeView, cell: impl FnOnce(&NodeStats) -> String) -> String {
     node.answer.as_ref().map_or_else(|| "-".to_owned(), cell)
 }
@@ -95,7 +103,9 @@ pub async fn run(command: Node, global: &Global, output: &Output) -> Result<(), 
     if !all && matches!(output.format(), Format::Table | Format::Wide) {
         views.retain(|node| !is_retired(&cluster, node));
     }
-    output.list("NodeList", COLUMNS, &views)
+    let has_key = views.iter().flat_map(|node| &node.answer).any(|it| it.storage_key_id.is_some());
+    let columns = COLUMNS.iter().map(|column| Column { ..*column }).chain(has_key.then_some(KEY));
+    output.list("NodeList", &columns.collect::<Vec<_>>(), &views)
 }
 
 /// Returns whether a node is removed and stopped, and so needs no attention.
@@ -116,6 +126,7 @@ fn views(cluster: &ClusterState) -> Vec<NodeView> {
             _ => cluster.state(node),
         };
         let region = cluster.snapshot.map.as_ref().map(|map| layout::region_of(map, node.id.0));
+        let key_id = cluster.snapshot.nodes.get(&node.id.0).map(|it| &it.storage_key_id);
         NodeView {
             id: node.id.0,
             state: state.to_string(),
@@ -144,6 +155,7 @@ fn views(cluster: &ClusterState) -> Vec<NodeView> {
                     .filter(|peer| peer.connected)
                     .count(),
                 peers: status.peers.iter().filter(is_member).count(),
+                storage_key_id: key_id.filter(|id| !id.is_empty()).cloned(),
             }),
         }
     };

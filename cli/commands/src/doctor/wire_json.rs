@@ -87,6 +87,7 @@ pub fn status(status: &v1::NodeStatusResponse) -> Value {
         "diskFreeBytes": status.disk_free_bytes,
         "diskTotalBytes": status.disk_total_bytes,
         "logBytes": status.log_bytes,
+        "storageKeyId": status.storage_key_id,
         "recovering": status.recovering,
         "problems": each(&status.problems, problem),
         "warnings": each(&status.warnings, problem),

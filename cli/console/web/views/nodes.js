@@ -135,7 +135,7 @@ function partOf(part, whole) {
 function nodeCard(node) {
   const [tone, word] = nodeState(node);
   const troubles = troublesOf(node);
-  const { top, sampled } = node;
+  const { top, sampled, storageKeyId: keyId } = node;
   const vitals = node.answers ? read("NodeStatus", { node: node.id }, 10_000).data?.vitals : null;
   const locked = vitals?.lockedEntities;
   const silentMs = read("Console").data?.nodes.find((it) => it.id === node.id)?.silentMs;
@@ -166,6 +166,7 @@ function nodeCard(node) {
       "facts row",
     )}
     <div class="meters">${meters}</div>
+    ${keyId ? html`<small class="muted">Encrypted with key ${keyId}</small>` : ""}
     ${locked ? html`<small class="muted">Locked entities: ${count(locked)}</small>` : ""}
   </a>`;
 }

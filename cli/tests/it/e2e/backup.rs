@@ -3,6 +3,7 @@
 
 mod records;
 mod site;
+mod at_rest;
 mod buckets;
 mod moments;
 mod recovery;
