@@ -46,6 +46,13 @@ trustBundle: ""
 # Accepts plain text, from anyone who reaches the pods. With `credentials`, beside TLS.
 insecure: false
 
+# Encrypts new volumes: see docs/encryption.md.
+encryption:
+  # Name of the Secret with keys from `openssl rand -hex 32`.
+  secret: ""
+  # Their names in that Secret. To rotate, put the new one first.
+  keys: [disk.key]
+
 # Settings by section, as `coracle config init` lists them: {backup: {allow: [s3://bucket/prod]}}.
 config: {}
 # How long a pod serves after SIGTERM, for load balancers to react. It has 20 s more to exit.

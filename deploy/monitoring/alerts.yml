@@ -437,6 +437,24 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Others can pose as a node, in plain text or with a certificate from a client CA."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#insecure"
+      - alert: CoracleNotEncrypted
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="not_encrypted"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: not_encrypted
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}The cluster encrypts data at rest, but not a node's directory or its backups."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#not_encrypted"
+      - alert: CoracleKeyBesideData
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="key_beside_data"}[2m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+          problem: key_beside_data
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node's storage key is on the same file system as its data."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#key_beside_data"
       - alert: CoracleAuditEventsLost
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="audit_lost"}[2m])) > 0
         for: 1m

@@ -152,6 +152,14 @@ fn the_binary_accepts_each_pod() {
 }
 
 #[test]
+fn storage_keys_come_from_a_secret_in_their_order() {
+    let rendered = Rendered::new("trial", "encryption.secret=disk,encryption.keys={new,old}");
+    assert_eq!(rendered.pod()["spec"]["volumes"][0]["secret"]["secretName"], "disk");
+    let dir = rendered.container()["volumeMounts"][1]["mountPath"].as_str().unwrap();
+    assert_eq!(rendered.env()["CORACLE__STORAGE__KEYS"], format!("{dir}/new,{dir}/old"));
+}
+
+#[test]
 fn a_pod_without_an_index_label_starts() {
     let (mut env, home) = (Rendered::new("trial", "").env(), home());
     assert!(env.insert("CORACLE__NODE__SLOT".to_owned(), String::new()).is_some());

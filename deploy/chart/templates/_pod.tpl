@@ -55,10 +55,16 @@ spec:
         # A whole directory, because a subPath never sees a renewal.
         - {name: credentials, mountPath: /etc/coracle/credentials, readOnly: true}
         {{- end }}
+        {{- if ($values.encryption).secret }}
+        - {name: storage-keys, mountPath: /etc/coracle/storage-keys, readOnly: true}
+        {{- end }}
         {{- with $values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
-  {{- if or $values.credentials $values.extraVolumes }}
+  {{- if or $values.credentials ($values.encryption).secret $values.extraVolumes }}
   volumes:
     {{- if $values.credentials }}{{ include "coracle.credentials" . | nindent 4 }}{{ end }}
+    {{- with ($values.encryption).secret }}
+    - {name: storage-keys, secret: {secretName: {{ quote . }}, defaultMode: 288}}
+    {{- end }}
     {{- with $values.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
   {{- end }}
 {{- end -}}
@@ -132,6 +138,11 @@ spec:
 {{- $path := include "coracle.credentialsPath" . }}
 {{- if $values.credentials }}
 - {name: CORACLE__TLS__CREDENTIALS, value: {{ $path }}}
+{{- end }}
+{{- if ($values.encryption).secret }}
+{{- if (($values.config).storage).keys }}{{ fail "config.storage.keys is set by the chart. Use the value encryption.keys" }}{{ end }}
+- name: CORACLE__STORAGE__KEYS
+  value: /etc/coracle/storage-keys/{{ join ",/etc/coracle/storage-keys/" $values.encryption.keys }}
 {{- end }}
 {{- range $section, $settings := $values.config }}
 {{- range $key, $value := $settings }}
