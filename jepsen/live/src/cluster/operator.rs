@@ -84,6 +84,13 @@ impl Operator {
         self.dir.join(name)
     }
 
+    /// Writes a key into the working directory, and returns the setting that encrypts with it.
+    pub fn storage_keys(&self) -> Result<String, String> {
+        let path = self.file("storage.key").display().to_string();
+        std::fs::write(&path, "5a".repeat(32)).map_err(|error| format!("{path}: {error}"))?;
+        Ok(format!("storage.keys={path}"))
+    }
+
     /// Starts `coracle` with space-separated arguments.
     pub fn spawn(&self, arguments: &str) -> Result<Running, String> {
         let mut command = Command::from(coracle_command(&self.program));

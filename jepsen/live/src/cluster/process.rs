@@ -204,11 +204,19 @@ impl Cluster {
 
     /// Starts a new, empty node and waits until it has joined the shard map.
     pub async fn add(&mut self) -> Result<usize, String> {
+        self.add_as(&self.program.clone(), Vec::new()).await
+    }
+
+    /// Adds a node like [`Cluster::add`], with its own binary and extra flags.
+    pub async fn add_as(&mut self, program: &Path, flags: Vec<String>) -> Result<usize, String> {
         let ports = free_ports(3).map_err(|error| format!("free ports: {error}"))?;
         let running = self.nodes.iter().filter(|node| node.child.is_some());
         let join: Vec<String> = running.map(|node| node.peer.clone()).collect();
         self.push(ports[0], ports[1], ports[2], &join);
         let (at, deadline) = (self.nodes.len() - 1, Instant::now() + START_DEADLINE);
+        if self.envs.get(at).is_none() {
+            self.set_command(at, program, flags);
+        }
         self.nodes[at].start()?;
         self.wait_for(at, deadline, |status| status.node.id.0 != 0).await?;
         let id = self.status(at).await?.node.id;

@@ -4,6 +4,7 @@
 //!
 //! A checked load runs throughout, and every key is read back after each phase. A fourth node has
 //! no replica at first, so that one can move between the releases, by a snapshot in each direction.
+//! A fifth, encrypted node joins while all others run the old release.
 
 mod testbed;
 mod gates;
@@ -65,6 +66,7 @@ async fn run_phases(testbed: &mut Testbed, load: &CheckedLoad) -> Result<(), Str
     let (child, kept) = load.run_phase("new release", use_new_release(testbed, shard)).await?;
     load.run_phase("roll back", roll_back(testbed, child)).await?;
     load.run_phase("old release again", check_expiring(&client, &kept)).await?;
+    load.run_phase("encrypted node", add_encrypted_node(testbed, child)).await?;
     load.run_phase("roll forward again", testbed.roll(&[N1, N2, N3, N4], Release::New)).await?;
     if active < formats::NEWEST {
         load.run_phase("finalize", gates::finalize(testbed)).await?;
@@ -134,6 +136,14 @@ async fn roll_back(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> 
     // Only a leader's copy is read, so let the node with that snapshot lead.
     until("n1 leads the moved shard", TIMEOUT, async || testbed.lead(shard, N1).await.map(drop))
         .await
+}
+
+/// Gives a new, encrypted node in the zone of n2 a snapshot of the old release, and lets it lead.
+async fn add_encrypted_node(testbed: &mut Testbed, shard: ShardId) -> Result<(), String> {
+    let flags = vec![format!("--set={}", testbed.operator.storage_keys()?)];
+    let at = testbed.cluster.add_as(&testbed.operator.program, flags).await?;
+    testbed.move_replica(shard, N2, at).await?;
+    testbed.transfer_both_ways(shard, at, N1).await
 }
 
 async fn check_expiring(client: &Client, kept: &Entry) -> Result<(), String> {

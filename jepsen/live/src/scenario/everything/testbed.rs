@@ -1,5 +1,5 @@
-//! Starts a cluster with TLS and a folder for backups, and adds the clients and commands that
-//! several steps use to the testbed.
+//! Starts a cluster with TLS, encryption at rest and a folder for backups, and adds the clients and
+//! commands that several steps use to the testbed.
 
 use std::fs;
 use std::time::Duration;
@@ -57,7 +57,11 @@ pub(super) async fn start(mut operator: Operator, seed: u64) -> Result<Testbed, 
     let setup = Setup {
         nodes: NODES + 1,
         shards: SHARDS,
-        settings: vec![format!("backup.allow={bucket}"), "observability.log_filter=info".into()],
+        settings: vec![
+            operator.storage_keys()?,
+            format!("backup.allow={bucket}"),
+            "observability.log_filter=info".into(),
+        ],
         flags: vec![vec![format!("--credentials={}", node_pem.display())]; NODES + 1],
         ..Setup::default()
     };

@@ -113,14 +113,15 @@ impl Testbed {
         term().await.ok_or_else(|| format!("n{to} does not lead after the transfer"))
     }
 
-    /// Moves a replica while n2 leads, so that its release writes the snapshot. Fails without one.
+    /// Moves a replica while n2 leads, or n3 if it leaves n2, so that this node's release writes the
+    /// snapshot. Fails without one.
     pub(super) async fn move_replica(
         &self,
         shard: ShardId,
         from: usize,
         to: usize,
     ) -> Result<(), String> {
-        self.cluster.lead_all(N2).await?;
+        self.cluster.lead_all(if from == N2 { N3 } else { N2 }).await?;
         let (client, from, to) = (self.cluster.client(), self.id(from).await?, self.id(to).await?);
         let before = moves::metric_sum(&self.cluster, SNAPSHOT_BYTES).await?;
         let admin = client.admin();
