@@ -313,8 +313,8 @@ check_console() {
 
 # Lints the Python, JavaScript, Go and shell files, and checks the types of their sources.
 verify_scripts() {
-  local pins=(ruff==0.17.8 mypy==2.5.0) venv
-  venv="$cache/linters/${pins[0]}-${pins[1]}"
+  local pins=(ruff==0.17.8 mypy==2.5.0 cryptography==51.0.1) venv
+  venv="$cache/linters/${pins[0]}-${pins[1]}-${pins[2]}"
   install_packages shellcheck
   if [[ ! -f $venv/complete ]]; then
     python3 -m venv --clear "$venv"
@@ -324,7 +324,10 @@ verify_scripts() {
   "$venv/bin/ruff" check --no-cache --quiet .
   "$venv/bin/ruff" format --no-cache --check --quiet .
   (cd deploy/package && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .)
-  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py benches/observe.py
+  "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" .cargo/share_builds.py benches/observe.py \
+    storage/tests/decrypt_golden.py
+  # Checks storage/FORMAT.md against the encrypted golden files.
+  "$venv/bin/python" -B storage/tests/decrypt_golden.py
   develop
   (cd client/python && .venv/bin/mypy --no-error-summary --cache-dir .venv/cache && .venv/bin/pyright)
   (cd client/frameworks && "$venv/bin/mypy" --strict --no-error-summary --cache-dir "$venv/cache" ./*.py)
