@@ -69,7 +69,7 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
     let node = tokio::select! {
         node = start(config) => node.map_err(|error| {
             Failure::failed(format!("cannot start the node: {error}"))
-                .next("nothing was changed; `coracle config show --origin` shows the settings")
+                .next("`coracle config show --origin` shows the settings")
         })?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),

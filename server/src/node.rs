@@ -123,14 +123,25 @@ pub struct Node {
 impl Node {
     /// Starts a node. Returns once it listens; the health checks report when it serves.
     pub fn start(parts: NodeParts) -> BoxFuture<'static, Result<Node, String>> {
-        Box::pin(Self::start_unboxed(parts))
+        Box::pin(async move {
+            let mut key_id = None;
+            let started = Self::start_unboxed(parts, &mut key_id).await;
+            started.map_err(|error| match key_id {
+                Some(id) => format!(
+                    "{error}. The data directory now needs the key {id}: keep it in storage.keys"
+                ),
+                None => error,
+            })
+        })
     }
 
-    async fn start_unboxed(parts: NodeParts) -> Result<Node, String> {
+    /// Sets `key_id` once the directory needs that storage key, since a failure undoes no rotation.
+    async fn start_unboxed(parts: NodeParts, key_id: &mut Option<String>) -> Result<Node, String> {
         let config = parts.config.clone();
         let tls = load_tls(&parts)?;
         let backup_keys = load_keys(&*operator_fs(&parts), &config.backup.keys)?;
         let data_dir = open_data_dir(&parts)?;
+        *key_id = parts.at_rest.encryption.key_id().map(str::to_owned);
         let audit = open_audit(&parts)?;
         let client = listen(&*parts.net, &config.listen.client, "listen.client").await?;
         let peer = listen(&*parts.net, &config.listen.peer, "listen.peer").await?;
@@ -272,7 +283,12 @@ fn open_data_dir(parts: &NodeParts) -> Result<Arc<DataDir>, String> {
         data_dir => data_dir,
     };
     let data_dir = opened.map_err(|error| error.to_string())?;
-    parts.at_rest.encryption.store(&*parts.fs, dir)?;
+    let store = || parts.at_rest.encryption.store(&*parts.fs, dir);
+    match store() {
+        // Opening may have taken the last free block.
+        Err(_) if Log::release_spare(&*parts.fs, &dir.join("log")) => store()?,
+        stored => stored?,
+    }
     if let Some(key_id) = parts.at_rest.encryption.key_id() {
         tracing::info!(key_id, "the data directory is encrypted");
     }

@@ -103,6 +103,18 @@ async fn marked_data_is_found_only_on_the_plain_node() {
         let moving = format!("shard move {shard} --from n{from} --to n{to} --wait --timeout 50s");
         site.expect(&moving, 0).await;
     }
+    let shards = site.items("shard ls").await;
+    let data = || shards.iter().filter(|it| it["id"] != 0);
+    let mut pairs = data().flat_map(|left| data().map(move |right| (left, right)));
+    // The left shard's node merges the stores.
+    let pair = pairs.find(|(left, right)| {
+        left["voters"][0] == encrypted["id"]
+            && left["end"] == right["start"]
+            && left["start"].as_str() < right["start"].as_str()
+    });
+    let (left, right) = pair.unwrap();
+    site.expect(&format!("shard merge {} {} --wait --timeout 50s", left["id"], right["id"]), 0)
+        .await;
     site.back_up("").await;
     assert!(site.backed_up(&format!("-k {keyspace}")).await == written);
 
@@ -166,10 +178,21 @@ async fn only_the_right_key_starts_a_node_and_one_restart_changes_it() {
     for count in 0..=2 {
         assert_refused(&site, &settings[..count], "ENCRYPTION is missing").await;
     }
-    fs::write(dir.join("ENCRYPTION"), envelope).unwrap();
+    fs::write(dir.join("ENCRYPTION"), &envelope).unwrap();
 
     let retyped = key_file(&site, "retyped", format!("\u{feff}{}\r\n", "AB".repeat(32)));
-    for files in [format!("{new},{retyped}"), new] {
+    // A start that fails after the rotation names the new key.
+    let (mut spec, both) = (site.specs[0].clone(), format!("{new},{retyped}"));
+    spec.settings.extend([keys(&both), format!("observability.audit={old}/audit.log")]);
+    let args = spec.args();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let err = text(&run(site.dir.path(), &args, b"").await.stderr);
+    assert!(!err.contains("nothing was changed"), "{err}");
+    let new_id = &err.split_once("now needs the key ").expect(&err).1[..16];
+    assert_refused(&site, &[keys(&old)], &format!("encrypted with the key {new_id}")).await;
+    fs::write(dir.join("ENCRYPTION"), envelope).unwrap();
+
+    for files in [both, new] {
         site.bench.cluster.process(0).set(&keys(&files));
         site.start_nodes();
         assert_ne!(listed(&site, 0).await["storageKeyId"].as_str().unwrap(), old_id);
