@@ -4,6 +4,7 @@ mod check;
 mod owner;
 mod disk;
 mod network;
+mod storage_key;
 mod system;
 
 use std::path::{Path, PathBuf};
@@ -44,6 +45,7 @@ pub(super) async fn check(settings: &Settings) -> Vec<Check> {
     checks.extend(disk);
     checks.extend(ports);
     checks.extend([system::file_handles(), credentials(&config)]);
+    checks.extend(storage_key::check(&config.node.data_dir, &config.storage.keys));
     checks.extend(seeds);
     checks
 }

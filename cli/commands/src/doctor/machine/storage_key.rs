@@ -1,0 +1,134 @@
+//! Checks the files of `storage.keys` against the key id in the data directory.
+//! `storage/FORMAT.md` specifies both.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use coracle_proto::credentials::Sha256;
+
+use super::check::{Check, Verdict};
+
+/// Bytes read from a file. A longer one holds no key, and fails to parse.
+const FILE_BYTES_MAX: u64 = 4_096;
+
+type Finding = (Verdict, String);
+
+/// Returns `None` for a plain directory without keys.
+pub(super) fn check(dir: &Path, keys: &[PathBuf]) -> Option<Check> {
+    if keys.is_empty() && !dir.join("ENCRYPTION").exists() {
+        return None;
+    }
+    let ids: Result<Vec<_>, _> = keys.iter().map(|path| read_id(path)).collect();
+    let (verdict, evidence) = match ids {
+        Ok(ids) => judge(dir, &ids),
+        Err(finding) => finding,
+    };
+    Some(Check::new("storage key", verdict, evidence))
+}
+
+fn judge(dir: &Path, ids: &[String]) -> Finding {
+    let path = dir.join("ENCRYPTION");
+    let file = match read(&path) {
+        Ok(file) => file,
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return (Verdict::Unknown, format!("{}: {error}", path.display()));
+        }
+        Err(_) if dir.join("IDENTITY").exists() => {
+            let why = "the directory is in use, but has no file ENCRYPTION: replace this node\n\
+                       a plain directory starts only with storage.allow_unencrypted";
+            return (Verdict::Warning, why.to_owned());
+        }
+        Err(_) => return (Verdict::Ok, "valid for a new directory".to_owned()),
+    };
+    if file.len() != 84
+        || !file.ends_with(&crc32fast::hash(&file[..80]).to_le_bytes())
+        || !file.starts_with(b"coracenc\x01\0\0\0")
+    {
+        return (
+            Verdict::Critical,
+            format!("{} is damaged, or of a newer release", path.display()),
+        );
+    }
+    let id = hex(&file[12..20]);
+    let (verdict, rest) = match ids {
+        [] => (
+            Verdict::Unknown,
+            "but storage.keys is empty here\n\
+             the service must set it; this check cannot see a systemd credential",
+        ),
+        _ if ids.contains(&id) => (Verdict::Ok, "which storage.keys has"),
+        _ => (Verdict::Critical, "which storage.keys lacks: add its file"),
+    };
+    (verdict, format!("the directory needs the key {id}, {rest}"))
+}
+
+fn read_id(path: &Path) -> Result<String, Finding> {
+    let finding = |verdict: Verdict, why: &str| {
+        (verdict, format!("{} (storage.keys): {why}", path.display()))
+    };
+    let content = read(path).map_err(|error| match error.kind() {
+        _ if path.starts_with("/run/credentials") => {
+            finding(Verdict::Unknown, "this check cannot see a systemd credential")
+        }
+        ErrorKind::PermissionDenied => {
+            finding(Verdict::Unknown, "not readable; repeat this as the node's user")
+        }
+        _ => finding(Verdict::Critical, &error.to_string()),
+    })?;
+    let secret = coracle_backup::Key::parse_secret(&content)
+        .map_err(|error| finding(Verdict::Critical, &error.to_string()))?;
+    if content == secret
+        && content.iter().all(|it| it.is_ascii_graphic() || it.is_ascii_whitespace())
+    {
+        return Err(finding(
+            Verdict::Critical,
+            "32 characters of text, but a key has 64 hex digits",
+        ));
+    }
+    // One block of HKDF, since this crate must not depend on storage.
+    Ok(hex(&hmac(hmac([0; 32], &secret), b"coracle storage key id\x01")[..8]))
+}
+
+fn hmac(key: [u8; 32], message: &[u8]) -> [u8; 32] {
+    let hash = |pad: u8, rest: &[u8]| {
+        let padded = key.map(|byte| byte ^ pad);
+        Sha256::of(&[padded.as_slice(), [pad; 32].as_slice(), rest].concat()).0
+    };
+    hash(0x5c, &hash(0x36, message))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_key_of_the_directory_is_ok() {
+        let golden =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage/tests/it/encrypted_v1");
+        let verdict = |keys: &[PathBuf]| check(&golden, keys).unwrap().verdict;
+        let dir = tempfile::tempdir().unwrap();
+        let keys = [dir.path().join("key")];
+        assert!(check(dir.path(), &[]).is_none());
+        assert_eq!(verdict(&[]), Verdict::Unknown);
+        assert_eq!(verdict(&keys), Verdict::Critical);
+        for malformed in [String::new(), "xy".repeat(32), "ab".repeat(16)] {
+            std::fs::write(&keys[0], malformed).unwrap();
+            assert_eq!(check(dir.path(), &keys).unwrap().verdict, Verdict::Critical);
+        }
+        std::fs::write(&keys[0], "ab".repeat(32)).unwrap();
+        assert_eq!(verdict(&keys), Verdict::Critical);
+        std::fs::write(&keys[0], (0..32).collect::<Vec<u8>>()).unwrap();
+        assert_eq!(verdict(&keys), Verdict::Ok);
+    }
+}
