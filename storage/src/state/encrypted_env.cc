@@ -28,16 +28,20 @@ struct coracle_callbacks {
 
 namespace {
 
+// The salt that this thread has just drawn, until the next stream takes it. For a new file, RocksDB
+// calls CreateNewPrefix and then CreateCipherStream on one thread.
+thread_local std::string fresh_salt;
+
 // The cipher of one open file. Offsets include the salt. Many threads may decrypt at once.
 class Stream final : public BlockAccessCipherStream {
  public:
-  Stream(const coracle_callbacks& rust, void* stream)
-      : rust_(rust), stream_(stream, rust.free_stream), end_(rust.salt_bytes) {}
+  Stream(const coracle_callbacks& rust, void* stream, bool is_new)
+      : rust_(rust), stream_(stream, rust.free_stream), end_(rust.salt_bytes), is_new_(is_new) {}
 
-  // Allows only writing a file from its start to its end. Appending to a reopened file could
+  // Allows only writing a new file from its start to its end. Appending to a reopened file could
   // repeat the offsets of a tail that a power cut has removed.
   Status Encrypt(uint64_t offset, char* data, size_t len) override {
-    if (offset != end_) return Status::IOError("no offset is encrypted twice");
+    if (!is_new_ || offset != end_) return Status::IOError("no offset is encrypted twice");
     end_ += len;
     return Decrypt(offset, data, len);
   }
@@ -57,6 +61,7 @@ class Stream final : public BlockAccessCipherStream {
   const coracle_callbacks& rust_;
   std::unique_ptr<void, void (*)(void*)> stream_;
   uint64_t end_;
+  const bool is_new_;
 };
 
 class Provider final : public EncryptionProvider {
@@ -70,6 +75,7 @@ class Provider final : public EncryptionProvider {
   Status CreateNewPrefix(const std::string&, char* prefix, size_t len) const override {
     if (len != rust_.salt_bytes) return Status::InvalidArgument("wrong length of a salt");
     rust_.new_salt(key_.get(), prefix);
+    fresh_salt.assign(prefix, len);
     return Status::OK();
   }
 
@@ -77,7 +83,9 @@ class Provider final : public EncryptionProvider {
   Status CreateCipherStream(const std::string&, const EnvOptions&, Slice& prefix,
                             std::unique_ptr<BlockAccessCipherStream>* result) override {
     const char* salt = prefix.empty() ? "" : prefix.data();
-    result->reset(new Stream(rust_, rust_.new_stream(key_.get(), salt, prefix.size())));
+    const bool is_new = !prefix.empty() && prefix == Slice(fresh_salt);
+    fresh_salt.clear();
+    result->reset(new Stream(rust_, rust_.new_stream(key_.get(), salt, prefix.size()), is_new));
     return Status::OK();
   }
 
