@@ -1,6 +1,7 @@
 //! Tests sweeps and the size estimate of a key range.
 
 use coracle_storage::state::{FilterState, Key, Kind, ReplicaState, SweepMode, key};
+use coracle_storage_env::fs::{Fs, RealFs, read_file};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -50,6 +51,34 @@ fn sweep_drops_exactly_what_has_left_the_history() {
             sweep(&state, 30, mode);
             assert_eq!(versions(&state), [(b'a', 10), (b'b', 20)], "{kind:?} {mode:?}");
         }
+    }
+}
+
+#[test]
+fn sweep_erases_a_value_from_the_decrypted_files() {
+    // Without repetitions, so that compression leaves it as it is.
+    const VALUE: &[u8] = b"qzjxwvhkpmbgfdyc";
+    let harness = StoreHarness::new(EngineKind::RocksEncrypted);
+    let dir = harness.dir("1");
+    let is_found = |fs: &dyn Fs| {
+        fs.read_dir(&dir).expect("a store").iter().any(|name| {
+            let content = read_file(fs, &dir.join(name)).expect("a readable file");
+            content.windows(VALUE.len()).any(|it| it == VALUE)
+        })
+    };
+    for (threshold, remains) in [(29, true), (30, false)] {
+        let state = harness.state("1");
+        if remains {
+            let mut batch = state.indexed_batch();
+            batch.put(1, b"a", 10, VALUE, 30);
+            batch.put(1, b"b", 10, b"kept", 0);
+            state.write(batch.into_batch()).expect("a healthy disk");
+        }
+        sweep(&state, threshold, SweepMode::Thorough);
+        // An open store removes files in the background.
+        drop(state);
+        assert_eq!(is_found(&*harness.fs()), remains, "at {threshold}");
+        assert!(!is_found(&RealFs));
     }
 }
 

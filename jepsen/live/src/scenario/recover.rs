@@ -56,7 +56,11 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         println!("2 of {nodes} nodes are lost");
         let scenario = async |mut operator: Operator| {
             operator.timeout = Some(TIMEOUT);
-            let settings = vec![format!("backup.allow={}", operator.file("bucket").display())];
+            let mut settings = vec![format!("backup.allow={}", operator.file("bucket").display())];
+            // The default sizes cover both encrypted and plain directories.
+            if nodes == 3 {
+                settings.push(operator.storage_keys()?);
+            }
             let setup = Setup { nodes, shards: SHARDS, settings, ..Setup::default() };
             let mut testbed = Testbed::start(operator, setup, ()).await?;
             let steps = all_steps(&mut testbed).await;

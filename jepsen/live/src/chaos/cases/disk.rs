@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::case::{Case, CaseContext, CaseError, CaseReport};
 use super::scenario::{RESUME_MAX, Scenario, ScenarioSetup};
+use crate::cluster::operator::Operator;
 use crate::testbed::moves::{self, SNAPSHOT_BYTES};
 
 /// Disk size: enough for a node's data in one case and its 64 MiB reserve.
@@ -43,45 +44,51 @@ pub(super) const CASES: &[Case] = &[
         name: "one-full",
         about: "another program fills a leader's disk: first into the reserve, then completely",
         is_quick: true,
-        run: |ctx| Box::pin(run_case(ctx, one_full)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, one_full)),
     },
     Case {
         name: "joins",
         about: "a node joins with less free space than its reserve",
         is_quick: true,
-        run: |ctx| Box::pin(run_case(ctx, joins)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Plain, joins)),
     },
     Case {
         name: "starts-full",
-        about: "a node starts on a full disk",
+        about: "a node starts on a full disk, and rotates its storage key",
         is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, starts_full)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, starts_full)),
     },
     Case {
         name: "all-full",
         about: "all nodes are killed and start on full disks; one gets free space after the others",
         is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, all_full)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Plain, all_full)),
     },
     Case {
         name: "load",
         about: "the load fills all disks",
         is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, load)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Plain, load)),
     },
     Case {
         name: "compaction",
         about: "all disks are nearly full, and compactions need more space",
         is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, compaction)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, compaction)),
     },
     Case {
         name: "snapshot",
         about: "a returning node lacks the space for the snapshots it needs",
         is_quick: false,
-        run: |ctx| Box::pin(run_case(ctx, snapshot)),
+        run: |ctx| Box::pin(run_case(ctx, Files::Encrypted, snapshot)),
     },
 ];
+
+/// The kind of a case's data directories.
+enum Files {
+    Plain,
+    Encrypted,
+}
 
 fn setup() -> ScenarioSetup {
     // Keep logs short, so that a node that was down needs snapshots.
@@ -96,9 +103,15 @@ fn setup() -> ScenarioSetup {
 
 async fn run_case(
     ctx: CaseContext,
+    files: Files,
     steps: impl AsyncFnOnce(&mut Scenario, &CaseContext) -> Result<(), CaseError>,
 ) -> Result<CaseReport, CaseError> {
-    let mut scenario = Scenario::open(&ctx, &setup()).await?;
+    let mut config = setup();
+    if matches!(files, Files::Encrypted) {
+        // The key is outside the nodes' disks, so `status` reports no `key_beside_data`.
+        config.settings.push(Operator::new(&ctx.program, &ctx.dir).storage_keys()?);
+    }
+    let mut scenario = Scenario::open(&ctx, &config).await?;
     let result = match scenario.start_load(&ctx).await {
         Ok(()) => steps(&mut scenario, &ctx).await,
         failed => failed,
@@ -166,12 +179,21 @@ async fn joins(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseErr
     scenario.wait_healthy("with that node gone").await
 }
 
-async fn starts_full(scenario: &mut Scenario, _: &CaseContext) -> Result<(), CaseError> {
+async fn starts_full(scenario: &mut Scenario, ctx: &CaseContext) -> Result<(), CaseError> {
     let at = leader(scenario).await?;
     scenario.kill(at)?;
     fill(scenario, at)?;
+    let (new, old) = (ctx.dir.join("new.key"), ctx.dir.join("storage.key"));
+    std::fs::write(&new, "6b".repeat(32)).map_err(|error| error.to_string())?;
+    let keys = format!("--set=storage.keys={},{}", new.display(), old.display());
+    scenario.cluster.set_command(at, &ctx.program, vec![keys]);
+    let envelope = scenario.cluster.dir(at).join("ENCRYPTION");
+    let before = std::fs::read(&envelope).ok();
     scenario.start(at)?;
     others_serve(scenario, &format!("with n{} started on a full disk", at + 1)).await?;
+    if std::fs::read(&envelope).ok() == before {
+        return Err(CaseError::Violation(format!("n{} has not rotated its key", at + 1)));
+    }
     free_space(scenario, &[at]).await
 }
 
