@@ -101,7 +101,7 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
             format!("add a new node with storage.keys, then decommission n{node} and wipe its disk")
         }
         Problem::KeyBesideData => {
-            format!("restart n{node} with a new key from a systemd credential, a Secret or tmpfs")
+            format!("restart n{node} with storage.keys=NEW,OLD; keep the new key off this disk")
         }
         Problem::AuditLost => format!(
             "free space for the audit log of n{node}, or audit fewer keyspaces; losses count for \
