@@ -23,6 +23,7 @@ mod index;
 mod queue;
 mod spare;
 mod cleaner;
+mod closer;
 mod drafts;
 mod writer;
 mod replay;

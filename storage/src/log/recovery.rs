@@ -363,7 +363,7 @@ fn resume(
         mean_batch_bytes: 0,
         torn_end: 0,
         unsynced: None,
-        closing: Arc::default(),
+        closer: Default::default(),
         exec: Arc::downgrade(&exec),
     }
 }

@@ -36,6 +36,7 @@ use coracle_storage_env::mutant::Mutant;
 use tokio::time::Instant;
 
 use super::cleaner;
+use super::closer::Closer;
 use super::drafts::{NewRecord, batch_records};
 use super::index::{Damage, Location, WrittenRecord};
 use super::queue::{Change, Done, LogOp, LogShared, LogState, PendingBatch, UsedSegment};
@@ -67,8 +68,7 @@ pub(crate) struct Writer {
     pub(crate) torn_end: u64,
     /// The batch that is written but not synced.
     pub(crate) unsynced: Option<Unsynced>,
-    /// Each job that closes removed segments holds a clone, which counts the jobs.
-    pub(crate) closing: Arc<()>,
+    pub(crate) closer: Closer,
     /// For failpoints and slow closes. Weak, because the executor may own this writer.
     pub(crate) exec: Weak<dyn Exec>,
 }
@@ -88,10 +88,6 @@ const PADDING_BYTES: u64 = 256 << 10;
 const UNPADDED_BYTES_MIN: u64 = PADDING_BYTES / 8;
 /// Fraction (1/n) of a segment to allocate if a whole one does not fit on the disk.
 const SHORT_DIVISOR: u64 = 16;
-/// Size of removed segments up to which the writer closes them itself: they have few blocks.
-const QUICK_CLOSE_BYTES_MAX: u64 = 4 << 20;
-/// Closes that other threads may have pending. Each holds disk space and a thread that reads share.
-const CLOSES_MAX: usize = 4;
 
 /// Outcome of one writer iteration.
 enum Progress {
@@ -177,6 +173,10 @@ impl Writer {
 
     /// Requeues a batch that ran out of disk space.
     fn wait_for_space(&mut self, pending: PendingBatch, error: Error) -> Progress {
+        if self.closer.close_all() {
+            self.shared.state.lock().requeue(pending);
+            return Progress::Done;
+        }
         if let Some(spare) = self.spare.take() {
             // A copy-on-write file system needs free space even to write into a preallocated
             // segment. Releasing the spare provides some.
@@ -510,7 +510,7 @@ impl Writer {
         };
         complete(take_callbacks(&mut pending.ops), &Ok(()));
         self.remove_segments(&freed);
-        self.close_segments(freed);
+        self.closer.advance(freed, write.bytes, &shared, &self.exec);
         self.reserve_spare();
     }
 
@@ -530,23 +530,6 @@ impl Writer {
         if let Err(error) = removed {
             // Harmless: the next open removes segments before the log start.
             tracing::warn!(%error, "a freed log segment could not be removed");
-        }
-    }
-
-    /// Closes removed segments, which frees their blocks. For large files that can take a second,
-    /// as when the file system discards them, so another thread does it, unless the next two
-    /// segments could need the space, or the disk does not keep up with the closes.
-    fn close_segments(&self, removed: Vec<Segment>) {
-        let bytes: u64 = removed.iter().map(|segment| segment.capacity).sum();
-        let LogShared { fs, dir, options, .. } = &*self.shared;
-        let largest = options.segment_bytes.max(options.batch_bytes);
-        if bytes > QUICK_CLOSE_BYTES_MAX
-            && Arc::strong_count(&self.closing) <= CLOSES_MAX
-            && check_space(&**fs, dir, 2 * largest, largest).is_ok()
-            && let Some(exec) = self.exec.upgrade()
-        {
-            let closing = self.closing.clone();
-            exec.blocking(Box::new(move || drop((removed, closing))));
         }
     }
 

@@ -175,6 +175,28 @@ fn the_writer_closes_segments_itself_while_four_closes_are_pending() {
     assert_eq!(pending.len(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
+async fn the_segments_of_a_large_purge_are_closed_in_steps() {
+    let options = LogOptions { segment_bytes: 8 << 20, ..Default::default() };
+    let harness = LogHarness::new(options).with(&[A]);
+    (1..19).for_each(|index| harness.append(A, index..index + 1, 5 << 20));
+    let steps_beside = |index: u64, bytes| {
+        harness.log.append(A, entries(index..index + 1, bytes), expect_ok());
+        let mut steps = 0;
+        while harness.exec.run_once() {
+            steps += harness.exec.take_jobs().len();
+        }
+        steps + harness.exec.take_jobs().len()
+    };
+    harness.log.purge(A, 18, entry(18, 0).id, expect_ok());
+    assert_eq!([steps_beside(19, 100), steps_beside(20, 100)], [1, 0]);
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    assert_eq!(steps_beside(21, 100), 1, "time brings a step");
+    let steps: Vec<_> = (22..29).map(|index| steps_beside(index, 5 << 20)).collect();
+    assert_eq!(steps, [0, 0, 0, 0, 0, 0, 1], "so do writes of half a step");
+}
+
 /// Builds a log whose first segment holds 6 MiB of A, and queues the request to free it.
 fn with_much_to_erase() -> LogHarness {
     let options = LogOptions { segment_bytes: 8 << 20, ..Default::default() };
