@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use coracle_proto::credentials::Sha256;
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 
 use super::check::{Check, Verdict};
 
@@ -86,16 +86,14 @@ fn read_id(path: &Path) -> Result<String, Finding> {
             "32 characters of text, but a key has 64 hex digits",
         ));
     }
-    // One block of HKDF, since this crate must not depend on storage.
-    Ok(hex(&hmac(hmac([0; 32], &secret), b"coracle storage key id\x01")[..8]))
-}
-
-fn hmac(key: [u8; 32], message: &[u8]) -> [u8; 32] {
-    let hash = |pad: u8, rest: &[u8]| {
-        let padded = key.map(|byte| byte ^ pad);
-        Sha256::of(&[padded.as_slice(), [pad; 32].as_slice(), rest].concat()).0
-    };
-    hash(0x5c, &hash(0x36, message))
+    // This crate must not depend on storage. The test compares the result with its golden files.
+    let mut id = [0; 32];
+    Salt::new(HKDF_SHA256, &[])
+        .extract(&secret)
+        .expand(&[b"coracle storage key id"], HKDF_SHA256)
+        .and_then(|output| output.fill(&mut id))
+        .expect("HKDF-SHA256 can produce 32 bytes");
+    Ok(hex(&id[..8]))
 }
 
 fn hex(bytes: &[u8]) -> String {
