@@ -86,6 +86,9 @@ impl<'a> Node<'a> {
         (self.progress)(&format!("loading up to {} MiB", (keys * RECORD_BYTES) >> 20));
         let first = std::mem::replace(&mut self.keys, keys);
         self.write(first..keys, usize::MAX).await?;
+        // When a read releases its snapshot, RocksDB rewrites the files that it has only moved to
+        // the last level. After a load in key order, those are nearly all.
+        self.read(&mut self.generator(4)?, IDLE_TIME, false).await?;
         (self.progress)("waiting for compactions");
         let began = Instant::now();
         while began.elapsed() < IDLE_WAIT_MAX {
