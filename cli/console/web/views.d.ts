@@ -236,7 +236,6 @@ export interface ClusterStatus {
   silentNodes: number[];
   /** Pairs of reachable nodes that share a shard, but have no contact. */
   brokenLinks?: [number, number][];
-  storageKeyId?: string;
   recovering: string[];
   drainingNodes: number[];
   decommissioningNodes: number[];
@@ -343,6 +342,7 @@ export interface NodeStatus {
   diskFreeBytes: number;
   diskTotalBytes: number;
   logBytes: number;
+  storageKeyId?: string;
   recovering: string[];
   problems: NodeProblem[];
   warnings: NodeProblem[];
