@@ -23,6 +23,9 @@ const CLOSES_MAX: usize = 4;
 const STEP_BYTES: u64 = 64 << 20;
 /// Time after which the next batch or probe takes a step, however little the log has written.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
+/// Free space below which one step takes all segments, since writes and compactions may soon wait
+/// for their space. It is well above the default reserve of a disk.
+const AMPLE_BYTES: u64 = 8 << 30;
 
 /// The segments that are removed and still open.
 #[derive(Default)]
@@ -54,7 +57,11 @@ impl Closer {
             self.close_all();
             return;
         }
-        if let Some(step) = self.take_step(written)
+        let step = match check_space(&**fs, dir, AMPLE_BYTES, 0) {
+            Ok(()) => self.take_step(written),
+            Err(_) => Some(self.take_all()),
+        };
+        if let Some(step) = step
             && Arc::strong_count(&self.jobs) <= CLOSES_MAX
             && let Some(exec) = exec.upgrade()
         {
@@ -65,8 +72,12 @@ impl Closer {
 
     /// Closes every waiting segment now. Returns whether there was one.
     pub(crate) fn close_all(&mut self) -> bool {
+        !self.take_all().is_empty()
+    }
+
+    fn take_all(&mut self) -> Vec<Segment> {
         self.next = None;
-        self.waiting.drain(..).count() > 0
+        self.waiting.drain(..).collect()
     }
 
     fn take_step(&mut self, written: u64) -> Option<Vec<Segment>> {

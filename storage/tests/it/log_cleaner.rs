@@ -180,6 +180,7 @@ fn the_writer_closes_segments_itself_while_four_closes_are_pending() {
 async fn the_segments_of_a_large_purge_are_closed_in_steps() {
     let options = LogOptions { segment_bytes: 8 << 20, ..Default::default() };
     let harness = LogHarness::new(options).with(&[A]);
+    harness.fs.set_capacity(1 << 40);
     (1..19).for_each(|index| harness.append(A, index..index + 1, 5 << 20));
     let steps_beside = |index: u64, bytes| {
         harness.log.append(A, entries(index..index + 1, bytes), expect_ok());
