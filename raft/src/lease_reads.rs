@@ -20,6 +20,9 @@
 //! A read checks the rules after it has arrived, and takes its view after that. A pause at any point
 //! is harmless, since the view then still has all that was visible at the arrival. A read that
 //! fails a rule asks for a read index (`reader`).
+//!
+//! The same rules let a leader choose a scan's version. If they hold, the group clock has passed
+//! every write that was visible at the arrival, and the proposer fixes no version below that clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -4,7 +4,8 @@
 //! a paused and deposed leader could serve new reads from an old check. Peers' requests join the
 //! leader's own batches. `read_index` obtains the index.
 //!
-//! A point lookup joins no batch if the leader's lease covers it ([`crate::lease_reads`]).
+//! A point lookup or a choice of a version joins no batch if the leader's lease covers it
+//! ([`crate::lease_reads`]).
 
 pub(crate) mod read_index;
 mod read_pool;
@@ -12,6 +13,7 @@ mod read_pool;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_storage_env::Mutant;
 use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -312,14 +314,30 @@ impl ReadBatcher {
                 self.read_index.fix_version(FixTarget::At(at)).await
             }
             Some(_) => self.read_index.fix_on_leader(version).await,
-            None => self.request(ReadItem::Fix).await,
+            None => self.choose_version(FixTarget::Newest, ReadItem::Fix).await,
         }
     }
 
     /// Fixes the lowest version at or above `version` that covers every write acknowledged before
     /// the call. Leader only.
     pub(crate) async fn fix_version_from(&self, version: u64) -> Result<FixedVersion, GroupError> {
-        self.request(|sender| ReadItem::FixFrom(version, sender)).await
+        let queued = |sender| ReadItem::FixFrom(version, sender);
+        self.choose_version(FixTarget::From(version), queued).await
+    }
+
+    /// Asks the proposer directly if the lease confirms the leadership, and otherwise joins a batch.
+    async fn choose_version(
+        &self,
+        target: FixTarget,
+        queued: impl FnOnce(Sender<FixedVersion>) -> ReadItem,
+    ) -> Result<FixedVersion, GroupError> {
+        let is_confirmed = self.index_under_lease().is_some()
+            || Mutant::ChoosesWithoutLease.enabled() && self.read_index.leads();
+        if !is_confirmed {
+            return self.request(queued).await;
+        }
+        self.read_index.after_check().await;
+        self.read_index.fix_version(target).await
     }
 
     /// Returns whether a read recently timed out on an index that is still not applied.

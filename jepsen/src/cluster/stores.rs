@@ -11,8 +11,8 @@ use bytes::Bytes;
 use coracle_jepsen_check::situation::{Coverage, Situation};
 use coracle_storage::Error;
 use coracle_storage::state::{
-    Batch, BatchOp, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines, OpenState,
-    RowCache, View, WriteAttempt,
+    Batch, BatchOp, Cursor, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines,
+    OpenState, RowCache, View, WriteAttempt,
 };
 use coracle_storage_env::Fs;
 
@@ -85,6 +85,12 @@ struct SlowStore {
 }
 
 impl SlowStore {
+    /// Counts a cached lookup, and returns whether it may hit.
+    fn is_cached(&self) -> bool {
+        let lookups = self.lookups.fetch_add(1, Ordering::Relaxed) + 1;
+        !lookups.is_multiple_of(LOOKUPS_PER_MISS)
+    }
+
     fn report(&self, changes: Option<StoreChanges>) {
         if let Some(changes) = changes {
             let is_first = !self.has_applied.swap(true, Ordering::Relaxed);
@@ -183,11 +189,14 @@ impl Engine for SlowStore {
         from: &[u8],
         prefix: &[u8],
     ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
-        let lookups = self.lookups.fetch_add(1, Ordering::Relaxed) + 1;
-        if lookups.is_multiple_of(LOOKUPS_PER_MISS) {
+        if !self.is_cached() {
             return Ok(None);
         }
         self.engine.first_cached(from, prefix)
+    }
+
+    fn seek_cached(&self, range: Range<Vec<u8>>, reverse: bool) -> Option<Box<dyn Cursor + '_>> {
+        self.is_cached().then(|| self.engine.seek_cached(range, reverse))?
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {

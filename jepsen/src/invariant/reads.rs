@@ -91,18 +91,24 @@ pub async fn probe(cluster: &SimCluster, extent: Extent, mut rng: SeededRng) {
                 };
                 if only.is_some() || rng.one_in(ASKED_ONE_IN) || leads && must_refuse() {
                     busy.insert(replica);
-                    reads.push(read(observer, group).map(move |_| replica).boxed_local());
+                    let as_scan = extent.versions && leads && shard != 0 && rng.one_in(3);
+                    reads.push(read(observer, group, as_scan).map(move |_| replica).boxed_local());
                 }
             }
         }
     }
 }
 
-async fn read(observer: &Observer, group: Arc<Group>) -> Option<()> {
+/// Reads like a get, or has the leader choose a version as for a scan. The rules are the same.
+async fn read(observer: &Observer, group: Arc<Group>, as_scan: bool) -> Option<()> {
     let (replica, before) = (group.replica().0, group.status());
     let start = observer.begin_read(group.shard().0)?;
-    let read = group.read_cached_first(Instant::now() + TIMEOUT, |view| view.position.index);
-    observer.check_read_index(start, replica, read.await.ok()?);
+    let deadline = Instant::now() + TIMEOUT;
+    let index = match as_scan {
+        true => timeout_at(deadline, group.fix_version_from(group.clock())).await.ok()?.ok()?.index,
+        false => group.read_cached_first(deadline, |view| view.position.index).await.ok()?,
+    };
+    observer.check_read_index(start, replica, index);
     // After any change, it may have served the read as a follower, or with other voters.
     let office = |status: &GroupStatus| {
         let roles: Vec<_> = status.members.iter().map(|(id, member)| (*id, member.role)).collect();

@@ -64,6 +64,12 @@ impl LockScope {
             LockScope::Entities(all) => all.iter().flat_map(|it| locks.on(*it)).any(is_awaited),
         }
     }
+
+    /// Returns whether no lock of a view blocks the version. Even after a wait for all locks, a
+    /// merge may bring older ones.
+    fn is_readable(&self, view: &ReadView, fixed: FixedVersion) -> bool {
+        !self.has(&view.locks, Awaited::Blocking(fixed.version))
+    }
 }
 
 impl Group {
@@ -147,11 +153,22 @@ impl Group {
         read: impl FnOnce(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
         self.wait_for_scope(fixed, &scope, deadline).await?;
-        // A merge may bring older locks.
-        let read = move |view: &ReadView| {
-            (!scope.has(&view.locks, Awaited::Blocking(fixed.version))).then(|| read(view))
-        };
+        let read = move |view: &ReadView| scope.is_readable(view, fixed).then(|| read(view));
         self.reads.local(0, deadline, read).await?.ok_or(GroupError::TooStale)
+    }
+
+    /// Like [`Group::read_scope_at`], for a few keys. Tries a cached read, and calls the closure
+    /// again on a miss. The store may change meanwhile, but within `scope` only above the version.
+    pub async fn read_scope_cached_first<T: Send + 'static>(
+        &self,
+        fixed: FixedVersion,
+        scope: LockScope,
+        deadline: Instant,
+        read: impl Fn(&ReadView) -> T + Send + 'static,
+    ) -> Result<T, GroupError> {
+        self.wait_for_scope(fixed, &scope, deadline).await?;
+        let read = move |view: &ReadView| scope.is_readable(view, fixed).then(|| read(view));
+        self.reads.local_cached_first(deadline, read).await?.ok_or(GroupError::TooStale)
     }
 
     /// Waits until all writes and batches up to a fixed version are applied, and returns the

@@ -88,6 +88,17 @@ async fn transfer_ends_the_lease() {
     assert_eq!(read_in_place(&leader), None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn leader_chooses_no_version_during_a_transfer() {
+    let (cluster, _, leader) = start().await;
+    let fixed = leader.fix_version(None).await.expect("the replica leads");
+    cluster.net.lose_transfers.store(true, Ordering::SeqCst);
+    let _ = leader.transfer_leadership(None, Instant::now() + MOMENT / 3).await;
+    // The committed ceiling covers this version, so only the check of leadership can refuse it.
+    let chosen = leader.fix_version_from(fixed.version).await;
+    assert!(leader.leads() && chosen.is_err(), "{chosen:?}");
+}
+
 #[test]
 fn each_mutant_fails_its_test() {
     let cases = [
@@ -95,6 +106,7 @@ fn each_mutant_fails_its_test() {
         (Mutant::LeaseSkipsFirstEntry, "new_leader_awaits_its_first_entry"),
         (Mutant::LeaseIgnoresCommits, "leader_awaits_what_a_follower_has_applied"),
         (Mutant::LeaseOutlivesTransfer, "transfer_ends_the_lease"),
+        (Mutant::ChoosesWithoutLease, "leader_chooses_no_version_during_a_transfer"),
     ];
     // Release builds have no mutants.
     for (mutant, test) in cases.into_iter().filter(|_| cfg!(debug_assertions)) {

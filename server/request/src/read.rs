@@ -402,7 +402,11 @@ impl KeyQuery {
         let query = KeyQuery { locks_upto: NO_LOCKS, ..self.clone() };
         let read_fn = move |view: &ReadView| query.read(view, fixed.version);
         let scope = self.scope();
-        let mut found: ReadResult = group.read_scope_at(fixed, scope, deadline, read_fn).await??;
+        let mut found: ReadResult = if self.keys.len() <= CACHED_KEYS_MAX {
+            group.read_scope_cached_first(fixed, scope, deadline, read_fn).await??
+        } else {
+            group.read_scope_at(fixed, scope, deadline, read_fn).await??
+        };
         found.staleness = Some(Duration::ZERO);
         Ok(found)
     }

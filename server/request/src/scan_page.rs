@@ -29,6 +29,9 @@ use super::read::{check_retained, fix};
 
 /// Minimum page size; a smaller page is not worth a request.
 pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;
+/// Entry limit up to which a page is first tried as a cached read. A longer page would exceed the
+/// work that such a read may do, and repays the handoff to a blocking thread.
+const CACHED_ENTRIES_MAX: usize = 128;
 /// Stored versions examined after which a page ends: tens of milliseconds on one thread, for
 /// deleted and live keys alike.
 const EXAMINED_MAX: usize = 32_768;
@@ -267,7 +270,11 @@ pub(crate) async fn read_page(
         let page = page_spec.read(view.reader.view(), descriptor, version)?;
         Ok::<_, ServeError>((page, view.position, descriptor.arc))
     };
-    let (page, at, arc) = group.read_scope_at(fixed, scope, deadline, read_fn).await??;
+    let (page, at, arc) = if spec.entries_max() <= CACHED_ENTRIES_MAX {
+        group.read_scope_cached_first(fixed, scope, deadline, read_fn).await??
+    } else {
+        group.read_scope_at(fixed, scope, deadline, read_fn).await??
+    };
     if page.dead.count >= DEAD_KEYS_MIN {
         group.report_dead_keys(spec.keyspace, spec.examined(&page), page.dead.since);
     }

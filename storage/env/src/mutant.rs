@@ -71,6 +71,8 @@ mutants! {
     LeaseIgnoresCommits = "lease-ignores-commits",
     /// A leader reads under its lease after it has asked another replica to take over.
     LeaseOutlivesTransfer = "lease-outlives-transfer",
+    /// A leader chooses a scan's version without checking that it still leads.
+    ChoosesWithoutLease = "chooses-without-lease",
     /// A leader reads under its own lease, although its followers' leases are shorter.
     TrustsOwnLease = "trusts-own-lease",
     /// A leader counts an acknowledgement from its arrival.

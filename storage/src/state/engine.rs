@@ -38,6 +38,12 @@ pub trait Engine: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Runs [`View::seek`] on the latest data keys as a cached read: the cursor fails where it would
+    /// need file I/O. Returns `None` if that is unsupported.
+    fn seek_cached(&self, _range: Range<Vec<u8>>, _reverse: bool) -> Option<Box<dyn Cursor + '_>> {
+        None
+    }
+
     /// Returns a view that later writes do not change. It delays space reclamation, so keep it for
     /// one page only.
     fn view(&self) -> Result<Box<dyn View>, Error>;

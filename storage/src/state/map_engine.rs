@@ -250,6 +250,10 @@ impl Engine for MapEngine {
         is_cached.then(|| self.first(from, prefix)).transpose()
     }
 
+    fn seek_cached(&self, range: Range<Vec<u8>>, reverse: bool) -> Option<Box<dyn Cursor + '_>> {
+        Some(Box::new(MapCursor::new(self.inner.lock().entries.clone(), range, reverse)))
+    }
+
     fn view(&self) -> Result<Box<dyn View>, Error> {
         Ok(self.inner.lock().view())
     }
@@ -376,9 +380,7 @@ impl View for MapView {
     }
 
     fn seek(&self, range: Range<Vec<u8>>, reverse: bool) -> Result<Box<dyn Cursor + '_>, Error> {
-        let from = Bound::Included(Bytes::from(range.start.clone()));
-        let to = Bound::Excluded(Bytes::from(range.end.clone()));
-        Ok(Box::new(MapCursor { entries: &self.0, range, from, to, reverse, current: None }))
+        Ok(Box::new(MapCursor::new(self.0.clone(), range, reverse)))
     }
 }
 
@@ -413,29 +415,38 @@ fn first(entries: &Entries, from: &[u8], prefix: &[u8]) -> Option<(Bytes, Bytes)
     key.starts_with(prefix).then(|| (key.clone(), value.clone()))
 }
 
-struct MapCursor<'a> {
-    entries: &'a Entries,
+struct MapCursor {
+    entries: Arc<Entries>,
     range: Range<Vec<u8>>,
     /// Bounds of the remaining entries.
     from: Bound<Bytes>,
     to: Bound<Bytes>,
     reverse: bool,
     /// The current entry, once resolved.
-    current: Option<(&'a Bytes, &'a Bytes)>,
+    current: Option<(Bytes, Bytes)>,
 }
 
-impl Cursor for MapCursor<'_> {
+impl MapCursor {
+    fn new(entries: Arc<Entries>, range: Range<Vec<u8>>, reverse: bool) -> MapCursor {
+        let from = Bound::Included(Bytes::from(range.start.clone()));
+        let to = Bound::Excluded(Bytes::from(range.end.clone()));
+        MapCursor { entries, range, from, to, reverse, current: None }
+    }
+}
+
+impl Cursor for MapCursor {
     fn entry(&mut self) -> Result<Option<Entry<'_>>, Error> {
         if self.current.is_none() && !is_empty(&self.from, &self.to) {
             let mut rest = self.entries.range((self.from.clone(), self.to.clone()));
-            self.current = if self.reverse { rest.next_back() } else { rest.next() };
+            let next = if self.reverse { rest.next_back() } else { rest.next() };
+            self.current = next.map(|(key, value)| (key.clone(), value.clone()));
         }
-        Ok(self.current.map(|(key, value)| (&key[..], &value[..])))
+        Ok(self.current.as_ref().map(|(key, value)| (&key[..], &value[..])))
     }
 
     fn advance(&mut self) {
         if let Some((key, _)) = self.current.take() {
-            let beyond = Bound::Excluded(key.clone());
+            let beyond = Bound::Excluded(key);
             *(if self.reverse { &mut self.to } else { &mut self.from }) = beyond;
         }
     }

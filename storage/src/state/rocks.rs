@@ -26,7 +26,7 @@ use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
 use crate::state::encrypted_env::EncryptedEnv;
 use crate::state::engine::{
-    self, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View, WriteWaits,
+    self, Cursor, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View, WriteWaits,
 };
 use crate::state::filter::{Filter, FilterState};
 use crate::state::image::{self, Entries};
@@ -512,6 +512,10 @@ impl Engine for RocksEngine {
         prefix: &[u8],
     ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
         rocks_view::first_cached(&self.db, from, prefix)
+    }
+
+    fn seek_cached(&self, range: Range<Vec<u8>>, reverse: bool) -> Option<Box<dyn Cursor + '_>> {
+        Some(rocks_view::cached_cursor(&self.db, range, reverse))
     }
 
     fn view(&self) -> Result<Box<dyn View>, Error> {

@@ -16,6 +16,10 @@ use crate::error::Error;
 use crate::state::deferred::{Deferred, is_deferred};
 use crate::state::engine::{Cursor, Entry, View};
 
+/// Removed records that one step of a cached cursor skips before it fails. Its caller cannot see
+/// them, and so cannot limit that work.
+const CACHED_SKIPS_MAX: u64 = 32;
+
 /// Returns the first entry at or after `from` that starts with `prefix`. Does one seek, using the
 /// bloom filters.
 pub(crate) fn first(
@@ -32,14 +36,30 @@ pub(crate) fn first_cached(
     from: &[u8],
     prefix: &[u8],
 ) -> Result<Option<Option<(Bytes, Bytes)>>, Error> {
+    match seek_first(db, cached_options(), from, prefix) {
+        Err(error) if error.kind() == ErrorKind::Incomplete => Ok(None),
+        found => found.map(Some).map_err(|error| db.map_error(&error)),
+    }
+}
+
+/// Implements [`crate::state::Engine::seek_cached`].
+pub(crate) fn cached_cursor(
+    db: &OpenDb,
+    range: Range<Vec<u8>>,
+    reverse: bool,
+) -> Box<dyn Cursor + '_> {
+    assert!(!is_deferred(&range.start), "a cached read cannot scan deferred records");
+    let mut options = cached_options();
+    options.set_max_skippable_internal_keys(CACHED_SKIPS_MAX);
+    cursor(db, options, range, reverse)
+}
+
+fn cached_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
     // Leave deleting files that became obsolete during this read to a background thread.
     options.set_background_purge_on_iterator_cleanup(true);
-    match seek_first(db, options, from, prefix) {
-        Err(error) if error.kind() == ErrorKind::Incomplete => Ok(None),
-        found => found.map(Some).map_err(|error| db.map_error(&error)),
-    }
+    options
 }
 
 fn seek_first(

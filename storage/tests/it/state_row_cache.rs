@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coracle_storage::state::{Batch, Reader, ReplicaState, key, value};
+use coracle_storage::state::{Batch, KeyRange, Reader, ReplicaState, key, value};
 use proptest::prelude::*;
 
 use crate::state_harness::{ALL, EngineKind, StoreHarness};
@@ -245,4 +245,45 @@ fn cached_read_misses_data_only_on_disk() {
     assert_eq!(read(&state.data_reader().expect("a view")), (Some(7), false));
     assert_eq!(cached(7), (Some(7), false));
     assert_eq!(cached(6), (None, true), "7 is above the clock");
+}
+
+/// Returns the versions that a scan finds; `None` after a cache miss.
+fn scanned(reader: &Reader<'_>, reverse: bool, version: u64) -> Option<Vec<u64>> {
+    let scan = reader.scan(1, KeyRange::all(), reverse, version);
+    let found: Result<Vec<_>, _> = scan.and_then(|scan| scan.map(|it| Ok(it?.version)).collect());
+    assert_eq!(found.is_err(), reader.missed());
+    found.ok()
+}
+
+#[test]
+fn cached_scan_never_skips_what_is_only_on_disk() {
+    for (reverse, versions) in [(false, vec![8, 7, 9]), (true, vec![9, 7, 8])] {
+        let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+        let state = harness.state("1");
+        put(&state, 2, 7);
+        state.flush().expect("a healthy disk");
+        drop(state);
+        let state = harness.state("1");
+        put(&state, 1, 8);
+        put(&state, 3, 9);
+        let cached = || scanned(&state.cached_reads().reader(9, 1), reverse, 9);
+        assert_eq!(cached(), None);
+        let viewed = scanned(&state.data_reader().expect("a view"), reverse, 9);
+        assert_eq!(viewed, Some(versions));
+        put(&state, 2, 10);
+        assert_eq!(cached(), viewed, "the view has filled the cache");
+    }
+}
+
+#[test]
+fn cached_scan_leaves_long_work_to_a_view() {
+    for kind in ALL {
+        let harness = StoreHarness::new(kind);
+        let state = harness.state("1");
+        let cached = |clock| scanned(&state.cached_reads().reader(clock, 1), false, clock);
+        (1..=200).for_each(|version| put(&state, version as u8, version));
+        assert_eq!(cached(200), Some((1..=200).collect()), "{kind:?}");
+        (201..=600).for_each(|version| put(&state, version as u8, version));
+        assert_eq!(cached(600), None, "{kind:?}");
+    }
 }
