@@ -152,6 +152,9 @@ impl Group {
 
     /// Samples the last log index and the followers' progress, if this replica leads.
     pub(crate) fn sample_growth(&self) {
+        if !self.leads() {
+            return self.growth.lock().clear();
+        }
         let status = self.status();
         match (status.state, status.last_index) {
             (RaftRole::Leader, Some(last)) => {

@@ -59,7 +59,7 @@ impl Host {
             let (groups, now) = (self.groups(), Instant::now());
             scanned.retain(|replica, _| groups.iter().any(|group| group.replica() == *replica));
             for group in &groups {
-                let applied = group.status().applied.map_or(0, |applied| applied.index);
+                let applied = group.brief_status().applied.map_or(0, |applied| applied.index);
                 let first = ScanState { last_scan: now, last_active: now, applied };
                 let scanned = scanned.entry(group.replica()).or_insert(first);
                 if scanned.applied != applied {

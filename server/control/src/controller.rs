@@ -27,7 +27,6 @@ use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::decide::scale;
 use coracle_server_planner::observed::ObservedState;
 use coracle_server_planner::record_set::{RecordSet, RecordsError};
-use coracle_server_planner::size;
 use coracle_storage::ReplicaId;
 use coracle_storage_env::exec::Exec;
 use futures_util::StreamExt;
@@ -364,7 +363,7 @@ impl Controller {
                 continue;
             }
             let group = self.host.group(META_SHARD);
-            if group.is_none_or(|group| group.status().state != RaftRole::Leader) {
+            if group.is_none_or(|group| group.brief_status().state != RaftRole::Leader) {
                 self.created.lock().clear();
                 progress = (0, Instant::now());
                 continue;
@@ -395,7 +394,7 @@ impl Controller {
         merged: &mut Option<(u64, u64)>,
     ) -> Result<(), ShardMapError> {
         let state = self.map.marked().map(|marked| (records.version, marked.change()));
-        if state.is_none() || state != *merged || !size::is_large(&records.map) {
+        if state.is_none() || state != *merged {
             self.map.update_from_proto(&records.map)?;
             *merged = state;
         }
@@ -446,7 +445,7 @@ impl Controller {
 
     fn learn_leaders(&self) {
         for group in self.host.groups() {
-            let status = group.status();
+            let status = group.brief_status();
             if let Some(leader) = status.leader {
                 self.map.observe_leader(group.shard(), status.term, leader);
             }

@@ -27,7 +27,7 @@ pub(crate) fn serving_nodes(map: &ShardMap, commands: &dyn PeerCommands) -> Vec<
 
 /// Returns whether this node leads the meta group.
 pub(crate) fn leads_meta(host: &Host) -> bool {
-    host.group(META_SHARD).is_some_and(|group| group.status().state == RaftRole::Leader)
+    host.group(META_SHARD).is_some_and(|group| group.brief_status().state == RaftRole::Leader)
 }
 
 /// Returns the meta group's leader according to the local replica or the cached map.

@@ -83,7 +83,7 @@ impl BackupControl {
 
     /// Returns the meta group's term if this node leads it.
     fn leading_term(&self) -> Option<u64> {
-        let status = self.host.group(META_SHARD)?.status();
+        let status = self.host.group(META_SHARD)?.brief_status();
         (status.state == RaftRole::Leader).then_some(status.term)
     }
 

@@ -31,7 +31,7 @@ impl Controller {
             let groups = self.host.groups();
             let mut adopting = Vec::new();
             for group in groups.iter().filter(|group| group.shard() != META_SHARD) {
-                let status = group.status();
+                let status = group.brief_status();
                 let checked = (status.term, map.epoch().0);
                 if status.state != RaftRole::Leader
                     || up_to_date.get(&group.shard()) == Some(&checked)
