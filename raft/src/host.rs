@@ -168,6 +168,13 @@ impl Host {
         self.context.timing
     }
 
+    /// Waits for the next round of a polling loop: between half of `interval` and one and a half.
+    /// Rounds start at multiples of their interval, so that the loops wake an idle node together.
+    /// A loop that measures time by counting its rounds must sleep instead.
+    pub fn next_round(&self, interval: Duration) -> tokio::time::Sleep {
+        self.context.ticks.next_round(interval)
+    }
+
     /// Returns the snapshot bytes that other nodes have acknowledged since this node started.
     pub fn snapshot_bytes_sent(&self) -> u64 {
         self.context.snapshot_slots.sent_bytes.load(Ordering::Relaxed)
@@ -571,7 +578,7 @@ impl Host {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(PROBE_INTERVAL) => {}
+                () = self.next_round(PROBE_INTERVAL) => {}
             }
             for group in self.groups() {
                 self.context.clock.observe(HybridTime(group.clock()).ms());
@@ -606,7 +613,7 @@ impl Host {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(PURGE_INTERVAL) => {}
+                () = self.next_round(PURGE_INTERVAL) => {}
             }
             self.open_awaiting_space().await;
             // A check asks the file system, which may hang. The transfers must not wait for that.
@@ -643,7 +650,7 @@ impl Host {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(self.context.timing.heartbeat) => {}
+                () = self.next_round(self.context.timing.heartbeat) => {}
             }
             for group in self.groups() {
                 group.sample_growth();

@@ -49,6 +49,12 @@ impl Ticks {
         TICKS.scope(self, start).await
     }
 
+    /// See [`Host::next_round`](crate::host::Host::next_round).
+    pub(crate) fn next_round(self, interval: Duration) -> tokio::time::Sleep {
+        let rounds = Ticks { interval, ..self };
+        Runtime::sleep_until(rounds.next(TokioInstant::now() + interval / 2))
+    }
+
     /// Returns the first tick at or after `at`.
     fn next(&self, at: TokioInstant) -> TokioInstant {
         let (since, interval) = ((at - self.first).as_nanos(), self.interval.as_nanos());
@@ -202,5 +208,18 @@ mod tests {
         let wait = async { Runtime::timeout_at(deadline, std::future::pending::<()>()).await };
         Ticks { first, interval }.scope(wait).await.unwrap_err();
         assert_eq!(first.elapsed(), interval * 2);
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "a test's own runtime")]
+    #[tokio::test(start_paused = true)]
+    async fn round_starts_at_the_nearest_multiple_of_its_interval() {
+        let (first, ms) = (TokioInstant::now(), Duration::from_millis);
+        let ticks = Ticks { first, interval: ms(60) };
+        let rounds = [(0, 100, 100), (7, 100, 200), (70, 100, 400), (0, 250, 750)];
+        for (work, interval, start) in rounds {
+            tokio::time::advance(ms(work)).await;
+            ticks.next_round(ms(interval)).await;
+            assert_eq!(first.elapsed(), ms(start));
+        }
     }
 }

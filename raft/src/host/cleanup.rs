@@ -39,7 +39,7 @@ impl Host {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(CLEANUP_INTERVAL) => {}
+                () = self.next_round(CLEANUP_INTERVAL) => {}
             }
             let groups = self.groups();
             let key = |group: &Group| {

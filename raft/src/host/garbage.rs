@@ -54,7 +54,7 @@ impl Host {
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = self.next_round(POLL_INTERVAL) => {}
             }
             let (groups, now) = (self.groups(), Instant::now());
             scanned.retain(|replica, _| groups.iter().any(|group| group.replica() == *replica));

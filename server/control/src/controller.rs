@@ -332,7 +332,7 @@ impl Controller {
         let mut progress = (0, Instant::now());
         let (mut relayed_at, mut merged) = (Instant::now(), None);
         loop {
-            let mut pause = std::pin::pin!(tokio::time::sleep(RECONCILE_INTERVAL));
+            let mut pause = std::pin::pin!(self.host.next_round(RECONCILE_INTERVAL));
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,

@@ -7,7 +7,7 @@ use coracle_proto::shard_map::META_SHARD;
 use coracle_raft::raft_status::RaftRole;
 use coracle_server_planner::operations_record::has_ended;
 use futures_util::future::join3;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::health;
@@ -29,7 +29,7 @@ impl BackupControl {
 
     async fn run_as_controller(&self) {
         loop {
-            sleep(LEADERSHIP_INTERVAL).await;
+            self.host.next_round(LEADERSHIP_INTERVAL).await;
             let Some(term) = self.leading_term() else { continue };
             // The loops must start from a record that includes all writes of earlier controllers.
             if self.load_backups().await.is_err() {
@@ -37,7 +37,7 @@ impl BackupControl {
             }
             let deposed = async {
                 while self.leading_term() == Some(term) {
-                    sleep(LEADERSHIP_INTERVAL).await;
+                    self.host.next_round(LEADERSHIP_INTERVAL).await;
                 }
             };
             let (rounds, tasks) = (self.run_upload_rounds(term), self.run_backup_tasks());

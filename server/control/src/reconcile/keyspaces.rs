@@ -25,7 +25,7 @@ impl Controller {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+                () = self.host.next_round(RECONCILE_INTERVAL) => {}
             }
             let Some(map) = self.map.current() else { continue };
             let groups = self.host.groups();

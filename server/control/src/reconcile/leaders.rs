@@ -74,7 +74,7 @@ impl Controller {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = self.host.next_round(CHECK_INTERVAL) => {}
             }
             if !self.leads_meta() {
                 attempts = TransferAttempts::default();

@@ -82,7 +82,7 @@ impl Controller {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(ROUND_INTERVAL) => {}
+                () = self.host.next_round(ROUND_INTERVAL) => {}
             }
             let leads = self.leads_meta();
             if !leads {

@@ -89,7 +89,7 @@ impl Controller {
     pub(crate) async fn reconcile_reshapes(&self, stop: &CancellationToken) {
         let (mut state, mut turns) = (ReshapeState::default(), FuturesUnordered::new());
         loop {
-            let mut pause = std::pin::pin!(tokio::time::sleep(RESHAPE_INTERVAL));
+            let mut pause = std::pin::pin!(self.host.next_round(RESHAPE_INTERVAL));
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,

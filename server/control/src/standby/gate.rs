@@ -50,7 +50,7 @@ impl Controller {
             let majority_returns = async {
                 for has_majority in [false, true] {
                     while self.reaches_majority() != has_majority {
-                        sleep(REACH_INTERVAL).await;
+                        self.host.next_round(REACH_INTERVAL).await;
                     }
                 }
             };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join, join_all};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::leader::Leader;
@@ -48,6 +48,6 @@ async fn start_logs(leader: &Leader) {
         }
         // A removed replica closes its store only once nothing refers to it.
         drop(groups);
-        sleep(INTERVAL).await;
+        leader.router.parts.host.next_round(INTERVAL).await;
     }
 }
