@@ -20,17 +20,19 @@ use coracle_proto::v1::import_service_client::ImportServiceClient;
 use coracle_proto::v1::kv_service_client::KvServiceClient;
 use coracle_proto::v1::recovery_service_client::RecoveryServiceClient;
 use coracle_proto::v1::standby_service_client::StandbyServiceClient;
+use futures_util::future::{BoxFuture, join3};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{ConnectError, Request, Status};
 
 use crate::cluster_header::{ClusterHeader, Era};
 use crate::connector::{ConnectTimeout, Connector, Encryption};
+use crate::liveness::{IDLE_PING_INTERVAL, Liveness, PING_INTERVAL, PING_TIMEOUT, TrackedChannel};
 use crate::net::Net;
 use crate::renewal::Renewal;
 use crate::tls::HandshakeError;
@@ -41,14 +43,6 @@ const PROBE_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum wait between probes, so that a recovered node is noticed soon.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);
-
-/// Idle time before a keepalive ping. With the ping timeout, it bounds how long a watch or scan
-/// hangs on a node that vanished without closing the connection.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a ping may stay unanswered. Any response or message postpones the next ping, so only a
-/// node that is silent for 2 s loses the connection. Its shards have new leaders by then.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// HTTP/2 receive windows per stream and per connection. Large enough for a fast link (4 MiB at 1
 /// ms is 32 Gbit/s). When they are full, the server waits.
@@ -76,8 +70,11 @@ const FRAME_BYTES: u32 = 64 << 10;
 /// Largest frame on the scan connection, where it delays no calls.
 const SCAN_FRAME_BYTES: u32 = 256 << 10;
 
+/// The cheapest request: the node accepts it immediately and has no such map to send.
+const PROBE: WatchMapRequest = WatchMapRequest { from_epoch: u64::MAX };
+
 /// A channel that adds [`CallHeaders`] to every call.
-type ClusterChannel = InterceptedService<Channel, CallHeaders>;
+type ClusterChannel = InterceptedService<TrackedChannel, CallHeaders>;
 
 /// The headers of every call on a connection.
 #[derive(Clone)]
@@ -118,8 +115,10 @@ pub(crate) struct Connection {
     /// Fixed as well, so that every response is known to come from one cluster.
     cluster_header: ClusterHeader,
     channel: ClusterChannel,
+    liveness: Arc<Liveness>,
     /// A separate connection, because stalled scans fill its window and would block every call.
     scans: ClusterChannel,
+    scan_liveness: Arc<Liveness>,
     /// The channels for watches, created on demand. Each [`WatchSlot`] holds one reference.
     watches: Mutex<Vec<Arc<ClusterChannel>>>,
     factory: ChannelFactory,
@@ -227,14 +226,18 @@ impl Dialer {
             .ok()?
             .user_agent(self.name.clone())
             .ok()?
-            .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
         let (net, cluster) = (self.net.clone(), self.cluster_header());
         let (min, max) = (self.connect_timeout, self.connect_timeout_max);
         let timeout = Arc::new(ConnectTimeout::new(min, max, self.round_trip.clone()));
-        let mut connector =
-            Connector { net, address: address.to_owned(), timeout, encryption: None };
+        let mut connector = Connector {
+            net,
+            address: address.to_owned(),
+            timeout,
+            encryption: None,
+            liveness: None,
+        };
         let (id_secret, any_role) = (self.id_secret.clone(), self.any_role);
         let mut headers = CallHeaders { cluster, authorization: None, id_secret, any_role };
         let (endpoint, generation) = match self.renewal.clone() {
@@ -248,12 +251,25 @@ impl Dialer {
             None => (endpoint, 0),
         };
         let factory = ChannelFactory { endpoint, connector, headers };
+        let (liveness, scan_liveness) = (Arc::<Liveness>::default(), Arc::<Liveness>::default());
         Some(Connection {
             address: address.to_owned(),
             generation,
             cluster_header: factory.headers.cluster.clone(),
-            channel: factory.channel(STREAM_WINDOW, CONNECTION_WINDOW, FRAME_BYTES),
-            scans: factory.channel(SCAN_STREAM_WINDOW, SCAN_CONNECTION_WINDOW, SCAN_FRAME_BYTES),
+            channel: factory.channel(
+                STREAM_WINDOW,
+                CONNECTION_WINDOW,
+                FRAME_BYTES,
+                Some(&liveness),
+            ),
+            liveness,
+            scans: factory.channel(
+                SCAN_STREAM_WINDOW,
+                SCAN_CONNECTION_WINDOW,
+                SCAN_FRAME_BYTES,
+                Some(&scan_liveness),
+            ),
+            scan_liveness,
             watches: Mutex::default(),
             factory,
             health: Mutex::default(),
@@ -263,11 +279,22 @@ impl Dialer {
 }
 
 impl ChannelFactory {
-    fn channel(&self, stream_window: u32, connection_window: u32, frame: u32) -> ClusterChannel {
+    /// Creates a channel. Without `liveness` it pings often, which suits watches: they always wait,
+    /// and a ping is cheaper than a probe.
+    fn channel(
+        &self,
+        stream_window: u32,
+        connection_window: u32,
+        frame: u32,
+        liveness: Option<&Arc<Liveness>>,
+    ) -> ClusterChannel {
         let endpoint = self.endpoint.clone().initial_stream_window_size(stream_window);
         let endpoint = endpoint.initial_connection_window_size(connection_window);
-        let endpoint = endpoint.max_frame_size(frame);
-        let channel = endpoint.connect_with_connector_lazy(self.connector.clone());
+        let interval = if liveness.is_some() { IDLE_PING_INTERVAL } else { PING_INTERVAL };
+        let endpoint = endpoint.max_frame_size(frame).http2_keep_alive_interval(interval);
+        let connector = Connector { liveness: liveness.cloned(), ..self.connector.clone() };
+        let channel = endpoint.connect_with_connector_lazy(connector);
+        let channel = TrackedChannel { channel, liveness: liveness.cloned().unwrap_or_default() };
         InterceptedService::new(channel, self.headers.clone())
     }
 }
@@ -277,6 +304,11 @@ impl WatchSlot {
         let channel = ClusterChannel::clone(&self.0);
         FeedServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
+}
+
+/// Completes when the node responds, even with an error, or the connection breaks.
+fn send_probe(channel: ClusterChannel) -> BoxFuture<'static, ()> {
+    Box::pin(async move { drop(ClusterServiceClient::new(channel).watch_map(PROBE).await) })
 }
 
 fn sensitive_header(secret: u64) -> AsciiMetadataValue {
@@ -344,7 +376,7 @@ impl Connection {
             return WatchSlot(free.clone());
         }
         let channel =
-            self.factory.channel(WATCH_STREAM_WINDOW, WATCH_CONNECTION_WINDOW, FRAME_BYTES);
+            self.factory.channel(WATCH_STREAM_WINDOW, WATCH_CONNECTION_WINDOW, FRAME_BYTES, None);
         let channel = Arc::new(channel);
         channels.push(channel.clone());
         WatchSlot(channel)
@@ -384,6 +416,11 @@ impl Connection {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
+    /// Records that the pipeline is about to send operations.
+    pub(crate) fn record_request(&self) {
+        self.liveness.record_request();
+    }
+
     /// Records a response from the node, including an error response.
     pub(crate) fn record_response(&self) {
         let mut health = self.health.lock();
@@ -409,8 +446,18 @@ impl Connection {
         !self.health.lock().is_down
     }
 
+    /// Probes the node while it is down or silent. `is_waiting` tells whether the pipeline has
+    /// operations in flight. Never returns.
+    pub(crate) async fn probe(&self, is_waiting: impl Fn() -> bool) {
+        let calls =
+            self.liveness.close_when_silent(is_waiting, || send_probe(self.channel.clone()));
+        let scans =
+            self.scan_liveness.close_when_silent(|| false, || send_probe(self.scans.clone()));
+        join3(calls, scans, self.probe_while_down()).await;
+    }
+
     /// Probes the node whenever it is down, so that calls need not. Never returns.
-    pub(crate) async fn probe(&self) {
+    async fn probe_while_down(&self) {
         loop {
             let mut went_down = pin!(self.went_down.notified());
             went_down.as_mut().enable();
@@ -436,9 +483,7 @@ impl Connection {
 
     /// Returns whether the node answers a request that needs no work.
     pub(crate) async fn probe_once(&self) -> bool {
-        // The cheapest request: the node accepts it immediately and has no such map to send.
-        let request = WatchMapRequest { from_epoch: u64::MAX };
-        let result = timeout(PING_TIMEOUT, self.cluster().watch_map(request)).await;
+        let result = timeout(PING_TIMEOUT, self.cluster().watch_map(PROBE)).await;
         if let Ok(Err(status)) = &result {
             self.observe_error(status);
         }

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::codegen::http::Uri;
 use tonic::codegen::{Service, StdError};
 
+use crate::liveness::Liveness;
 use crate::net::{Connecting, Net, Stream};
 use crate::renewal::Renewal;
 use crate::tls::{HandshakeError, Tls};
@@ -25,6 +27,8 @@ pub(crate) struct Connector {
     pub(crate) timeout: Arc<ConnectTimeout>,
     /// `None` for plain text.
     pub(crate) encryption: Option<Encryption>,
+    /// `None` if the channel relies on pings alone.
+    pub(crate) liveness: Option<Arc<Liveness>>,
 }
 
 /// The TLS settings of a connector.
@@ -76,7 +80,7 @@ impl Service<Uri> for Connector {
     fn call(&mut self, _: Uri) -> Self::Future {
         let connecting = self.net.connect(&self.address);
         let limit = self.timeout.clone();
-        match self.encryption.clone() {
+        let opening: Self::Future = match self.encryption.clone() {
             Some(encryption) => {
                 Box::pin(encryption.connect(connecting, self.address.clone(), limit))
             }
@@ -86,7 +90,9 @@ impl Service<Uri> for Connector {
                     Err(passed) => Err(timed_out("connection", passed)),
                 }
             }),
-        }
+        };
+        let Some(liveness) = self.liveness.clone() else { return opening };
+        Box::pin(opening.map_ok(move |stream| TokioIo::new(liveness.track(stream.into_inner()))))
     }
 }
 

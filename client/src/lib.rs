@@ -20,6 +20,7 @@ mod route;
 mod credentials;
 mod tls;
 mod renewal;
+mod liveness;
 mod connector;
 mod cluster_header;
 mod connection;

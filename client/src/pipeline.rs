@@ -123,7 +123,8 @@ impl Pipeline {
         let inner = Arc::new(PipelineInner { connection, counters, state, probing });
         let (probed, stopped) = (inner.clone(), stop.clone());
         tracker.spawn(async move {
-            stopped.run_until_cancelled(probed.connection.probe()).await;
+            let is_waiting = || !probed.state.lock().waiting.is_empty();
+            stopped.run_until_cancelled(probed.connection.probe(is_waiting)).await;
         });
         Pipeline { inner, limiter, tracker, stop: stop.drop_guard() }
     }
@@ -444,6 +445,8 @@ impl Stream for Outgoing {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
+        drop(state);
+        self.inner.connection.record_request();
         self.inner.counters.add_queue_time(queue_time);
         Poll::Ready(Some(PipelineRequests { requests }))
     }

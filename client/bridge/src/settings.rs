@@ -15,7 +15,7 @@ use coracle_client::{
 use crate::failure::Failure;
 
 /// Default time without a call after which a client closes its connections, each of which sends a
-/// ping per second. The next call opens them again.
+/// ping every 10 s. The next call opens them again.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Cap on timeouts, because the longest duration overflows an `Instant`.
