@@ -89,6 +89,8 @@ pub(crate) struct ReadBatcher {
     state: AppliedState,
     exec: Arc<dyn Exec>,
     pool: ReadPool,
+    /// For cached reads at a version. Large pages always miss, which must not slow down the gets.
+    fixed_pool: ReadPool,
     read_index: ReadIndex,
     fix_permits: Arc<Semaphore>,
     /// The index that was not applied in time, and the time until which reads fail fast.
@@ -106,8 +108,9 @@ impl ReadBatcher {
         let fix_permits = Arc::new(Semaphore::new(FIXES_IN_FLIGHT_MAX));
         let (queue, wake) = (Arc::default(), Arc::default());
         let lag = Arc::default();
-        let pool = ReadPool::new(state.clone(), exec.clone());
-        let handle = Self { queue, wake, state, exec, pool, read_index, fix_permits, lag };
+        let [pool, fixed_pool] = [(); 2].map(|()| ReadPool::new(state.clone(), exec.clone()));
+        let handle =
+            Self { queue, wake, state, exec, pool, fixed_pool, read_index, fix_permits, lag };
         (handle.clone(), run(handle, stop))
     }
 
@@ -155,16 +158,16 @@ impl ReadBatcher {
         deadline: Instant,
         read_fn: impl Fn(&ReadView) -> T + Send + 'static,
     ) -> Result<T, GroupError> {
-        // A task whose reads never wait must still leave its thread to the heartbeats.
-        for _ in 0..CACHED_READ_BUDGET {
-            tokio::task::coop::consume_budget().await;
-        }
-        if let Some(found) = self.pool.run_cached(&read_fn) {
-            return Ok(found);
-        }
-        let (sender, receiver) = oneshot::channel();
-        self.pool.push([read_pool::read_fn(sender, read_fn)]);
-        receive(deadline, receiver).await
+        cached_first(&self.pool, deadline, read_fn).await
+    }
+
+    /// Like `local_cached_first`, for a read at a fixed version.
+    pub(crate) async fn fixed_cached_first<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        read_fn: impl Fn(&ReadView) -> T + Send + 'static,
+    ) -> Result<T, GroupError> {
+        cached_first(&self.fixed_pool, deadline, read_fn).await
     }
 
     async fn submit<T>(
@@ -409,6 +412,23 @@ impl ReadBatcher {
         self.wake.notify_one();
         Ok(())
     }
+}
+
+async fn cached_first<T: Send + 'static>(
+    pool: &ReadPool,
+    deadline: Instant,
+    read_fn: impl Fn(&ReadView) -> T + Send + 'static,
+) -> Result<T, GroupError> {
+    // A task whose reads never wait must still leave its thread to the heartbeats.
+    for _ in 0..CACHED_READ_BUDGET {
+        tokio::task::coop::consume_budget().await;
+    }
+    if let Some(found) = pool.run_cached(&read_fn) {
+        return Ok(found);
+    }
+    let (sender, receiver) = oneshot::channel();
+    pool.push([read_pool::read_fn(sender, read_fn)]);
+    receive(deadline, receiver).await
 }
 
 async fn receive<T>(

@@ -168,7 +168,7 @@ impl Group {
     ) -> Result<T, GroupError> {
         self.wait_for_scope(fixed, &scope, deadline).await?;
         let read = move |view: &ReadView| scope.is_readable(view, fixed).then(|| read(view));
-        self.reads.local_cached_first(deadline, read).await?.ok_or(GroupError::TooStale)
+        self.reads.fixed_cached_first(deadline, read).await?.ok_or(GroupError::TooStale)
     }
 
     /// Waits until all writes and batches up to a fixed version are applied, and returns the
