@@ -92,6 +92,7 @@ impl Service<Uri> for Connector {
             }),
         };
         let Some(liveness) = self.liveness.clone() else { return opening };
+        liveness.untrack();
         Box::pin(opening.map_ok(move |stream| TokioIo::new(liveness.track(stream.into_inner()))))
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -36,6 +37,9 @@ pub(crate) const IDLE_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The methods whose streams stay open while nothing waits.
 const STANDING_STREAMS: [&str; 2] = ["/Pipeline", "/WatchMap"];
+
+/// Calls up to which a node has a stream left for a probe. Beyond them only the pings remain.
+const PROBED_CALLS_MAX: usize = PIPELINE_IN_FLIGHT_MAX - 24;
 
 /// What one channel expects from its node, and what it has received.
 #[derive(Default)]
@@ -71,6 +75,12 @@ struct SocketState {
 }
 
 impl Liveness {
+    /// Leaves the socket to the pings, because the channel dials another. Calls may still drain on
+    /// it after a GOAWAY, but no probe reaches it.
+    pub(crate) fn untrack(&self) {
+        *self.socket.lock() = Weak::new();
+    }
+
     /// Makes `stream` the channel's socket.
     pub(crate) fn track(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
         let (read_at, waker) = (Instant::now(), Waker::noop().clone());
@@ -108,7 +118,8 @@ impl Liveness {
                     since = read_at;
                     continue;
                 }
-                if timeout(PING_TIMEOUT, probe()).await.is_err() {
+                let has_stream = || Arc::strong_count(&self.calls) <= PROBED_CALLS_MAX;
+                if has_stream() && timeout(PING_TIMEOUT, probe()).await.is_err() && has_stream() {
                     self.with_socket(|socket| socket.close_unless_read_after(read_at));
                 }
                 since = Instant::now();

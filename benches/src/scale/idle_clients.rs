@@ -23,8 +23,8 @@ const PROBE_KEYS: usize = 128;
 /// Time for connections and memory to settle.
 const SETTLE: Duration = Duration::from_secs(3);
 /// Time from the last call of the idle clients to the kill. A client counts as idle after 2 s, and
-/// only then waits before it reconnects.
-const IDLE_TIME: Duration = Duration::from_secs(5);
+/// only then waits before it reconnects. Each client pings once in this time.
+const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Most memory of a node for one client.
 const KIB_MAX: f64 = 100.0;
 /// Difference between failovers that chance explains: the range of the election timeout.
