@@ -30,6 +30,8 @@ def of_packages(
             checks[f"{kind}: install, remove"] = partial(check_system.installation, kind, release)
             name = upgrade + (" under load" if load else "")
             checks[name] = partial(check_system.upgrade, kind, previous, release, load)
+        if kind == "deb":
+            checks["deb: keys as systemd credentials"] = partial(check_system.encryption, release)
         if kind == "rpm":
             checks["rpm: run on glibc 2.28"] = partial(check_container.oldest_glibc, release)
         if kind == "image":

@@ -5,10 +5,12 @@ shared /etc/hosts stands in for the cluster's DNS, and each start has a new addr
 """
 
 import base64
+import json
 import os
 import re
 import shlex
 import signal
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -52,13 +54,17 @@ def insecure(release: Release) -> None:
 
 
 def secured(release: Release) -> None:
-    """Bootstraps a cluster with node.pem, and rolls it over to the files of cert-manager."""
+    """Bootstraps with node.pem and a storage key, and rolls over to cert-manager and a new key."""
     with _pods(release) as pods:
         api = pods.api
         advice = api.refusal()
         program = shlex.quote(str(pods.image.base) + pods.image.program())
         api.follow(advice.replace("  coracle cert", f"  env {program} cert"), "env", "kubectl")
-        pods.bootstrap("credentials=coracle-node")
+        keys = {"disk.key": "ab" * 32, "new.key": "cd" * 32}
+        api.create("v1", "Secret", "coracle-disk", stringData=keys)
+        encrypted = "encryption.secret=coracle-disk"
+        pods.bootstrap("credentials=coracle-node", encrypted)
+        old_key = pods.key_id()
         for host in (pods.host("coracle-1"), f"coracle.{DOMAIN}", "coracle.db.svc"):
             # As the clients of other languages do, curl checks the name that it dials.
             address = f"{host}:7600:{pods.machines['coracle-1'].address}"
@@ -67,8 +73,10 @@ def secured(release: Release) -> None:
 
         _split_credentials(api)
         before = api.uids()
-        api.upgrade(QUICK, "credentials=issued", "credentialsFormat=tls", "trustBundle=bundle")
+        issued = ("credentials=issued", "credentialsFormat=tls", "trustBundle=bundle")
+        api.upgrade(QUICK, *issued, encrypted, "encryption.keys={new.key,disk.key}")
         pods.roll(before, *reversed(NAMES))
+        expect(pods.key_id() != old_key, "the pods still use the old storage key")
 
 
 def _split_credentials(api: ApiServer) -> None:
@@ -83,8 +91,8 @@ def _split_credentials(api: ApiServer) -> None:
 class Pods:
     """Does for three pods what their kubelets would."""
 
-    def __init__(self, api: ApiServer, net: network.Network, image: Boot) -> None:
-        self.api, self.image, self._net = api, image, net
+    def __init__(self, api: ApiServer, net: network.Network, image: Boot, tmpfs: Path) -> None:
+        self.api, self.image, self._net, self._tmpfs = api, image, net, tmpfs
         self.machines: dict[str, Machine] = {}
         self._specs: dict[str, Object] = {}
         self._numbers = count(1)
@@ -164,6 +172,13 @@ class Pods:
         """Runs the command line as `kubectl exec` would."""
         return self.machines[name].run("coracle", *words).strip()
 
+    def key_id(self) -> str:
+        """Expects that one key encrypts all pods, and returns its id."""
+        nodes = json.loads(self.coracle(NAMES[0], "node", "ls", "-o", "json"))["items"]
+        ids: set[str] = {node.get("storageKeyId", "") for node in nodes}
+        expect(len(ids) == 1 and all(ids), f"the pods have the storage keys {ids}")
+        return ids.pop()
+
     def curl(self, *words: str) -> str:
         """Requests a page on the pods' network."""
         return run(*self._net.enter, "curl", "-fsS", "--noproxy", "*", "--max-time", "10", *words)
@@ -203,10 +218,13 @@ class Pods:
             directory = Path(self.api.scratch, volume["persistentVolumeClaim"]["claimName"])
             (directory / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
         else:
-            directory = empty_directory(self.api.scratch / f"{volume['name']}-{pod}")
+            directory = empty_directory(self._tmpfs / f"{volume['name']}-{pod}")
         group = self._specs[pod]["securityContext"]["fsGroup"]
         os.chown(directory, 0, group)
-        directory.chmod(0o2750 if "projected" in volume else 0o2770)
+        directory.chmod(0o2770 if "persistentVolumeClaim" in volume else 0o2750)
+        if secret := volume.get("secret"):
+            for name, text in self.api.get("secret", secret["secretName"])["data"].items():
+                write(directory / name, base64.b64decode(text).decode(), secret["defaultMode"])
         for source in volume.get("projected", {}).get("sources", []):
             [(kind, reference)] = source.items()
             data = self.api.get(kind.lower(), reference["name"])["data"]
@@ -224,8 +242,10 @@ def _pods(release: Release) -> Iterator[Pods]:
         scratch_directory() as scratch,
         api_server.start(scratch, release.verified("chart")) as api,
         network.create() as net,
+        # A kubelet keeps Secrets in memory. Beside the data, a key would raise a warning.
+        tempfile.TemporaryDirectory(dir="/dev/shm", prefix="coracle-package-") as tmpfs,
     ):
-        pods = Pods(api, net, check_container.unpack(release, scratch))
+        pods = Pods(api, net, check_container.unpack(release, scratch), Path(tmpfs))
         try:
             yield pods
         except Failure as error:

@@ -1,6 +1,7 @@
 """Checks the .deb, the .rpm and the tarball on three machines that boot Debian's systemd."""
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -11,7 +12,7 @@ import debian
 import load
 import network
 from cluster import DATA, NUMBERS, SEEDS, Cluster
-from host import Failure, expect, retry, scratch_directory
+from host import CHECKOUT, Failure, expect, retry, scratch_directory, write
 from machine import SYSTEM_PATH, Boot, Machine
 from payload import COMPLETIONS, DOCUMENTS, NEEDRESTART
 from release import Release
@@ -115,6 +116,60 @@ def upgrade(kind: str, previous: Release, release: Release, bench: Path | None) 
             _remove(machine, procedure)
 
 
+def encryption(release: Release) -> None:
+    """Supplies and rotates keys as systemd credentials, with the text of docs/encryption.md."""
+    manual = (CHECKOUT / "docs/encryption.md").read_text()
+    [seal] = re.findall(r"```sh\n([^`]+)systemctl edit coracle\n", manual)
+    # A test machine has no TPM.
+    seal = seal.replace("--with-key=tpm2", "--with-key=host")
+    old_key, both_keys = re.findall(r"```ini\n([^`]+)", manual)
+    with _machines() as (cluster, scratch):
+        [openssl] = debian.download(["openssl"], scratch / "openssl")
+        for machine in cluster.machines:
+            for package in (openssl, release.verified("deb")):
+                _apply(machine, PROCEDURES["deb"].install, package)
+            machine.shell(f"{seal}mv /run/disk.key /root")
+        first, second, third = cluster.machines
+        _edit_unit(first, old_key)
+        _edit_unit(second, re.sub("Encrypted=.*", "=disk.key:/root/disk.key", old_key))
+        # The unit suggests the same in its comments.
+        comments = re.findall(r"#((?:LoadCred|Env).*)", third.shell("systemctl cat coracle"))
+        _edit_unit(third, "\n".join(["[Service]", *comments]))
+        _start(cluster)
+        cluster.initialize()
+        before = _key_ids(cluster)
+        first.shell(f"{seal}rm /run/disk.key".replace("disk.key", "new.key"))
+        for settings in (both_keys, old_key.replace("disk.key", "new.key")):
+            _edit_unit(first, settings)
+            first.run("systemctl", "restart", "coracle")
+            after = _key_ids(cluster)
+            expect(len(after - before) == 1, f"one rotation changed the keys {before} to {after}")
+        cluster.read_back()
+        for machine in cluster.machines:
+            machine.run("systemctl", "stop", "coracle")
+            plain = machine.shell(f"grep -rlF check/1 {DATA} || test $? = 1")
+            expect(not plain, f"these files hold a plain key:\n{plain}")
+        _edit_unit(first, old_key)
+        first.shell("! systemctl start coracle")
+        [needed] = after - before
+        refusal = f"encrypted with the key {needed}"
+        retry(lambda: expect(refusal in _journal(first), f"the journal lacks `{refusal}`"), 10)
+
+
+def _edit_unit(machine: Machine, settings: str) -> None:
+    """Does what `systemctl edit` does, which needs a terminal."""
+    write(machine.path("/etc/systemd/system/coracle.service.d/override.conf"), settings)
+    machine.run("systemctl", "daemon-reload")
+
+
+def _key_ids(cluster: Cluster) -> set[str]:
+    """Expects a healthy cluster of encrypted nodes, and returns the ids of their keys."""
+    cluster.wait_until_healthy(cluster.machines[0])
+    nodes = json.loads(cluster.coracle("node", "ls", "-o", "json"))["items"]
+    expect(all("storageKeyId" in node for node in nodes), f"a node is not encrypted: {nodes}")
+    return {node["storageKeyId"] for node in nodes}
+
+
 @contextmanager
 def _machines() -> Iterator[tuple[Cluster, Path]]:
     # Without timers, because those of apt could take dpkg's lock.
@@ -129,6 +184,8 @@ def _machines() -> Iterator[tuple[Cluster, Path]]:
         try:
             for machine in machines:
                 _wait_for_systemd(machine)
+                # Credentials need this, and systemd does it itself only outside containers.
+                machine.run("mount", "--make-rshared", "/")
             yield Cluster(net, machines), scratch
         except Failure as error:
             raise Failure("\n".join([str(error), *map(_journal, machines)])) from error
