@@ -26,6 +26,7 @@ function nodesOf({ nodes, shards, down = [], regions }) {
     const figures = {
       leaders: Math.round(shards / nodes), replicas: Math.round((3 * shards) / nodes),
       uptimeMs: 290 * HOUR, diskFreeBytes: (180 + 150 * noise(id)) * GIB, diskTotalBytes: 500 * GIB,
+      storageKeyId: id === 1 ? "1bc5d0556e6ca6e0" : undefined,
     };
     return {
       id, state: answers ? "active" : "down",

@@ -71,6 +71,17 @@ test("every view is accessible and fits, in both themes and at both widths", asy
   assert.deepEqual(found, []);
 });
 
+test("only an encrypted node's card and panel name a key", async (context) => {
+  const page = await tab(context, await serve(SMALL));
+  await visit(page, "nodes");
+  await shows(page, ".card.node", /^n1 .* Encrypted with key 1bc5d0556e6ca6e0 .*n2 /);
+  assert.equal(await page.getByText("Encrypted with key").count(), 1);
+  await visit(page, "nodes?node=1");
+  await shows(page, "aside", /Storage key 1bc5d0556e6ca6e0/);
+  await visit(page, "nodes?node=2");
+  await shows(page, "aside", /Storage key none/);
+});
+
 test("the keyboard reaches views, nodes and shards, and freezes updates", async (context) => {
   const server = await serve(SMALL);
   const page = await tab(context, server, { reducedMotion: "no-preference" });

@@ -129,6 +129,7 @@ function ofNode(id) {
       ["Zone", visible([node?.region, node?.zone].filter(Boolean).join(" / ") || UNKNOWN)],
       ["Version", node?.version || UNKNOWN],
       ["Weight", node?.weight ?? UNKNOWN],
+      ["Storage key", node?.answers ? (node.storageKeyId ?? "none") : UNKNOWN],
     ])}
     ${answered(status, vitals)}
     <h3>History</h3>
