@@ -45,7 +45,8 @@ pub(super) async fn check(settings: &Settings) -> Vec<Check> {
     checks.extend(disk);
     checks.extend(ports);
     checks.extend([system::file_handles(), credentials(&config)]);
-    checks.extend(storage_key::check(&config.node.data_dir, &config.storage.keys));
+    let (dir, storage) = (&config.node.data_dir, &config.storage);
+    checks.extend(storage_key::check(dir, &storage.keys, storage.allow_unencrypted));
     checks.extend(seeds);
     checks
 }

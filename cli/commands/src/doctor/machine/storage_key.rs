@@ -1,5 +1,6 @@
 //! Checks the files of `storage.keys` against the key id in the data directory.
-//! `storage/FORMAT.md` specifies both.
+//! `storage/FORMAT.md` specifies both. The tests in `cli/tests/it/e2e/backup/at_rest.rs` compare
+//! the verdicts with those of a node.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -12,32 +13,41 @@ use super::check::{Check, Verdict};
 /// Bytes read from a file. A longer one holds no key, and fails to parse.
 const FILE_BYTES_MAX: u64 = 4_096;
 
+/// What a directory may hold and still be new.
+const LEFTOVERS: [&str; 4] = ["LOCK", "PROBE", "ENCRYPTION.new", "lost+found"];
+
 type Finding = (Verdict, String);
 
 /// Returns `None` for a plain directory without keys.
-pub(super) fn check(dir: &Path, keys: &[PathBuf]) -> Option<Check> {
-    if keys.is_empty() && !dir.join("ENCRYPTION").exists() {
+pub(super) fn check(dir: &Path, keys: &[PathBuf], allows_unencrypted: bool) -> Option<Check> {
+    if keys.is_empty() && !dir.join("ENCRYPTION").exists() && !looks_encrypted(dir) {
         return None;
     }
-    let ids: Result<Vec<_>, _> = keys.iter().map(|path| read_id(path)).collect();
+    let ids: Result<Vec<_>, _> = keys.iter().map(|path| read_id(dir, path)).collect();
     let (verdict, evidence) = match ids {
-        Ok(ids) => judge(dir, &ids),
+        Ok(ids) => judge(dir, &ids, allows_unencrypted),
         Err(finding) => finding,
     };
-    Some(Check::new("storage key", verdict, evidence))
+    Some(Check::new("storage_key", verdict, evidence))
 }
 
-fn judge(dir: &Path, ids: &[String]) -> Finding {
+fn judge(dir: &Path, ids: &[String], allows_unencrypted: bool) -> Finding {
     let path = dir.join("ENCRYPTION");
     let file = match read(&path) {
         Ok(file) => file,
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return (Verdict::Unknown, format!("{}: {error}", path.display()));
         }
-        Err(_) if dir.join("IDENTITY").exists() => {
-            let why = "the directory is in use, but has no file ENCRYPTION: replace this node\n\
+        Err(_) if looks_encrypted(dir) => {
+            let why = "the directory seems to be encrypted, but its file ENCRYPTION is missing\n\
+                       restore that file, or start this node empty in a new directory";
+            return (Verdict::Critical, why.to_owned());
+        }
+        Err(_) if is_used(dir) => {
+            let why = "the directory holds unencrypted files: replace this node\n\
                        a plain directory starts only with storage.allow_unencrypted";
-            return (Verdict::Warning, why.to_owned());
+            let verdict = if allows_unencrypted { Verdict::Warning } else { Verdict::Critical };
+            return (verdict, why.to_owned());
         }
         Err(_) => return (Verdict::Ok, "valid for a new directory".to_owned()),
     };
@@ -63,10 +73,31 @@ fn judge(dir: &Path, ids: &[String]) -> Finding {
     (verdict, format!("the directory needs the key {id}, {rest}"))
 }
 
-fn read_id(path: &Path) -> Result<String, Finding> {
+fn is_used(dir: &Path) -> bool {
+    let mut entries = dir.read_dir().into_iter().flatten().flatten();
+    entries.any(|entry| LEFTOVERS.iter().all(|name| entry.file_name() != *name))
+}
+
+/// Returns whether the text files of a member are noise.
+fn looks_encrypted(dir: &Path) -> bool {
+    let is_noise = |bytes: Vec<u8>| !bytes.starts_with(b"# ") && str::from_utf8(&bytes).is_err();
+    ["IDENTITY", "VERSION"].iter().all(|name| read(&dir.join(name)).is_ok_and(is_noise))
+}
+
+/// Returns whether a file, or the link to it, is inside `dir`.
+fn is_inside(dir: &Path, path: &Path) -> bool {
+    let Ok(dir) = dir.canonicalize() else { return false };
+    let path = Path::new(".").join(path);
+    path.ancestors().take(2).any(|it| it.canonicalize().is_ok_and(|real| real.starts_with(&dir)))
+}
+
+fn read_id(dir: &Path, path: &Path) -> Result<String, Finding> {
     let finding = |verdict: Verdict, why: &str| {
         (verdict, format!("{} (storage.keys): {why}", path.display()))
     };
+    if is_inside(dir, path) {
+        return Err(finding(Verdict::Critical, "inside the data directory; move it elsewhere"));
+    }
     let content = read(path).map_err(|error| match error.kind() {
         _ if path.starts_with("/run/credentials") => {
             finding(Verdict::Unknown, "this check cannot see a systemd credential")
@@ -114,19 +145,26 @@ mod tests {
     fn only_the_key_of_the_directory_is_ok() {
         let golden =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage/tests/it/encrypted_v1");
-        let verdict = |keys: &[PathBuf]| check(&golden, keys).unwrap().verdict;
+        let verdict = |keys: &[PathBuf]| check(&golden, keys, false).unwrap().verdict;
         let dir = tempfile::tempdir().unwrap();
         let keys = [dir.path().join("key")];
-        assert!(check(dir.path(), &[]).is_none());
+        let new = dir.path().join("data");
+        assert!(check(&new, &[], false).is_none());
         assert_eq!(verdict(&[]), Verdict::Unknown);
         assert_eq!(verdict(&keys), Verdict::Critical);
         for malformed in [String::new(), "xy".repeat(32), "ab".repeat(16)] {
             std::fs::write(&keys[0], malformed).unwrap();
-            assert_eq!(check(dir.path(), &keys).unwrap().verdict, Verdict::Critical);
+            assert_eq!(check(&new, &keys, false).unwrap().verdict, Verdict::Critical);
         }
         std::fs::write(&keys[0], "ab".repeat(32)).unwrap();
         assert_eq!(verdict(&keys), Verdict::Critical);
         std::fs::write(&keys[0], (0..32).collect::<Vec<u8>>()).unwrap();
         assert_eq!(verdict(&keys), Verdict::Ok);
+        assert!(check(dir.path(), &keys, true).unwrap().evidence.contains("inside the data"));
+        std::fs::create_dir_all(new.join("lost+found")).unwrap();
+        assert_eq!(check(&new, &keys, false).unwrap().verdict, Verdict::Ok);
+        std::fs::write(new.join("JOIN"), "").unwrap();
+        assert_eq!(check(&new, &keys, false).unwrap().verdict, Verdict::Critical);
+        assert_eq!(check(&new, &keys, true).unwrap().verdict, Verdict::Warning);
     }
 }

@@ -60,7 +60,8 @@ async fn listed(site: &Site, node: usize) -> Value {
     row.unwrap()
 }
 
-/// Asserts that the first node exits with `message`, reports no damage and changes no file.
+/// Asserts that the first node exits with `message`, reports no damage and changes no file,
+/// and that `doctor --here` agrees.
 async fn assert_refused(site: &Site, settings: &[String], message: &str) {
     let mut spec = site.specs[0].clone();
     spec.settings.extend_from_slice(settings);
@@ -70,6 +71,17 @@ async fn assert_refused(site: &Site, settings: &[String], message: &str) {
     let err = text(&output.stderr);
     assert!(!output.status.success() && err.contains(message), "{settings:?}: {err}");
     assert!(!err.contains("damaged"), "{settings:?}: {err}");
+    let flags = args.iter().skip(1).filter(|it| !it.starts_with("--exit-with-parent"));
+    let doctor: Vec<&str> = ["doctor", "--here"].into_iter().chain(flags.copied()).collect();
+    let checks = text(&run(site.dir.path(), &doctor, b"").await.stdout);
+    let verdict = match message {
+        // The service may have a credential.
+        "storage.keys is empty" => "unknown",
+        // Only the node checks where files other than its storage keys are.
+        "(observability.audit) is inside the data directory" => "ok",
+        _ => "CRITICAL",
+    };
+    assert!(checks.contains(&format!("{verdict:8} storage_key")), "{settings:?}: {checks}");
     assert!(files(&spec.data_dir) == before, "{settings:?} changes the directory");
 }
 
@@ -156,9 +168,13 @@ async fn only_the_right_key_starts_a_node_and_one_restart_changes_it() {
     site.init().await;
     site.expect("put k kept", 0).await;
     let old_id = listed(&site, 0).await["storageKeyId"].as_str().unwrap().to_owned();
+    let dir = site.specs[0].data_dir.clone();
+    let pid = fs::read_to_string(dir.join("LOCK")).unwrap();
+    let limits = fs::read_to_string(format!("/proc/{}/limits", pid.trim())).unwrap();
+    let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
+    assert_eq!(core.split_whitespace().collect::<Vec<_>>(), ["0", "0", "bytes"]);
     kill(&mut site, 0).await;
 
-    let dir = site.specs[0].data_dir.clone();
     for (file, message) in [
         (String::new(), "storage.keys is empty"),
         (new.clone(), &format!("encrypted with the key {old_id}")),
@@ -171,7 +187,8 @@ async fn only_the_right_key_starts_a_node_and_one_restart_changes_it() {
         assert_refused(&site, &[keys(&file)], message).await;
     }
     let audit = format!("observability.audit={}/audit.log", dir.display());
-    assert_refused(&site, &[keys(&old), audit], "is inside the data directory").await;
+    let inside = "(observability.audit) is inside the data directory";
+    assert_refused(&site, &[keys(&old), audit], inside).await;
     let envelope = fs::read(dir.join("ENCRYPTION")).unwrap();
     fs::remove_file(dir.join("ENCRYPTION")).unwrap();
     let settings = [keys(&old), "storage.allow_unencrypted=true".to_owned()];
