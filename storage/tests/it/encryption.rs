@@ -13,7 +13,7 @@ use coracle_storage_env::fs::{
     Fs, OpenMode, RealFs, create_dir_durable, read_file, write_file_atomic,
 };
 
-use crate::log_harness::{A, B, LogHarness, Outcomes, entries};
+use crate::log_harness::{A, B, LogHarness, Outcomes, entries, segment};
 use crate::state_harness::{EngineKind, StoreHarness, dump, new_encryption};
 
 const DIR: &str = "/data";
@@ -104,8 +104,34 @@ fn no_offset_is_encrypted_twice_with_different_bytes() {
     assert_eq!(read_file(&*fs, path).unwrap(), b"abcdef");
 }
 
+#[test]
+fn file_shows_its_name_and_size_and_can_be_altered_or_rolled_back() {
+    let disk = used_disk(1);
+    let stored = read_file(&disk, MAP.as_ref()).unwrap();
+    assert_eq!(stored.len(), 32 + "keyspace names".len());
+    disk.flip_bit(MAP.as_ref(), 32, 5);
+    assert_eq!(map(&disk, &[1]), b"Keyspace names");
+    write_file_atomic(&*start(&disk, &[1]).unwrap(), MAP.as_ref(), b"newer").unwrap();
+    write_file_atomic(&disk, MAP.as_ref(), &stored).unwrap();
+    assert_eq!(map(&disk, &[1]), b"keyspace names");
+}
+
 fn log_options() -> LogOptions {
     LogOptions { key: new_encryption(DIR.as_ref()).data_key(), ..LogOptions::test_min() }
+}
+
+#[test]
+fn log_shows_votes_and_entry_ids_but_no_payload() {
+    for (options, is_plain) in [(log_options(), false), (LogOptions::test_min(), true)] {
+        let harness = LogHarness::new(options).with(&[A]);
+        harness.vote(A, b"a vote");
+        harness.append(A, 1..2, 20);
+        let stored = read_file(&harness.fs, &segment(1)).unwrap();
+        let shows = |part: &[u8]| stored.windows(part.len()).any(|it| it == part);
+        let entry = entries(1..2, 20).remove(0);
+        assert!(shows(b"a vote") && shows(&entry.id));
+        assert_eq!(shows(&entry.payload), is_plain);
+    }
 }
 
 #[test]

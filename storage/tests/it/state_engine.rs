@@ -375,7 +375,12 @@ fn background_flush_includes_deferred_records() {
 
 #[test]
 fn a_flipped_byte_in_a_table_is_corruption_with_its_file() {
-    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    assert_flipped_table_is_corruption(EngineKind::RocksOnDisk);
+    assert_flipped_table_is_corruption(EngineKind::RocksEncrypted);
+}
+
+fn assert_flipped_table_is_corruption(kind: EngineKind) {
+    let harness = StoreHarness::new(kind);
     let engine = harness.open("1");
     put(&*engine, "key", &"value".repeat(100));
     engine.flush().expect("a flush");
