@@ -2,6 +2,7 @@
 //! origin of each. The caller reads the file and the environment. Cluster-wide state such as
 //! keyspaces and shards is stored in Raft instead.
 
+mod outside;
 mod problem;
 mod value;
 mod key;
@@ -24,6 +25,7 @@ use coracle_storage_env::Fs;
 pub use cpu::{CpuWaits, cpu_limit_millicores, cpu_time, cpu_waits};
 pub use fd_usage::{FdUsage, read_fd_usage};
 pub use memory::{machine_memory_bytes, memory_bytes, resident_bytes};
+pub use outside::{check_outside, real_path};
 pub use problem::{Code, Excerpt, Origin, Problem};
 pub use source::{Flag, SourceFile, Sources};
 pub use value::Address;

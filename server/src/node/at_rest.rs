@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use coracle_proto::v1::NodeProblem;
-use coracle_server_base::config::{AuditTarget, Config};
+use coracle_server_base::config::{Config, check_outside, real_path};
 use coracle_server_diagnosis::Problem;
 use coracle_storage::encryption::{Encryption, Entropy, StorageKey};
 use coracle_storage_env::fs::Fs;
@@ -56,51 +56,12 @@ fn read_key(path: &Path) -> Result<StorageKey, String> {
     let is_text = |byte: &u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
     if content == secret && content.iter().all(is_text) {
         return Err(
-            "it holds 32 characters of text, but a key has 64 hex digits. Make a key with \
-                    `openssl rand -hex 32`"
+            "it holds 32 characters of text, but a key has 64 hex digits. Restore the file \
+             if data uses this key; otherwise make one with `openssl rand -hex 32`"
                 .to_owned(),
         );
     }
     Ok(StorageKey::new(secret))
-}
-
-/// Refuses the operator's files inside the data directory, where every copy would include them.
-fn check_outside(config: &Config) -> Result<(), String> {
-    let audit = match &config.observability.audit {
-        AuditTarget::File(path) => Some(path.clone()),
-        AuditTarget::Log | AuditTarget::Off => None,
-    };
-    let paths = config.backup.allow.iter().map(|url| PathBuf::from(url.to_string()));
-    let folders: Vec<PathBuf> = paths.filter(|path| path.is_absolute()).collect();
-    let dir = real_path(&config.node.data_dir);
-    // A link in the directory counts too, wherever it leads.
-    let is_inside =
-        |path: &&PathBuf| path.ancestors().take(2).any(|it| real_path(it).starts_with(&dir));
-    for (setting, paths) in [
-        ("storage.keys", config.storage.keys.as_slice()),
-        ("backup.keys", config.backup.keys.as_slice()),
-        ("backup.allow", folders.as_slice()),
-        ("tls.credentials", config.tls.credentials.as_slice()),
-        ("tls.client_ca", config.tls.client_ca.as_slice()),
-        ("tls.issuer_token", config.tls.issuer_token.as_slice()),
-        ("observability.audit", audit.as_slice()),
-    ] {
-        if let Some(path) = paths.iter().find(is_inside) {
-            return Err(format!(
-                "{} ({setting}) is inside the data directory, and storage.keys cannot protect it \
-                 there: move it elsewhere",
-                path.display()
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Resolves the links in as much of a path as exists.
-fn real_path(path: &Path) -> PathBuf {
-    let path = Path::new(".").join(path);
-    let resolve = |part: &Path| Some(part.canonicalize().ok()?.join(path.strip_prefix(part).ok()?));
-    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
 }
 
 /// Returns the file system that holds a path, or would hold it.

@@ -36,7 +36,8 @@ impl Key {
         secret.ok_or_else(|| {
             Error::Invalid(format!(
                 "a key file holds 64 hex digits, 32 bytes in base64, or exactly 32 raw bytes; this \
-                 one has {} bytes and is none of these. Make a key with `openssl rand -hex 32`",
+                 one has {} bytes and is none of these. Restore the file if data uses this key; \
+                 otherwise make one with `openssl rand -hex 32`",
                 file_bytes.len()
             ))
         })

@@ -45,8 +45,7 @@ pub(super) async fn check(settings: &Settings) -> Vec<Check> {
     checks.extend(disk);
     checks.extend(ports);
     checks.extend([system::file_handles(), credentials(&config)]);
-    let (dir, storage) = (&config.node.data_dir, &config.storage);
-    checks.extend(storage_key::check(dir, &storage.keys, storage.allow_unencrypted));
+    checks.extend(storage_key::check(&config));
     checks.extend(seeds);
     checks
 }

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use coracle_server_base::config::{Config, check_outside};
 
 use super::check::{Check, Verdict};
 
@@ -19,11 +20,21 @@ const LEFTOVERS: [&str; 4] = ["LOCK", "PROBE", "ENCRYPTION.new", "lost+found"];
 type Finding = (Verdict, String);
 
 /// Returns `None` for a plain directory without keys.
-pub(super) fn check(dir: &Path, keys: &[PathBuf], allows_unencrypted: bool) -> Option<Check> {
+pub(super) fn check(config: &Config) -> Option<Check> {
+    let storage = &config.storage;
+    if !storage.keys.is_empty()
+        && let Err(why) = check_outside(config)
+    {
+        return Some(Check::new("storage_key", Verdict::Critical, why));
+    }
+    check_keys(&config.node.data_dir, &storage.keys, storage.allow_unencrypted)
+}
+
+fn check_keys(dir: &Path, keys: &[PathBuf], allows_unencrypted: bool) -> Option<Check> {
     if keys.is_empty() && !dir.join("ENCRYPTION").exists() && !looks_encrypted(dir) {
         return None;
     }
-    let ids: Result<Vec<_>, _> = keys.iter().map(|path| read_id(dir, path)).collect();
+    let ids: Result<Vec<_>, _> = keys.iter().map(|path| read_id(path)).collect();
     let (verdict, evidence) = match ids {
         Ok(ids) => judge(dir, &ids, allows_unencrypted),
         Err(finding) => finding,
@@ -84,20 +95,10 @@ fn looks_encrypted(dir: &Path) -> bool {
     ["IDENTITY", "VERSION"].iter().all(|name| read(&dir.join(name)).is_ok_and(is_noise))
 }
 
-/// Returns whether a file, or the link to it, is inside `dir`.
-fn is_inside(dir: &Path, path: &Path) -> bool {
-    let Ok(dir) = dir.canonicalize() else { return false };
-    let path = Path::new(".").join(path);
-    path.ancestors().take(2).any(|it| it.canonicalize().is_ok_and(|real| real.starts_with(&dir)))
-}
-
-fn read_id(dir: &Path, path: &Path) -> Result<String, Finding> {
+fn read_id(path: &Path) -> Result<String, Finding> {
     let finding = |verdict: Verdict, why: &str| {
         (verdict, format!("{} (storage.keys): {why}", path.display()))
     };
-    if is_inside(dir, path) {
-        return Err(finding(Verdict::Critical, "inside the data directory; move it elsewhere"));
-    }
     let content = read(path).map_err(|error| match error.kind() {
         _ if path.starts_with("/run/credentials") => {
             finding(Verdict::Unknown, "this check cannot see a systemd credential")
@@ -145,26 +146,25 @@ mod tests {
     fn only_the_key_of_the_directory_is_ok() {
         let golden =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../storage/tests/it/encrypted_v1");
-        let verdict = |keys: &[PathBuf]| check(&golden, keys, false).unwrap().verdict;
+        let verdict = |keys: &[PathBuf]| check_keys(&golden, keys, false).unwrap().verdict;
         let dir = tempfile::tempdir().unwrap();
         let keys = [dir.path().join("key")];
         let new = dir.path().join("data");
-        assert!(check(&new, &[], false).is_none());
+        assert!(check_keys(&new, &[], false).is_none());
         assert_eq!(verdict(&[]), Verdict::Unknown);
         assert_eq!(verdict(&keys), Verdict::Critical);
         for malformed in [String::new(), "xy".repeat(32), "ab".repeat(16)] {
             std::fs::write(&keys[0], malformed).unwrap();
-            assert_eq!(check(&new, &keys, false).unwrap().verdict, Verdict::Critical);
+            assert_eq!(check_keys(&new, &keys, false).unwrap().verdict, Verdict::Critical);
         }
         std::fs::write(&keys[0], "ab".repeat(32)).unwrap();
         assert_eq!(verdict(&keys), Verdict::Critical);
         std::fs::write(&keys[0], (0..32).collect::<Vec<u8>>()).unwrap();
         assert_eq!(verdict(&keys), Verdict::Ok);
-        assert!(check(dir.path(), &keys, true).unwrap().evidence.contains("inside the data"));
         std::fs::create_dir_all(new.join("lost+found")).unwrap();
-        assert_eq!(check(&new, &keys, false).unwrap().verdict, Verdict::Ok);
+        assert_eq!(check_keys(&new, &keys, false).unwrap().verdict, Verdict::Ok);
         std::fs::write(new.join("JOIN"), "").unwrap();
-        assert_eq!(check(&new, &keys, false).unwrap().verdict, Verdict::Critical);
-        assert_eq!(check(&new, &keys, true).unwrap().verdict, Verdict::Warning);
+        assert_eq!(check_keys(&new, &keys, false).unwrap().verdict, Verdict::Critical);
+        assert_eq!(check_keys(&new, &keys, true).unwrap().verdict, Verdict::Warning);
     }
 }

@@ -77,8 +77,6 @@ async fn assert_refused(site: &Site, settings: &[String], message: &str) {
     let verdict = match message {
         // The service may have a credential.
         "storage.keys is empty" => "unknown",
-        // Only the node checks where files other than its storage keys are.
-        "(observability.audit) is inside the data directory" => "ok",
         _ => "CRITICAL",
     };
     assert!(checks.contains(&format!("{verdict:8} storage_key")), "{settings:?}: {checks}");
