@@ -108,7 +108,7 @@ pub struct Group {
     load: LoadHistogram,
     /// See [`Group::is_damaged`].
     damaged: AtomicBool,
-    marks: Mutex<mark::Marks>,
+    marks: Mutex<mark::ReplicaMarks>,
     context: Arc<HostContext>,
     initial: Descriptor,
     stop: CancellationToken,

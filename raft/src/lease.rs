@@ -1,7 +1,20 @@
 //! Defines the Raft timeouts and the vote embargo that make lease reads safe.
 //!
-//! A leader serves reads locally while a quorum has acknowledged it within the lease, because those
-//! followers grant no vote until the lease expires. Three hazards need guards:
+//! A leader cannot simply read its own state, because it may be cut off while a successor accepts
+//! writes. Asking a quorum costs each read a round trip. So a leader serves reads locally while a
+//! quorum has acknowledged it within the lease, because those followers grant no vote until the
+//! lease expires. Let A lead B and C, with the default lease of 500 ms:
+//!
+//! ```text
+//!   0 ms  A sends a heartbeat, which C never gets.
+//!  10 ms  B receives it, and grants no vote until 510.
+//!  20 ms  A receives B's response, and is then cut off. Its lease counts from 0.
+//! 375 ms  A stops reading under the lease.
+//! 510 ms  B may vote for C, which may then accept writes.
+//! ```
+//!
+//! If B restarted at 100 and voted at once, C could overwrite what A serves until 375. That is the
+//! first of three hazards that need guards:
 //!
 //! - A restarted node has forgotten its acknowledgements. It neither votes nor campaigns for one
 //!   lease (the *vote embargo*). openraft does the like only if the stored vote names an elected

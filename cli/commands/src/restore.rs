@@ -1,9 +1,9 @@
 //! Implements `coracle restore`, an ordinary client that writes a backup's records to a cluster.
 //!
-//! `prepare` chooses the moment, reads its deltas and refuses what cannot work, and `run` records
-//! the restore as a job. `copy` passes the records of `files` to `writer`; for `--exact` and
-//! `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry over what refers
-//! to keyspaces by their ids.
+//! `prepare` chooses the moment, reads its backup deltas and refuses what cannot work, and `run`
+//! records the restore as a job. `copy` passes the records of `files` to `writer`; for `--exact`
+//! and `--replace`, `sweep` then deletes new keys. `subscriptions` and `policy` carry over what
+//! refers to keyspaces by their ids.
 //!
 //! - The recorded position covers only complete files, so a continued run misses nothing.
 //! - The deltas are merged with the base before anything is written, so each key is written once.

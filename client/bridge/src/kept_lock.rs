@@ -1,4 +1,4 @@
-//! Holds an acquired lock between calls, until its holder gives it up.
+//! Holds a named lock between calls, until its holder gives it up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,5 +1,5 @@
-//! Tracks a client's calls from submission to answer, and the locks, transactions and streams that
-//! outlast their calls. Callers and the engine's thread share it.
+//! Tracks a client's calls from submission to answer, and the named locks, transactions and streams
+//! that outlast their calls. Callers and the engine's thread share it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

@@ -1,5 +1,5 @@
 //! Connects the Python package `coracle_kv` to the bridge, as the module `coracle_kv._native`. It
-//! knows no event loop, and waits for no answer, except when it releases the locks at exit.
+//! knows no event loop, and waits for no answer, except when it releases the named locks at exit.
 //!
 //! Three rules keep forks and exits safe:
 //! - No function releases the GIL, so no other thread is in the bridge during a fork.

@@ -1,6 +1,6 @@
 //! Serves a read that must include a marked write. A replica of the marked shard that has applied
-//! the mark's index serves it. In every other case it becomes a linearizable read on the leader,
-//! which needs no mark.
+//! the write mark's index serves it. In every other case it becomes a linearizable read on the
+//! leader, which needs no mark.
 //!
 //! Splits and merges cannot hide the write. A replica serves only keys that it owns, and a shard
 //! that gains keys gains their data in the same entry.

@@ -1,5 +1,5 @@
-//! Takes, renews and releases a lock's key for one holder, and knows how long the holder may rely
-//! on it.
+//! Takes, renews and releases a named lock's key for one holder, and knows how long the holder may
+//! rely on it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

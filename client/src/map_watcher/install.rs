@@ -1,5 +1,5 @@
-//! Fetches one node's map, and installs maps and deltas. If a delta does not fit, the same node is
-//! asked for the whole map, so a client never pays much more than it would without deltas.
+//! Fetches one node's map, and installs maps and map deltas. If a delta does not fit, the same node
+//! is asked for the whole map, so a client never pays much more than it would without deltas.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Implements batches over several entities for the fake cluster. Nothing else runs meanwhile, so
-//! they need no locks.
+//! they need no entity locks.
 
 use std::collections::BTreeSet;
 

@@ -76,10 +76,9 @@ impl RawWatch {
         let error = feed::check_watch(&request).err();
         let error = error.map(|fault| Error::from_fault(fault, 0, false));
         let (check, checks) = watch::channel(request.check);
-        let follower = Follower::new(context, request, checks, on_outage);
-        let responses = stream::unfold(follower, |mut follower| async move {
-            Some((follower.next().await, follower))
-        });
+        let state = WatchState::new(context, request, checks, on_outage);
+        let responses =
+            stream::unfold(state, |mut state| async move { Some((state.next().await, state)) });
         let responses = responses.take_until(context.driver.stop_token().cancelled_owned());
         RawWatch { context: None, responses: Mutex::new(responses.boxed()), check, error }
     }
@@ -109,7 +108,7 @@ impl RawWatch {
 }
 
 /// The state of a watch between its responses.
-struct Follower {
+struct WatchState {
     nodes: AnyNode,
     keyspace: String,
     point: ResumePoint,
@@ -133,16 +132,16 @@ struct OpenStream {
     _ends_requests: oneshot::Sender<()>,
 }
 
-impl Follower {
+impl WatchState {
     fn new(
         context: &CallContext,
         request: v1::WatchRequest,
         checks: watch::Receiver<u64>,
         on_outage: OnOutage,
-    ) -> Follower {
+    ) -> WatchState {
         let v1::WatchRequest { keyspace, start, end, prefix, .. } = request.clone();
         let range = v1::ScanRequest { keyspace, start, end, prefix, ..Default::default() };
-        Follower {
+        WatchState {
             keyspace: range.keyspace.clone(),
             nodes: AnyNode::new(context, range),
             point: ResumePoint::new(request),

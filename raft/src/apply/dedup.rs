@@ -1,5 +1,16 @@
 //! Deduplicates writes by request id, using bounded tables of results and watermarks.
 //!
+//! A client that gets no response sends its write again, so the group stores each result together
+//! with the write. It cannot keep them all. But if it simply dropped old results, a late retry
+//! would look new and be applied twice. Let a client increment a counter that is 40:
+//!
+//! 1. Request 7 makes it 41, and the response is lost. The retry finds the result, and returns 41.
+//! 2. Request 8, created at 12:00:05, makes it 42 and reports that all below 8 are answered. Result
+//!    7 may now be removed. A delayed copy of request 7 is refused, because it is below 8.
+//! 3. The client falls silent. Over ten minutes later, other writes evict result 8, and the group
+//!    notes 12:00:05. A retry of request 8 is refused, because it was not created after that time.
+//!    The client does not learn the outcome, but the counter stays at 42.
+//!
 //! A request id is in one of three states. *Known*: its result is stored. *Expired*: it is below
 //! its client watermark, or was created at or before the eviction watermark. *New*: neither, which
 //! guarantees that it was never applied here. The guarantee holds because a result is removed in

@@ -24,7 +24,7 @@
 //! in the covered range is ever again as old as the fence: a repeated or delayed step, under any
 //! id, deletes nothing written since.
 //!
-//! # Locks
+//! # Entity locks
 //!
 //! A range within one entity meets any lock on it. A range across entities meets only the locks of
 //! the keys that it would delete, and provisional writes in it that may yet get a version at or

@@ -13,7 +13,7 @@ use super::history::{History, Keyspaces, Pins};
 use super::hold::Holds;
 use super::import_state::ImportState;
 use super::lineage::{Lineage, LineageRecord};
-use super::lock_state::{LockState, stored_locks};
+use super::lock_state::{EntityLockState, stored_locks};
 use super::merge_state::MergeState;
 use super::reply::ApplyError;
 use crate::command::descriptor::Descriptor;
@@ -54,7 +54,7 @@ pub struct GroupState {
     /// The start of the change log.
     pub(crate) change_log: ChangeLog,
     /// Entity locks and transaction records.
-    pub(crate) locks: LockState,
+    pub(crate) locks: EntityLockState,
     /// Merge progress.
     pub merge: MergeState,
     /// The membership as of the last applied entry. Set by the state machine.
@@ -120,7 +120,7 @@ impl GroupState {
             dedup,
             lineage,
             change_log: change_log.unwrap_or_default(),
-            locks: LockState::new(has_locks),
+            locks: EntityLockState::new(has_locks),
             merge,
             membership,
             stored_descriptor,

@@ -1,9 +1,22 @@
 //! Defines a group's holds and their encoding (FORMAT.md). A hold makes a keyspace's GC threshold
 //! wait for its subscriptions and watches.
 //!
-//! The threshold waits at the hold's version, but trails the group clock by at most the hold's
-//! `keep_ms`. A hold therefore ends by itself if nobody renews or releases it. It brings nothing
-//! back: the threshold stays at or above its value when the hold was set.
+//! With a fixed history, a subscriber that pauses for longer loses changes. If the threshold waited
+//! without limit, an abandoned subscription would fill the disk. Let versions be seconds, and let a
+//! keyspace have a history of 60. At 1,000 it gets a hold at version 970, to keep for 300:
+//!
+//! ```text
+//! group clock  threshold without the hold  with it
+//! 1,000          940                         940    the history still covers 970
+//! 1,100        1,040                         970    the threshold waits
+//! 1,400        1,340                       1,100    changes after 970 are lost, up to 1,100
+//! ```
+//!
+//! - The threshold waits at the hold's version, but a hold makes it trail the group clock by at
+//!   most `keep_ms`. The wait therefore ends by itself if nobody renews or releases the hold.
+//! - A hold brings nothing back: the threshold stays at or above its value when the hold was set. A
+//!   hold at 900 would have kept it at 940, since older versions may be gone.
+//! - Several holds of one keyspace combine into the lowest version and the longest time.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Keeps a group's locks and transaction records equal in memory and in its store (FORMAT.md).
+//! Keeps a group's entity locks and transaction records equal in memory and in its store
+//! (FORMAT.md).
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::wire::{Malformed, Reader};
 ///
 /// Invariant: all of them lie in the group's arc.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LockState {
+pub(crate) struct EntityLockState {
     pub(super) table: Locks,
     /// Whether the store has the format that allows locks and records.
     pub(super) has_format: bool,
@@ -45,10 +46,10 @@ pub fn stored_locks(view: &dyn View) -> Result<Locks, ApplyError> {
     Ok(locks)
 }
 
-impl LockState {
+impl EntityLockState {
     /// Returns a state whose table is yet to be read.
-    pub(super) fn new(has_format: bool) -> LockState {
-        LockState { has_format, ..LockState::default() }
+    pub(super) fn new(has_format: bool) -> EntityLockState {
+        EntityLockState { has_format, ..EntityLockState::default() }
     }
 
     /// Adds a lock that the group does not have.
@@ -80,7 +81,8 @@ impl LockState {
         }
     }
 
-    /// Drops what lies outside the arc after a split or rebuild. [`LockState::store`] deletes it.
+    /// Drops what lies outside the arc after a split or rebuild. [`EntityLockState::store`]
+    /// deletes it.
     pub(super) fn keep_arc(&mut self, descriptor: &Descriptor) {
         if Mutant::SplitKeepsLocks.enabled() {
             return;
@@ -98,7 +100,7 @@ impl LockState {
     }
 
     /// Copies the locks and records of an absorbed group.
-    pub(super) fn merge(&mut self, batch: &mut IndexedBatch, other: &LockState) {
+    pub(super) fn merge(&mut self, batch: &mut IndexedBatch, other: &EntityLockState) {
         for lock in other.table.iter() {
             self.lock(batch, lock);
         }

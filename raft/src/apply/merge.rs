@@ -1,6 +1,24 @@
 //! Applies merge commands to the replicated state of the frozen and the absorbing group. Pure: the
 //! state machine copies the keys and orders the flushes.
 //!
+//! Each replica of the absorbing group L copies its own node's replica of the neighbour R. If R
+//! still took writes, they would copy different states, so R is frozen first. Copying only the keys
+//! would not suffice either. Let L apply the absorb with a leader timestamp of 510:
+//!
+//! ```text
+//!                     L        R, frozen  L afterwards
+//! arc                 10..40   40..80     10..80
+//! group clock         500      520        601
+//! version ceiling     550      600        600
+//! GC threshold        300      400        at least 400
+//! pins                350      450        450
+//! results of requests 7        8          7 and 8
+//! ```
+//!
+//! R may have served a read at 590, which a write at 511 would change afterwards. Without R's
+//! results, a retry of request 8 would be applied again. A read at 350 would miss versions that R
+//! has dropped. The rules follow from this; `group::merge` has the order of the steps.
+//!
 //! **The frozen group** changes no keys, clock, version ceiling, pins or settings, whatever entries
 //! follow. All its replicas therefore present the same state to the absorbing group. Only a thaw
 //! ends this.
@@ -9,8 +27,8 @@
 //! thresholds, and the union of results, client watermarks and pins. A pin below the other group's
 //! GC threshold is dropped, because its data there is already gone. The clock moves past the
 //! neighbour's version ceiling, so no version at which the neighbour served reads is assigned
-//! again. The change log starts where the later of the two does, and the newer holds win. Locks
-//! and transaction records are copied.
+//! again. The change log starts where the later of the two does, and the newer holds win. Entity
+//! locks and transaction records are copied.
 //!
 //! Ending a merge raises the epoch on both sides, whether or not it had started there, so its
 //! delayed commands fail.

@@ -10,7 +10,7 @@
 //! results and watermarks. So later versions exceed all that were served, pinned versions stay
 //! readable on both sides, and retries find their results. The parent's arc ends where the child's
 //! begins. Both get a new epoch, so requests with the old one are rerouted. Each side keeps only
-//! the locks and transaction records in its own arc.
+//! the entity locks and transaction records in its own arc.
 
 use std::collections::{BTreeMap, BTreeSet};
 

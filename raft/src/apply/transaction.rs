@@ -1,13 +1,33 @@
 //! Applies the steps of a batch over several entities.
 //!
+//! Two shards share no log. If each simply applied its part, one could refuse after the other had
+//! written. So one entry decides: the commit at the batch's first entity, its *home entity*. Every
+//! other entity, a *participant*, takes an entity lock before that. Let a batch move 10 from the
+//! account A to the account B:
+//!
+//! ```text
+//! version  A (home entity)                 B (participant)
+//! 100                                      prepare: checks, locks with deadline 150,
+//!                                          and keeps B + 10 as a provisional write
+//! 120      commit: checks, writes A - 10
+//!          and a record that lists B, 100
+//! 130                                      resolve: writes B + 10 at version 120, unlocks
+//! 140      forget: deletes the record
+//! ```
+//!
+//! A read of B at 125 waits for the lock, so it cannot see half of the batch. If no resolve has
+//! come by 150, B cannot just unlock, because A may have committed. Its leader sends an inquiry,
+//! which A applies at 151 or later. If a record lists the prepare, B resolves. Otherwise B discards
+//! the lock, and a commit that follows at 160 fails as late.
+//!
 //! When the commit is applied, all that the batch depends on is locked or checked by that entry, so
 //! the batch takes effect at that version. Four rules keep it so:
 //!
 //! - A step that meets a conflicting lock fails at once, so it never holds up the log.
 //! - A commit lies below the deadline of every lock, and a deadline at or below the expiry of every
 //!   key that was checked. An inquiry lies above the deadline, so its answer is final.
-//! - Only the home uses the dedup table, and stores failures too. A late prepare may therefore lock
-//!   again, but no record lists its version, so it is discarded.
+//! - Only the home entity uses the dedup table, and stores failures too. A late prepare may
+//!   therefore lock again, but no record lists its version, so it is discarded.
 //! - Resolve and discard name the version of the prepare.
 //!
 //! The proposer gives each step a version above [`Action::above`].

@@ -1,9 +1,9 @@
 //! Defines the steps of a batch over several entities, and their outcomes. `transaction_bytes`
 //! encodes them, and `apply::transaction` gives them their effects.
 //!
-//! The first entity of a batch is its *home*, and every other one a *participant*. Participants
-//! prepare, the home commits, and then participants resolve. No step may be proposed below the
-//! active version `formats::FULLER_RECORDS`.
+//! The first entity of a batch is its *home entity*, and every other one a *participant*.
+//! Participants prepare, the home commits, and then participants resolve. No step may be proposed
+//! below the active version `formats::FULLER_RECORDS`.
 
 use bytes::Bytes;
 use coracle_storage_env::Mutant;

@@ -17,7 +17,7 @@ pub enum Agreement {
 
 /// The marks of one replica.
 #[derive(Default)]
-pub(super) struct Marks {
+pub(super) struct ReplicaMarks {
     agreement: Agreement,
     pub(super) awaits_rebuild: bool,
 }

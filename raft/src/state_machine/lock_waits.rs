@@ -1,4 +1,5 @@
-//! Lets tasks wait for changes of a group's locks, and counts the writes that wait for a release.
+//! Lets tasks wait for changes of a group's entity locks, and counts the writes that wait for a
+//! release.
 
 use super::applied_state::AppliedState;
 use crate::command::Entity;

@@ -1,5 +1,5 @@
 //! Sends the shard map to the nodes, and tracks which map each has acknowledged. A node that takes
-//! deltas gets only what has changed since then.
+//! map deltas gets only what has changed since then.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,11 @@
 //! Serves batches over any keys, by two-phase commit between shards.
 //!
 //! 1. `authorize` checks, charges and audits each keyspace on the node that the batch enters.
-//! 2. `batch` divides it by entity. The router sends it to the leader of the first, the *home*.
+//! 2. `batch` divides it by entity. The router sends it to the leader of the first, the *home
+//!    entity*.
 //! 3. `coordinator` has `ballot` prepare the other entities, and then proposes the commit.
-//! 4. `recovery` resolves the participants of every record, and ends locks past their deadline.
+//! 4. `recovery` resolves the participants of every record, and ends entity locks past their
+//!    deadline.
 //!
 //! `step` carries the messages between leaders, `pace` sets their timeouts, and `decision` builds
 //! the response. `locked` lets writes wait for a lock. The effects of the steps are in

@@ -1,6 +1,6 @@
 //! Batches the gets of one pipeline message. Gets for a shard led by this node share one read,
 //! which costs little more than a single get. Special cases (read options, a moving shard, a limit,
-//! a lock) fall back to the single-operation path.
+//! an entity lock) fall back to the single-operation path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

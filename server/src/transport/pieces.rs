@@ -1,4 +1,5 @@
-//! Defines the marks, receipts and pieces of a paced connection, and joins pieces to requests.
+//! Defines the window marks, receipts and pieces of a paced connection, and joins pieces to
+//! requests.
 //!
 //! Each is a `GroupMessage` with call id 0, which no request has:
 //!

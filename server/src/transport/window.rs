@@ -1,9 +1,9 @@
 //! Limits the bytes in transit on one connection, and measures the rate of its link.
 //!
 //! TCP fills every buffer on its path, and all connections of a node share those buffers. On a slow
-//! link, heartbeats would wait there for seconds. So the sender ends some envelopes with a *mark*,
-//! which the peer answers with a *receipt* on arrival. It keeps in transit only what the link
-//! carries in a round trip plus [`QUEUE_TARGET`].
+//! link, heartbeats would wait there for seconds. So the sender ends some envelopes with a *window
+//! mark*, which the peer answers with a *receipt* on arrival. It keeps in transit only what the
+//! link carries in a round trip plus [`QUEUE_TARGET`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -39,7 +39,7 @@ const RATE_PERIOD: Duration = Duration::from_millis(500);
 const MOVING_AGE: Duration = Duration::from_secs(4);
 
 /// An unanswered mark.
-struct Mark {
+struct WindowMark {
     sent_at: Instant,
     /// Bytes sent before it.
     end: u64,
@@ -73,7 +73,7 @@ pub(super) struct Window {
     limit_at: Instant,
     sent: u64,
     received: u64,
-    marks: VecDeque<Mark>,
+    marks: VecDeque<WindowMark>,
     /// Time of the last mark, and the bytes sent before it.
     last_mark: Option<(Instant, u64)>,
     /// The round trip without a queue of this node.
@@ -137,7 +137,7 @@ impl Window {
         let remeasures = is_alone && (self.probes == PROBES || self.backlog.is_none());
         self.probes = self.probes.saturating_sub(1);
         let (end, in_transit) = (self.sent, self.sent - self.received);
-        self.marks.push_back(Mark { sent_at: now, end, in_transit, remeasures });
+        self.marks.push_back(WindowMark { sent_at: now, end, in_transit, remeasures });
         self.last_mark = Some((now, end));
         true
     }

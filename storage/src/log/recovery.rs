@@ -1,6 +1,20 @@
 //! Recovers a log at open: reads it, truncates a torn tail, reports lost data, and marks the rest
 //! as durable. `scan` validates the bytes.
 //!
+//! Truncating at the first bad checksum would be simple, but could drop acknowledged entries
+//! unnoticed. The writer begins a batch only once the previous one is durable, so what follows the
+//! damage tells the cases apart:
+//!
+//! ```text
+//! batch 7  batch 8  batch 9
+//! intact   damaged  absent   8 counts as a torn tail, and is zeroed.
+//! intact   damaged  intact   8 was durable. The replicas that lost data in it are reported.
+//! intact   intact   absent   8 is kept, but nothing proves that it is durable.
+//! ```
+//!
+//! In the last case, let batch 8 hold a vote for A in term 5. If the node confirmed that vote and
+//! then lost power, it could start without the batch, and vote for B in term 5.
+//!
 //! Data that recovery reads may exist only in the page cache, if the process was killed before its
 //! last sync or that sync failed. It must be durable before the node acts on it: a vote that is
 //! seen and then lost could be granted twice. Recovery therefore rewrites the last batch byte for

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::output::bytes;
 
 use super::decide::{self, Importing, Kept, Position};
-use super::follower::Follower;
+use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
 /// Arcs that are imported at once, each with one file in memory. They load different shards.
@@ -25,7 +25,7 @@ const CHUNK_BYTES: usize = 900 << 10;
 /// Memory of a record or change besides its key and value.
 pub(super) const RECORD_BYTES: usize = 96;
 
-impl Follower<'_> {
+impl StandbyFollower<'_> {
     /// Imports a base or the rest of it, and deletes the keys that it lacks.
     pub(super) async fn import_base(&mut self, name: &BaseName) -> Result<(), Stop> {
         let base = self.origin.base(&name.folder).await?;

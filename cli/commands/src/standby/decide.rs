@@ -1,4 +1,5 @@
-//! Defines a follower's position, and makes the decisions of following and promoting without I/O.
+//! Defines a standby follower's position, and makes the decisions of following and promoting
+//! without I/O.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Imports the deltas after the standby's position, each as a whole.
+//! Imports the backup deltas after the standby's position, each as a whole.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::quote::printable;
 
 use super::base::RECORD_BYTES;
 use super::decide::{self, Position, time_of};
-use super::follower::Follower;
+use super::follower::StandbyFollower;
 use super::markers::Route;
 use super::stop::{Stop, fetch};
 
@@ -34,7 +34,7 @@ const RELEASE_INTERVAL_MS: u64 = 300_000;
 /// Records that were read and not yet imported, by keyspace.
 type Pending = BTreeMap<u32, Vec<v1::ImportRecord>>;
 
-impl Follower<'_> {
+impl StandbyFollower<'_> {
     /// Imports deltas up to the newest. Fails with [`Stop::Blocked`] if only a base leads further.
     pub(super) async fn import_deltas(&mut self, route: &Route) -> Result<(), Stop> {
         let series = self.origin.series(&self.position.series);

@@ -8,10 +8,10 @@ use coracle_proto::v1;
 
 use crate::backup::erasures::{Erased, Erasures, version_ms};
 
-use super::follower::Follower;
+use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
-impl Follower<'_> {
+impl StandbyFollower<'_> {
     /// Deletes the keys of the erasures that the `applied` state lacks, and returns those erasures.
     pub(super) async fn erase_later(&self, applied: &State) -> Result<Vec<v1::Erasure>, Stop> {
         let later = later_erasures(applied, &self.newest_states().await?);

@@ -1,4 +1,5 @@
-//! Implements `coracle standby follow`: runs a follower until the standby is promoted or outdated.
+//! Implements `coracle standby follow`: runs a standby follower until the standby is promoted or
+//! outdated.
 //!
 //! It keeps no state of its own, so it may be killed at any time. A new process takes the fence at
 //! once. One that has lost the fence waits until its holder falls silent.
@@ -18,7 +19,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::Output;
 
 use super::decide::{is_promoted, record_of, require_standby};
-use super::follower::{Activity, Follower};
+use super::follower::{Activity, StandbyFollower};
 use super::origin::Origin;
 use super::plan::Plan;
 use super::status::{SILENCE_MAX, show};
@@ -70,7 +71,7 @@ impl Service<'_> {
         let standby = state_of(self.client).await?;
         let origin = self.origin(&standby).await?;
         let mut follower =
-            Follower::begin(self.client, &origin, &self.activity, &standby, 0).await?;
+            StandbyFollower::begin(self.client, &origin, &self.activity, &standby, 0).await?;
         follower.catch_up().await?;
         Ok(follower.standby)
     }
@@ -140,7 +141,7 @@ impl Service<'_> {
     ) -> Result<Infallible, Stop> {
         let origin = self.origin(standby).await?;
         let mut follower =
-            Follower::begin(self.client, &origin, &self.activity, standby, 0).await?;
+            StandbyFollower::begin(self.client, &origin, &self.activity, standby, 0).await?;
         self.activity.set("following");
         self.activity.note(&format!("following {}", origin.bucket.url()));
         let fence = follower.fence;

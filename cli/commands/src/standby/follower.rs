@@ -25,7 +25,7 @@ pub(super) struct Activity<'a> {
 }
 
 /// One holder of the fence.
-pub(super) struct Follower<'a> {
+pub(super) struct StandbyFollower<'a> {
     pub(super) client: &'a Client,
     pub(super) origin: &'a Origin,
     pub(super) activity: &'a Activity<'a>,
@@ -66,7 +66,7 @@ impl<'a> Activity<'a> {
     }
 }
 
-impl<'a> Follower<'a> {
+impl<'a> StandbyFollower<'a> {
     /// Takes the fence from any earlier follower. An `attempt` other than 0 begins a promotion.
     pub(super) async fn begin(
         client: &'a Client,
@@ -74,7 +74,7 @@ impl<'a> Follower<'a> {
         activity: &'a Activity<'a>,
         standby: &v1::StandbyState,
         attempt: u64,
-    ) -> Result<Follower<'a>, Stop> {
+    ) -> Result<StandbyFollower<'a>, Stop> {
         let fence = crate::world::random_id().max(2);
         // Each base's own seed is compared before it is imported.
         let step = Step::Follow(v1::FollowStep {
@@ -85,7 +85,7 @@ impl<'a> Follower<'a> {
         });
         let standby = change(client, "begin to follow", fence, step).await?;
         let position = Position::of(&decide::record_of(&standby))?;
-        Ok(Follower {
+        Ok(StandbyFollower {
             client,
             origin,
             activity,

@@ -18,7 +18,7 @@ use crate::{admin, prompt};
 use super::checks::{Checks, check_state};
 use super::connect_primary;
 use super::decide::{self, Position, record_of};
-use super::follower::{Activity, Follower};
+use super::follower::{Activity, StandbyFollower};
 use super::origin::Origin;
 use super::own_backup::OwnBackup;
 use super::plan::{NO_MARKER, Plan};
@@ -44,7 +44,7 @@ const DECIDED: &str = "the promotion is decided: remove the cause, and run this 
 
 struct Promotion<'a> {
     args: &'a PromoteArgs,
-    follower: Follower<'a>,
+    follower: StandbyFollower<'a>,
     attempt: u64,
     /// Whether the confirmed plan named damage or a gap.
     expects_obstacle: bool,
@@ -109,7 +109,7 @@ pub(super) async fn run(
     let is_new = record.attempt == 0;
     let attempt = if is_new { crate::world::random_id().max(2) } else { record.attempt };
     let activity = Activity::new(output);
-    let begun = Follower::begin(&client, &origin, &activity, &standby, attempt).await;
+    let begun = StandbyFollower::begin(&client, &origin, &activity, &standby, attempt).await;
     let next = if is_decided { DECIDED } else { UNDECIDED };
     let mut follower = begun.map_err(|stop| with_next(stop, next))?;
     follower.accepts_outdated = accepts;
@@ -165,7 +165,7 @@ impl Promotion<'_> {
         {
             // The primary may not have seen yet that another standby has taken over. A marker that
             // cannot be read is a sign of that too.
-            let Follower { origin, standby, position, .. } = &self.follower;
+            let StandbyFollower { origin, standby, position, .. } = &self.follower;
             let is_replaced = primary.is_some()
                 && matches!(stop, Stop::Outdated(_) | Stop::Blocked(_) | Stop::Failed(_))
                 && origin.may_have_rival(&standby.cluster_id, position).await;
@@ -306,7 +306,7 @@ impl Promotion<'_> {
 
     /// Puts the marker. Returns false if it cannot, and the operator has accepted that.
     async fn put_marker(&self) -> Result<bool, Stop> {
-        let Follower { origin, standby, position, .. } = &self.follower;
+        let StandbyFollower { origin, standby, position, .. } = &self.follower;
         match origin.put_marker(&standby.cluster_id, position).await {
             Ok(()) => Ok(true),
             Err(Stop::Outdated(_)) if self.args.accept_outdated => Ok(false),

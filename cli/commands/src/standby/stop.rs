@@ -1,4 +1,5 @@
-//! Sorts the errors of the bucket and the cluster by what a follower does next, and repeats calls.
+//! Sorts the errors of the bucket and the cluster by what a standby follower does next, and repeats
+//! calls.
 
 use std::time::Duration;
 

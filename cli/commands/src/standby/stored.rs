@@ -15,10 +15,10 @@ use prost::Message;
 use crate::failure::{Exit, Failure};
 
 use super::decide::Position;
-use super::follower::Follower;
+use super::follower::StandbyFollower;
 use super::stop::{Stop, call};
 
-impl Follower<'_> {
+impl StandbyFollower<'_> {
     /// Stores the state of `version`, unless it is the previous one. Returns whether the standby
     /// has it. Nodes of 0.3.0 refuse it, as do all nodes if it exceeds the size of a value.
     pub(super) async fn store(&mut self, state: &State, version: u64) -> Result<bool, Stop> {

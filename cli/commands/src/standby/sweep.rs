@@ -13,7 +13,7 @@ use crate::backup::erasures::Erased;
 use crate::backup::last_changes::Collector;
 use crate::failure::{Exit, Failure};
 
-use super::follower::Follower;
+use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
 /// Why a standby is outdated whose keys are newer than those of a base.
@@ -36,7 +36,7 @@ impl Tally {
     }
 }
 
-impl Follower<'_> {
+impl StandbyFollower<'_> {
     /// Deletes the keys that an imported base lacks, and compares the others' versions. They
     /// differ if the primary has lost writes that the standby has. Only this shows a recovery by
     /// nodes of 0.3.0, which put no marker.

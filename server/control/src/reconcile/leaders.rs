@@ -1,4 +1,5 @@
-//! Transfers leadership off draining or full nodes, to the ring's home, and as operations request.
+//! Transfers leadership off draining or full nodes, to the ring's home region, and as operations
+//! request.
 //!
 //! Only a few groups transfer at a time. Without a target, a leader chooses its own successor.
 

@@ -1,5 +1,5 @@
-//! Applies a follower's steps to the records: its fence, the primary's keyspaces and its position.
-//! After a refusal the caller discards the records.
+//! Applies a standby follower's steps to the records: its fence, the primary's keyspaces and its
+//! position. After a refusal the caller discards the records.
 
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, FIRST_FENCE};

@@ -1,5 +1,5 @@
 //! Reads and writes the record `standby` of the system keyspace, a `coracle.v1.StandbyRecord`. It
-//! is apart from the map, so that a follower's reports raise no epoch. The record
+//! is apart from the map, so that a standby follower's reports raise no epoch. The record
 //! `standby/stored` is a `coracle.v1.StoredState`. It is apart too, because it holds a policy.
 
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! Coordinates a batch on its home's leader: prepares the participants, and proposes the commit.
+//! Coordinates a batch on its home entity's leader: prepares the participants, and proposes the
+//! commit.
 //!
 //! The coordinator decides nothing by itself. Only the result that the home stores under the
 //! request id counts, because another coordinator may be at work on the same batch. So an abort is

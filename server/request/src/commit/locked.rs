@@ -1,4 +1,4 @@
-//! Lets writes wait for locks, so that a stream of batches cannot starve them.
+//! Lets writes wait for entity locks, so that a stream of batches cannot starve them.
 //!
 //! A write waits on the shard's leader, and holds a `WriterTurn`, for which that leader refuses new
 //! prepares of the entity. A plain write waits for any lock, and is then repeated.

@@ -1,4 +1,5 @@
-//! Ends the locks and records of the shards that this node leads, and reports locks that last.
+//! Ends the entity locks and records of the shards that this node leads, and reports locks that
+//! last.
 //!
 //! It works only from replicated state, so a new leader continues where the last one stopped. A
 //! record has its participants resolved, and is then deleted. A lock past its deadline asks the
