@@ -1,5 +1,5 @@
 # Uploads the wheels and the npm package of a release to PyPI and npm, once a maintainer has
-# published the draft that release.yml made. docs/install.md says what the registries need.
+# published the draft that release.yml made. CONTRIBUTING.md says what the registries need.
 name: publish
 on:
   release:
