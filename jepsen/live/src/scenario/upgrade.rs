@@ -8,6 +8,7 @@
 
 mod testbed;
 mod gates;
+mod plain_gets;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -92,7 +93,10 @@ async fn roll_forward(testbed: &mut Testbed, shard: ShardId, active: u32) -> Res
     let refuses_watches = active < formats::CHANGE_LOG;
     testbed.roll(&[N3], Release::New).await?;
     testbed.transfer_both_ways(shard, N1, N3).await?;
+    testbed.cluster.lead_all(N1).await?;
+    plain_gets::check_forwarded(testbed, N3).await?;
     testbed.cluster.lead_all(N3).await?;
+    plain_gets::check(testbed, N1).await?;
     testbed.switch(N4, Release::New).await?;
     testbed.move_replica(shard, N1, N4).await?;
     testbed.roll(&[N2], Release::New).await?;
