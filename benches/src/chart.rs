@@ -1,4 +1,6 @@
 //! Renders line and bar charts as SVG for browsers and GitHub.
+//!
+//! `jepsen/live` includes this file, so it uses only the standard library.
 
 use std::fmt::Write as _;
 
@@ -12,7 +14,7 @@ const BOTTOM: f64 = 46.0;
 /// Distinguishable on light and dark backgrounds, and with most forms of colour blindness.
 const COLOURS: [&str; 6] = ["#3b75af", "#d9832c", "#519e3e", "#c53a32", "#8d69b8", "#84584e"];
 
-/// A line chart with a logarithmic x axis.
+/// A line chart with a logarithmic x axis, except in [`over_time`].
 #[derive(Clone, Debug)]
 pub struct LineChart {
     /// Chart title.
@@ -163,12 +165,32 @@ impl Canvas {
     }
 }
 
+/// Renders charts in two columns, with linear x axes and without dots.
+pub fn over_time(charts: &[LineChart]) -> String {
+    let (width, height) = (2.0 * WIDTH, charts.len().div_ceil(2) as f64 * HEIGHT);
+    let mut canvas = Canvas(format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\">\n"
+    ));
+    for (at, chart) in charts.iter().enumerate() {
+        let (x, y, svg) = ((at % 2) as f64 * WIDTH, (at / 2) as f64 * HEIGHT, chart.render(true));
+        let _ = writeln!(
+            canvas.0,
+            "<svg x=\"{x}\" y=\"{y}\" width=\"{WIDTH}\" height=\"{HEIGHT}\">{svg}</svg>"
+        );
+    }
+    canvas.end()
+}
+
 impl LineChart {
     /// Renders the chart.
     pub fn svg(&self) -> String {
+        self.render(false)
+    }
+
+    fn render(&self, is_time: bool) -> String {
         let points = || self.lines.iter().flat_map(|(_, points)| points);
         let across =
-            Scale::new(true, points().map(|point| point.0), LEFT + 8.0, WIDTH - RIGHT - 8.0);
+            Scale::new(!is_time, points().map(|point| point.0), LEFT + 8.0, WIDTH - RIGHT - 8.0);
         let up = Scale::new(self.is_log, points().map(|point| point.1), HEIGHT - BOTTOM, TOP);
         let mut canvas = Canvas::new(&self.title, &self.y_label);
         canvas.y_axis(up);
@@ -189,6 +211,9 @@ impl LineChart {
                 canvas.0,
                 "<polyline points=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>"
             );
+            if is_time {
+                continue;
+            }
             for (x, y) in places {
                 let _ = writeln!(
                     canvas.0,

@@ -155,6 +155,8 @@ pub enum Command {
     Rot(backup::Options),
     /// Real processes: all features at once, while nodes leave, restart and are all lost
     Everything(everything::Options),
+    /// Real processes: hours of light load and faults; memory, disk and latency must level off
+    Endure(everything::endure::Options),
     /// Real processes: the clients follow their rules, conform, and stay exact as leaders die
     Clients(clients::Options),
     /// Real processes: transactions from Rust, Python and Node.js while nodes are killed
@@ -256,6 +258,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::Restore(cmd) => backup::run_restore(cmd),
         Command::Rot(cmd) => backup::run_rot(cmd),
         Command::Everything(cmd) => everything::run(&cmd),
+        Command::Endure(cmd) => everything::endure::run(&cmd),
         Command::Clients(cmd) => clients::run(&cmd),
         Command::Transactions(cmd) => transactions::run(&cmd),
         Command::Regions(cmd) => regions::run(&cmd),

@@ -5,3 +5,6 @@ pub mod cluster;
 pub mod testbed;
 pub mod chaos;
 pub mod scenario;
+// A dependency on the benchmarks would bring in RocksDB.
+#[path = "../../../benches/src/chart.rs"]
+pub mod chart;

@@ -182,6 +182,11 @@ impl<Extras> Testbed<Extras> {
         self.violations.push(text);
     }
 
+    /// Returns whether a violation has been recorded.
+    pub fn has_violations(&self) -> bool {
+        !self.violations.is_empty()
+    }
+
     /// Prints `claim` if there are no problems, and otherwise records a violation.
     pub fn check(&mut self, claim: &str, problems: &[String]) {
         if problems.is_empty() {

@@ -15,6 +15,7 @@ mod mailer;
 mod steps;
 mod switchover;
 mod recovery;
+pub mod endure;
 
 use std::path::PathBuf;
 

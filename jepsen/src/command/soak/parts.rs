@@ -77,6 +77,7 @@ pub(super) const PARTS: &[Part] = &[
     real("upgrade", "upgrade --old OLD"),
     light("slow-reader", "feed slow-reader --pause 150"),
     light("reclaim", "reclaim --keys 4000 --ttl 20 --history 10"),
+    light("endure", "endure --quick"),
     light("recover", "recover"),
     light("rot", "rot --quick"),
     light("traces", "traces"),

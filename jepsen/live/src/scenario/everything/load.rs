@@ -56,35 +56,59 @@ impl Load {
 
 /// Creates the keyspaces and grants of the load, and starts it.
 pub(super) async fn start(testbed: &mut Testbed) -> Result<(), String> {
+    let names: Vec<&str> = WORKLOADS.iter().map(|(name, _)| *name).collect();
+    set_up(testbed, &names).await?;
+    let seed = testbed.extras.seed;
+    let requests = CheckedLoad::start(&testbed.client(APP)?, LoadShape { seed, ..SHAPE }).await?;
+    requests.enter("start the load");
+    start_workloads(testbed, &names, seed, PAUSE_TIMES, Some(requests))
+}
+
+fn named(names: &[&str]) -> Vec<Box<dyn DynWorkload>> {
     let mut workloads = workloads::with_transactions(Instant::now());
-    workloads.retain(|workload| WORKLOADS.iter().any(|(name, _)| *name == workload.name()));
-    assert_eq!(workloads.len(), WORKLOADS.len(), "each name is that of a workload");
-    for workload in &workloads {
+    workloads.retain(|workload| names.contains(&workload.name()));
+    assert_eq!(workloads.len(), names.len(), "each name is that of a workload");
+    workloads
+}
+
+/// Creates the keyspaces of these workloads, and the grants that [`WORKLOADS`] lists for them.
+pub(super) async fn set_up(testbed: &Testbed, names: &[&str]) -> Result<(), String> {
+    for workload in named(names) {
         let made = workload.set_up(testbed.cluster.client().clone()).await;
         made.map_err(|error| format!("set up {}: {error}", workload.name()))?;
     }
     testbed.grant(APP, "default").await?;
-    for scope in WORKLOADS.iter().flat_map(|(_, scopes)| scopes.iter()) {
+    let listed = WORKLOADS.iter().filter(|(name, _)| names.contains(name));
+    for scope in listed.flat_map(|(_, scopes)| scopes.iter()) {
         testbed.grant(APP, scope).await?;
     }
+    Ok(())
+}
 
+/// Starts these workloads with new clients and empty histories. [`stop`] also stops `requests`.
+pub(super) fn start_workloads(
+    testbed: &mut Testbed,
+    names: &[&str],
+    seed: u64,
+    pause_times: u32,
+    requests: Option<CheckedLoad>,
+) -> Result<(), String> {
     let mut seeds = testbed.operator.endpoints.clone();
     seeds.extend(testbed.extras.standby.iter().flat_map(|standby| standby.addresses()));
-    let (seed, builder) = (testbed.extras.seed, testbed.builder_for(APP, seeds));
-    let requests = CheckedLoad::start(&testbed.client(APP)?, LoadShape { seed, ..SHAPE }).await?;
-    requests.enter("start the load");
+    let builder = testbed.builder_for(APP, seeds);
+    let workloads = named(names);
     let (stop, stopped) = watch::channel(false);
     let (mut tasks, mut rng) = (JoinSet::new(), coracle_jepsen_check::rng::of(seed, "workloads"));
     for workload in &workloads {
         workload.start(StartContext {
             builder: &|name, _| builder.clone().name(name),
-            pause_times: PAUSE_TIMES,
+            pause_times,
             rng: &mut rng,
             stop: &stopped,
             tasks: &mut tasks,
         })?;
     }
-    testbed.extras.load = Some(Load { requests: Some(requests), workloads, tasks, stop });
+    testbed.extras.load = Some(Load { requests, workloads, tasks, stop });
     Ok(())
 }
 

@@ -43,8 +43,19 @@ pub(super) struct Extras {
 
 pub(super) type Testbed = testbed::Testbed<Extras>;
 
-/// Creates the nodes' certificate, the folder for backups, and the cluster.
+/// Starts the cluster, and the nodes of its standby.
 pub(super) async fn start(mut operator: Operator, seed: u64) -> Result<Testbed, String> {
+    let (setup, bucket) = prepare(&mut operator, NODES + 1).await?;
+    let standby = Some(switchover::start_nodes(&operator, setup.clone()).await?);
+    let extras = Extras { seed, bucket, load: None, standby, refusals: Vec::new() };
+    Testbed::start(operator, setup, extras).await
+}
+
+/// Creates the nodes' certificate and key. Returns their setup, and a new folder for backups.
+pub(super) async fn prepare(
+    operator: &mut Operator,
+    nodes: usize,
+) -> Result<(Setup, String), String> {
     let bucket = operator.file("backups").display().to_string();
     if bucket.contains(char::is_whitespace) {
         return Err("pass a --dir without spaces".to_owned());
@@ -55,20 +66,18 @@ pub(super) async fn start(mut operator: Operator, seed: u64) -> Result<Testbed, 
     operator.run("cert new 127.0.0.1").await?;
     let node_pem = operator.file("node.pem");
     let setup = Setup {
-        nodes: NODES + 1,
+        nodes,
         shards: SHARDS,
         settings: vec![
             operator.storage_keys()?,
             format!("backup.allow={bucket}"),
             "observability.log_filter=info".into(),
         ],
-        flags: vec![vec![format!("--credentials={}", node_pem.display())]; NODES + 1],
+        flags: vec![vec![format!("--credentials={}", node_pem.display())]; nodes],
         ..Setup::default()
     };
     operator.credentials = Some(node_pem);
-    let standby = Some(switchover::start_nodes(&operator, setup.clone()).await?);
-    let extras = Extras { seed, bucket, load: None, standby, refusals: Vec::new() };
-    Testbed::start(operator, setup, extras).await
+    Ok((setup, bucket))
 }
 
 impl Testbed {
