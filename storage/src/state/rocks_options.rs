@@ -161,6 +161,10 @@ const UNSHARED_FILES_MAX: u64 = 128;
 /// Size limit of RocksDB's info log, per database.
 const INFO_LOG_BYTES: usize = 1 << 20;
 const INFO_LOGS: usize = 2;
+/// Size from which a manifest is rewritten, once most of it is outdated. Every start reads it and
+/// every snapshot carries it, and RocksDB would let it reach 1 GiB.
+const MANIFEST_BYTES: usize = 64 << 10;
+
 /// Space that an open database preallocates for its manifest. On a full disk, all stores of a node
 /// must open in the space of the spare segment; at RocksDB's 4 MiB, fewer than 16 would.
 const MANIFEST_PREALLOCATION_BYTES: usize = 256 << 10;
@@ -464,6 +468,7 @@ fn set_integrity(options: &mut Options) {
     options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS);
+    options.set_max_manifest_file_size(MANIFEST_BYTES);
     options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
 }
 

@@ -580,3 +580,23 @@ fn a_flipped_bit_in_an_image_is_corruption_with_its_file() {
         other => panic!("expected a corruption, got {other:?}"),
     }
 }
+
+#[test]
+fn the_manifest_of_constant_data_stops_growing() {
+    for kind in [EngineKind::RocksOnDisk, EngineKind::RocksEncrypted] {
+        let (harness, key) = (StoreHarness::new(kind), "k".repeat(1_000));
+        let engine = harness.open("1");
+        let current =
+            || coracle_storage_env::fs::read_file(&*harness.fs(), &harness.dir("1/CURRENT"));
+        let first = current().expect("an open store");
+        // Each flush adds the key to the manifest twice.
+        for round in 0..=50 {
+            put(&*engine, &key, &round.to_string());
+            engine.flush().expect("a flush");
+        }
+        drop(engine);
+        assert_ne!(current().expect("a store"), first, "{kind:?} starts a new manifest");
+        let value = harness.open("1").get(key.as_bytes()).expect("a read");
+        assert_eq!(value.as_deref(), Some(&b"50"[..]));
+    }
+}
