@@ -35,7 +35,8 @@ impl CachedReads {
     /// must have higher versions. A cache miss is an error, reported by [`Reader::missed`]. A row
     /// cache hit takes 1 µs. Up to `seeks_max` other keys are sought in write buffers and cached
     /// blocks, at about 15 µs each; a view is faster for many keys. A cursor counts as one seek,
-    /// and also returns versions above `clock`.
+    /// and also returns versions above `clock`. Resolved locks and imports write below the clock, so
+    /// the caller must rule them out.
     pub fn reader(&self, clock: u64, seeks_max: u32) -> Reader<'static> {
         let miss_flag = Arc::default();
         let rows = self.rows.up_to(clock);

@@ -6,8 +6,8 @@
 //! **Flushes are refused before they start** ([`SpaceManager::begin_flush`]), and their owner retries.
 //! Neither loses data, which is still in the log. If space runs out midway, RocksDB reports a
 //! background error. For a compaction the error is cleared and the compaction retried, since its
-//! inputs are intact. For a flush it is fatal like any disk error: the node exits, and refuses
-//! flushes after the restart.
+//! inputs are intact. For a flush or a write of the manifest it is fatal like any disk error: the
+//! node exits, and refuses flushes after the restart.
 //!
 //! **Rewrites are admitted whatever their input** ([`SpaceManager::begin_rewrite`]), because a
 //! compaction of garbage writes little. They write small files, and RocksDB ends them at the first
@@ -28,8 +28,7 @@ use crate::error::Error;
 use crate::state::rocks_view::is_disk_full;
 
 /// Space that compactions leave free on top of running flushes, at most a quarter of the disk.
-/// Each compaction preallocates and writes one more file before it sees the limit, and the log needs
-/// space too.
+/// Each compaction writes one more file before it sees the limit, and the log needs space too.
 const RESERVE_BYTES_MAX: u64 = 128 << 20;
 /// Space that a flush leaves free.
 const FLUSH_HEADROOM_BYTES: u64 = 4 << 20;
@@ -476,7 +475,7 @@ mod tests {
         let files = std::fs::read_dir(&dir).expect("a listing");
         let blocks = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks()));
         let bytes = blocks.sum::<u64>() * 512;
-        assert!(bytes < 1 << 20, "{bytes} bytes are allocated");
+        assert!(bytes < 256 << 10, "{bytes} bytes are allocated");
     }
 
     #[test]

@@ -125,6 +125,13 @@ const ARENA_BLOCKS: u64 = 64;
 /// Has a memtable start each search at its last insert of the same `Kind`, which suits sorted
 /// batches. The option has no setter, and the hints of `WriteOptions` serve only concurrent writers.
 const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.1";
+/// RocksDB would allocate the target size for every file, and free the rest on closing. Most files
+/// are far smaller, and the log's syncs wait while a file system discards those blocks.
+const NO_PREALLOCATION: &str = "allow_fallocate=false";
+
+/// Interval of the write rate's limiter. At RocksDB's 100 ms, a sync can meet a burst of 25 MiB.
+const RATE_PERIOD_MICROS: i64 = 10_000;
+
 /// Minimum memtable size. Smaller ones would be sealed after nearly every batch.
 const MEMTABLE_BYTES_MIN: u64 = MIB / 4;
 /// Unflushed write buffers of a database, including the active one, at which the writer waits for a
@@ -165,9 +172,6 @@ const INFO_LOGS: usize = 2;
 /// every snapshot carries it, and RocksDB would let it reach 1 GiB.
 const MANIFEST_BYTES: usize = 64 << 10;
 
-/// Space that an open database preallocates for its manifest. On a full disk, all stores of a node
-/// must open in the space of the spare segment; at RocksDB's 4 MiB, fewer than 16 would.
-const MANIFEST_PREALLOCATION_BYTES: usize = 256 << 10;
 /// Checksum bytes per entry from write batch to file, so that memory corruption is detected before
 /// it is written.
 pub(crate) const PROTECTION_BYTES: u32 = 8;
@@ -346,16 +350,16 @@ impl RocksResources {
         let compactors = (settings.background_threads - flushers) as i32;
         start_in_background(|| env.set_low_priority_background_threads(compactors));
 
+        let named = format!("{INSERT_HINTS};{NO_PREALLOCATION}");
         let mut options = Options::default()
-            .get_options_from_string(INSERT_HINTS)
-            .map_err(|error| Error::invalid(format!("RocksDB refuses {INSERT_HINTS}: {error}")))?;
+            .get_options_from_string(named.as_str())
+            .map_err(|error| Error::invalid(format!("RocksDB refuses {named}: {error}")))?;
         options.set_env(&env);
         options.set_write_buffer_manager(&write_buffers);
         if settings.write_bytes_per_second > 0 {
-            // Clones of the options share the limiter. The 100 ms refill and fairness of 10 are
-            // RocksDB's defaults.
+            // Clones of the options share the limiter. The fairness of 10 is RocksDB's default.
             // The auto-tuned limiter follows the load too slowly to spread compactions.
-            options.set_ratelimiter(settings.write_bytes_per_second as i64, 100_000, 10);
+            options.set_ratelimiter(settings.write_bytes_per_second as i64, RATE_PERIOD_MICROS, 10);
         }
         options.set_max_background_jobs(settings.background_threads as i32);
         options.set_table_cache_num_shard_bits(OPEN_FILES_SHARD_BITS);
@@ -469,7 +473,6 @@ fn set_integrity(options: &mut Options) {
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS);
     options.set_max_manifest_file_size(MANIFEST_BYTES);
-    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
 }
 
 fn set_lsm_options(options: &mut Options) {
