@@ -111,8 +111,9 @@ async fn leader_with_a_stalled_disk_steps_down() {
     let (id, old) = cluster.leader().expect("a leader");
     let stalled = Arc::new(AtomicBool::new(true));
     let stall = stalled.clone();
-    cluster.disks[&id].set_hook(Some(Arc::new(move |op, _| {
-        while op != FsOp::Read && stall.load(Ordering::SeqCst) {
+    // Unlike RocksDB, the map engine is locked during a flush, whose stall would stop the runtime.
+    cluster.disks[&id].set_hook(Some(Arc::new(move |op, path| {
+        while op != FsOp::Read && path.starts_with("/log") && stall.load(Ordering::SeqCst) {
             block_for(Duration::from_millis(5));
         }
     })));
