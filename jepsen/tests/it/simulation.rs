@@ -145,7 +145,8 @@ fn composed_disasters_lose_nothing_and_repeat_exactly() {
         text
     };
     passes("10", &["recovery that loses writes", "second recovery", "return 2"]);
-    passes("7", &["failover 1", "stale standby refused", "return 1"]);
+    passes("7", &["failover 1", "return 1"]);
+    passes("60", &["stale standby refused"]);
     let events = ["damaged object", "switchover 1"];
     assert_eq!(passes("14", &events), passes("14", &events));
 }

@@ -71,6 +71,7 @@ impl Moments {
         &mut self,
         operator: &Operator<'_>,
         url: &str,
+        cluster_id: &str,
         version: u64,
     ) -> Result<Option<Keys>, String> {
         let intact = self.copy(true);
@@ -79,6 +80,10 @@ impl Moments {
             return Err(format!("its newest moment is {newest}"));
         }
         let bases = bases(&intact, url).await?;
+        // A retired primary's deltas can pass the version before its successor has a base.
+        if !bases.iter().any(|it| it.complete && it.series.contains(cluster_id)) {
+            return Err(format!("cluster {cluster_id} has no complete base"));
+        }
         let series = bases.iter().map(|it| &it.series).max();
         if !bases
             .iter()

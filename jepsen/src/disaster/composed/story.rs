@@ -269,7 +269,7 @@ impl<'a> Story<'a> {
         let failed = |why| format!("the backup equals the primary: at {version}, {why}");
         let exact = loop {
             sleep(SETTLE_PAUSE).await;
-            match self.moments.reach(&self.operator, &url, version).await {
+            match self.moments.reach(&self.operator, &url, &self.primary.id, version).await {
                 Ok(exact) => break exact,
                 Err(why) if Instant::now() >= deadline => return Err(failed(why)),
                 Err(_) => {}
