@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
@@ -21,6 +22,9 @@ use super::member::Member;
 use super::planned_stops::PlannedStops;
 use super::problems::rounds_warning;
 use crate::rpc::admin::{Operator, not_initialized};
+
+/// Time for a restarted meta group to elect a leader and spread its map.
+const MAP_WAIT: Duration = Duration::from_secs(5);
 
 #[tonic::async_trait]
 impl Operator for NodeContext {
@@ -42,8 +46,17 @@ impl Operator for NodeContext {
             (ClusterId::generate(&mut *rng).as_str().to_owned(), rng.random())
         };
         let commands = self.commands();
-        let plan = control::plan_and_adopt(&*commands, &*self.data_dir, &options, random, deadline)
-            .await?;
+        let store: &dyn control::IdentityStore = &*self.data_dir;
+        let plan = control::plan_and_adopt(&*commands, store, &options, random, deadline).await;
+        // The init may have finished and dropped its plan, before this node got the map.
+        if plan.is_err() && store.identity().is_some() && store.plan().is_none() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            self.map.wait_for_newer(1, MAP_WAIT.min(left / 2)).await;
+            if self.map.current().is_some_and(|map| map.epoch().0 > 1) {
+                return Err(InitError::AlreadyInitialized);
+            }
+        }
+        let plan = plan?;
         let member = tokio::time::timeout_at(deadline, self.wait_for_member()).await;
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
