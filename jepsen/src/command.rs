@@ -173,7 +173,7 @@ pub enum Command {
     Feed(crate::feed::Test),
     /// Real processes: the previous release can come back until `upgrade finalize`, and not after
     #[command(after_help = "Examples:\n  \
-        git worktree add ../old a33e479       # release 0.2.0\n  \
+        git worktree add ../old 315fd31       # release 0.3.0\n  \
         (cd ../old && cargo build --locked -p coracle-cli --target-dir target)\n  \
         coracle-jepsen upgrade --old ../old/target/debug/coracle")]
     Upgrade(upgrade::Options),
