@@ -42,6 +42,8 @@ pub(crate) struct Moment {
     /// The last version that is taken by default. Only nodes that a recovery took for lost write
     /// later ones to the series.
     last: u64,
+    /// Whether a standby or a recovery has ended the series.
+    is_superseded: bool,
     /// The versions of the later usable bases, ascending. A gap ends at the next.
     later_bases: Vec<u64>,
 }
@@ -65,6 +67,7 @@ impl Moment {
             unlogged: Vec::new(),
             newest: 0,
             last: if name.version > last { u64::MAX } else { last },
+            is_superseded: backup.markers.of(&name.series).is_some(),
             later_bases: later.collect(),
         }
     }
@@ -196,7 +199,7 @@ impl Moment {
             (None, Some(wanted)) => {
                 let (time, last) = (rfc3339(version_ms(wanted)), rfc3339(version_ms(end)));
                 let what = format!("the backup does not hold {time}: its deltas end at {last}");
-                let next = match self.later_bases.is_empty() && self.last == u64::MAX {
+                let next = match self.later_bases.is_empty() && !self.is_superseded {
                     true => format!("wait for the next delta, or use --at latest: {end} for now"),
                     false => self.nearest(end),
                 };

@@ -344,6 +344,24 @@ async fn a_recovery_keeps_the_old_moments_and_lost_nodes_add_none() {
 }
 
 #[tokio::test]
+async fn a_retired_primarys_moments_name_its_successor_and_no_delta_is_awaited() {
+    let fixture = Fixture::new().await;
+    history(&fixture).await;
+    let last = format!("--at {}", end(&fixture, 3));
+    let beyond = format!("--all --at {}", end(&fixture, 4));
+    let next = fixture.restore(&beyond).await.unwrap_err().next.unwrap();
+    assert!(next.starts_with("wait for the next delta"), "{next}");
+
+    fixture.supersede(Successor::standby("west")).await;
+    for flags in ["", last.as_str()] {
+        let text = warnings(&fixture, flags).await;
+        assert!(text.contains("cluster west has taken over"), "{text}");
+    }
+    let next = fixture.restore(&beyond).await.unwrap_err().next.unwrap();
+    assert!(next.starts_with("the nearest moment") && next.contains(&last), "{next}");
+}
+
+#[tokio::test]
 async fn the_erasures_of_every_series_count() {
     let fixture = Fixture::new().await;
     let erasing = |prefix, hour| Manifest {
