@@ -23,7 +23,7 @@ use super::testbed::{self, APP, Extras, NODES, ORDERS, REQUEST_TIMEOUT, Testbed}
 use super::{load, mailer};
 use crate::cluster::operator::{Operator, now_ms};
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::in_directory;
+use crate::testbed::{in_directory, until};
 use samples::Samples;
 
 /// The smallest budgets, and frequent rewrites, so that the nodes fill up during the warm-up.
@@ -43,6 +43,8 @@ const RESET: [&str; 6] = [
     "queue rm transfer --yes",
     "queue create transfer",
 ];
+/// Deadline for each of them. On a busy machine, a command may give up on its first contact.
+const RESET_TIMEOUT: Duration = Duration::from_secs(60);
 /// The factor on the workloads' pauses: each of their clients makes about one call a second.
 const PAUSE_TIMES: u32 = 16;
 /// The checked requests. They have no increments, whose counter would outlast its round.
@@ -143,7 +145,8 @@ async fn all_rounds(
     for round in 1..=rounds {
         let end = Instant::now() + Duration::from_secs(round_s);
         for command in RESET {
-            testbed.operator.run(command).await?;
+            let attempt = async || testbed.operator.run(command).await;
+            until("the last round's data are deleted", RESET_TIMEOUT, attempt).await?;
         }
         let seed = testbed.extras.seed.wrapping_add(u64::from(round));
         let requests = CheckedLoad::start(&client, LoadShape { seed, ..SHAPE }).await?;
