@@ -51,6 +51,7 @@ def image_upgrade(previous: Release, release: Release) -> None:
         with _containers(old, scratch) as (cluster, machines):
             cluster.initialize()
             cluster.expect_version(previous.version)
+            active, _ = cluster.format_versions()
             for index, number in enumerate(NUMBERS):
                 _stop(machines[index])
                 machines[index] = _start(cluster.network, number, new, scratch)
@@ -58,7 +59,7 @@ def image_upgrade(previous: Release, release: Release) -> None:
                 cluster.wait_until_healthy(machines[index])
                 cluster.write()
             cluster.expect_version(release.version)
-            cluster.finalize_upgrade()
+            cluster.finalize_upgrade(active)
             cluster.read_back()
 
 

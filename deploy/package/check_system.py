@@ -98,6 +98,7 @@ def upgrade(kind: str, previous: Release, release: Release, bench: Path | None) 
             _apply(machine, procedure.install, previous.verified(kind))
         _start(cluster)
         cluster.initialize()
+        active, _ = cluster.format_versions()
         with load.running(cluster, bench, scratch) if bench else nullcontext():
             for machine in cluster.machines:
                 before = _state(machine)
@@ -110,7 +111,7 @@ def upgrade(kind: str, previous: Release, release: Release, bench: Path | None) 
                 cluster.wait_until_healthy(machine)
                 cluster.write()
         cluster.expect_version(release.version)
-        cluster.finalize_upgrade()
+        cluster.finalize_upgrade(active)
         cluster.read_back()
         for machine in cluster.machines:
             _remove(machine, procedure)

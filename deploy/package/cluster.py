@@ -1,5 +1,6 @@
 """Uses a cluster of test machines through the command line that is installed on them."""
 
+import json
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -65,10 +66,18 @@ class Cluster:
         """Waits on a machine as the manual says to between two restarts."""
         machine.run(*self.command("doctor", "--wait", "2m"))
 
-    def finalize_upgrade(self) -> None:
+    def format_versions(self) -> tuple[int, int]:
+        """Returns the active version, and the newest one that the release knows."""
+        status = json.loads(self.coracle("upgrade", "status", "-o", "json"))
+        return status["activeVersion"], status["newestVersion"]
+
+    def finalize_upgrade(self, active_before: int) -> None:
         """Finalizes an upgrade as the manual says, and writes afterwards."""
+        _, newest = self.format_versions()
+        outcome = "upgrade finalized" if active_before < newest else "nothing to finalize"
+        wanted = f"{outcome}: version {newest} is active"
         output = self.coracle("upgrade", "finalize", "--yes")
-        expect("upgrade finalized" in output, f"there was no upgrade to finalize: {output}")
+        expect(wanted in output, f"finalizing should print `{wanted}`, but printed: {output}")
         self.write()
 
     def expect_version(self, version: str) -> None:
