@@ -455,7 +455,8 @@ func page(node *coracletest.Node, path string) string {
 func TestAClientReadsFromTheReplicaInItsRegion(t *testing.T) {
 	regions, nodes := []string{"fra", "ams", "lon"}, []*coracletest.Node{}
 	for i, region := range regions {
-		flags := []string{"--region", region, "--zone", region + "-a"}
+		// On a busy machine, `init` measures a longer round trip than the default allows.
+		flags := []string{"--region", region, "--zone", region + "-a", "--round-trip", "200ms"}
 		if i > 0 {
 			flags = append(flags, "--join", nodes[0].PeerAddress)
 		}

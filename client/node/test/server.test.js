@@ -94,7 +94,8 @@ test("a client reads from the replica in its region", async (t) => {
   const [regions, reads, nodes] = [["fra", "ams", "lon"], 20, []];
   for (const region of regions) {
     const join = nodes.map(({ peer }) => `--join=${peer}`).slice(0, 1);
-    const flags = [`--region=${region}`, `--zone=${region}-a`, ...join];
+    // On a busy machine, `init` measures a longer round trip than the default allows.
+    const flags = [`--region=${region}`, `--zone=${region}-a`, "--round-trip=200ms", ...join];
     nodes.push(await startNode(t, { flags }));
   }
   await nodes[0].coracle(`init --nodes 3 --shards 1 --regions ${regions} --voters 3`);

@@ -10,6 +10,8 @@ from programs import until
 
 REGIONS = ["fra", "ams", "lon"]
 READS = 20
+# On a busy machine, `init` measures a longer round trip than the default allows.
+ROUND_TRIP = "--round-trip=200ms"
 
 
 def fetch(node, path):
@@ -30,7 +32,8 @@ def test_a_client_reads_from_the_replica_in_its_region(tmp_path_factory):
         nodes = []
         for region in REGIONS:
             folder, join = tmp_path_factory.mktemp(region), [f"--join={n.peer}" for n in nodes[:1]]
-            started = start_node(folder, "--region", region, "--zone", f"{region}-a", *join)
+            flags = ["--region", region, "--zone", f"{region}-a", ROUND_TRIP, *join]
+            started = start_node(folder, *flags)
             nodes.append(stack.enter_context(started)[0])
         nodes[0].run("init", "--nodes=3", "--shards=1", "--regions=fra,ams,lon", "--voters=3")
         until(lambda: all(fetch(node, "/readyz") is not None for node in nodes))
