@@ -46,6 +46,10 @@ const CALLS_PER_STEP: u64 = 20;
 /// Rounds in which the negative control must show every violation. One is usually enough.
 const CONTROL_ROUNDS_MAX: u64 = 10;
 
+/// The negative control begins with [`LAG`] and doubles it each round up to this, because on a busy
+/// machine a read may arrive too late to be stale.
+const CONTROL_LAG_MAX: Duration = Duration::from_secs(3);
+
 /// Maximum violations printed per rule.
 const REPORTED_MAX: usize = 5;
 
@@ -167,9 +171,7 @@ async fn conform(
 /// Runs the workloads and the negative control in memory, where every follower lags.
 async fn with_lag(opts: &Options) -> Result<bool, String> {
     let memory = MemoryCluster::start().await?;
-    for node in memory.fake.nodes() {
-        memory.fake.hold_back(node, LAG);
-    }
+    memory.set_lag(LAG);
     let admin = memory.fake.client().await;
     let testbed = Testbed::start(opts.modes(), admin, &memory.address_map, opts.seed).await?;
     let passed = async {
@@ -177,7 +179,7 @@ async fn with_lag(opts: &Options) -> Result<bool, String> {
         let calls = CALLS_PER_STEP * if opts.quick { 2 } else { 10 };
         let reports = load.run(opts.seed, load.advance(calls)).await?;
         Ok::<_, String>(
-            print_reports("lagging followers", &reports) & control(opts, &testbed).await?,
+            print_reports("lagging followers", &reports) & control(opts, &memory, &testbed).await?,
         )
     };
     let passed = passed.await;
@@ -186,8 +188,13 @@ async fn with_lag(opts: &Options) -> Result<bool, String> {
 }
 
 /// Returns whether each check finds violations in each language once its client is defective.
-async fn control(opts: &Options, testbed: &Testbed) -> Result<bool, String> {
+async fn control(
+    opts: &Options,
+    memory: &MemoryCluster,
+    testbed: &Testbed,
+) -> Result<bool, String> {
     let (mut expected, mut found) = (BTreeSet::new(), BTreeSet::new());
+    let mut lag = LAG;
     for round in 0..CONTROL_ROUNDS_MAX {
         let load = testbed.load(&format!("control{round}"), true).await?;
         for report in load.run(opts.seed + round, load.advance(3 * CALLS_PER_STEP)).await? {
@@ -198,9 +205,13 @@ async fn control(opts: &Options, testbed: &Testbed) -> Result<bool, String> {
             }
         }
         if found == expected {
-            println!("PASS: the negative control violates every rule in every language");
+            println!(
+                "PASS: the negative control violates every rule in every language, lag {lag:?}"
+            );
             return Ok(true);
         }
+        lag = CONTROL_LAG_MAX.min(lag * 2);
+        memory.set_lag(lag);
     }
     for (name, rule) in expected.difference(&found) {
         println!("FAIL: {name}, the negative control does not violate: {rule}");

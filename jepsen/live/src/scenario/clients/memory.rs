@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use coracle_client::net::Net;
 use coracle_client::testing::{FakeCluster, address};
@@ -28,6 +29,13 @@ impl MemoryCluster {
             tasks.spawn(accept(listener, fake.clone(), node));
         }
         Ok(MemoryCluster { fake, address_map, _tasks: tasks })
+    }
+
+    /// Makes every follower lag.
+    pub(super) fn set_lag(&self, lag: Duration) {
+        for node in self.fake.nodes() {
+            self.fake.hold_back(node, lag);
+        }
     }
 }
 
