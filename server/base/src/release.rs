@@ -156,9 +156,9 @@ mod tests {
     #[test]
     fn an_earlier_release_knows_only_its_own_formats() {
         let parse = |text| Release::parse(text).unwrap();
-        let claims = ["0.1.0", "0.2.0", "0.2.7", "0.3.0", "0.4.0"];
-        let known = claims.map(|claimed| newest_version(parse(claimed), parse("0.3.0")));
-        assert_eq!(known, [1, 3, 3, formats::NEWEST, formats::NEWEST]);
+        let claims = ["0.1.0", "0.2.0", "0.2.7", "0.3.0", "0.4.0", "0.5.0"];
+        let known = claims.map(|claimed| newest_version(parse(claimed), parse("0.4.0")));
+        assert_eq!(known, [1, 3, 3, 4, formats::NEWEST, formats::NEWEST]);
         assert_eq!(Release::CURRENT.newest_version(), formats::NEWEST);
     }
 

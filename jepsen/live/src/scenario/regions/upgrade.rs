@@ -36,7 +36,7 @@ pub(super) async fn run(
     Ok(testbed.finish(steps))
 }
 
-/// Returns the flags with which a release without `--round-trip` works at that distance.
+/// Returns the flags with which a node without `--round-trip` works at that distance.
 fn manual_timeouts(round_trip: Duration) -> Vec<String> {
     let heartbeat_ms = 100 + round_trip.as_millis() * 6 / 5;
     vec![
