@@ -25,6 +25,7 @@ pub mod rounds;
 pub mod suite;
 pub mod overload;
 pub mod grow;
+pub mod loads;
 pub mod scale;
 pub mod versus;
 pub mod put_cost;

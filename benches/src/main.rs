@@ -25,6 +25,7 @@ use coracle_benches::failure::Failure;
 use coracle_benches::large::{self, LargeOptions};
 use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
+use coracle_benches::loads;
 use coracle_benches::micro::{self, MicroResult};
 use coracle_benches::overload::Overload;
 use coracle_benches::page;
@@ -90,6 +91,8 @@ enum Command {
     Stages(StagesArgs),
     /// Compares with etcd, Valkey, RocksDB and a gRPC echo, and writes docs/performance.md
     Report(ReportOptions),
+    /// Measures latency and cores at 1,000 and 10,000 calls a second from many small clients
+    Loads(RoundsOptions),
     /// Measures a large shard, and data ten times the memory budget; fails if an aim is missed
     Large(LargeOptions),
     /// Compares server programs in turn: rate, CPU time and latency of puts or gets
@@ -334,6 +337,7 @@ fn main() -> ExitCode {
         Command::Limit(limit) => measure_limit(limit),
         Command::Stages(opts) => runtime.block_on(run_stages(opts)),
         Command::Report(opts) => runtime.block_on(report_run::run(opts, &progress)),
+        Command::Loads(opts) => runtime.block_on(loads::run(opts, &progress)),
         Command::Large(opts) => runtime.block_on(large::run(opts, &progress)),
         Command::Versus(opts) => runtime.block_on(versus::run(opts, &progress)),
         Command::Overload(opts) => runtime.block_on(run_overload(opts)),

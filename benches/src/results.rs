@@ -166,6 +166,23 @@ impl Results {
         self.of(cell).iter().flat_map(|row| row.errors.values()).sum()
     }
 
+    /// Lists the failed operations of all rounds by cell and error, as a paragraph of Markdown.
+    /// It is empty if none failed.
+    pub fn failures_text(&self) -> String {
+        let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+        for (cell, rows) in &self.rows {
+            for (error, count) in rows.iter().flat_map(|row| &row.errors) {
+                *counts.entry(format!("{cell}: `{error}`")).or_default() += count;
+            }
+        }
+        let lines: Vec<String> =
+            counts.iter().map(|(what, count)| format!("- {what} ({count})\n")).collect();
+        match lines.is_empty() {
+            true => String::new(),
+            false => format!("\nThese calls failed:\n\n{}", lines.concat()),
+        }
+    }
+
     /// Fails if any response was wrong. Slow responses do not fail a run.
     pub fn check_responses(&self) -> Result<(), Failure> {
         match self.wrong() {

@@ -1,5 +1,5 @@
-//! Defines what `security`, `tenants`, `backup`, `clients` and `watch` share: their options, data
-//! set, order of turns and output.
+//! Defines what the benchmarks with alternating rounds share: their options, data set, order of
+//! turns and output.
 
 use std::fs;
 use std::path::PathBuf;
