@@ -14,8 +14,9 @@ use crate::results::Results;
 use crate::testbed::{SHARDS, Testbed, TestbedOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix, Workload};
 
-/// CPU quota of all nodes together, chosen so that the load generator has more.
-const CORES: f64 = 0.6;
+/// CPU quota of all nodes together, so low that the rest of two cores lets the load generator
+/// offer three times their peak.
+const CORES: f64 = 0.25;
 
 /// Callers for measuring the peak. More callers fill Raft entries better and raise throughput.
 const CALLERS: usize = 8_192;
