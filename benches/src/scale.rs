@@ -21,6 +21,8 @@ use crate::load::{self, LoadOptions};
 use crate::metrics::cpu_time;
 use crate::process::Quota;
 use crate::report::{self, Row};
+use crate::results::Results;
+use crate::rounds::{announced, turns};
 use crate::section::Section;
 use crate::testbed::preload;
 use crate::workload::{Distribution, Mix, Workload};
@@ -31,6 +33,8 @@ const NODES: [usize; 3] = [3, 6, 9];
 const SHARDS_PER_NODE: u32 = 2;
 /// Callers per node: enough to keep it busy, and as many in every size.
 const CALLERS_PER_NODE: usize = 128;
+/// Rounds over all sizes, without `--quick`.
+const ROUNDS: usize = 3;
 /// Keys of the load.
 const KEYS: u64 = 20_000;
 /// Part of the machine that the largest cluster gets. Gets cost the load more than the nodes, and
@@ -119,14 +123,8 @@ impl Findings {
     }
 }
 
-/// The result of one load on one cluster.
-struct Measured {
-    row: Row,
-    /// Part of their shares that the nodes used. Far less than all means that the disk or the load
-    /// set the rate.
-    used: f64,
-    /// Cores that the load used.
-    load_cores: f64,
+fn cell(load: &str, nodes: usize) -> String {
+    format!("{load} of {nodes} nodes")
 }
 
 async fn compare_sizes(
@@ -137,64 +135,82 @@ async fn compare_sizes(
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
     let share = opts.share.unwrap_or(cores * MACHINE_SHARE / NODES[2] as f64);
     let window = Duration::from_secs(if opts.quick { 4 } else { 15 });
-    let mut sizes = Vec::new();
-    for nodes in NODES {
+    let (rounds, mut results) = (if opts.quick { 1 } else { ROUNDS }, Results::default());
+    for (_, &nodes) in turns(&NODES, announced(rounds, progress)) {
         progress(&format!("{nodes} nodes with {share:.3} cores each"));
         let shards = SHARDS_PER_NODE * nodes as u32;
         let cluster = ClusterOptions { nodes, shards, ..base.clone() };
-        sizes.push((nodes, rates(&cluster, share, window, progress).await?));
+        measure(&cluster, share, window, &mut results, progress).await?;
     }
-    let mut aims = Vec::new();
-    for (nodes, loads) in &sizes[1..] {
-        for (Measured { row, .. }, first) in loads.iter().zip(&sizes[0].1) {
-            let rise = row.per_second / first.row.per_second;
-            let least = GAIN_MIN * *nodes as f64 / NODES[0] as f64;
-            let figure = format!("{}: {rise:.2} times the {}", row.name, first.row.name);
-            aims.push((figure, format!("at least {least:.1}"), rise.is_finite() && rise >= least));
-        }
-    }
+    results.check_responses()?;
     if let Some(docs) = &opts.docs {
-        let group = |(nodes, loads): &(usize, Vec<Measured>)| {
-            (format!("{nodes} nodes"), loads.iter().map(|it| Some(it.row.per_second)).collect())
+        let group = |nodes: usize| {
+            let rates = LOADS.map(|(load, _)| results.rate(&cell(load, nodes)));
+            (format!("{nodes} nodes"), rates.to_vec())
         };
         let chart = BarChart {
             title: format!("Nodes with {share:.3} cores each (logarithmic)"),
             y_label: "operations a second".to_owned(),
             names: LOADS.iter().map(|(name, _)| (*name).to_owned()).collect(),
-            groups: sizes.iter().map(group).collect(),
+            groups: NODES.map(group).to_vec(),
         };
         let dir = docs.join("performance");
         let written = std::fs::create_dir_all(&dir)
             .and_then(|()| std::fs::write(dir.join("nodes.svg"), chart.svg()));
         written.map_err(Failure::of(format!("write nodes.svg in {}", dir.display())))?;
     }
-    Ok(Findings { text: describe(&sizes, share, window), aims })
+    Ok(Findings { text: describe(&results, share, window), aims: judge(&results) })
+}
+
+/// Compares the larger clusters with the smallest within each round, and counts the failures.
+fn judge(results: &Results) -> Vec<(String, String, bool)> {
+    let mut aims = Vec::new();
+    for &nodes in &NODES[1..] {
+        for (load, _) in LOADS {
+            let (larger, first) = (cell(load, nodes), cell(load, NODES[0]));
+            let rise = results.ratio(&larger, &first).unwrap_or(f64::NAN);
+            let least = GAIN_MIN * nodes as f64 / NODES[0] as f64;
+            let figure = format!("{larger}: {rise:.2} times the {first}");
+            aims.push((figure, format!("at least {least:.1}"), rise >= least));
+        }
+    }
+    let failed: u64 = results.rows().map(|(cell, _)| results.failed(cell)).sum();
+    aims.push((format!("failed calls: {failed}"), "none".to_owned(), failed == 0));
+    aims
 }
 
 /// Renders the method and the rates as Markdown.
-fn describe(sizes: &[(usize, Vec<Measured>)], share: f64, window: Duration) -> String {
+fn describe(results: &Results, share: f64, window: Duration) -> String {
     let mut text = format!(
         "All nodes share one machine and its disk, so each is held to {share:.3} cores. Only the \
          ratios carry over to real machines. There are {SHARDS_PER_NODE} shards and \
-         {CALLERS_PER_NODE} callers for each node, and each load runs once for {window:?}.\n\n\
+         {CALLERS_PER_NODE} callers for each node. In every round, each size gets a new cluster, \
+         and each load runs for {window:?}. Failures are totals. The chart, the ratios and the \
+         other figures are medians of the rounds.\n\n\
          ![puts and gets, by nodes](nodes.svg)\n\n\
-         | load | per s | failed | shares used | load's cores |\n|---|---|---|---|---|\n"
+         | load | per s, in each round | failed | shares used | load's cores |\n\
+         |---|---|---|---|---|\n"
     );
-    for Measured { row, used, load_cores } in sizes.iter().flat_map(|(_, loads)| loads) {
-        let (name, rate) = (&row.name, report::rate(row.per_second));
-        let (failed, percent) = (row.errors.values().sum::<u64>(), 100.0 * used);
-        let _ = writeln!(text, "| {name} | {rate} | {failed} | {percent:.0} % | {load_cores:.2} |");
+    for name in NODES.into_iter().flat_map(|nodes| LOADS.map(|(load, _)| cell(load, nodes))) {
+        let rates: Vec<String> =
+            results.of(&name).iter().map(|row| report::rate(row.per_second)).collect();
+        let (rates, failed) = (rates.join(", "), results.failed(&name));
+        let [percent, cores] = ["percent", "cores"]
+            .map(|figure| results.rate(&format!("{name}/{figure}")).unwrap_or_default());
+        let _ = writeln!(text, "| {name} | {rates} | {failed} | {percent:.0} % | {cores:.2} |");
     }
+    text.push_str(&results.failures_text());
     text
 }
 
 /// Measures each of [`LOADS`] on a new cluster.
-async fn rates(
+async fn measure(
     opts: &ClusterOptions,
     share: f64,
     window: Duration,
+    results: &mut Results,
     progress: &dyn Fn(&str),
-) -> Result<Vec<Measured>, Failure> {
+) -> Result<(), Failure> {
     let cluster = Cluster::start(opts).await?;
     let clients = connect(&cluster.addresses(), 1)?;
     let system = System::from_clients(&clients, "default", Arc::new(AnswerChecker::new(KEYS)));
@@ -202,7 +218,7 @@ async fn rates(
     preload(&system, &workload, progress).await?;
     let quotas = cluster.pids().into_iter().map(|pid| Quota::limit(&[pid], share));
     let quotas: Vec<Quota> = quotas.collect::<Result<_, _>>()?;
-    let (callers, mut rows) = (CALLERS_PER_NODE * opts.nodes, Vec::new());
+    let callers = CALLERS_PER_NODE * opts.nodes;
     for (name, reads) in LOADS {
         let workload = workload.with_mix(Mix::reads(reads), Distribution::Uniform);
         let load = LoadOptions { callers, rate: 0, warmup: window / 3, window, batch: 1 };
@@ -211,13 +227,38 @@ async fn rates(
         let tallies = load::run(&system, &workload, load).await?;
         let cores =
             |now: Duration, before| now.saturating_sub(before).div_duration_f64(began.elapsed());
-        rows.push(Measured {
-            row: Row::new(format!("{name} of {} nodes", opts.nodes), &tallies.all(), window),
-            used: cores(cluster.cpu_time(), nodes_before) / (share * opts.nodes as f64),
-            load_cores: cores(cpu_time(None), load_before),
-        });
+        // Far less than all of the shares means that the disk or the load set the rate.
+        let used = cores(cluster.cpu_time(), nodes_before) / (share * opts.nodes as f64);
+        let name = cell(name, opts.nodes);
+        results.record_figure(&format!("{name}/percent"), 100.0 * used);
+        results.record_figure(&format!("{name}/cores"), cores(cpu_time(None), load_before));
+        results.record(&name, Row::new(name.as_str(), &tallies.all(), window));
     }
     drop(quotas);
+    for client in clients {
+        client.close().await;
+    }
     cluster.stop().await;
-    Ok(rows)
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_round_and_every_failure_is_shown() {
+        let mut results = Results::default();
+        for rate in [150.0, 900.0, 200.0] {
+            results.record_figure("puts of 3 nodes", 100.0);
+            let mut row = Row::figure("puts", rate);
+            row.errors.insert("TimedOut".to_owned(), 2);
+            results.record("puts of 6 nodes", row);
+        }
+        let text = describe(&results, 0.1, Duration::from_secs(1));
+        assert!(text.contains("| puts of 6 nodes | 150, 900, 200 | 6 |"), "{text}");
+        assert!(text.contains("- puts of 6 nodes: `TimedOut` (6)"), "{text}");
+        let aims = judge(&results);
+        assert!(aims[0].0.contains("2.00 times") && aims[0].2 && !aims[4].2, "{aims:?}");
+    }
 }
