@@ -90,7 +90,25 @@ pub fn all(results: &Results) -> Vec<Aim> {
     aims.extend(of_put_cost(results));
     aims.extend(of_overload(results));
     aims.extend(idle(results));
+    aims.extend(of_release(results));
     aims
+}
+
+/// Evaluates the aims that were set for 0.4.0, where they differ from the others. Their baseline
+/// is 0.3.0.
+fn of_release(results: &Results) -> [Aim; 6] {
+    let [ours, theirs] =
+        [OURS, BASELINE].map(|program| format!("{}/{program}/{}", put_cost::LONE, COSTS[0]));
+    let gets = of_programs(results, "for 0.4.0: pipelined gets", 1.45, put_cost::GETS);
+    let lone = "for 0.4.0: CPU time of a lone put";
+    [
+        at_least(results, "for 0.4.0: puts of 256 callers", 5.0, "put"),
+        at_least(results, "for 0.4.0: unary puts", 1.5, "unary put"),
+        quotient(results, lone, "× baseline", 0.67, [&ours, &theirs]),
+        at_least(results, "for 0.4.0: unary gets", 2.2, "unary get"),
+        Aim { at_least: true, ..gets },
+        share_of_limit(results, "for 0.4.0: long scan, MB/s, vs. RocksDB", 0.4, "scan"),
+    ]
 }
 
 /// Evaluates an upper bound on the ratio of two cells.

@@ -21,9 +21,9 @@ pub const LONE: &str = "1 caller, 1 shard";
 pub const FEW_SHARDS: &str = "256 callers, 3 shards";
 /// The closed loop in which few puts share an entry.
 pub const MANY_SHARDS: &str = "256 callers, 64 shards";
-/// The open loop at half of the baseline's rate in [`FEW_SHARDS`].
+/// The open loop at half of the peak in [`FEW_SHARDS`].
 pub const FEW_SHARDS_HALF: &str = "half load, 3 shards";
-/// The open loop at half of the baseline's rate in [`MANY_SHARDS`].
+/// The open loop at half of the peak in [`MANY_SHARDS`].
 pub const MANY_SHARDS_HALF: &str = "half load, 64 shards";
 
 /// All loads of puts, in the order of the page.
@@ -43,7 +43,7 @@ pub fn get_rounds(timing: Timing) -> usize {
     timing.cost_rounds.min(GET_ROUNDS_MAX)
 }
 
-/// Measures all loads. Without a baseline, skips the gets and the puts at half load.
+/// Measures all loads. Half load refers to the baseline's peak, if there is a baseline.
 pub async fn run(
     opts: &TestbedOptions,
     baseline: Option<&Path>,
@@ -74,12 +74,10 @@ pub async fn run(
     for (name, peak, load) in
         [(FEW_SHARDS_HALF, FEW_SHARDS, few), (MANY_SHARDS_HALF, MANY_SHARDS, many)]
     {
-        let Some(peak) = results.rate(&format!("{peak}/{BASELINE}")) else { continue };
+        let program = if baseline.is_some() { BASELINE } else { OURS };
+        let Some(peak) = results.rate(&format!("{peak}/{program}")) else { continue };
         let load = TurnLoad { rate: (peak / 2.0).max(1.0) as u64, ..load };
         versus.run(timing.cost_rounds, &[(name, load)], results).await?;
     }
-    if baseline.is_some() {
-        versus.run(get_rounds(timing), &[(GETS, TurnLoad { gets: true, ..few })], results).await?;
-    }
-    Ok(())
+    versus.run(get_rounds(timing), &[(GETS, TurnLoad { gets: true, ..few })], results).await
 }
