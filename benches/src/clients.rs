@@ -74,6 +74,7 @@ pub async fn run(opts: RoundsOptions, progress: &dyn Fn(&str)) -> Result<(), Fai
 
     let setup = page::Setup { is_quick: opts.quick, rounds, timing, versions: programs.versions() };
     opts.publish_page("clients.md", &page::text(&results, &workload, &setup))?;
+    opts.publish_aims("Clients", &page::aims(&results))?;
     match AIMS.iter().filter(|aim| !aim.is_met(&results)).count() {
         0 => Ok(()),
         missed => Err(Failure::new(format!("{missed} of {} aims are missed", AIMS.len()))),

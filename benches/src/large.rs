@@ -14,7 +14,7 @@ use crate::page::aims_table;
 use crate::process::Quota;
 use crate::results::Results;
 use crate::versus::Program;
-use crate::{aims, page as report_page, section};
+use crate::{aims, section};
 
 mod node;
 mod page;
@@ -111,12 +111,13 @@ pub async fn run(opts: LargeOptions, progress: &dyn Fn(&str)) -> Result<(), Fail
         let (title, text) = page::part(part, &opts, &results);
         println!("{title}\n\n{text}");
         if let Some(docs) = &opts.docs {
-            section::Section::Large.save(docs, title, &text)?;
+            let (manual, compared) = section::split(&text);
+            section::Section::Large.save(docs, title, &manual)?;
             let aims = match part {
                 Part::Shard => aims::of_large_shard(&results),
                 Part::Memory => aims::of_overwrites(&results),
             };
-            report_page::save_aims(docs, title, &aims)?;
+            section::save_aims(docs, title, &format!("{}{compared}", aims_table(&aims)))?;
         }
     }
     let aims = [aims::of_large_shard(&results), aims::of_overwrites(&results)].concat();

@@ -132,17 +132,23 @@ pub fn command() -> String {
     std::iter::once("./x bench".to_owned()).chain(args).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the command line for a page of the documentation: without this machine's paths.
+/// Returns the command line for a page of the manual: without baselines and this machine's paths.
 pub fn page_command() -> String {
-    without_paths(std::env::args().skip(1))
+    without_paths(std::env::args().skip(1), false)
+}
+
+/// Returns the command line for the page of the aims, which names the baselines.
+pub fn aims_command() -> String {
+    without_paths(std::env::args().skip(1), true)
 }
 
 /// Omits the options that only place files, and shortens programs to their file names.
-fn without_paths(mut args: impl Iterator<Item = String>) -> String {
+fn without_paths(mut args: impl Iterator<Item = String>, names_baselines: bool) -> String {
     let mut words = vec!["./x bench".to_owned()];
     while let Some(arg) = args.next() {
         let option = arg.split('=').next().unwrap_or_default();
-        let is_program = matches!(option, "--baseline" | "--baseline-bench" | "--program");
+        let is_program =
+            matches!(option, "--baseline" | "--baseline-bench" | "--old" | "--program");
         if !is_program && !matches!(option, "--dir" | "--docs" | "--rows") {
             words.push(arg);
             continue;
@@ -151,7 +157,7 @@ fn without_paths(mut args: impl Iterator<Item = String>) -> String {
             Some((_, path)) => path.to_owned(),
             None => args.next().unwrap_or_default(),
         };
-        if is_program {
+        if is_program && (names_baselines || option == "--program") {
             let name = Path::new(&path).file_name().unwrap_or_default();
             words.push(format!("{option} {}", name.to_string_lossy()));
         }
@@ -232,7 +238,9 @@ mod tests {
     fn the_command_on_a_page_has_no_paths() {
         let line = "report --dir /d --baseline /a/old --docs=/e --keys=9 --program=/b=c/new \
                     --rows /r --quick";
-        let shown = without_paths(line.split(' ').map(str::to_owned));
+        let shown = without_paths(line.split(' ').map(str::to_owned), false);
+        assert_eq!(shown, "./x bench report --keys=9 --program new --quick");
+        let shown = without_paths(line.split(' ').map(str::to_owned), true);
         assert_eq!(shown, "./x bench report --baseline old --keys=9 --program new --quick");
     }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use crate::failure::Failure;
-use crate::section::Section;
+use crate::section::{self, Section};
 use crate::workload::{Distribution, Mix, Workload};
 
 /// Number of keys. They fit the caches, so that no disk read hides the cost of a check.
@@ -45,10 +45,18 @@ impl RoundsOptions {
         self.docs.as_ref().map_or(Ok(()), |docs| section.save(docs, title, text))
     }
 
+    /// Prints aims, and saves them under `title` if `--docs` is given.
+    pub fn publish_aims(&self, title: &str, text: &str) -> Result<(), Failure> {
+        print!("{text}");
+        self.docs.as_ref().map_or(Ok(()), |docs| section::save_aims(docs, title, text))
+    }
+
     /// Prints a page, and saves it as `performance/{name}` if `--docs` is given.
     pub fn publish_page(&self, name: &str, text: &str) -> Result<(), Failure> {
         print!("{text}");
         let Some(docs) = &self.docs else { return Ok(()) };
+        let title = text.lines().next().unwrap_or_default().trim_start_matches("# ");
+        let text = section::move_aims(docs, title, text)?;
         let dir = docs.join("performance");
         let written = fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(name), text));
         written.map_err(Failure::of(format!("write {name} in {}", dir.display())))

@@ -110,7 +110,7 @@ impl Findings {
     /// Prints the results, and saves them under `title` if `--docs` is given. Returns whether all
     /// aims are met.
     fn publish(self, opts: &ScaleOptions, title: &str) -> Result<bool, Failure> {
-        let mut text = format!("{}\n| measured | aim | |\n|---|---|---|\n", self.text);
+        let mut text = format!("{}\n| measured | aim | met |\n|---|---|---|\n", self.text);
         for (figure, aim, is_met) in &self.aims {
             let verdict = if *is_met { "met" } else { "missed" };
             let _ = writeln!(text, "| {figure} | {aim} | {verdict} |");

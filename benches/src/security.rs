@@ -243,8 +243,8 @@ fn text(results: &Results, rounds: usize, micro_nanos: f64) -> String {
     }
     let _ = writeln!(
         text,
-        "\nAuthorizing and charging one get takes {micro_nanos:.0} ns (aim: {MICRO_NANOS_MAX} ns, \
-         {}).",
+        "\n| step | ns | aim: {MICRO_NANOS_MAX} |\n|---|---|---|\n\
+         | authorizing and charging one get | {micro_nanos:.0} | {} |",
         verdict(micro_nanos <= MICRO_NANOS_MAX)
     );
     text
@@ -269,7 +269,7 @@ mod tests {
         assert!(missed(&results).is_empty());
         let shown = text(&results, 3, 201.0);
         assert!(shown.contains("plain | 15.00/10.00 | +4.0 [+3.0, +27.0] | ✓ |"), "{shown}");
-        assert!(shown.contains("201 ns (aim: 200 ns, falls short)"), "{shown}");
+        assert!(shown.contains("one get | 201 | falls short |"), "{shown}");
         assert!(!shown.contains("baseline"), "{shown}");
 
         record(&mut results, Variant::Baseline, [10.0, 16.0, 10.0]);

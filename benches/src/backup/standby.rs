@@ -204,7 +204,7 @@ async fn restore(
     let restoring = |data: DataSet| format!("seconds to restore {:.0} MiB", mib(data.bytes()));
     let (small, mut ratios) = (small_base.restore(progress).await?.seconds, Vec::new());
     if let Some(base) = old_base {
-        let what = format!("{}, and with the older program", restoring(tenth));
+        let what = format!("{}, and with the baseline", restoring(tenth));
         let compared = base.restore(progress).await?.seconds;
         ratios.push(Ratio { what, measured: small, compared, max: OLD_RATIO_MAX });
     }

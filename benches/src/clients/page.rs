@@ -20,30 +20,28 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
     let Setup { rounds, versions, .. } = setup;
     let quick = if setup.is_quick { " --quick" } else { "" };
     let (cpu, machine) = (report::cpu_model(), report::machine());
-    let (aims, figures) = (aims(results), figures(results));
+    let figures = figures(results);
     let (keys, bytes) = (workload.keys, workload.value_bytes());
     let [warmup, window] = [setup.timing.warmup, setup.timing.window].map(|it| it.as_secs_f64());
     format!(
         "# Performance of the Python, Node.js and Go clients\n\n\
          `./x bench clients{quick} --rounds {rounds} --docs docs` on {cpu}, {machine}.\n\
          {versions}.\n\n\
-         ## Aims\n\n\
-         Each result is the median of the rounds, with quartiles in brackets.\n\n{aims}\n\
+         ## Figures\n\n\
+         Each figure is the median of the rounds.\n\n{figures}\n\
          Redis has an advantage here: gRPC costs more than its protocol, each value of Coracle\n\
          comes with its version, and three nodes take cores from the client. A lone call wakes\n\
          two more threads than in Rust; asyncio adds a turn of its loop.\n\n\
-         ## Figures\n\n{figures}\n\
          ## Method\n\n\
          - Coracle runs as three nodes and reads linearizably; Redis is one node. Servers and\n  \
            clients share the machine's cores, and use plain text.\n\
          - Calls read random keys out of {keys}, with values of {bytes} bytes. Each value must\n  \
            have that size and name its key. A wrong value or a failed call ends the run.\n\
          - The clients take turns: {warmup} s of warm-up, then {window} s that count. All but\n  \
-           Rust start a new process for each turn. Aims compare turns of one round.\n\
+           Rust start a new process for each turn.\n\
          - A watch catches up with {CHANGES} changes of {CHANGE_BYTES} bytes that were written\n  \
            before. Each change counts as a call, and the mean time per change stands for the\n  \
-           median. Meanwhile a second watch of the same changes is left unread. The memory is\n  \
-           what both add to the process's peak, in the worst round.\n\
+           median. Meanwhile a second watch of the same changes is left unread.\n\
          - CPU time covers all threads of the client's process, including the load generator.\n\
          - redis-py uses hiredis, and one connection per caller. ioredis has its defaults:\n  \
            one connection, without automatic pipelining. Both return bytes, and read 1,000\n  \
@@ -51,8 +49,13 @@ pub(super) fn text(results: &Results, workload: &Workload, setup: &Setup) -> Str
     )
 }
 
-fn aims(results: &Results) -> String {
-    let mut text = "| load | client | aim | result | |\n|---|---|---|---|---|\n".to_owned();
+/// Returns the part for the page of the aims.
+pub(super) fn aims(results: &Results) -> String {
+    let mut text = String::from(
+        "Each result is the median of the rounds, with quartiles in brackets. Aims compare turns \
+         of one round. The memory is what a read and an unread watch add to the process's peak, in \
+         the worst round.\n\n| load | client | aim | result | |\n|---|---|---|---|---|\n",
+    );
     for aim in &AIMS {
         let (reached, by) = (aim.reached(results), aim.by.name());
         let (bound, reached) = match aim.bound {

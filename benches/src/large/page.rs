@@ -4,6 +4,7 @@ use super::node::READERS;
 use super::{FACTOR, LargeOptions, Part};
 use crate::aims::{BEYOND_MEMORY, GROWING_SHARD};
 use crate::page::programs_table;
+use crate::put_cost::OURS;
 use crate::results::Results;
 use crate::suite::CALLERS;
 
@@ -56,9 +57,7 @@ pub(super) fn part(part: Part, opts: &LargeOptions, results: &Results) -> (&'sta
         ),
     };
     let gets = ["small get", "large get", "get", "absent get"];
-    let is_counted = |cell: &str| gets.iter().any(|get| cell.starts_with(&format!("{get}/")));
-    let cells = results.rows().map(|(cell, _)| cell).filter(|cell| is_counted(cell));
-    let failed: u64 = cells.map(|cell| results.failed(cell)).sum();
+    let failed: u64 = gets.iter().map(|get| results.failed(&format!("{get}/{OURS}"))).sum();
     let text = format!(
         "{}\nOne node has a memory budget of {budget} MiB, and values of 4 KiB. {method} \
          {READERS} callers read random keys for {} s, after the compactions have ended. Each \
