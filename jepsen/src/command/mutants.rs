@@ -151,8 +151,8 @@ impl RunKind {
 
 fn selected(cmd: &Mutants) -> Vec<Mutant> {
     // These need sequences that the tests of `raft` and `server/request` reach far sooner.
-    let is_scripted =
-        |it: &Mutant| Mutant::OF_STEPS.contains(it) || *it == Mutant::ReportsUnstoredAbort;
+    let others = [Mutant::ReportsUnstoredAbort, Mutant::ProposesRetriesAgain];
+    let is_scripted = |it: &Mutant| Mutant::OF_STEPS.contains(it) || others.contains(it);
     let all = Mutant::ALL.iter().copied().filter(|mutant| !is_scripted(mutant));
     if cmd.quick {
         let days = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 86_400;

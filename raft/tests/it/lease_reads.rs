@@ -1,6 +1,6 @@
 //! Tests each rule of reads under a lease, and shows that its mutant fails the test.
 
-#![allow(clippy::disallowed_methods, reason = "a test's own runtime and processes")]
+#![allow(clippy::disallowed_methods, reason = "a test's own runtime")]
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::TestCluster;
-use crate::transaction_world::{MUTANT, enable_mutant};
+use crate::transaction_world::{assert_mutants_fail, enable_mutant};
 
 /// Time for a few messages, well within a lease.
 const MOMENT: Duration = Duration::from_millis(150);
@@ -108,11 +108,5 @@ fn each_mutant_fails_its_test() {
         (Mutant::LeaseOutlivesTransfer, "transfer_ends_the_lease"),
         (Mutant::ChoosesWithoutLease, "leader_chooses_no_version_during_a_transfer"),
     ];
-    // Release builds have no mutants.
-    for (mutant, test) in cases.into_iter().filter(|_| cfg!(debug_assertions)) {
-        let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-        let output = command.arg(test).env(MUTANT, mutant.name()).output().unwrap();
-        let report = String::from_utf8_lossy(&output.stdout);
-        assert!(report.contains("test result: FAILED"), "{test} misses {mutant:?}:\n{report}");
-    }
+    assert_mutants_fail(&cases);
 }

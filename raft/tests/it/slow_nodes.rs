@@ -15,12 +15,14 @@ use coracle_raft::group::Group;
 use coracle_raft::host::Host;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport};
 use coracle_raft::types::NodeId;
+use coracle_storage_env::Mutant;
 use coracle_storage_env::failpoint::{FailAction, Failpoint};
 use coracle_storage_env::testing::{HookedExec, VirtualExec};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::learners::{soon, until};
+use crate::transaction_world::{assert_mutants_fail, enable_mutant};
 use crate::virtual_host::{put_request, start_replica};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -164,8 +166,14 @@ async fn leader_hears_from_a_slow_follower_but_not_from_a_stalled_one() {
     }
 }
 
+#[test]
+fn each_mutant_fails_its_test() {
+    assert_mutants_fail(&[(Mutant::ProposesRetriesAgain, "late_write_is_acknowledged")]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn late_write_is_acknowledged_to_its_retry() {
+    enable_mutant();
     let Node { host, group, delays, .. } = start(1).await.remove(0);
     *delays.sync.lock() = Duration::from_millis(900);
     for sequence in 1..=5 {

@@ -115,6 +115,18 @@ pub(crate) fn enable_mutant() {
     }
 }
 
+/// Asserts that each test fails with its mutant. The tests must call [`enable_mutant`].
+#[allow(clippy::disallowed_methods, reason = "a mutant is enabled for a whole process")]
+pub(crate) fn assert_mutants_fail(cases: &[(Mutant, &str)]) {
+    // Release builds have no mutants.
+    for (mutant, test) in cases.iter().filter(|_| cfg!(debug_assertions)) {
+        let mut command = std::process::Command::new(std::env::current_exe().expect("a binary"));
+        let output = command.arg(test).env(MUTANT, mutant.name()).output().expect("it runs");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("test result: FAILED"), "{test} misses {mutant:?}:\n{report}");
+    }
+}
+
 impl World {
     /// Creates one shard that owns the whole ring and logs its changes.
     pub(crate) fn new() -> World {
