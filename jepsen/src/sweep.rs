@@ -193,7 +193,7 @@ impl Summary {
     pub fn situations(&self) -> String {
         let row = |it: &Situation| {
             let (runs, times) = self.reached(*it);
-            format!("{runs:>6} {times:>8}  {:28}{}", it.name(), it.what())
+            format!("{runs:>6} {times:>8}  {:29} {}", it.name(), it.what())
         };
         let rows: Vec<String> = Situation::ALL.iter().map(row).collect();
         format!("  runs    times  situation\n{}", rows.join("\n"))
