@@ -121,11 +121,9 @@ pub fn run(opts: &Options) -> Result<bool, String> {
         if has_all_parts {
             let memory = MemoryCluster::start().await?;
             let admin = memory.fake.client().await;
-            let (conforms, tolerates_lag) = tokio::join!(
-                conform(opts, "in memory", &admin, &memory.address_map),
-                with_lag(opts)
-            );
-            passed &= conforms? & tolerates_lag?;
+            // In turn, because both clusters run on this thread, and would delay each other.
+            passed &= conform(opts, "in memory", &admin, &memory.address_map).await?;
+            passed &= with_lag(opts).await?;
         }
 
         let program = opts.program.clone();
