@@ -151,6 +151,8 @@ impl RunKind {
 
 fn selected(cmd: &Mutants) -> Vec<Mutant> {
     // These need sequences that the tests of `raft` and `server/request` reach far sooner.
+    // `proposes-retries-again` only delays a write: clients and forwarding nodes double their
+    // attempts until one outlasts a slow commit. A test of `raft` counts its surplus entries.
     let others = [Mutant::ReportsUnstoredAbort, Mutant::ProposesRetriesAgain];
     let is_scripted = |it: &Mutant| Mutant::OF_STEPS.contains(it) || others.contains(it);
     let all = Mutant::ALL.iter().copied().filter(|mutant| !is_scripted(mutant));
