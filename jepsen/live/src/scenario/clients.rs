@@ -43,6 +43,9 @@ const LAG: Duration = Duration::from_millis(100);
 /// Successful calls of each workload and language before and after each kill.
 const CALLS_PER_STEP: u64 = 20;
 
+/// Successful calls of each workload and language in a round of the negative control.
+const CONTROL_CALLS: u64 = 3 * CALLS_PER_STEP;
+
 /// Rounds in which the negative control must show every violation. One is usually enough.
 const CONTROL_ROUNDS_MAX: u64 = 10;
 
@@ -173,29 +176,45 @@ async fn with_lag(opts: &Options) -> Result<bool, String> {
     let admin = memory.fake.client().await;
     let testbed = Testbed::start(opts.modes(), admin, &memory.address_map, opts.seed).await?;
     let passed = async {
-        let load = testbed.load("lag", false).await?;
         let calls = CALLS_PER_STEP * if opts.quick { 2 } else { 10 };
-        let reports = load.run(opts.seed, load.advance(calls)).await?;
-        Ok::<_, String>(
-            print_reports("lagging followers", &reports) & control(opts, &memory, &testbed).await?,
-        )
+        let mut passed = check_at_lag(opts, &testbed, LAG, calls).await?;
+        let Some(lag) = control(opts, &memory, &testbed).await? else { return Ok(false) };
+        // Only this lag is known to expose a defective client. It cannot replace the short one,
+        // because a follower that lags so far may refuse every read with a mark.
+        if lag > LAG {
+            passed &= check_at_lag(opts, &testbed, lag, CONTROL_CALLS).await?;
+        }
+        Ok::<_, String>(passed)
     };
     let passed = passed.await;
     // A failed driver explains any other error.
     testbed.finish().await.and(passed)
 }
 
-/// Returns whether each check finds violations in each language once its client is defective.
+/// Returns whether the intact clients pass. The followers must already lag by `lag`.
+async fn check_at_lag(
+    opts: &Options,
+    testbed: &Testbed,
+    lag: Duration,
+    calls: u64,
+) -> Result<bool, String> {
+    let load = testbed.load(&format!("lag{}", lag.as_millis()), false).await?;
+    let reports = load.run(opts.seed, load.advance(calls)).await?;
+    Ok(print_reports(&format!("followers lag by {lag:?}"), &reports))
+}
+
+/// Raises the lag until each check has found violations in each language's defective client.
+/// Returns that lag, which stays set, or `None` if a check finds nothing.
 async fn control(
     opts: &Options,
     memory: &MemoryCluster,
     testbed: &Testbed,
-) -> Result<bool, String> {
+) -> Result<Option<Duration>, String> {
     let (mut expected, mut found) = (BTreeSet::new(), BTreeSet::new());
     let mut lag = LAG;
     for round in 0..CONTROL_ROUNDS_MAX {
         let load = testbed.load(&format!("control{round}"), true).await?;
-        for report in load.run(opts.seed + round, load.advance(3 * CALLS_PER_STEP)).await? {
+        for report in load.run(opts.seed + round, load.advance(CONTROL_CALLS)).await? {
             for (rule, violations) in &report.violations {
                 let case = (report.mode.name(), *rule);
                 expected.insert(case);
@@ -206,7 +225,7 @@ async fn control(
             println!(
                 "PASS: the negative control violates every rule in every language, lag {lag:?}"
             );
-            return Ok(true);
+            return Ok(Some(lag));
         }
         lag = CONTROL_LAG_MAX.min(lag * 2);
         memory.set_lag(lag);
@@ -214,7 +233,7 @@ async fn control(
     for (name, rule) in expected.difference(&found) {
         println!("FAIL: {name}, the negative control does not violate: {rule}");
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Runs the workloads on real processes while leaders are killed.
