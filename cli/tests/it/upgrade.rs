@@ -288,7 +288,7 @@ fn finalizing_needs_confirmation_and_marks_the_directory() {
 
 #[test]
 fn directories_of_every_release_open_whole_and_take_writes() {
-    for (release, active_version) in [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4)] {
+    for (release, active_version) in [("0.1.0", 1), ("0.2.0", 3), ("0.3.0", 4), ("0.4.0", 4)] {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["data"];
         let node = Node::start(home.path(), &home.path().join("data"));
@@ -306,7 +306,7 @@ fn directories_of_every_release_open_whole_and_take_writes() {
 
 #[test]
 fn backups_of_every_release_restore_whole() {
-    for release in ["0.2.0", "0.3.0"] {
+    for release in ["0.2.0", "0.3.0", "0.4.0"] {
         let home = tempfile::tempdir().unwrap();
         let expected = &unpack_release(release, home.path())["backup"];
         let node = Node::start(home.path(), &home.path().join("empty"));
