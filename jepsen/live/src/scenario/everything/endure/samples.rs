@@ -62,8 +62,7 @@ impl Samples {
             self.add("memory", &node, memory::resident(pid).ok_or_else(gone)? as f64 / MIB);
             for (measure, folder) in [("descriptors", "fd"), ("threads", "task")] {
                 let entries = fs::read_dir(format!("/proc/{pid}/{folder}")).map_err(|_| gone())?;
-                let counted = entries.flatten().filter(|entry| !is_pool_thread(&entry.path()));
-                self.add(measure, &node, counted.count() as f64);
+                self.add(measure, &node, entries.count() as f64);
             }
             self.add("disk", &node, mib_under(testbed.cluster.dir(at))?);
             let status =
@@ -151,28 +150,6 @@ impl Samples {
     }
 }
 
-/// Returns whether an entry of `/proc` is a thread of a node's pools. They have a limit but never
-/// shrink, so their size follows the machine's worst stall so far.
-fn is_pool_thread(entry: &Path) -> bool {
-    let name = fs::read_to_string(entry.join("comm")).unwrap_or_default();
-    matches!(name.trim_end(), "blocking" | "background")
-}
-
 fn unwritten(error: io::Error) -> String {
     format!("write samples.csv: {error}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_threads_of_pools_are_left_out() {
-        let entry = tempfile::tempdir().unwrap();
-        assert!(!is_pool_thread(entry.path()), "a descriptor has no name");
-        for (name, expected) in [("blocking\n", true), ("coracle\n", false)] {
-            fs::write(entry.path().join("comm"), name).unwrap();
-            assert_eq!(is_pool_thread(entry.path()), expected, "{name}");
-        }
-    }
 }
