@@ -117,7 +117,8 @@ fn disk_slow(view: &View<'_>, node: u64, vitals: &NodeVitals) -> Option<Draft> {
             format!("{own}, {} ms on other nodes", median_us.div_ceil(1_000)),
             p99_us / SYNC_OUTLIER_FACTOR >= median_us,
         ),
-        None => (own, view.members.len() > 1),
+        // A node that sees only itself leaves the comparison to the controller.
+        None => (own, view.reports().count() > 1),
     };
     if is_outlier {
         return Some(remedy::for_node(view, Problem::DiskSlow, node, &evidence));

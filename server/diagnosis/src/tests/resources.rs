@@ -35,7 +35,7 @@ fn a_slow_disk_causes_flapping_and_lag() {
     let finding = first(&snapshot);
     assert_eq!(finding.evidence, "log sync p99 is 180 ms, 2 ms on other nodes");
     assert_eq!(finding.command, "coracle node decommission n3 --wait");
-    assert_eq!(alerts(&local(&snapshot, 3)), ["disk_slow/n3=1"]);
+    assert!(alerts(&snapshot).iter().any(|alert| alert == "disk_slow/n3=1"));
     set_state(&mut snapshot, 3, NodeState::Decommissioned);
     assert_eq!(found(&snapshot), NOTHING, "the command ends the problem");
 }
@@ -50,6 +50,8 @@ fn equally_slow_disks_blame_no_node() {
         let finding = first(&snapshot);
         assert_eq!((finding.severity(), finding.command.as_str()), (severity, ""));
         assert_eq!(alerts(&snapshot).len(), alerting);
+        let own = (1..=4).flat_map(|node| alerts(&local(&snapshot, node)));
+        assert_eq!(own.collect::<Vec<_>>(), alerts(&snapshot), "each node agrees by itself");
     }
 }
 
