@@ -331,7 +331,10 @@ fn overload(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
         measure: "of the peak",
         aim,
         at_least: true,
-        reached: results.ratio(cell, "overload/before"),
+        // A peak with failed requests is an overload itself, and any goodput would match it.
+        reached: results
+            .ratio(cell, "overload/before")
+            .filter(|_| results.failed("overload/before") == 0),
         is_meaningful: true,
         figures: format!("{now} / {before} per s, memory {} → {} MiB", memory[0], memory[1]),
     }
@@ -385,6 +388,18 @@ mod tests {
             aims.iter().map(Aim::is_met).collect::<Vec<_>>(),
             [true, false, false, true].map(Some)
         );
+    }
+
+    #[test]
+    fn overload_is_not_judged_against_a_peak_with_failures() {
+        for (failed, verdict) in [(0, Some(true)), (1, None)] {
+            let (mut results, mut peak) =
+                (Results::default(), crate::report::Row::figure("peak", 100.0));
+            peak.errors.insert("TimedOut".to_owned(), failed);
+            results.record("overload/before", peak);
+            results.record_figure("overload/during", 95.0);
+            assert_eq!(of_overload(&results)[0].is_met(), verdict);
+        }
     }
 
     #[test]
