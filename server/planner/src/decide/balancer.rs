@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
 use super::operations::OperationSpec;
-use super::planning::{make_plan, moves_of, settings, transfers_of};
+use super::planning::{make_plan, moves_of, settings, transfers_of, view};
 use super::shard_count;
 use super::voters::surplus_moves;
 use crate::observed::ObservedState;
@@ -137,8 +137,9 @@ fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_
     let plan = make_plan(records, observed, Goal::Balance, now);
     let (moves, transfers) = (moves_of(&plan), transfers_of(&plan));
     if moves.is_empty() {
-        let load: u64 = records.map.shards.iter().map(|shard| observed.load(shard.id)).sum();
-        let has_load = load > settings(records, observed, Goal::Balance).load_slack_min;
+        // Counts alone move no leader, or they would undo the transfers for load.
+        let cluster = view(records, observed, now, false);
+        let has_load = !settings(records, observed, Goal::Balance).counts_leaders(&cluster);
         let last = records.operations.list.iter().rev().find(|it| it.kind() == kind);
         let interval_ms = u64::try_from(LEADER_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let is_early = last.is_some_and(|last| now_ms < last.ended_ms.saturating_add(interval_ms));

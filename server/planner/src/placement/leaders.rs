@@ -2,7 +2,7 @@
 //! `control::reconcile::leaders` requests the transfers.
 //!
 //! A leader is on a serving node, in a preferred zone if the shard has a voter there. With
-//! negligible load, leaders are balanced by count, exactly and with the fewest transfers
+//! light load, leaders are balanced by count, exactly and with the fewest transfers
 //! ([`super::flow`]). Otherwise they are balanced by load, but only while a node deviates from its
 //! share by more than the slack: load fluctuates, and transfers for small gains would never end.
 
@@ -48,9 +48,8 @@ pub(super) fn choose(
     let candidates =
         shards.iter().map(|shard| options_for(shard, &voters[&shard.id], &nodes, settings));
     let candidates: Vec<LeaderOptions> = candidates.collect();
-    let load: u64 = candidates.iter().fold(0, |total, it| total.saturating_add(it.load));
-    let chosen = match load > settings.load_slack_min.max(1) {
-        true => {
+    let chosen = match settings.counts_leaders(view) {
+        false => {
             let mut loads = LeaderLoads::new(&candidates, &nodes);
             // A share for nodes that may not lead would make every other one look overloaded.
             if !settings.regions.is_empty() {
@@ -60,7 +59,7 @@ pub(super) fn choose(
             }
             loads.balance(settings)
         }
-        false => by_count(&candidates, &nodes, settings.goal),
+        true => by_count(&candidates, &nodes, settings.goal),
     };
     let mut result = ChosenLeaders { leaders: BTreeMap::new(), stalls: Vec::new() };
     for (candidate, leader) in candidates.iter().zip(chosen) {

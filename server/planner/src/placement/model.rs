@@ -151,8 +151,7 @@ pub struct PlanSettings {
     pub bytes_slack_min: u64,
     /// Tolerated deviation from a node's share of load, in thousandths, before leaders move.
     pub load_slack: u32,
-    /// Minimum of [`PlanSettings::load_slack`] in units of load. With less total load, leaders are
-    /// balanced by count.
+    /// Minimum of [`PlanSettings::load_slack`] in units of load.
     pub load_slack_min: u64,
     /// Copy rate of one move.
     pub bytes_per_second: u64,
@@ -166,6 +165,16 @@ impl PlanSettings {
     /// Returns the voters per shard.
     pub fn voters(&self) -> usize {
         self.replicas.max(1)
+    }
+
+    /// Returns whether leaders are balanced by count: if neither a shard's load nor a node's share
+    /// exceeds the least slack. By load, even a node that leads nothing would seem balanced then.
+    pub(crate) fn counts_leaders(&self, view: &ClusterView) -> bool {
+        let slack = self.load_slack_min.max(1);
+        let serving = view.nodes.iter().filter(|node| node.role == NodeRole::Serving).count();
+        let loads = || view.shards.iter().map(|shard| shard.load);
+        let share = loads().fold(0, u64::saturating_add) / serving.max(1) as u64;
+        share <= slack && loads().all(|load| load <= slack)
     }
 
     /// Returns how much leaders prefer a region; 0 is the most.

@@ -117,6 +117,8 @@ fn hot_leaders_are_spread_at_a_limited_rate() {
     end(&mut records, NOW_MS + 31_000);
     observed.loads.values_mut().for_each(|load| *load = 1);
     assert!(!schedule(&mut records, &observed, now, NOW_MS + 99_000), "idle leaders stay");
+    observed.loads.values_mut().for_each(|load| *load = 125 / (SHARDS + 1));
+    assert!(!schedule(&mut records, &observed, now, NOW_MS + 99_000), "so do lightly loaded ones");
 }
 
 #[test]

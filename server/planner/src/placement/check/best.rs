@@ -126,8 +126,7 @@ fn check_leaders(
             pinned: Vec::new(),
         });
     }
-    let load = checker.view.shards.iter().fold(0, |all: u64, shard| all.saturating_add(shard.load));
-    let by_count = load <= checker.settings.load_slack_min.max(1);
+    let by_count = checker.settings.counts_leaders(checker.view);
     if by_count && !FlowNetwork::new(checker, flows, &BTreeMap::new(), false, true).is_optimal() {
         return Err(PlanError::NotOptimal { what: "leaders" });
     }

@@ -199,6 +199,20 @@ fn leaders_go_where_they_are_preferred_and_evenly() {
 }
 
 #[test]
+fn new_nodes_get_leaders_under_any_load() {
+    for load in 0..=120 {
+        let mut view = cluster(&["z"; 3], 12, 3);
+        view.nodes.extend((4..=6).map(|id| node(id, "z")));
+        view.shards.iter_mut().for_each(|shard| shard.load = load);
+        let planned = checked(&view, &settings(3));
+        for id in 1..=6 {
+            let leads = planned.placement.values().any(|it| it.leader == Some(NodeId(id)));
+            assert!(leads, "n{id} leads nothing at a load of {load} per shard");
+        }
+    }
+}
+
+#[test]
 fn hot_leaders_are_spread_and_jitter_moves_nothing() {
     // Four hot shards on four nodes, all but one led by n3.
     let voters = |id: u64| [id % 4 + 1, (id + 1) % 4 + 1, (id + 2) % 4 + 1];
