@@ -126,7 +126,7 @@ impl Controller {
         for due in open {
             let tries = attempts.tries.entry((due.shard, due.to_node)).or_default();
             *tries += u32::from(wanted.iter().any(|(shard, _, _)| *shard == due.shard));
-            // Give up; the next plan will propose the transfer again.
+            // Give up; a later plan may propose the transfer again.
             if *tries > ATTEMPTS_MAX {
                 finished.push(due);
             }

@@ -232,13 +232,19 @@ pub(crate) fn moves_of(plan: &PlacementPlan) -> Vec<v1::PlannedMove> {
     moves.collect()
 }
 
+/// Returns the transfers that follow the moves. A leader whose replica moves hands over to any
+/// voter, before its replacement votes, so its planned successor needs a transfer too.
 pub(crate) fn transfers_of(plan: &PlacementPlan) -> Vec<v1::PlannedTransfer> {
     let transfers = plan.transfers().map(|transfer| v1::PlannedTransfer {
         shard: transfer.shard.0,
         from_node: transfer.from.0,
         to_node: transfer.to.0,
     });
-    transfers.collect()
+    let successions = plan.moves().filter_map(|change| {
+        let (from_node, to_node) = (change.from?.node.0, change.successor?.0);
+        Some(v1::PlannedTransfer { shard: change.shard.0, from_node, to_node })
+    });
+    transfers.chain(successions).collect()
 }
 
 /// Converts a plan for the API.

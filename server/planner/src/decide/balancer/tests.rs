@@ -67,6 +67,19 @@ fn new_node_is_filled_once_the_cluster_is_stable() {
 }
 
 #[test]
+fn every_planned_leader_gets_its_transfer() {
+    let (mut records, observed, now) = world(3);
+    let plan = make_plan(&records, &observed, Goal::Balance, now);
+    assert!(plan.moves().any(|it| it.successor.is_some()), "a leader's replica moves");
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    let mut leaders = observed.leaders.clone();
+    leaders.extend(only_active(&records).transfers.iter().map(|it| (it.shard, it.to_node)));
+    for (shard, planned) in &plan.placement {
+        assert_eq!(planned.leader.map(|it| it.0), Some(leaders[&shard.0]), "{shard:?}");
+    }
+}
+
+#[test]
 fn full_disk_gets_no_replicas_and_is_reported() {
     let (mut records, mut observed, now) = world(1);
     observed.disks.insert(4, Disk { capacity: 100 << 20, used: 86 << 20, reserve: 0 });
