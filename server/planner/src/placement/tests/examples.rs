@@ -203,7 +203,10 @@ fn new_nodes_get_leaders_under_any_load() {
     for load in 0..=120 {
         let mut view = cluster(&["z"; 3], 12, 3);
         view.nodes.extend((4..=6).map(|id| node(id, "z")));
-        view.shards.iter_mut().for_each(|shard| shard.load = load);
+        for shard in &mut view.shards {
+            // With these leaders, the moves alone do not give one to every node.
+            (shard.load, shard.leader) = (load, Some(NodeId(1 + shard.id.0 / 4)));
+        }
         let planned = checked(&view, &settings(3));
         for id in 1..=6 {
             let leads = planned.placement.values().any(|it| it.leader == Some(NodeId(id)));
