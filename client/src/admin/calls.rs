@@ -190,7 +190,7 @@ impl Admin {
         call: AnyCall<'_>,
     ) -> Result<AnyResponse, Error> {
         let deadline = Instant::now() + timeout;
-        let (mut attempts, mut unresolved) = (0, false);
+        let (mut attempts, mut unresolved, mut refusal) = (0, false, None);
         let mut last_fault =
             Fault::new(Reason::Unreachable, "no node is known").with_outcome(Outcome::NotApplied);
         for (index, address) in candidates.iter().enumerate() {
@@ -233,6 +233,17 @@ impl Admin {
             if !try_next_node || (effect == Effect::Change && unresolved) {
                 break;
             }
+            if last_fault.reason == Reason::NoQuorum {
+                refusal = Some(last_fault.clone());
+            }
+        }
+        // Nodes that are down or empty come last, and must not hide why a member cannot serve.
+        let is_absent = matches!(
+            last_fault.reason,
+            Reason::Unreachable | Reason::OutcomeUnknown | Reason::NotInitialized
+        );
+        if is_absent && !unresolved {
+            last_fault = refusal.unwrap_or(last_fault);
         }
         Err(match unresolved {
             true => Error::from_fault(last_fault.with_outcome(Outcome::Unknown), attempts, true),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_client::admin::{Init, NewKeyspace};
-use coracle_client::testing::{Act, address};
+use coracle_client::testing::{Act, Refusal, address};
 use coracle_client::topology::NodeState;
 use coracle_client::{EntityRule, ErrorKind, NodeId, Outcome, ShardId};
 
@@ -56,6 +56,21 @@ async fn init_skips_dead_seeds_and_is_not_retried() {
     assert_eq!(lost.outcome(), Outcome::Unknown, "{lost}");
     let again = kv.admin().init(Init::default()).await.expect_err("already initialized");
     assert_eq!((again.kind(), again.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_nodes_do_not_hide_the_refusal_of_a_running_one() {
+    let cluster = shape(3, 1).before_init().start();
+    cluster.stop(N1);
+    cluster.stop(N2);
+    let kv = cluster.client_builder().connect_lazy().expect("a client");
+    // The order of the nodes is random.
+    for _ in 0..10 {
+        cluster.script(N3, [Act::Refuse(Refusal::new("NO_QUORUM"))]);
+        let error = kv.admin().init(Init::default()).await.expect_err("refused");
+        assert!(error.to_string().contains("NO_QUORUM"), "{error}");
+        assert_eq!(error.outcome(), Outcome::NotApplied);
+    }
 }
 
 #[tokio::test(start_paused = true)]
