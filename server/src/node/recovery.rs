@@ -84,7 +84,7 @@ impl NodeRecovery {
             RecoveryPhase::Form => form(&member, plan, &stored).await.map(|()| None),
             RecoveryPhase::Record => Ok(self.record(&member, plan).await),
             RecoveryPhase::Finish if !is_recorded => Err(early()),
-            RecoveryPhase::Finish => self.finish(&member, plan, stored).await.map(|()| None),
+            RecoveryPhase::Finish => self.finish(&member, plan, stored).await,
         }
     }
 
@@ -231,13 +231,12 @@ impl NodeRecovery {
     }
 
     /// Destroys the replaced replicas, which would keep the log from being purged.
-    async fn finish(
-        &self,
-        member: &Member,
-        plan: &Plan,
-        stored: v1::StoredRecovery,
-    ) -> Result<(), Fault> {
+    async fn finish(&self, member: &Member, plan: &Plan, stored: v1::StoredRecovery) -> Progress {
         member.controller.records.set_withheld(false);
+        // After this phase, the command says that the shards serve.
+        if member.controller.is_hold_pending() {
+            return Ok(Some("its check whether another cluster has taken over".to_owned()));
+        }
         for old in &stored.stopped {
             let destroyed = member.host.destroy(ShardId(old.shard), ReplicaId(old.replica)).await;
             destroyed.map_err(|error| {
@@ -247,7 +246,8 @@ impl NodeRecovery {
         let plan = Some(v1::RecoveryPlan { id: plan.proto.id, ..Default::default() });
         let shut_out = stored.shut_out;
         self.store(member, v1::StoredRecovery { plan, finished: true, shut_out, stopped: vec![] })
-            .await
+            .await?;
+        Ok(None)
     }
 
     async fn store(&self, member: &Member, stored: v1::StoredRecovery) -> Result<(), Fault> {

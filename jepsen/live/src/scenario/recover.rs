@@ -25,6 +25,8 @@ const SHARDS: u32 = 6;
 const PUTS_MIN: usize = 10;
 /// Time for a refused node to exit. It aborts after two seconds at the latest.
 const EXIT_TIME: Duration = Duration::from_secs(3);
+/// Time after a recovery in which no refusal may come. A node notices its new majority sooner.
+const SERVING_TIME: Duration = Duration::from_millis(500);
 /// Deadline of each step; many elections on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -185,7 +187,12 @@ async fn recover(testbed: &mut Testbed, loss: &Loss) -> Result<(), String> {
     let began = Instant::now();
     testbed.operator.run(&loss.command()).await?;
     testbed.say(&format!("recovered in {:.1} s", began.elapsed().as_secs_f64()));
-    let arcs = moves::arcs(testbed.cluster.client()).await?;
+    let (arcs, ended) = (moves::arcs(testbed.cluster.client()).await?, Instant::now());
+    while ended.elapsed() < SERVING_TIME {
+        moves::arcs(testbed.cluster.client()).await?;
+        sleep(SERVING_TIME / 100).await;
+    }
+    testbed.say("ok: the cluster answers from the moment that the command ends");
     let lost = loss.groups();
     let mut old = loss.map.shards.iter().map(|shard| shard.id).filter(|id| *id != ShardId(0));
     let is_renamed = old.all(|id| arcs.contains_key(&id) != lost.contains(&id));

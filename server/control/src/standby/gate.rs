@@ -5,6 +5,7 @@
 //! a majority of the meta group again. A controller that was running answers at once.
 
 use std::future::pending;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use coracle_proto::peer::backup_call::Kind as Call;
@@ -34,6 +35,13 @@ impl Controller {
         }
     }
 
+    /// Returns whether this node holds requests, or will once the gate sees that a majority is back.
+    pub fn is_hold_pending(&self) -> bool {
+        // The flag is read first, because the gate clears it only after the hold has begun.
+        let has_returned = self.standby.lacked_majority.load(SeqCst) && self.reaches_majority();
+        (has_returned && self.watches_marker()) || self.map.is_held()
+    }
+
     /// Holds requests until the controller answers, now and whenever a majority returns.
     pub(super) async fn run_gate(&self) {
         loop {
@@ -52,6 +60,7 @@ impl Controller {
                     while self.reaches_majority() != has_majority {
                         self.host.next_round(REACH_INTERVAL).await;
                     }
+                    self.standby.lacked_majority.store(true, SeqCst);
                 }
             };
             tokio::select! {
@@ -59,6 +68,7 @@ impl Controller {
                 () = ask => {}
                 () = majority_returns => self.hold_requests(),
             }
+            self.standby.lacked_majority.store(false, SeqCst);
         }
     }
 

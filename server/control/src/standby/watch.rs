@@ -3,6 +3,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use coracle_proto::reason::Fault;
@@ -36,12 +37,15 @@ pub(crate) struct StandbyWatch {
     cleared_at: Mutex<Option<Instant>>,
     /// Starts the next round early.
     asked: Notify,
+    /// Whether the gate has missed a majority of the meta group, and not yet acted on its return.
+    pub(super) lacked_majority: AtomicBool,
 }
 
 impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
         let (cleared_at, asked) = (Mutex::default(), Notify::new());
-        StandbyWatch { metrics, warning: Mutex::default(), cleared_at, asked }
+        let lacked_majority = AtomicBool::new(false);
+        StandbyWatch { metrics, warning: Mutex::default(), cleared_at, asked, lacked_majority }
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
