@@ -7,8 +7,6 @@
 //! entry in which the client gives it up. No run fills a table, which would evict results sooner.
 //!
 //! **Fixed versions** are noted once their index is applied, so all writes up to them are known.
-//! The exception is a result that aged out within the batch that made it. It first shows when a
-//! store that is behind applies the same entries in shorter batches.
 //!
 //! The steps of a delete-range share an id among shards, and are left out.
 
@@ -103,8 +101,6 @@ pub(super) struct Results {
     clients: BTreeMap<u64, Client>,
     /// The highest fixed version of each arc that has existed.
     fixed: BTreeMap<RingArc, u64>,
-    /// The highest clock that a store of each shard has reached.
-    clocks: BTreeMap<u64, u64>,
 }
 
 impl Results {
@@ -150,11 +146,8 @@ impl Results {
     /// Notes and checks what a store has written.
     pub(super) fn apply(&mut self, applied: &Applied, changes: &StoreChanges) -> Checked {
         let (shard, mut checked) = (applied.descriptor.shard, Ok(()));
-        let newest = self.clocks.get(&shard).copied().unwrap_or(0).max(applied.clock);
-        self.clocks.insert(shard, newest);
-        for (id @ (_, _, created), result) in &changes.results {
-            let has_aged_out = applied.clock < newest && created + RESULT_AGE_MS <= newest >> 16;
-            checked = checked.and(self.store(shard, *id, result, has_aged_out));
+        for (id, result) in &changes.results {
+            checked = checked.and(self.store(shard, *id, result));
         }
         for &(id, watermark) in &changes.watermarks {
             let client = self.clients.entry(id).or_default();
@@ -169,7 +162,7 @@ impl Results {
         checked
     }
 
-    fn store(&mut self, shard: u64, id: Id, result: &Bytes, has_aged_out: bool) -> Checked {
+    fn store(&mut self, shard: u64, id: Id, result: &Bytes) -> Checked {
         let Some(write) = self.writes.get_mut(&id) else { return Ok(()) };
         let (version, position) = (version_of(result), write.position);
         let violated = |rule| Err((rule, format!("shard {shard}: {id:?} at version {version}")));
@@ -183,9 +176,7 @@ impl Results {
         if self.is_given_up(id, position) {
             return violated("an id below its client's watermark is refused");
         }
-        let is_fixed =
-            self.fixed.iter().any(|(arc, fixed)| contains(*arc, position) && version <= *fixed);
-        if is_fixed && !has_aged_out {
+        if self.fixed.iter().any(|(arc, fixed)| contains(*arc, position) && version <= *fixed) {
             return violated("no write gets a version that is fixed for reads");
         }
         Ok(())
@@ -219,32 +210,4 @@ fn version_of(result: &[u8]) -> u64 {
 
 fn contains(arc: RingArc, position: u64) -> bool {
     arc.is_some_and(|(start, end)| start <= position && position <= end.wrapping_sub(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use coracle_raft::types::Position;
-
-    use super::*;
-
-    #[test]
-    fn only_a_replayed_result_that_has_aged_out_may_show_below_a_fixed_version() {
-        let at = |ms: u64| Applied {
-            position: Position { term: 1, index: ms },
-            descriptor: Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 },
-            clock: (RESULT_AGE_MS + ms) << 16,
-        };
-        let passes = |created: u64, written_ms: u64| {
-            let (mut results, id) = (Results::default(), (7, 1, created));
-            results.writes.insert(id, Logged { keyspace: 1, position: 5, result: None });
-            assert_eq!(results.apply(&at(20), &StoreChanges::default()), Ok(()));
-            results.fix(&at(20).descriptor, at(40).clock);
-            let result = [&[0; VERSION_OFFSET][..], &at(written_ms).clock.to_be_bytes()].concat();
-            let changes = StoreChanges { results: vec![(id, result.into())], ..Default::default() };
-            results.apply(&at(written_ms), &changes).is_ok()
-        };
-        assert!(passes(5, 10));
-        assert!(!passes(25, 10), "the first store would have kept this result");
-        assert!(!passes(5, 30), "no store has applied this entry before");
-    }
 }

@@ -167,10 +167,11 @@ impl Testbed<West> {
         let started = Application::start(builder(&both)).await;
         let mut application = started.map_err(|error| format!("start the load: {error}"))?;
         application.start_drivers(&both).await?;
+        let mut old = old.map(|program| OldClient::start(program, &both)).transpose()?;
+        self.check_old(old.as_mut(), &application.client, false).await?;
         let buckets = self.extras.buckets.clone();
         self.operator.run(&format!("backup create main --to {buckets}/1 --continuous")).await?;
-        let start_old = || old.map(|program| OldClient::start(program, &both)).transpose();
-        let mut old = self.switch_over(&mut application, &buckets, start_old).await?;
+        self.switch_over(&mut application, &buckets).await?;
         self.check_old(old.as_mut(), &application.client, false).await?;
         self.fail_over(&mut application, &buckets).await?;
         self.check_old(old.as_mut(), &application.client, true).await?;
@@ -192,17 +193,9 @@ impl Testbed<West> {
         Ok(())
     }
 
-    async fn switch_over(
-        &mut self,
-        app: &mut Application,
-        buckets: &str,
-        start_old: impl FnOnce() -> Result<Option<OldClient>, String>,
-    ) -> Result<Option<OldClient>, String> {
+    async fn switch_over(&mut self, app: &mut Application, buckets: &str) -> Result<(), String> {
         let (url, west) = (format!("{buckets}/1/main"), self.extras.operator.clone());
         let (standby, follower) = begin_standby(&west, &url, NODES, SHARDS[1]).await?;
-        // A command follows promotions only if it finds both clusters when it starts.
-        let mut old = start_old()?;
-        self.check_old(old.as_mut(), &app.client, false).await?;
         follower.kill().await?;
         let follower = west.spawn(&format!("standby follow {url}"))?;
         self.say("killed the follower, and started another");
@@ -222,8 +215,7 @@ impl Testbed<West> {
         self.check("the watch goes on, and misses no change", &unwatched);
         let rival = app.client.lock("lock", LOCK_TTL).try_acquire().await;
         self.require("the lock stays held", app.lock.is_held() && matches!(rival, Ok(None)));
-        self.operator.is_refused("put late 1 --timeout 2s", "").await?;
-        Ok(old)
+        self.operator.is_refused("put late 1 --timeout 2s", "").await
     }
 
     async fn fail_over(&mut self, app: &mut Application, buckets: &str) -> Result<(), String> {
