@@ -9,6 +9,7 @@ use std::time::Duration;
 use coracle_cli_commands::demo::ledger::Ledger;
 use coracle_cli_commands::demo::load::Load;
 use coracle_client::Client;
+use coracle_client::admin::Plan;
 use coracle_client::topology::{NodeId, Shard};
 
 use super::{Testbed, assert_no_loss, until};
@@ -34,6 +35,13 @@ impl Testbed {
     fn directories_of(&mut self, at: usize) -> usize {
         let dir = self.cluster.process(at).spec().data_dir.join("shards");
         std::fs::read_dir(dir).expect("the directory exists").count()
+    }
+
+    /// Asserts that a new plan moves no replica, and is not kept from moving one.
+    async fn assert_balanced(&self) {
+        let (text, _) = self.expect(&["rebalance", "plan", "-o", "json"], 0).await;
+        let plan: Plan = serde_json::from_str(&text).expect("a plan");
+        assert!(plan.moves.is_empty() && plan.stalled.is_empty(), "{text}");
     }
 
     async fn restart_controller(&mut self) {
@@ -86,8 +94,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     bench.expect(&["rebalance", "plan", "--exit-code"], 10).await;
     bench.expect(&["rebalance", "apply", "--yes", "--wait", "--timeout", "50s"], 0).await;
     assert!(holds(&client, 5).await > 0);
-    let (plan, _) = bench.expect(&["rebalance", "plan"], 0).await;
-    assert!(plan.contains(": 0 replica moves"), "{plan}");
+    bench.assert_balanced().await;
 
     // Kill n4. Its replicas are rebuilt elsewhere automatically.
     bench.cluster.kill(3);
@@ -150,8 +157,7 @@ async fn new_node_gets_replicas_automatically() {
     let (operations, _) = bench.expect(&["operation", "ls"], 0).await;
     assert!(operations.contains("balance") && operations.contains("done"), "{operations}");
     assert!(voters(&client).await.iter().all(|voters| voters.len() == 3));
-    let (plan, _) = bench.expect(&["rebalance", "plan"], 0).await;
-    assert!(plan.contains("Nothing to move") || plan.contains(": 0 replica moves"), "{plan}");
+    bench.assert_balanced().await;
     // Halving the weight moves some replicas away.
     bench.expect(&["node", "weight", "n4", "0.5"], 0).await;
     until("n4 has fewer replicas", TIMEOUT, async || holds(&client, 4).await < 8).await;
