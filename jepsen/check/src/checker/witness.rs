@@ -148,18 +148,18 @@ struct Observation<'a> {
 
 impl<'a> Observation<'a> {
     fn of(operation: &'a Operation) -> Option<Observation<'a>> {
-        if let Action::GetAt { .. } = operation.action {
-            return None;
+        match (&operation.action, &operation.outcome) {
+            (Action::GetAt { .. }, _) => None,
+            (_, Outcome::Ok(Response::Mismatch { at, .. })) if at.or_earlier => None,
+            _ => Observation::of_any_read(operation),
         }
-        Observation::of_any_read(operation)
     }
 
-    /// Also accepts reads at a version, whose log position says nothing about the state they show.
+    /// Also accepts responses that may show a state before their log position: reads at a version,
+    /// and conditions whose exact position is no longer known.
     fn of_any_read(operation: &'a Operation) -> Option<Observation<'a>> {
         let (seen, at, upto) = match &operation.outcome {
             Outcome::Ok(Response::Read { seen, at, .. }) => (seen, at, at.index),
-            // The exact position of the evaluation is no longer known.
-            Outcome::Ok(Response::Mismatch { at, .. }) if at.or_earlier => return None,
             Outcome::Ok(Response::Mismatch { seen, at }) => (seen, at, at.index.saturating_sub(1)),
             _ => return None,
         };
@@ -307,13 +307,7 @@ impl<'a> Register<'a> {
             }
         }
         let mut problems = Vec::new();
-        let at_versions = self
-            .operations
-            .iter()
-            .filter(|operation| matches!(operation.action, Action::GetAt { .. }));
-        let at_versions: Vec<Observation<'_>> =
-            at_versions.filter_map(Observation::of_any_read).collect();
-        for obs in self.observations.iter().chain(&at_versions) {
+        for obs in self.operations.iter().filter_map(Observation::of_any_read) {
             // A retry's response may omit the value; its version is still checked.
             let Some(seen) = obs.seen.filter(|seen| !seen.value.is_empty()) else {
                 continue;

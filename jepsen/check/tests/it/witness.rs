@@ -586,6 +586,23 @@ fn retry_may_report_a_later_position() {
     script.expect("an absent key was deleted, or never written");
 }
 
+#[test]
+fn condition_without_an_exact_position_still_shows_a_write() {
+    let build = |value: &str, expected: u64| {
+        let script = Script::default();
+        let put_if = |value: &str, version| Action::PutIfVersion { value: value.into(), version };
+        script.put("a", 10, 50);
+        script.end_unknown(script.begin(put("b")));
+        let (seen, at) = (seen(Some((value, 20))), Position { or_earlier: true, ..at(60) });
+        script.end(script.begin(put_if("c", 10)), Response::Mismatch { seen, at });
+        script.end(script.begin(put_if("d", expected)), written(30, 61));
+        script
+    };
+    build("b", 20).expect_none();
+    build("b", 10).expect("a condition is evaluated against the preceding version");
+    build("z", 20).expect("a read returns a value that was written");
+}
+
 /// The delete precedes the condition within one entry, which log positions cannot show.
 #[test]
 fn condition_may_see_a_delete_in_its_entry() {
