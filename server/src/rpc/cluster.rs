@@ -23,8 +23,10 @@ use tonic::{Request, Response, Status};
 use super::close_signal::CloseSignal;
 
 mod map_watch;
+mod old_command;
 
 use map_watch::{MapWatcher, Pacer, map_or_delta, with_all_leaders};
+use old_command::OldWatch;
 
 /// Changes the cluster's keyspaces.
 pub trait Keyspaces: Send + Sync + 'static {
@@ -106,6 +108,9 @@ impl ClusterService for ClusterApi {
         let caller = Caller::of(&request)?.clone();
         let is_any_role = request.metadata().contains_key(cluster::ANY_ROLE);
         self.check_role(is_any_role)?;
+        let role = self.router.map().current().map(|map| map.role()).unwrap_or_default();
+        let old = OldWatch::of(&request, role);
+        old.map_or(Ok(()), |old| old.check(role))?;
         let (from_epoch, takes_deltas) =
             (request.get_ref().from_epoch, have_epoch(&request).is_some());
         let watcher =
@@ -118,8 +123,11 @@ impl ClusterService for ClusterApi {
         let maps = maps.map(move |map: v1::WatchMapResponse| {
             caller.rights()?.check_known(caller.action())?;
             let changed = map.delta.as_ref().and_then(|delta| delta.changed.as_ref());
-            if let Some(map) = map.map.as_ref().or(changed).filter(|_| !is_any_role) {
-                cluster::check_primary(map.role(), &map.cluster_id)?;
+            if let Some(map) = map.map.as_ref().or(changed) {
+                match is_any_role {
+                    true => old.map_or(Ok(()), |old| old.check(map.role()))?,
+                    false => cluster::check_primary(map.role(), &map.cluster_id)?,
+                }
             }
             Ok(map)
         });
