@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
 use crate::pinned::Pinned;
+use roles::Follow;
 
 pub use credentials::{Auth, Secret, read_bundle, read_file};
 
@@ -369,10 +370,19 @@ impl Target {
     /// Connects to a bootstrapped cluster. Fails quickly if no node responds, or if the endpoints
     /// belong to several primaries.
     pub fn client<'a>(&'a self, global: &'a Global) -> BoxFuture<'a, Result<Client, Failure>> {
-        Box::pin(self.client_unboxed(global))
+        Box::pin(self.connect(global, Follow::AmongClusters))
     }
 
-    async fn client_unboxed(&self, global: &Global) -> Result<Client, Failure> {
+    /// Like [`Target::client`], for a long command whose work can go on after a promotion. It
+    /// switches clusters as an application does.
+    pub fn lasting_client<'a>(
+        &'a self,
+        global: &'a Global,
+    ) -> BoxFuture<'a, Result<Client, Failure>> {
+        Box::pin(self.connect(global, Follow::FromPrimary))
+    }
+
+    async fn connect(&self, global: &Global, follow: Follow) -> Result<Client, Failure> {
         if let Some(pinned) = Pinned::current() {
             return Ok(pinned.client.clone());
         }
@@ -384,9 +394,9 @@ impl Target {
         let error = match probe.connect().await {
             Ok(needed) if global.timeout.is_none() && needed > timeout => {
                 let global = Global { timeout: Some(needed), ..global.clone() };
-                return self.choose_cluster(self.client_lazy(&global)?, &global).await;
+                return self.choose_cluster(self.client_lazy(&global)?, &global, follow).await;
             }
-            Ok(_) => return self.choose_cluster(client, global).await,
+            Ok(_) => return self.choose_cluster(client, global, follow).await,
             Err(error) => error,
         };
         Err(match self.uninitialized_endpoint(&client).await {
@@ -507,7 +517,9 @@ mod tests {
         net.0.stop(coracle_client::NodeId(1));
         assert_eq!(target("n1:7400,n2:7400").check_one_cluster(&client).await, Ok(()));
         let all = target("n1:7400,n2:7400,n3:7400");
-        assert!(all.choose_cluster(client.clone(), &Global::default()).await.is_err());
+        for follow in [Follow::AmongClusters, Follow::FromPrimary] {
+            assert!(all.choose_cluster(client.clone(), &Global::default(), follow).await.is_err());
+        }
         let failure = all.check_one_cluster(&client).await.unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
         assert!(failure.what.ends_with("n2:7400 to one, n3:7400 to two"), "{failure:?}");

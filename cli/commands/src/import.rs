@@ -121,7 +121,7 @@ pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(),
         state::check_distinct(path, bad_file, "--bad-file")?;
     }
     let target = resolve(global, &EnvVars::read())?;
-    let client = target.client(global).await?;
+    let client = target.lasting_client(global).await?;
     let keyspace = client.keyspace(keyspace_name(&target, import.keyspace.as_deref()));
     let origin = match &import.resume {
         Some(_) => state::origin(&client, keyspace.name()).await?,

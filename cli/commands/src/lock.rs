@@ -148,7 +148,7 @@ async fn acquire(
     output: &Output,
 ) -> Result<Lock, Failure> {
     let target = resolve(global, &EnvVars::read())?;
-    let client = target.client(global).await?;
+    let client = target.lasting_client(global).await?;
     let keyspace = client.keyspace(keyspace_name(&target, args.addressing.keyspace.as_deref()));
     let named = keyspace.lock(key.clone(), args.ttl);
     let mut acquiring = pin!(async {

@@ -9,6 +9,16 @@ use crate::args::Global;
 use crate::failure::Failure;
 use crate::quote::printable;
 
+/// When a command gets a client that uses only a primary, and so follows a promotion.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Follow {
+    /// Only if the endpoints are of several clusters. Otherwise the command stays with its cluster,
+    /// even if that retires.
+    AmongClusters,
+    /// Also if only a primary answers. Its standby may be down or empty, or behind a load balancer.
+    FromPrimary,
+}
+
 /// The endpoints that have named their cluster.
 struct Answers(Vec<Answer>);
 
@@ -41,15 +51,21 @@ impl Target {
         self.refuse(self.ask_endpoints(client).await.two_clusters(|_| true))
     }
 
-    /// Returns `client` if the endpoints are of one cluster. If they are of several, and at most
-    /// one is a primary, returns a client that uses only a primary, and follows a promotion.
+    /// Returns `client`, or one that follows a promotion. Fails for endpoints of several primaries.
     pub(super) async fn choose_cluster(
         &self,
         client: Client,
         global: &Global,
+        follow: Follow,
     ) -> Result<Client, Failure> {
-        let answers = self.ask_endpoints(&client).await;
-        if answers.two_clusters(|_| true).is_none() {
+        let answers = match follow {
+            Follow::AmongClusters => self.ask_endpoints(&client).await,
+            Follow::FromPrimary => self.ask_each(&client).await,
+        };
+        // A distant or busy primary does not answer in time.
+        let may_be_primary = answers.0.is_empty() || answers.0.iter().any(|it| it.is_primary);
+        let follows = follow == Follow::FromPrimary && may_be_primary;
+        if !follows && answers.two_clusters(|_| true).is_none() {
             return Ok(client);
         }
         self.refuse(answers.two_clusters(|it| it.is_primary))?;
@@ -57,15 +73,19 @@ impl Target {
         let builder = self.builder(global)?.primary_only().operation_timeout(timeout);
         let failed = |error: coracle_client::Error| Failure::call("reach the primary", &error);
         let client = builder.connect_lazy().map_err(failed)?;
+        // A restarted primary withholds its map for some seconds, while it looks for a successor.
+        let patience = if follows { TIMEOUT_DEFAULT } else { CONNECT_TIMEOUT };
         // Until it has a map, a client would also send its calls to the standby.
-        client.ready(timeout.max(CONNECT_TIMEOUT)).await.map_err(failed)?;
+        client.ready(timeout.max(patience)).await.map_err(failed)?;
         Ok(client)
     }
 
+    /// Asks the endpoints only if there are several, which may differ.
     async fn ask_endpoints(&self, client: &Client) -> Answers {
-        if self.endpoints.len() < 2 {
-            return Answers(Vec::new());
-        }
+        if self.endpoints.len() < 2 { Answers(Vec::new()) } else { self.ask_each(client).await }
+    }
+
+    async fn ask_each(&self, client: &Client) -> Answers {
         let probes = self.endpoints.iter().map(|endpoint| {
             let admin = client.admin();
             async move {

@@ -7,8 +7,8 @@ use coracle_proto::feed::RESOLVED_INTERVAL;
 use futures_util::{FutureExt, StreamExt};
 use serde::Serialize;
 
-use crate::admin::client;
 use crate::args::{Encoding, Format, Global, Watch};
+use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding::{self, Text};
 use crate::failure::Failure;
@@ -164,7 +164,8 @@ async fn open(args: &Watch, global: &Global) -> Result<(Client, WatchStream), Fa
     let prefix = decode(addressing, "--prefix", &args.prefix)?;
     let start = decode(addressing, "--start", &args.start)?;
     let end = args.end.as_deref().map(|end| decode(addressing, "--end", end)).transpose()?;
-    let (target, client) = client(global).await?;
+    let target = resolve(global, &EnvVars::read())?;
+    let client = target.lasting_client(global).await?;
     let keyspace = client.keyspace(keyspace_name(&target, addressing.keyspace.as_deref()));
     let mut watch = match end {
         Some(end) => keyspace.watch(start..end),

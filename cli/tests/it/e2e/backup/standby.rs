@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use coracle_cli_commands::demo::cluster::LocalCluster;
@@ -14,11 +14,13 @@ use coracle_proto::v1::RetireStep;
 use coracle_proto::v1::change_standby_request::Step;
 use futures_util::StreamExt;
 use serde_json::Value;
+use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, Command};
 
 use super::records::Records;
 use super::site::{self, Encryption, Site, TIMEOUT};
 use crate::e2e::tools::succeeded;
-use crate::e2e::{plan, run, until};
+use crate::e2e::{coracle, plan, run, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -32,6 +34,8 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
 
     let builder = Client::builder().seeds([west.clone(), east.clone()]);
     let client = builder.operation_timeout(TIMEOUT).connect().await.unwrap();
+    let mut import = start_import(&site, &both);
+    import_key(&mut import, "imported early", &client).await;
     site.expect("subscription create idle -k default", 0).await;
     client.put("in the base", "1").ttl(HOUR).await.unwrap();
     client.put("deleted", "1").await.unwrap();
@@ -83,6 +87,8 @@ async fn a_switchover_keeps_versions_expiry_times_locks_and_watches() {
     };
     assert_eq!(tokio::time::timeout(TIMEOUT, change).await, Ok(written.version));
     assert!(lock.release().await.unwrap(), "the holder has kept its lock");
+    import_key(&mut import, "imported late", &client).await;
+    assert!(import.wait().await.unwrap().success());
     client.close().await;
     standby.stop().await;
     site.bench.stop().await;
@@ -267,6 +273,20 @@ async fn make_standby(site: &Site, west: &str) -> String {
 async fn run_on(site: &Site, endpoints: &str, command: &str) -> Output {
     let line = format!("{command} --endpoints {endpoints}");
     run(site.dir.path(), &line.split(' ').collect::<Vec<_>>(), b"").await
+}
+
+/// Starts a command that runs until its input ends.
+fn start_import(site: &Site, endpoints: &str) -> Child {
+    let line = format!("import - --format ndjson --concurrency 1 --endpoints {endpoints}");
+    let command = coracle(site.dir.path(), &line.split(' ').collect::<Vec<_>>());
+    Command::from(command).stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap()
+}
+
+/// Gives the import a key, and waits until `client` reads it.
+async fn import_key(import: &mut Child, key: &'static str, client: &Client) {
+    let line = format!("{}\n", serde_json::json!({ "key": key, "value": "1" }));
+    import.stdin.as_mut().unwrap().write_all(line.as_bytes()).await.unwrap();
+    until(key, TIMEOUT, async || client.get(key).await.unwrap().is_some()).await;
 }
 
 /// Retires the primary as a `promote` that then died would, and reopens it.
