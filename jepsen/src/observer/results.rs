@@ -6,10 +6,7 @@
 //! inherited that write. The result may go after ten minutes by that clock, or once any log has an
 //! entry in which the client gives it up. No run fills a table, which would evict results sooner.
 //!
-//! **Fixed versions** are noted once their index is applied. A result is compared with those that
-//! were noted when its entry was first applied, which is usually when it shows. But a batch in which
-//! a new result also ages out may not write it. It then shows only when another store applies the
-//! same entries in shorter batches.
+//! **Fixed versions** are noted once their index is applied, so all writes up to them are known.
 //!
 //! The steps of a delete-range share an id among shards, and are left out.
 
@@ -18,7 +15,6 @@ use std::collections::BTreeMap;
 use bytes::{Buf, Bytes};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Action, Change, Command, Write};
-use coracle_raft::types::Position;
 use coracle_storage::state::{Batch, BatchOp, Engine, Key, Kind, MetaName, key};
 
 use super::Checked;
@@ -35,9 +31,6 @@ pub(super) type Id = (u64, u64, u64);
 
 /// An arc of the ring; `None` for the meta group.
 type RingArc = Option<(u64, u64)>;
-
-/// The observer's time: the number of times that a fixed version has risen.
-type Moment = u64;
 
 /// What a batch of applied entries changes in the table of results.
 #[derive(Default)]
@@ -106,12 +99,8 @@ struct Client {
 pub(super) struct Results {
     writes: BTreeMap<Id, Logged>,
     clients: BTreeMap<u64, Client>,
-    /// The rising fixed versions of each arc that has existed, with the moment of each.
-    fixed: BTreeMap<RingArc, BTreeMap<u64, Moment>>,
-    now: Moment,
-    /// The batches that took each shard further than before, by their last entry: their moment, and
-    /// the store's clock after them.
-    firsts: BTreeMap<u64, BTreeMap<Position, (Moment, u64)>>,
+    /// The highest fixed version of each arc that has existed.
+    fixed: BTreeMap<RingArc, u64>,
 }
 
 impl Results {
@@ -151,10 +140,7 @@ impl Results {
 
     pub(super) fn fix(&mut self, descriptor: &Descriptor, version: u64) {
         let fixed = self.fixed.entry(descriptor.arc).or_default();
-        if fixed.last_key_value().is_none_or(|(highest, _)| *highest < version) {
-            self.now += 1;
-            fixed.insert(version, self.now);
-        }
+        *fixed = version.max(*fixed);
     }
 
     /// Notes and checks what a store has written.
@@ -162,10 +148,6 @@ impl Results {
         let (shard, mut checked) = (applied.descriptor.shard, Ok(()));
         for (id, result) in &changes.results {
             checked = checked.and(self.store(shard, *id, result));
-        }
-        let firsts = self.firsts.entry(shard).or_default();
-        if firsts.last_key_value().is_none_or(|(last, _)| *last < applied.position) {
-            firsts.insert(applied.position, (self.now, applied.clock));
         }
         for &(id, watermark) in &changes.watermarks {
             let client = self.clients.entry(id).or_default();
@@ -194,19 +176,10 @@ impl Results {
         if self.is_given_up(id, position) {
             return violated("an id below its client's watermark is refused");
         }
-        let made = self.made_unseen(shard, id, result).unwrap_or(self.now);
-        let arcs = self.fixed.iter().filter(|(arc, _)| contains(**arc, position));
-        if arcs.filter_map(|(_, fixed)| fixed.range(version..).next()).any(|(_, at)| *at <= made) {
+        if self.fixed.iter().any(|(arc, fixed)| contains(*arc, position) && version <= *fixed) {
             return violated("no write gets a version that is fixed for reads");
         }
         Ok(())
-    }
-
-    /// Returns the moment of the earlier batch that applied the result's entry, if the result aged
-    /// out in that batch.
-    fn made_unseen(&self, shard: u64, id: Id, result: &[u8]) -> Option<Moment> {
-        let (_, &(moment, clock)) = self.firsts.get(&shard)?.range(entry_of(result)..).next()?;
-        is_aged(id, clock).then_some(moment)
     }
 
     /// Checks that a store has all results that a retry may still ask it for.
@@ -220,7 +193,7 @@ impl Results {
             let Some(result) = &write.result else { continue };
             let is_due = descriptor.owns(write.keyspace, write.position)
                 && version_of(result) <= *clock
-                && !is_aged(id, *clock);
+                && created + RESULT_AGE_MS > clock >> 16;
             let stored = || store.get(&key::result(client, sequence, created));
             if is_due && stored().is_ok_and(|stored| stored.as_ref() != Some(result)) {
                 let why = format!("shard {} lacks {id:?} at {position:?}", descriptor.shard);
@@ -231,58 +204,10 @@ impl Results {
     }
 }
 
-fn is_aged((_, _, created): Id, clock: u64) -> bool {
-    created + RESULT_AGE_MS <= clock >> 16
-}
-
-fn entry_of(result: &[u8]) -> Position {
-    let mut fields = &result[1..];
-    Position { term: fields.get_u64(), index: fields.get_u64() }
-}
-
 fn version_of(result: &[u8]) -> u64 {
     (&result[VERSION_OFFSET..]).get_u64()
 }
 
 fn contains(arc: RingArc, position: u64) -> bool {
     arc.is_some_and(|(start, end)| start <= position && position <= end.wrapping_sub(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FIXED: &str = "no write gets a version that is fixed for reads";
-
-    /// Returns a store after entry `index`, at which the ids created up to `index` have aged.
-    fn at(index: u64) -> Applied {
-        Applied {
-            position: Position { term: 1, index },
-            descriptor: Descriptor { shard: 1, arc: Some((0, 0)), epoch: 1 },
-            clock: (RESULT_AGE_MS + index) << 16,
-        }
-    }
-
-    /// One store applies batches up to the entries 5, 20 and 30, and shows no result. Another then
-    /// shows that of entry 10. Returns the violated rule, if its version is fixed after `fixes`.
-    fn replay(created: u64, fixes: u64) -> Option<&'static str> {
-        let (mut results, id) = (Results::default(), (7, 1, created));
-        results.writes.insert(id, Logged { keyspace: 1, position: 5, result: None });
-        for index in [5, 20, 30] {
-            assert_eq!(results.apply(&at(index), &StoreChanges::default()), Ok(()));
-            if index == fixes {
-                results.fix(&at(index).descriptor, at(10).clock);
-            }
-        }
-        let result = [vec![0], [1, 10, at(10).clock].map(u64::to_be_bytes).concat()].concat();
-        let changes = StoreChanges { results: vec![(id, result.into())], ..Default::default() };
-        results.apply(&at(10), &changes).err().map(|(rule, _)| rule)
-    }
-
-    #[test]
-    fn a_result_that_aged_out_unseen_is_judged_as_of_its_first_batch() {
-        assert_eq!(replay(15, 20), None);
-        assert_eq!(replay(15, 5), Some(FIXED), "it was fixed before");
-        assert_eq!(replay(25, 20), Some(FIXED), "the first batch had to keep it");
-    }
 }
