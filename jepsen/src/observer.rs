@@ -127,6 +127,11 @@ impl Observer {
         self.state.lock().take();
     }
 
+    /// Returns whether it observes.
+    pub fn is_on(&self) -> bool {
+        self.state.lock().is_some()
+    }
+
     /// Returns the first violation of each rule.
     pub fn violations(&self) -> Vec<String> {
         self.violations.lock().iter().map(|(rule, why)| format!("{rule}: {why}")).collect()

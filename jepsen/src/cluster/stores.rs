@@ -12,9 +12,10 @@ use coracle_jepsen_check::situation::{Coverage, Situation};
 use coracle_storage::Error;
 use coracle_storage::state::{
     Batch, BatchOp, Cursor, Engine, EngineMemory, Engines, FileRange, Filter, MapEngines,
-    OpenState, RowCache, View, WriteAttempt,
+    OpenState, ResultOp, RowCache, View, WriteAttempt,
 };
 use coracle_storage_env::Fs;
+use parking_lot::Mutex;
 
 use super::exec::SimDisk;
 use super::long_jobs::suspend;
@@ -43,6 +44,7 @@ impl Engines for SlowStores {
             disk: self.disk.clone(),
             observer: self.observer.clone(),
             has_applied: AtomicBool::new(false),
+            coalesced: Mutex::default(),
             busy: AtomicU64::new(0),
             lookups: AtomicU64::new(0),
         }))
@@ -78,6 +80,8 @@ struct SlowStore {
     observer: Observer,
     /// Whether it has applied a batch since it was opened.
     has_applied: AtomicBool,
+    /// The result operations that the next applied batch has coalesced, and so may lack.
+    coalesced: Mutex<Vec<ResultOp>>,
     /// Number of checkpoints and compactions in progress.
     busy: AtomicU64,
     /// Number of cached lookups so far.
@@ -92,7 +96,8 @@ impl SlowStore {
     }
 
     fn report(&self, changes: Option<StoreChanges>) {
-        if let Some(changes) = changes {
+        if let Some(mut changes) = changes {
+            self.coalesced.lock().drain(..).for_each(|op| changes.add(&op));
             let is_first = !self.has_applied.swap(true, Ordering::Relaxed);
             self.observer.applied(&self.engine, &changes, is_first);
         }
@@ -142,6 +147,12 @@ impl Engine for SlowStore {
 
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
         self.run_slowly(|| self.engine.compact(range))
+    }
+
+    fn observe_coalesced(&self, op: &ResultOp) {
+        if self.observer.is_on() {
+            self.coalesced.lock().push(op.clone());
+        }
     }
 
     fn write(&self, batch: Batch) -> Result<(), Error> {

@@ -7,6 +7,7 @@
 //! entry in which the client gives it up. No run fills a table, which would evict results sooner.
 //!
 //! **Fixed versions** are noted once their index is applied, so all writes up to them are known.
+//! That includes a write whose result ages out within its own batch, and so is never written.
 //!
 //! The steps of a delete-range share an id among shards, and are left out.
 
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, Bytes};
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Action, Change, Command, Write};
-use coracle_storage::state::{Batch, BatchOp, Engine, Key, Kind, MetaName, key};
+use coracle_storage::state::{Batch, BatchOp, Engine, Key, Kind, MetaName, ResultOp, key};
 
 use super::Checked;
 use super::decode::Applied;
@@ -51,11 +52,7 @@ impl StoreChanges {
                 BatchOp::Delete(key) => (&key[..], None),
                 BatchOp::DeleteRange(..) => continue,
                 BatchOp::Result(op) => {
-                    let id = (op.client, op.sequence, op.created);
-                    match &op.values {
-                        Some([result, _]) => changes.results.push((id, result.clone())),
-                        None => changes.may_lose_results = true,
-                    }
+                    changes.add(op);
                     continue;
                 }
             };
@@ -77,6 +74,15 @@ impl StoreChanges {
             }
         }
         applies.then_some(changes)
+    }
+
+    /// Adds an operation on a result.
+    pub(crate) fn add(&mut self, op: &ResultOp) {
+        let id = (op.client, op.sequence, op.created);
+        match &op.values {
+            Some([result, _]) => self.results.push((id, result.clone())),
+            None => self.may_lose_results = true,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coracle_storage_env::fs::Fs;
 
 use crate::error::Error;
-use crate::state::batch::Batch;
+use crate::state::batch::{Batch, ResultOp};
 use crate::state::filter::{Filter, FilterState};
 use crate::state::row_cache::RowCache;
 use crate::state::write_attempt::WriteAttempt;
@@ -67,6 +67,10 @@ pub trait Engine: Send + Sync + 'static {
     ) -> Result<WriteAttempt, Error> {
         Ok(WriteAttempt::WouldBlock(batch))
     }
+
+    /// Shows a simulated store a result operation that an unfinished batch is about to coalesce. A
+    /// result that the same batch removes again never reaches [`Engine::write`].
+    fn observe_coalesced(&self, _op: &ResultOp) {}
 
     /// Makes all earlier writes durable. [`Error::Full`] changes nothing; after any other error the
     /// store is unusable.

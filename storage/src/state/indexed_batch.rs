@@ -52,7 +52,12 @@ impl IndexedBatch {
 
     /// Indexes pending operations before a read.
     fn update_index(&mut self) {
-        self.unindexed.drain(..).for_each(|op| self.indexed.add(op));
+        for op in self.unindexed.drain(..) {
+            if let BatchOp::Result(op) = &op {
+                self.engine.observe_coalesced(op);
+            }
+            self.indexed.add(op);
+        }
     }
 
     /// Returns the newest version of a key, including tombstones and expired values.

@@ -40,3 +40,13 @@ fn node_that_left_unreachable_is_ready_when_it_returns() {
     let output = sim(&["--claims", "--seed", "43"]);
     assert!(output.status.success(), "{}", text(&output));
 }
+
+/// In these seeds, one batch stores a result and evicts it. A lagging replica writes that result
+/// after its version has been fixed for reads, so the observer must know it from the first batch.
+#[test]
+fn a_result_that_ages_out_in_its_own_batch_is_observed() {
+    for seed in ["445", "513"] {
+        let output = sim(&["--seed", seed]);
+        assert!(output.status.success(), "{}", text(&output));
+    }
+}
