@@ -110,13 +110,16 @@ pub(super) struct Draft {
     node: u64,
     /// The nodes whose problems can explain it.
     suspects: Vec<u64>,
+    /// The problems that can explain it, the likeliest first.
+    causes: Vec<Problem>,
 }
 
 impl Draft {
     /// Starts a finding about a node or [`CLUSTER`], which is also its only suspect.
     pub(super) fn new(problem: Problem, node: u64, evidence: impl AsRef<str>) -> Draft {
         let draft = Draft::unknown(problem.name(), node, evidence.as_ref());
-        Draft { problem: Some(problem), ..draft }.severity(problem.severity())
+        let causes = causes(problem).to_vec();
+        Draft { problem: Some(problem), causes, ..draft }.severity(problem.severity())
     }
 
     /// Starts a warning under a name that a node reported.
@@ -128,8 +131,8 @@ impl Draft {
             evidence: shorten(evidence),
             ..v1::Finding::default()
         };
-        let suspects = vec![node];
-        Draft { problem: None, is_quiet: false, excuses: false, finding, node, suspects }
+        let (suspects, causes) = (vec![node], Vec::new());
+        Draft { problem: None, is_quiet: false, excuses: false, finding, node, suspects, causes }
     }
 
     pub(super) fn severity(mut self, severity: Severity) -> Draft {
@@ -165,6 +168,12 @@ impl Draft {
 
     pub(super) fn suspect(mut self, nodes: impl IntoIterator<Item = u64>) -> Draft {
         self.suspects.extend(nodes);
+        self
+    }
+
+    /// Rules out usual causes of its problem that cannot explain this evidence.
+    pub(super) fn not_caused_by(mut self, problems: &[Problem]) -> Draft {
+        self.causes.retain(|cause| !problems.contains(cause));
         self
     }
 }
@@ -215,11 +224,11 @@ impl Findings {
 
     /// Returns the suspect that best explains `problem`, if any does.
     pub(super) fn culprit(&self, problem: Problem, suspects: &[u64]) -> Option<u64> {
-        self.cause(problem, suspects).map(|position| self.drafts[position].node)
+        self.cause(causes(problem), suspects).map(|position| self.drafts[position].node)
     }
 
-    fn cause(&self, problem: Problem, suspects: &[u64]) -> Option<usize> {
-        causes(problem).iter().find_map(|cause| {
+    fn cause(&self, causes: &[Problem], suspects: &[u64]) -> Option<usize> {
+        causes.iter().find_map(|cause| {
             suspects.iter().find_map(|node| self.positions.get(&(*cause, *node)).copied())
         })
     }
@@ -227,7 +236,7 @@ impl Findings {
     fn root(&self, mut position: usize) -> usize {
         loop {
             let draft = &self.drafts[position];
-            match draft.problem.and_then(|problem| self.cause(problem, &draft.suspects)) {
+            match self.cause(&draft.causes, &draft.suspects) {
                 Some(cause) => position = cause,
                 None => return position,
             }

@@ -13,6 +13,9 @@ use super::view::{CONTACT_MS, DOWN_MS, Presence, View, is_in_contact, share_addr
 
 /// Time that a planned restart may take before it raises an alert.
 const RESTART_MS: u64 = 5 * 60_000;
+/// These delay entries, but never silence a link: pings do not wait for a disk.
+const STORAGE_PROBLEMS: [Problem; 3] =
+    [Problem::DiskSlow, Problem::DiskFull, Problem::ReplicaStalled];
 
 /// Returns the only finding of an observer that belongs to no cluster or hears no majority. What
 /// such a node believes about the others is worthless.
@@ -273,7 +276,8 @@ fn broken_links(view: &View<'_>, findings: &mut Findings) {
             let others = node_list(&others);
             let evidence = format!("has no contact with {others}, although they run");
             let advice = format!("repair the network between n{node} and {others}");
-            findings.add(Draft::new(Problem::NetworkSlow, *node, evidence).advice(advice));
+            let draft = Draft::new(Problem::NetworkSlow, *node, evidence).advice(advice);
+            findings.add(draft.not_caused_by(&STORAGE_PROBLEMS));
         }
     }
 }

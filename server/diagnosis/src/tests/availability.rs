@@ -156,6 +156,19 @@ fn one_broken_link_is_listed_once() {
 }
 
 #[test]
+fn a_disk_does_not_explain_a_broken_link() {
+    for name in ["disk_slow", "disk_full", "replica_stalled"] {
+        let mut snapshot = cluster(3);
+        cut(&mut snapshot, 2, 3);
+        report(&mut snapshot, 3, name);
+        let listed = found(&snapshot);
+        assert!(listed.contains(&format!("{name} n3")), "{listed:?}");
+        assert!(listed.contains(&"network_slow n3".to_owned()), "{listed:?}");
+        assert!(alerts(&snapshot).contains(&"network_slow/n3=1".to_owned()), "{name}");
+    }
+}
+
+#[test]
 fn a_controller_at_either_end_of_a_broken_link_raises_the_same_alert() {
     for (observer, far_end) in [(2, 3), (3, 2)] {
         let mut snapshot = cluster(3);
