@@ -175,11 +175,16 @@ impl Testbed {
     /// are allowed, restarts exited nodes as a supervisor would.
     pub(super) async fn wait_healthy(&mut self, may_exit: bool) -> Result<(), String> {
         let (began, mut exits) = (Instant::now(), 0);
+        // An operation may use up the time, and end just before something harmless is seen.
+        let mut earlier = String::new();
         loop {
             let (why, within) = match health_problem(&self.cluster, 0..NODES).await {
                 None => return Ok(()),
-                Some(Unhealthy::Degraded(why)) => (why, RECOVERY_MAX),
-                Some(Unhealthy::Busy(why)) => (why, WORK_MAX),
+                Some(Unhealthy::Degraded(why)) => (why + &earlier, RECOVERY_MAX),
+                Some(Unhealthy::Busy(why)) => {
+                    earlier = format!("; at {:.0?}, it was busy with: {why}", began.elapsed());
+                    (why, WORK_MAX)
+                }
             };
             if let Some(why) = (0..NODES).find_map(|at| self.exit_reason(at)) {
                 self.start_all()?;
