@@ -82,6 +82,11 @@ impl NodeDelay {
         self.late_samples = if is_late { self.late_samples.saturating_add(1) } else { 0 };
     }
 
+    /// Returns whether most timers are so late that the node is starved if they stay so.
+    pub(crate) fn has_late_timers(&self) -> bool {
+        self.late_samples > 0
+    }
+
     /// Returns the delay if the node is slow.
     pub(crate) fn slow(&self) -> Option<Duration> {
         let is_starved =

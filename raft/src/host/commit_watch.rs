@@ -30,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESIGN_LEASES: u32 = 10;
 /// Consecutive checks that must find a leader's round trips long. Fewer could be a burst.
 const DELAYED_CHECKS: u32 = 3;
+/// Consecutive tests that the followers' link must pass. Starved nodes pass one by chance.
+const DELAY_TESTS: u32 = 3;
 /// Consecutive checks that must find a quorum behind slow links. The transport has already ruled
 /// out a burst.
 const CONGESTED_CHECKS: u32 = 2;
@@ -169,14 +171,20 @@ impl Host {
     }
 
     /// Returns whether another leader may have shorter round trips. Slow disks of the followers, or
-    /// a delay between them, would delay it as well.
+    /// a delay between them, would delay it as well. If this node's timers are late, its processor
+    /// explains the delay, and `slow_watch` finds out whether the others are faster.
     async fn is_own_delay(&self, group: &Group) -> bool {
-        if group.reaches_quorum_quickly().await {
+        if self.context.delay.lock().has_late_timers() || group.reaches_quorum_quickly().await {
             return false;
         }
         let Some([from, to]) = followers(group).first_chunk::<2>().copied() else { return true };
         let test = LinkTest { from, to, bytes: 0, within: self.context.timing.heartbeat };
-        self.context.transport.test_link(test).await != Some(false)
+        for _ in 0..DELAY_TESTS {
+            if self.context.transport.test_link(test).await == Some(false) {
+                return false;
+            }
+        }
+        true
     }
 }
 

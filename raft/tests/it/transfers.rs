@@ -155,6 +155,40 @@ async fn leader_whose_followers_sync_slowly_stays() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn leader_whose_followers_are_quick_only_by_chance_stays() {
+    let cluster = TestCluster::new().await;
+    cluster.net.erratic_links.store(true, Ordering::SeqCst);
+    expect_no_resignation_despite_delays(cluster).await;
+}
+
+/// On one busy machine, the next leader would be as slow.
+#[tokio::test(start_paused = true)]
+async fn leader_among_starved_nodes_stays() {
+    let cluster = TestCluster::new().await;
+    let starve = async {
+        loop {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            tokio::time::advance(std::time::Duration::from_millis(160)).await;
+        }
+    };
+    tokio::select! {
+        () = starve => {}
+        () = expect_no_resignation_despite_delays(cluster) => {}
+    }
+}
+
+async fn expect_no_resignation_despite_delays(mut cluster: TestCluster) {
+    cluster.put("k0", "v0").await;
+    let end = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    while tokio::time::Instant::now() < end {
+        let leader = cluster.leader().map(|(node, _)| node);
+        *cluster.net.saturated.lock() = leader.map(|node| (node, slow_round_trip()));
+        tokio::time::sleep(slow_round_trip()).await;
+        assert_eq!(resigned(&cluster), None);
+    }
+}
+
 fn slow_round_trip() -> std::time::Duration {
     Timing::default().lease() * 13 / 20
 }
