@@ -473,9 +473,9 @@ pub struct Demo {
     /// Store data only in memory
     #[arg(long)]
     pub in_memory: bool,
-    /// Operations per second; 0 disables the load
-    #[arg(long, value_name = "N", default_value_t = 1000)]
-    pub load: u32,
+    /// Operations per second; 0 disables the load (default 1000; the tour takes less on a slow machine)
+    #[arg(long, value_name = "N")]
+    pub load: Option<u32>,
     /// Print plain text without styling
     #[arg(long)]
     pub plain: bool,

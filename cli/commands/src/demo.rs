@@ -36,7 +36,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, count, duration, plural};
 
 use cluster::regions::{REGIONS, region_zones};
-use cluster::{ClusterSpec, LocalCluster, Node, SHARDS};
+use cluster::{ClusterSpec, LocalCluster, Node};
 use executor::Executor;
 use ledger::Ledger;
 use load::{Load, Verified, verify};
@@ -45,6 +45,13 @@ use screen::{Command, HELP, Screen};
 
 /// Context name under which other terminals reach the demo cluster.
 const CONTEXT: &str = "demo";
+
+/// Number of shards: enough for each of five nodes to lead one. More would only cost processor
+/// time, because fewer writes would share an entry.
+const SHARDS: u32 = 6;
+
+/// Operations per second without `--load`.
+const LOAD_DEFAULT: u32 = 1_000;
 
 /// Number of load writers.
 const WRITERS: usize = 32;
@@ -81,6 +88,7 @@ async fn run_unboxed(
     let spec = ClusterSpec {
         program,
         nodes: demo.nodes.into(),
+        shards: SHARDS,
         zones: if demo.regions.is_some() { region_zones() } else { demo.zones.clone() },
         data_dir: demo.data_dir.clone(),
         in_memory: demo.in_memory,
@@ -153,10 +161,7 @@ async fn run_cluster(
     *context = write_context(cluster, screen).await;
     backups.iter().flat_map(backups::instructions).for_each(|line| screen.line(&line));
     match demo.script {
-        Some(Script::Tour) => {
-            // The tour needs at least this rate to finish in time.
-            tour::run(cluster, screen, output, demo.load.max(1_000)).await
-        }
+        Some(Script::Tour) => tour::run(cluster, screen, output, demo.load).await,
         None => interactive(demo, cluster, screen, open_console).await,
     }
 }
@@ -169,7 +174,7 @@ fn print_banner(demo: &Demo, cluster: &LocalCluster, screen: &Screen<'_>) {
     };
     let disk = if demo.in_memory { "in memory" } else { "on disk" };
     screen.line(&format!(
-        "coracle {} · demo · {} in {} · {SHARDS} shards × {} · {disk}",
+        "coracle {} · demo · {} in {} · {} of each shard · {disk}",
         env!("CARGO_PKG_VERSION"),
         plural(demo.nodes.into(), "node", "nodes"),
         places,
@@ -302,9 +307,10 @@ async fn interactive(
     print_help(demo, screen);
     screen.line("");
     let ledger = Arc::new(Ledger::new(format!("{:08x}", rand::random::<u32>())));
-    let load = (demo.load > 0).then(|| {
+    let rate = demo.load.unwrap_or(LOAD_DEFAULT);
+    let load = (rate > 0).then(|| {
         let keyspace = cluster.client().keyspace("default");
-        Load::start(vec![keyspace; WRITERS], ledger.clone(), demo.load)
+        Load::start(vec![keyspace; WRITERS], ledger.clone(), rate)
     });
     let mut executor = Executor::new(cluster, screen, ledger.clone());
     let (remote, mut orders) = executor.remote();

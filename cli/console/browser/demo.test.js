@@ -91,7 +91,7 @@ test("the figures are those of the commands", async () => {
     const found = rows.map((cells) => [0, 3, 4].map((at) => cells[at].trim()).join());
     return found.sort().join() === wanted.sort().join();
   });
-  await shows(page, "tbody td:last-child", /^([\d.]+ m?s ?){17}$/);
+  await shows(page, "tbody td:last-child", /^([\d.]+ m?s ?){7}$/);
   await visit(page, "nodes");
   await until("the same nodes", async () => {
     /** @type {Reads["NodeList"]} */
@@ -137,7 +137,7 @@ test("without a quorum the page draws, and old answers show their age", async ()
   await press("Pause n1");
   await shows(page, ".victims", /n1 zone \w+ Paused/);
   await press("Pause n3");
-  await shows(page, ".figures", /16 unavailable/);
+  await shows(page, ".figures", /\b6 unavailable/);
   await visit(page, "backups");
   await shows(page, ".age", /Read .* ago.*See the findings/);
   await page.goto(page.url().replace("backups", "shards"));

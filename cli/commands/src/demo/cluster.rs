@@ -38,9 +38,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most nodes, as for `--nodes`. More would overload a laptop.
 const NODES_MAX: usize = 9;
 
-/// Number of shards: more than by default, so that a ring of few nodes shows how they spread.
-pub const SHARDS: u32 = 16;
-
 /// Node settings. Budgets are small because many nodes share the machine with other programs.
 const SETTINGS: &[&str] = &[
     "test.fault_injection=true",
@@ -59,6 +56,8 @@ pub struct ClusterSpec {
     pub program: PathBuf,
     /// Number of nodes.
     pub nodes: usize,
+    /// Number of shards of a new cluster.
+    pub shards: u32,
     /// Zones, assigned round-robin.
     pub zones: Vec<String>,
     /// Directory in which to keep data. `None` uses a temporary directory.
@@ -75,6 +74,8 @@ pub struct ClusterSpec {
 pub struct LocalCluster {
     nodes: Vec<Node>,
     client: Client,
+    /// Number of shards to initialize the cluster with.
+    shards: u32,
     keep_data: bool,
     has_preferred_ports: bool,
     /// `None` without regions.
@@ -164,6 +165,7 @@ impl LocalCluster {
         Ok(LocalCluster {
             nodes: nodes.collect(),
             client,
+            shards: spec.shards,
             keep_data,
             has_preferred_ports,
             relays: None,
@@ -228,7 +230,7 @@ impl LocalCluster {
 
     async fn init(&self) -> Result<(), Failure> {
         let nodes = self.nodes.len() as u32;
-        let init = Init { nodes, shards: SHARDS, replicas: self.voters() };
+        let init = Init { nodes, shards: self.shards, replicas: self.voters() };
         let (admin, layout) = (self.client.admin(), self.layout());
         let made = admin.init_with_layout(init, ForRestore::default(), &layout).await;
         let Err(error) = made else { return Ok(()) };
@@ -538,6 +540,7 @@ mod tests {
         ClusterSpec {
             program: "coracle".into(),
             nodes,
+            shards: 3,
             zones: vec!["a".to_owned(), "b".to_owned()],
             data_dir,
             in_memory: false,

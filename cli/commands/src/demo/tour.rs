@@ -13,6 +13,7 @@ use crate::failure::{Exit, Failure};
 use crate::import::{ImportOptions, OnBad, import_all};
 use crate::output::{Output, count, count_of, duration};
 
+use super::LOAD_DEFAULT;
 use super::cluster::{LocalCluster, Node};
 use super::dataset::{Comparison, Dataset, RECORDS_MAX, RECORDS_MIN};
 use super::ledger::{Failover, Ledger, ShardWrites};
@@ -37,7 +38,17 @@ const WRITES_TARGET: u64 = WRITES_MIN + WRITES_MIN / 5;
 const RECORDS_FIRST: usize = 2 * RECORDS_MIN;
 
 /// Time for which the import's second part is sized. A slow machine imports fewer records.
-const IMPORT_TIME: Duration = Duration::from_secs(60);
+const IMPORT_TIME: Duration = Duration::from_secs(5);
+
+/// Imported records per second for each operation per second of the load. Single calls cost about
+/// twice as much as imported records, so the load is under half of what the machine can serve.
+const IMPORTS_PER_OPERATION: f64 = 6.0;
+
+/// Fewest operations per second, which end the tour within about a minute.
+const RATE_MIN: u32 = 50;
+
+/// Most kills. Another one follows only if every write in flight was answered just before the kill.
+const KILLS_MAX: usize = 5;
 
 /// Timeout of a call. The tour checks results, so it waits longer than an application would.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,14 +66,16 @@ const POLL: Duration = Duration::from_millis(5);
 /// Interval between statistics lines.
 const STATS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs the tour on a bootstrapped cluster. `rate` is in operations per second.
+/// Runs the tour on a bootstrapped cluster. `rate` is in operations per second, and by default
+/// follows the speed of the machine.
 pub async fn run(
     cluster: &mut LocalCluster,
     screen: &Screen<'_>,
     output: &Output,
-    rate: u32,
+    rate: Option<u32>,
 ) -> Result<(), Failure> {
-    let (dataset, imported) = import(cluster, screen, output).await?;
+    let (dataset, imported, import_rate) = import(cluster, screen, output).await?;
+    let rate = rate.filter(|rate| *rate > 0).unwrap_or(load_rate(import_rate)).max(RATE_MIN);
     let mut results = TourResults { imported, ..TourResults::default() };
 
     screen.caption("Load: writers record every acknowledgement and read their own keys back");
@@ -73,22 +86,14 @@ pub async fn run(
     let acknowledged = monitor.until(BEFORE_KILL, |_| false).await;
     screen.event(&format!("{} writes acknowledged", count(acknowledged)));
 
-    screen.caption("kill -9 the node that leads the busiest shard, with writes in flight");
-    let (victim, in_flight) = kill(cluster, &ledger, screen).await?;
-    results.in_flight_at_kill = in_flight;
-    let failover = watch_failover(&mut monitor, &ledger, screen).await;
-    results.shards_led = failover.led.len();
-    results.failover_first = failover.first_writes.values().min().copied();
-    let all_recovered = failover.first_writes.len() == failover.led.len();
-    results.failover_last = failover.first_writes.values().max().copied().filter(|_| all_recovered);
-
-    screen.caption("Restart the node and wait until it has caught up");
-    let restarted = Instant::now();
-    cluster.restart(&[victim]).await?;
-    cluster.wait_caught_up(victim, Instant::now() + PATIENCE).await?;
-    results.caught_up = restarted.elapsed();
-    let name = cluster.nodes()[victim].name();
-    screen.event(&format!("{name} is back, caught up after {}", duration(results.caught_up)));
+    let mut victim = kill_and_restart(cluster, &mut monitor, &mut results).await?;
+    for _ in 1..KILLS_MAX {
+        if results.in_flight_at_kill > 0 || results.failover_last.is_none() {
+            break;
+        }
+        monitor.until(BEFORE_KILL, |_| false).await;
+        victim = kill_and_restart(cluster, &mut monitor, &mut results).await?;
+    }
 
     monitor.until_acknowledged(WRITES_TARGET).await;
     mention_starvation(cluster, screen).await;
@@ -113,13 +118,39 @@ pub async fn run(
     }
 }
 
+/// Kills a leader, awaits the failover and restarts the node. Returns the node's index.
+async fn kill_and_restart(
+    cluster: &mut LocalCluster,
+    monitor: &mut LoadMonitor<'_>,
+    results: &mut TourResults,
+) -> Result<usize, Failure> {
+    let (ledger, screen) = (monitor.load.ledger(), monitor.screen);
+    screen.caption("kill -9 the node that leads the busiest shard, with writes in flight");
+    let (victim, in_flight) = kill(cluster, ledger, screen).await?;
+    results.in_flight_at_kill = in_flight;
+    let failover = watch_failover(monitor, ledger, screen).await;
+    results.shards_led = failover.led.len();
+    results.failover_first = failover.first_writes.values().min().copied();
+    let all_recovered = failover.first_writes.len() == failover.led.len();
+    results.failover_last = failover.first_writes.values().max().copied().filter(|_| all_recovered);
+
+    screen.caption("Restart the node and wait until it has caught up");
+    let restarted = Instant::now();
+    cluster.restart(&[victim]).await?;
+    cluster.wait_caught_up(victim, Instant::now() + PATIENCE).await?;
+    results.caught_up = restarted.elapsed();
+    let name = cluster.nodes()[victim].name();
+    screen.event(&format!("{name} is back, caught up after {}", duration(results.caught_up)));
+    Ok(victim)
+}
+
 /// Imports the data through one node, and reads it back through another. Returns the part that was
-/// imported, and its comparison.
+/// imported, its comparison, and the records per second.
 async fn import(
     cluster: &LocalCluster,
     screen: &Screen<'_>,
     output: &Output,
-) -> Result<(Dataset, Comparison), Failure> {
+) -> Result<(Dataset, Comparison, f64), Failure> {
     let dataset = Dataset::find(cluster.dir()).await?;
     screen.caption("Import a real data set, one record per package");
     let writer = client(&cluster.nodes()[..1])?;
@@ -141,6 +172,7 @@ async fn import(
     import_all(&options(RECORDS_FIRST), &keyspace, output).await?;
     let records = records_in_all(started.elapsed());
     let imported = import_all(&options(records), &keyspace, output).await?;
+    let rate = imported.records as f64 / started.elapsed().as_secs_f64();
     screen.event(&format!(
         "{} from {} imported through {} in {}",
         count_of(imported.records, "record"),
@@ -160,7 +192,12 @@ async fn import(
         duration(started.elapsed()),
         if comparison.mismatch_count == 0 { "yes" } else { "NO" }
     ));
-    Ok((dataset, comparison))
+    Ok((dataset, comparison, rate))
+}
+
+/// Returns a load that leaves most of the machine idle, so that latencies are not those of a queue.
+fn load_rate(import_rate: f64) -> u32 {
+    ((import_rate / IMPORTS_PER_OPERATION) as u32).min(LOAD_DEFAULT)
 }
 
 /// Returns how many records to import in all, if the first part took this long.
@@ -233,8 +270,9 @@ async fn kill(
                 ledger.watch_failover(node, led.clone(), killed);
                 cluster.reap(at).await;
                 let text = format!(
-                    "killed n{node}: it led {} shards, {in_flight} writes to them were in flight",
-                    led.len()
+                    "killed n{node}, the leader of {}, with {} in flight",
+                    count_of(led.len() as u64, "shard"),
+                    count_of(in_flight as u64, "write")
                 );
                 screen.event(&text);
                 return Ok((at, in_flight));
@@ -325,7 +363,12 @@ mod tests {
 
     #[test]
     fn a_slow_machine_imports_fewer_records_but_enough() {
-        let records = [0, 5, 30, 120].map(|seconds| records_in_all(Duration::from_secs(seconds)));
+        let records = [0, 500, 2_500, 10_000].map(|ms| records_in_all(Duration::from_millis(ms)));
         assert_eq!(records, [RECORDS_MAX, RECORDS_MAX, 6_000, 3_000]);
+    }
+
+    #[test]
+    fn a_slow_machine_gets_less_load() {
+        assert_eq!([600.0, 1_500.0, 20_000.0].map(load_rate), [100, 250, LOAD_DEFAULT]);
     }
 }

@@ -8,7 +8,7 @@ use super::dataset::{Comparison, RECORDS_MIN};
 use super::load::Verified;
 
 /// Minimum number of acknowledged writes for a meaningful tour.
-pub const WRITES_MIN: u64 = 10_000;
+pub const WRITES_MIN: u64 = 2_500;
 
 /// Measurements of a tour.
 #[derive(Clone, Debug, Default)]
@@ -92,10 +92,13 @@ impl TourResults {
             format!("writes of unknown outcome       {unknown}, {unknown_applied} of them applied"),
             format!("writes in flight at the kill    {}", self.in_flight_at_kill),
             format!(
-                "failover time                   {} to the first write, {} on all {} shards",
+                "failover time                   {} to the first write, {} on {}",
                 seconds(self.failover_first),
                 seconds(self.failover_last),
-                self.shards_led
+                match self.shards_led {
+                    1 => "its only shard".to_owned(),
+                    led => format!("all {led} shards"),
+                }
             ),
             format!("caught up after the restart     {}", duration(self.caught_up)),
         ];
@@ -118,7 +121,7 @@ mod tests {
     fn good() -> TourResults {
         TourResults {
             imported: Comparison { equal: 1_000, ..Comparison::default() },
-            verified: Verified { acknowledged: 10_000, keys: 10, ..Verified::default() },
+            verified: Verified { acknowledged: WRITES_MIN, keys: 10, ..Verified::default() },
             in_flight_at_kill: 1,
             failover_first: Some(Duration::from_millis(610)),
             failover_last: Some(Duration::from_millis(900)),
@@ -142,7 +145,7 @@ mod tests {
             ("were lost", |results| results.imported_after.mismatch_count = 1),
             ("read back", |results| results.imported.mismatch_count = 1),
             ("only 999 records", |results| results.imported.equal = 999),
-            ("only 9999 acknowledged", |results| results.verified.acknowledged = 9_999),
+            ("only 2499 acknowledged", |results| results.verified.acknowledged = 2_499),
             ("in flight", |results| results.in_flight_at_kill = 0),
             ("did not recover", |results| results.failover_last = None),
             ("were lost", |results| results.lost_under_load = u64::from(u32::MAX)),
