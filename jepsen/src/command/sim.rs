@@ -110,13 +110,18 @@ fn init_logging(filter: Option<&str>) {
     });
 }
 
+/// Returns whether a run is a negative control, of which one failure shows all that is needed.
+fn is_control(params: &RunParams) -> bool {
+    params.mutant.is_some() || params.lying_disks
+}
+
 /// Prepares a sweep, which runs each seed in its own process.
 fn sweep_of(sim: &Sim) -> Result<Sweep, String> {
     let program =
         std::env::current_exe().map_err(|error| format!("current executable: {error}"))?;
     let (from, seeds) = (sim.from, sim.seeds);
     let jobs = sim.jobs.unwrap_or_else(cores);
-    let (until_failure, params) = (false, sim.params.clone());
+    let (until_failure, params) = (is_control(&sim.params), sim.params.clone());
     Ok(Sweep { program, from, seeds, jobs, until_failure, params })
 }
 
@@ -156,7 +161,7 @@ fn many_seeds(sim: &Sim) -> Result<bool, String> {
     println!("{}", summary.failpoints());
     println!("{}", summary.text());
     let failed = summary.reports.values().find(|report| !report.violations.is_empty());
-    let is_control = sim.params.mutant.is_some() || sim.params.lying_disks;
+    let is_control = is_control(&sim.params);
     // These runs have a fixed size.
     let is_composed = sim.params.disaster == Some(Disaster::Composed);
     let RunParams { regions, claims, scaling, .. } = sim.params;

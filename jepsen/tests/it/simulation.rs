@@ -34,6 +34,14 @@ fn many_seeds_pass() {
     }
 }
 
+#[test]
+fn transactions_are_strictly_serializable_despite_faults() {
+    for (seed, workload) in [("1", "--transactions=append"), ("2", "--transactions=transfer")] {
+        let output = sim(&["--seed", seed, "--seconds", "10", "--nodes", "3", workload]);
+        assert!(output.status.success(), "{}", text(&output));
+    }
+}
+
 /// Without faults that break something, clients see little or nothing of these mutants. The seed
 /// needs only transfers and duplicates in its mix.
 #[test]
@@ -80,10 +88,11 @@ fn old_response_does_not_confirm_a_deposed_leader() {
 
 #[test]
 fn disks_that_lie_about_syncs_are_found() {
-    let output = sim(&["--seeds", "12", "--nodes", "3", "--lying-disks"]);
+    let output = sim(&["--seeds", "12", "--nodes", "3", "--lying-disks", "--jobs", "1"]);
     let text = text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("again: coracle-jepsen sim --seed"), "no replay command:\n{text}");
+    assert_eq!(text.matches("again: ").count(), 1, "it went on after a failure:\n{text}");
 }
 
 /// Runs one small seed with a disaster, and asserts its exit code and a part of its output.
