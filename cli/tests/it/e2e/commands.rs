@@ -108,7 +108,7 @@ async fn admin_commands_inspect_and_change_the_cluster() {
     assert!(nodes.iter().all(|node| node["state"] == "active"), "{nodes:?}");
     let shards = json(&bench.expect(&["shard", "ls", "-o", "json"], 0).await.0);
     let shards = shards["items"].as_array().unwrap();
-    assert_eq!(shards.len(), 17, "16 and the meta group");
+    assert_eq!(shards.len(), 4, "3 and the meta group");
     let leader = shards[1]["leader"].as_u64().unwrap();
     let (id, to) = (shards[1]["id"].to_string(), format!("n{}", leader % 3 + 1));
     bench.expect(&["shard", "transfer-leader", &id, "--to", &to], 0).await;
@@ -187,7 +187,7 @@ async fn export_does_not_suggest_a_rerun_that_cannot_succeed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_and_export_round_trip() {
-    // On a busy machine, three unoptimized nodes lose their leaders under an import.
+    // On a busy machine, three nodes lose their leaders under an import.
     let bench = Testbed::start(1).await;
     let dir = bench.home.path();
     let path = |name: &str| dir.join(name).display().to_string();

@@ -24,7 +24,7 @@ struct Demo {
 
 impl Demo {
     fn start(home: &Path) -> Demo {
-        // More load can saturate three unoptimized nodes beside other tests, and `status` says so.
+        // More load can saturate three nodes beside other tests, and `status` says so.
         let mut command = Command::from(coracle(home, &["demo", "--nodes", "3", "--load", "40"]));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().unwrap();

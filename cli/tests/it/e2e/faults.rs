@@ -9,7 +9,7 @@ use coracle_cli_commands::demo::ledger::{Failover, Ledger};
 use coracle_cli_commands::demo::load::{Load, verify};
 use coracle_cli_commands::demo::tour::busiest;
 
-use super::{Testbed, until};
+use super::{MANY_SHARDS, Testbed, until};
 
 /// Failover timeout. Far above the target because the test machine may be busy; a separate command
 /// measures the actual time.
@@ -32,7 +32,7 @@ async fn isolated_leader_fails_over() {
 }
 
 async fn check_failover(fault: Fault) {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Testbed::start_with_shards(3, MANY_SHARDS).await;
     let ledger = Arc::new(Ledger::new("fault"));
     let keyspace = bench.cluster.client().keyspace("default");
     let load = Load::start(vec![keyspace; 16], ledger.clone(), 400);

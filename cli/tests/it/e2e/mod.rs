@@ -43,11 +43,19 @@ use coracle_cli_commands::demo::ledger::Ledger;
 use coracle_cli_commands::demo::load::{Load, verify};
 use coracle_cli_commands::demo::ports::{self, Ports};
 use coracle_client::Client;
+use coracle_server_base::net::QUIET_PORTS;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::offline::{coracle, text};
 
-/// Allows one cluster at a time. Concurrent clusters would compete for CPU and time out.
+/// Shards of most clusters: the default for three nodes with two cores.
+const FEW_SHARDS: u32 = 3;
+
+/// Shards of the clusters that move, reshape or fail over, so that each node has several.
+const MANY_SHARDS: u32 = 16;
+
+/// Allows one cluster at a time, as `.config/nextest.toml` does where each test is a process.
+/// Concurrent clusters would compete for CPU and time out.
 static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A test's cluster, with the lock that excludes other tests.
@@ -60,15 +68,23 @@ struct Testbed {
 impl Testbed {
     /// Starts and bootstraps a cluster.
     async fn start(nodes: usize) -> Testbed {
-        let mut bench = Testbed::prepare(nodes, &[]).await;
+        Testbed::start_with_shards(nodes, FEW_SHARDS).await
+    }
+
+    async fn start_with_shards(nodes: usize, shards: u32) -> Testbed {
+        let mut bench = Testbed::prepare_with_shards(nodes, shards, &[]).await;
         bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
         bench
     }
 
     /// Prepares a cluster without starting it.
     async fn prepare(nodes: usize, settings: &[&str]) -> Testbed {
+        Testbed::prepare_with_shards(nodes, FEW_SHARDS, settings).await
+    }
+
+    async fn prepare_with_shards(nodes: usize, shards: u32, settings: &[&str]) -> Testbed {
         let alone = CLUSTER_LOCK.lock().await;
-        let cluster = LocalCluster::prepare(&plan(nodes, None, settings));
+        let cluster = LocalCluster::prepare(&ClusterSpec { shards, ..plan(nodes, None, settings) });
         let cluster = cluster.unwrap_or_else(|failure| panic!("{failure:?}"));
         Testbed { cluster, home: tempfile::tempdir().unwrap(), _alone: alone }
     }
@@ -136,18 +152,24 @@ pub(crate) fn free_ports() -> Ports {
 }
 
 /// Returns a separate port range per cluster, so that no other test takes a port that is chosen but
-/// not yet bound.
+/// not yet bound. The ranges lie below the ports from which other crates' tests choose.
 fn port_range() -> Range<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    const EACH: u16 = 200;
-    let first = 10_000 + NEXT.fetch_add(1, Ordering::Relaxed) * EACH;
-    first..first + EACH
+    const EACH: u16 = 50;
+    const RANGES: u16 = 40;
+    const RANGES_PER_PROCESS: u16 = 8;
+    // nextest numbers the processes that run at the same time.
+    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").map_or(0, |slot| slot.parse().unwrap());
+    let index = slot * RANGES_PER_PROCESS + NEXT.fetch_add(1, Ordering::Relaxed);
+    let end = QUIET_PORTS.start - index % RANGES * EACH;
+    end - EACH..end
 }
 
 fn plan(nodes: usize, data_dir: Option<&Path>, settings: &[&str]) -> ClusterSpec {
     ClusterSpec {
         program: env!("CARGO_BIN_EXE_coracle").into(),
         nodes,
+        shards: MANY_SHARDS,
         zones: vec!["a".to_owned(), "b".to_owned(), "c".to_owned()],
         data_dir: data_dir.map(Path::to_owned),
         in_memory: false,

@@ -12,10 +12,10 @@ use coracle_client::Client;
 use coracle_client::admin::Plan;
 use coracle_client::topology::{NodeId, Shard};
 
-use super::{Testbed, assert_no_loss, until};
+use super::{MANY_SHARDS, Testbed, assert_no_loss, until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const SHARDS: usize = 16;
+const SHARDS: usize = MANY_SHARDS as usize;
 
 /// Returns each shard's voter nodes, starting with the meta group.
 async fn voters(client: &Client) -> Vec<BTreeSet<u64>> {
@@ -55,7 +55,7 @@ impl Testbed {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voters_move_and_nodes_leave_without_a_loss() {
     // Zones a, b, c, a, b.
-    let mut bench = Testbed::start(5).await;
+    let mut bench = Testbed::start_with_shards(5, MANY_SHARDS).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     let ledger = Arc::new(Ledger::new("moves"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
@@ -117,7 +117,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_number_of_voters_changes_under_load() {
-    let bench = Testbed::start(5).await;
+    let bench = Testbed::start_with_shards(5, MANY_SHARDS).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     let ledger = Arc::new(Ledger::new("voters"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
@@ -139,7 +139,7 @@ async fn the_number_of_voters_changes_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_gets_replicas_automatically() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Testbed::start_with_shards(3, MANY_SHARDS).await;
     let ledger = Arc::new(Ledger::new("fills"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
     let client = Client::builder().seeds(seeds).connect_lazy().unwrap();

@@ -9,11 +9,11 @@ use coracle_cli_commands::demo::load::Load;
 use coracle_client::{Client, Consistency};
 use serde_json::Value;
 
-use super::{Testbed, assert_no_loss, until};
+use super::{MANY_SHARDS, Testbed, assert_no_loss, until};
 use crate::offline::text;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
-const SHARDS: usize = 16;
+const SHARDS: usize = MANY_SHARDS as usize;
 
 impl Testbed {
     async fn replicas(&self) -> Vec<Value> {
@@ -49,7 +49,7 @@ impl Testbed {
 async fn read_replica_changes_survive_a_controller_kill() {
     // Zones are a, b, c, a, b. In zone a, each shard has a voter on n1 or n4, leaving the other
     // free.
-    let mut bench = Testbed::start(5).await;
+    let mut bench = Testbed::start_with_shards(5, MANY_SHARDS).await;
     let before = bench.directories();
     let ledger = Arc::new(Ledger::new("replicas"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
@@ -141,7 +141,7 @@ fn learner_on(replicas: &[Value], node: u64) -> Option<(u64, u64)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_read_replica_is_replaced() {
-    let mut bench = Testbed::start(4).await;
+    let mut bench = Testbed::start_with_shards(4, MANY_SHARDS).await;
     // Each shard has three voters. n4, in zone a, gets learners for the shards with a voter on n1.
     let set = ["replica", "set", "--learners", "1", "--zone", "a", "--wait", "--timeout", "50s"];
     bench.expect(&set, 0).await;

@@ -12,7 +12,7 @@ use coracle_client::admin::{OperationKind, OperationState};
 use coracle_client::{Client, ShardId};
 use futures_util::StreamExt;
 
-use super::{Testbed, assert_no_loss, until};
+use super::{MANY_SHARDS, Testbed, assert_no_loss, until};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: usize = 400;
@@ -61,7 +61,7 @@ async fn leftovers(bench: &mut Testbed, client: &Client) -> (usize, usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_and_merges_survive_a_controller_kill() {
-    let mut bench = Testbed::start(3).await;
+    let mut bench = Testbed::start_with_shards(3, MANY_SHARDS).await;
     bench.expect(&["rebalance", "auto", "off"], 0).await;
     let ledger = Arc::new(Ledger::new("splits"));
     let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();

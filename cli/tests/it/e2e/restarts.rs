@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::python::{clean, example_dir, python};
-use super::{Testbed, assert_no_loss};
+use super::{MANY_SHARDS, Testbed, assert_no_loss};
 use crate::offline::text;
 
 /// Delay before the load balancer sees a change in readiness.
@@ -81,7 +81,7 @@ async fn is_ready(http: SocketAddr) -> bool {
 async fn restarts_and_old_connections_fail_no_call() {
     let python = python();
     let settings = ["node.stop_delay=1500ms", "limits.connection_age=500ms"];
-    let mut bench = Testbed::prepare(3, &settings).await;
+    let mut bench = Testbed::prepare_with_shards(3, MANY_SHARDS, &settings).await;
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     let ports = (0..3).map(|at| bench.cluster.process(at).spec().ports);
     let balancer = Balancer::start(ports.map(|ports| (ports.client, ports.http)).collect()).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_client::topology::{NodeId, Shard};
 use coracle_server_base::net::http_get;
 
-use super::{Testbed, until};
+use super::{MANY_SHARDS, Testbed, until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -25,7 +25,7 @@ impl Testbed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
-    let mut bench = Testbed::prepare(5, &[]).await;
+    let mut bench = Testbed::prepare_with_shards(5, MANY_SHARDS, &[]).await;
     (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     bench.expect(&["rebalance", "auto", "off"], 0).await;
@@ -71,7 +71,7 @@ async fn without_a_meta_quorum_the_size_is_withheld_and_requests_go_on() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_removal_loses_no_write_once_the_nodes_return() {
-    let mut bench = Testbed::prepare(5, &[]).await;
+    let mut bench = Testbed::prepare_with_shards(5, MANY_SHARDS, &[]).await;
     (0..5).for_each(|at| bench.cluster.set(at, &format!("node.slot={at}")));
     bench.cluster.start(|_, _| {}).await.unwrap_or_else(|failure| panic!("{failure:?}"));
     assert!(bench.scale_signal(0, 503).await.starts_with("no size is set"));
