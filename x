@@ -105,6 +105,8 @@ use_profile() {
   [[ $profile =~ ^(dev|sim|experiment|release)$ ]] ||
     die "CORACLE_PROFILE is \"$profile\": set it to dev, sim, experiment or release"
   fetch
+  unset RUSTC_WORKSPACE_WRAPPER
+  [[ $profile != dev ]] || export RUSTC_WORKSPACE_WRAPPER=$CARGO_TARGET_DIR/source/.cargo/unoptimized-tests
   if [[ $profile == dev && $(uname -m) == x86_64 ]] && library=$(deploy/tool librocksdb.so); then
     dir=$(dirname "$library")
     unset ROCKSDB_STATIC
@@ -170,8 +172,17 @@ build_previous() {
 
 # --- tests -------------------------------------------------------------------------------------
 
-# The end-to-end tests of `./x test`. `./x test more` runs the others.
-first_e2e=(e2e::{contract,faults,lock,demo,kill_all}::)
+# The first tier, as a filter of nextest: the integration tests, but only the main ones on simulated
+# and real clusters.
+first_tier='kind(test)
+  & (not package(coracle-jepsen) | test(/^simulation::(many_seeds_pass|transactions_)/))
+  & (not test(/^e2e::/) | test(/^e2e::(contract|faults|lock|demo|kill_all)::/))'
+
+# The second tier is every other test, except the long simulations.
+second_tier="not ($first_tier) & not (package(coracle-jepsen) & test(::long::))"
+
+# The tests that use real time, and so mostly wait.
+waiting='package(coracle-cli) | package(coracle-server) | package(coracle-benches)'
 
 # The sizes of the first two tiers. `./x test long` and plain `cargo test` use the tests' own.
 use_small_sizes() {
@@ -223,37 +234,30 @@ test_crate() {
   cargo test --locked --profile "$profile" --no-fail-fast -p "$(package_in "$1")" -p coracle-features "${@:2}"
 }
 
-# The first tier has two lanes. These tests use real time, and so mostly wait.
-test_waiting() {
-  suite end-to-end test_crate cli --test it -- "${first_e2e[@]}"
-  suite cli test_crate cli -- --skip e2e::
-  suite server test_crate server
-  suite benches test_crate benches
+# test_matching FILTER ARGUMENT…: runs the tests in `targets` that match a filter of nextest.
+test_matching() {
+  "$nextest" nextest run --manifest-path "$CARGO_TARGET_DIR/source/Cargo.toml" --locked --cargo-quiet \
+    --workspace "${targets[@]}" --filterset "$@"
 }
 
-# Tests the other crates. Of `jepsen`, whose simulations are slow in this build, it runs only seeds.
-test_computing() {
-  local manifest folder
-  suite seeds test_crate jepsen --test it -- many_seeds_pass
-  for manifest in */Cargo.toml */*/Cargo.toml; do
-    folder=${manifest%/*}
-    case $folder in
-      cli | server | benches | jepsen) ;;
-      # These have no Rust tests, or are not in the workspace.
-      cli/features | client/python | client/node | jepsen/porcupine | */source) ;;
-      *) suite "$folder" test_crate "$folder" ;;
-    esac
-  done
+# Their number does not follow the cores: they share the ports of `port_range` in cli/tests.
+test_waiting() { test_matching "($1) & ($waiting)" --test-threads 3; }
+
+# Each tier has two lanes.
+first_computing() { suite "crates and seeds" test_matching "($first_tier) & not ($waiting)"; }
+
+first_waiting() { suite "real time" test_waiting "$first_tier"; }
+
+second_computing() {
+  suite "units and simulations" test_matching "($second_tier) & not ($waiting)"
+  suite "examples in docs" cargo test --locked --quiet --no-fail-fast --workspace --doc
 }
 
-# The second tier has two lanes too.
-test_processes() {
-  suite end-to-end test_crate cli --test it -- e2e:: "${first_e2e[@]/#/--skip=}"
+second_waiting() {
+  suite "real time" test_waiting "$second_tier"
   test_clients
   suite console check_console test
 }
-
-test_simulations() { suite jepsen test_crate jepsen -- --skip many_seeds_pass --skip ::long::; }
 
 # beside COMPUTING WAITING: runs two functions at once. The first has a lower priority, because real
 # clusters have deadlines, and its output comes last.
@@ -335,7 +339,7 @@ verify_scripts() {
   client/node/node_modules/.bin/eslint -c client/node/eslint.config.js client/frameworks benches/clients
   client/go/check lint
   shellcheck x .ci/run client/develop client/go/check cli/console/check \
-    deploy/tool storage/build-rocksdb
+    deploy/tool storage/build-rocksdb .cargo/unoptimized-tests
   check_console lint
 }
 
@@ -354,23 +358,26 @@ case "$command" in
     build --bin coracle
     # Without a terminal the tour runs unattended and ends with a verdict and an exit code.
     if [[ ! -t 0 || ! -t 1 ]] && [[ $# -eq 0 ]]; then set -- --script tour; fi
-    # This build serves a few hundred operations a second on two cores. The tour saturates it.
-    [[ "$*" == *--load* ]] || set -- "$@" --load 100
-    say "the demo's build is not optimized; docs/performance.md has the real rates and latencies"
+    # This build serves some hundred calls a second on two cores. The tour chooses its own load.
+    [[ "$*" =~ --load|--script ]] || set -- "$@" --load 100
+    say "this build keeps its assertions and is only partly optimized; docs/performance.md has the real rates"
     exec "$out/coracle" demo "$@"
     ;;
   test)
     if [[ $* == long ]]; then use_profile sim; else use_profile dev && use_small_sizes; fi
     case "$*" in
       '')
+        nextest=$(deploy/tool cargo-nextest) targets=(--test it)
         report_suites
-        build_suites --lib --bins --tests --examples
-        beside test_computing test_waiting
+        build_suites "${targets[@]}"
+        beside first_computing first_waiting
+        say "./x test more runs the other tests of CI"
         ;;
       more)
+        nextest=$(deploy/tool cargo-nextest) targets=(--tests)
         report_suites
         build_suites --lib --bins --tests --examples
-        beside test_simulations test_processes
+        beside second_computing second_waiting
         ;;
       long)
         report_suites
@@ -470,8 +477,8 @@ case "$command" in
   *)
     cat <<'HELP'
 ./x demo      run five local nodes; without a terminal, run the unattended tour
-./x test      run the tests of the crates, some simulation seeds, and the main end-to-end tests
-./x test more           run the other end-to-end tests and simulations, and test the clients and the page
+./x test      run the integration tests, some simulation seeds, and the main end-to-end tests
+./x test more           run the unit tests and the other simulations and end-to-end tests; test the clients and the page
 ./x test long           run more seeds, crashes and kills, on the RocksDB that we ship
 ./x test CRATE [NAME]   run the tests of one crate, such as raft or planner
 ./x test console        test the console, also in a browser
