@@ -171,16 +171,17 @@ impl Host {
     }
 
     /// Returns whether another leader may have shorter round trips. Slow disks of the followers, or
-    /// a delay between them, would delay it as well. If this node's timers are late, its processor
-    /// explains the delay, and `slow_watch` finds out whether the others are faster.
+    /// a delay between them, would delay it as well.
     async fn is_own_delay(&self, group: &Group) -> bool {
-        if self.context.delay.lock().has_late_timers() || group.reaches_quorum_quickly().await {
+        if group.reaches_quorum_quickly().await {
             return false;
         }
         let Some([from, to]) = followers(group).first_chunk::<2>().copied() else { return true };
         let test = LinkTest { from, to, bytes: 0, within: self.context.timing.heartbeat };
         for _ in 0..DELAY_TESTS {
-            if self.context.transport.test_link(test).await == Some(false) {
+            // A missing result suggests a slow link, unless this node is starved too.
+            let result = self.context.transport.test_link(test).await;
+            if !result.unwrap_or_else(|| !self.context.delay.lock().has_late_timers()) {
                 return false;
             }
         }

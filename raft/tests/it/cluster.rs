@@ -60,8 +60,8 @@ pub(crate) struct TestNet {
     pub(crate) slow_uplinks: Mutex<BTreeSet<NodeId>>,
     /// Number of tests of a link between such nodes.
     pub(crate) link_tests: AtomicUsize,
-    /// Whether links pass only every second test, as between starved nodes.
-    pub(crate) erratic_links: AtomicBool,
+    /// If not empty, the results that tests of links get in turn.
+    pub(crate) link_results: Mutex<Vec<Option<bool>>>,
     /// Delay of every response to an append.
     pub(crate) append_delay: Mutex<Option<Duration>>,
     /// Whether heartbeats get that delay too, as from followers with slow syncs.
@@ -114,9 +114,10 @@ impl Transport for TestTransport {
     }
 
     fn test_link(&self, test: LinkTest) -> futures_util::future::BoxFuture<'static, Option<bool>> {
-        if self.net.erratic_links.load(Ordering::SeqCst) {
-            let passes = self.net.link_tests.fetch_add(1, Ordering::SeqCst).is_multiple_of(2);
-            return Box::pin(std::future::ready(Some(passes)));
+        let mut results = self.net.link_results.lock();
+        if let Some(result) = results.first().copied() {
+            results.rotate_left(1);
+            return Box::pin(std::future::ready(result));
         }
         let is_slow = self.net.slow_uplinks.lock().contains(&test.from);
         self.net.link_tests.fetch_add(usize::from(is_slow), Ordering::SeqCst);

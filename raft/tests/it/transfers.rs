@@ -158,7 +158,7 @@ async fn leader_whose_followers_sync_slowly_stays() {
 #[tokio::test(start_paused = true)]
 async fn leader_whose_followers_are_quick_only_by_chance_stays() {
     let cluster = TestCluster::new().await;
-    cluster.net.erratic_links.store(true, Ordering::SeqCst);
+    *cluster.net.link_results.lock() = vec![Some(true), Some(false)];
     expect_no_resignation_despite_delays(cluster).await;
 }
 
@@ -166,6 +166,7 @@ async fn leader_whose_followers_are_quick_only_by_chance_stays() {
 #[tokio::test(start_paused = true)]
 async fn leader_among_starved_nodes_stays() {
     let cluster = TestCluster::new().await;
+    *cluster.net.link_results.lock() = vec![None];
     let starve = async {
         loop {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
