@@ -18,6 +18,10 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// Header that disables forwarding. Set by callers that track leaders themselves, and by tests.
 pub const NO_FORWARD: &str = "coracle-no-forward";
 
+/// Header with which a scan's client promises to resume only after the last page that reached it.
+/// A scan that soon ends then keeps no history.
+const READS_TO_END: &str = "coracle-reads-to-end";
+
 /// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
@@ -40,6 +44,8 @@ pub struct RequestContext {
     pub origin: Origin,
     /// Whether the request may be forwarded to the shard's leader.
     pub may_forward: bool,
+    /// Whether the request has the header `coracle-reads-to-end`.
+    pub reads_to_end: bool,
     /// Features required of every node on the request's path; see [`features`].
     pub required_features: u64,
     /// The id that the request's keyspace must have, because a grant on it admitted the request; 0
@@ -79,11 +85,12 @@ impl RequestContext {
         };
         features::check(required_features)?;
         let may_forward = metadata.get(NO_FORWARD).is_none();
+        let reads_to_end = metadata.contains_key(READS_TO_END);
         let id_secret = metadata.get(ID_SECRET).map(|text| IdSecret::of(text.as_bytes()));
         let ctx = RequestContext::client(timeout);
         let trace = metadata.get(trace_context::HEADER);
         let trace = trace.and_then(|text| TraceContext::parse(text.to_str().ok()?));
-        Ok(RequestContext { may_forward, required_features, id_secret, trace, ..ctx })
+        Ok(RequestContext { may_forward, reads_to_end, required_features, id_secret, trace, ..ctx })
     }
 
     /// Builds the context of a client request. `None` selects the maximum timeout.
@@ -97,6 +104,7 @@ impl RequestContext {
             caller_deadline,
             origin: Origin::Client,
             may_forward: true,
+            reads_to_end: false,
             required_features: 0,
             keyspace_id: 0,
             id_secret: None,

@@ -9,8 +9,8 @@
 //! watches of a changed key. `reach` decides when they should move to another node.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
-//! [`subscriptions`] and for the watches that `holds` knows. [`queues`] counts tasks. Both read
-//! their keys through `walk`.
+//! [`subscriptions`], for scans, and for the watches that `holds` knows. [`queues`] counts tasks.
+//! Both read their keys through `walk`.
 
 mod fixer;
 mod holds;

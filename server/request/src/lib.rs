@@ -14,6 +14,7 @@
 //! Pipelined gets and puts for a shard that this node leads enter through `get_batch` and
 //! `put_batch` instead. On a follower, `forward_gets` sends plain gets to the leader.
 //! [`scan`], [`delete_range`] and [`import`] span shards, and send each part through the router.
+//! `scan_holds` keeps the versions of long scans readable.
 //! `commit` serves batches over several entities.
 //! `closed` explains how requests are kept out of a closed keyspace. [`feed`] streams changes.
 
@@ -24,6 +25,7 @@ pub mod request_ids;
 mod consistency;
 mod read;
 mod scan_page;
+mod scan_holds;
 mod delete_step;
 pub mod response;
 pub mod shard_request;

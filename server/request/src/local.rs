@@ -23,6 +23,7 @@ use super::context::RequestContext;
 use super::error::{self, ServeError};
 use super::growth::{Growth, growth_of};
 use super::router::Router;
+use super::scan_holds::{self, UNTIL_SCANS_END};
 use super::scan_page::{self, PageSpec};
 use super::shard_request::{ShardOp, ShardRequest};
 use super::target::leader_in;
@@ -238,6 +239,7 @@ impl Router {
                     deadline,
                 )
                 .await;
+                let page = page.map_err(|error| self.explain(group, Some(&spec), error));
                 let (page, at) = page.map_err(to_fault)?;
                 check_keyspace()?;
                 self.parts.loads.count(request.shard, PageSpec::load_keys(&page), 0);
@@ -247,6 +249,7 @@ impl Router {
             }
             ShardOp::Fix(spec) => {
                 let fixed = scan_page::fix_version(group, &spec, request.epoch, deadline).await;
+                let fixed = fixed.map_err(|error| self.explain(group, spec.page.as_ref(), error));
                 let (fixed, page, at) = fixed.map_err(to_fault)?;
                 check_keyspace()?;
                 let served = self.served(group, at, group.leads());
@@ -261,12 +264,47 @@ impl Router {
             }
             ShardOp::Pin { version, until_ms } => {
                 let pin = Pin { keyspace: request.keyspace.0, version, until_ms };
-                let until_ms = pin_version(group, pin, request.epoch, deadline).await;
+                let until_ms = self.pin_version(group, pin, request.epoch, deadline).await;
                 let until_ms = until_ms.map_err(to_fault)?;
                 let served = Some(self.served(group, Position::default(), true));
                 Ok(Answer::PinVersion(v1::PinVersionResponse { until_ms, served }))
             }
             _ => unreachable!("handled by the caller"),
+        }
+    }
+
+    /// Pins a version on the shard's leader, or keeps it for scans. Returns the expiry time.
+    async fn pin_version(
+        &self,
+        group: &Group,
+        pin: Pin,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Result<u64, ServeError> {
+        let descriptor = group.descriptor();
+        let matching = descriptor.as_ref().filter(|current| epoch == 0 || epoch == current.epoch);
+        if matching.is_none_or(|current| current.arc.is_none()) {
+            return Err(ServeError::StaleRoute(descriptor));
+        }
+        if pin.until_ms != UNTIL_SCANS_END {
+            return propose_pin(group, pin, deadline).await;
+        }
+        if !group.leads() {
+            return Err(GroupError::NotLeader { leader: None }.into());
+        }
+        self.scans.keep(group.shard(), pin.keyspace, pin.version);
+        Ok(self.now_ms() + scan_holds::KEEP.as_millis() as u64)
+    }
+
+    /// Says why a scan in progress has lost its version. Only the leader knows that.
+    fn explain(&self, group: &Group, page: Option<&PageSpec>, error: ServeError) -> ServeError {
+        let token = page.map(PageSpec::token).filter(|token| !token.last_key.is_empty());
+        match (error, token) {
+            (ServeError::VersionGone { oldest }, Some(token)) if group.leads() => {
+                self.scans.gone(group.shard(), token.version, oldest).into()
+            }
+            (ServeError::VersionGone { .. }, Some(_)) => GroupError::TooStale.into(),
+            (error, _) => error,
         }
     }
 
@@ -320,18 +358,8 @@ fn check_fence_is_current(map: &ShardMap, group: &Group, id: KeyspaceId) -> Resu
     }
 }
 
-/// Pins a version on the shard's leader. Returns the pin's expiry time.
-async fn pin_version(
-    group: &Group,
-    pin: Pin,
-    epoch: u64,
-    deadline: Instant,
-) -> Result<u64, ServeError> {
-    let descriptor = group.descriptor();
-    let matching = descriptor.as_ref().filter(|current| epoch == 0 || epoch == current.epoch);
-    if matching.is_none_or(|current| current.arc.is_none()) {
-        return Err(ServeError::StaleRoute(descriptor));
-    }
+/// Replicates a pin. Returns its expiry time.
+async fn propose_pin(group: &Group, pin: Pin, deadline: Instant) -> Result<u64, ServeError> {
     let pinned = tokio::time::timeout_at(deadline, group.pin(pin)).await;
     match pinned.unwrap_or(Err(GroupError::Expired)) {
         Ok(PinOutcome::Held { until_ms }) => Ok(until_ms),

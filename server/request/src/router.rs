@@ -37,6 +37,7 @@ use super::refresh_pacer::RefreshPacer;
 use super::request_ids::{IssuedId, RequestIds};
 use super::response::{self, payload_bytes};
 use super::retry::{RetryAction, RetryState};
+use super::scan_holds::ScanHolds;
 use super::shard_request::{self, NewerOwner, ShardRequest, is_write, name_of};
 use super::target::{
     self, AttemptHistory, RouteTarget, choose_target, leader_in, leads, reads_locally,
@@ -123,6 +124,7 @@ pub struct Router {
     pub(super) writes: WriteTracker,
     pub(super) pacer: RefreshPacer,
     pub(super) transactions: Transactions,
+    pub(super) scans: ScanHolds,
     pub(super) forwarded_gets: parking_lot::Mutex<ForwardedGets>,
     /// Set if the node exports spans.
     pub(super) tracer: OnceLock<Arc<Tracer>>,
@@ -183,6 +185,9 @@ impl Router {
         })?;
         let write = is_write(&operation);
         let response = self.execute(operation, ctx).await?;
+        if let (Answer::Scan(page), Origin::Client) = (&response, ctx.origin) {
+            self.scans.record_page(page);
+        }
         // Return an applied write's response even over budget: it is the caller's only proof.
         match permit.charge(payload_bytes(&response)) {
             Err(fault) if !write => Err(fault),
@@ -571,6 +576,7 @@ impl Router {
             writes,
             pacer,
             transactions: Transactions::new(router.clone()),
+            scans: ScanHolds::default(),
             forwarded_gets: parking_lot::Mutex::default(),
             tracer: OnceLock::new(),
             activity,

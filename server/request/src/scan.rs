@@ -22,14 +22,13 @@
 //! outlives a page, so a scan retains no file or log. After [`IDLE_MAX`] without a read the scan
 //! ends, and its token resumes it.
 //!
-//! **Long scans** over several shards pin their version (see `pin`) for at most ten minutes. After
-//! that, or on a single shard, a scan fails with `VERSION_GONE` once the GC threshold passes its
-//! version.
+//! **Long scans** keep their version while their readers ask for pages, on one stream or with
+//! tokens. `stream` records that progress, and `renewal` passes it on to the shards.
 
 mod lanes;
 mod merge;
+pub(crate) mod renewal;
 mod stream;
-mod pin;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,8 +50,7 @@ use super::scan_page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
 use super::shard_request::open_keyspace;
 use lanes::{Lanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
 
-pub use pin::pins;
-pub use stream::{IDLE_MAX, Pins, PinsFactory, RELEASE_AFTER, ScanStream, open};
+pub use stream::{IDLE_MAX, RELEASE_AFTER, ScanStream, open};
 
 /// Time after which a page ends, provided that every empty lane was read at least once. Far above
 /// the cost of a normal page, and well below a client's failover timeout, so any gap can be
@@ -66,7 +64,7 @@ const REOPEN_TIME: Duration = Duration::from_secs(1);
 const REOPEN_BACKOFF_MIN: Duration = Duration::from_millis(10);
 const REOPEN_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
-/// A scan in progress. It holds no iterator or pin, so dropping it is free.
+/// A scan in progress. It holds no iterator, so dropping it is free.
 pub struct Scan {
     router: Arc<Router>,
     request: v1::ScanRequest,
@@ -233,11 +231,6 @@ impl Scan {
         self.version.subscribe()
     }
 
-    /// Returns whether the version is pinned if the scan takes long. Single-shard scans never pin.
-    fn pinnable(&self) -> bool {
-        matches!(self.scope, ScanScope::AllShards(_))
-    }
-
     async fn admitted_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
         let bytes = self.page_bytes as u64;
         let _permit = self.router.admission().admit_part(bytes, ctx.origin)?;
@@ -265,6 +258,7 @@ impl Scan {
         }
         let page = fetch_page(&self.router, request, ctx).await?;
         self.token = token_of(&page)?;
+        self.version.send_replace(Some(self.token.version));
         Ok(page)
     }
 

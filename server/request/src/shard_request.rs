@@ -289,7 +289,7 @@ fn pin_version(
     origin: Origin,
 ) -> Result<ShardRequest, Fault> {
     if origin == Origin::Client {
-        let message = "clients cannot pin versions: a long scan's version is pinned automatically";
+        let message = "clients cannot pin versions: a long scan keeps its version by itself";
         return Err(Fault::new(Reason::NotAllowed, message));
     }
     let route = request.route.unwrap_or_default();

@@ -147,7 +147,7 @@ impl KvService for Kv {
         let begin = async {
             let guard = self.guard(&request, Operation::Scan).await?;
             let scan = Scan::begin(self.router.clone(), request.into_inner(), guard.ctx).await?;
-            Ok((scan::open(scan, &self.exec, Some(scan::pins())), guard))
+            Ok((scan::open(scan, &self.exec), guard))
         };
         stream_of(begin.await, timer)
     }

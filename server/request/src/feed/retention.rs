@@ -10,6 +10,7 @@
 //!
 //! The holds that watches need (see `holds`) are added to each round's, and raised in between.
 //! Those of continuous backups (see `backups`) are added at a cursor that the controller names.
+//! Those of scans (see `scan_holds`) are added at once, and raised only in a round.
 
 mod backups;
 
@@ -29,7 +30,7 @@ use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::Hold;
 use coracle_raft::group::Group;
-use futures_util::future::{BoxFuture, join, join_all};
+use futures_util::future::{BoxFuture, join_all, join3};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -40,6 +41,9 @@ use super::peers::FeedPeers;
 use super::subscriptions::{self, NAME_BYTES_MAX, Subscriptions, held_id, keyspace_of};
 use super::walk;
 use crate::fix_version::FAN_OUT_MAX;
+use crate::growth::Growth;
+use crate::scan::renewal;
+use crate::scan_holds::{Space, is_for_scans};
 pub use backups::AskBackupCursor;
 use backups::Need;
 
@@ -85,7 +89,7 @@ struct Report {
     error: String,
 }
 
-/// A node's part in holding history for subscriptions, watches and backups.
+/// A node's part in holding history for subscriptions, watches, backups and scans.
 pub struct Retention {
     peers: Arc<FeedPeers>,
     is_short_of_space: IsShortOfSpace,
@@ -144,7 +148,7 @@ impl Retention {
         unheld.into_iter().filter(|(shard, _)| self.leads(*shard)).map(|(_, why)| why).collect()
     }
 
-    /// Runs a round every ten seconds, and keeps the holds of watches current, until `stop`.
+    /// Runs a round every ten seconds, and renews the holds of watches and scans, until `stop`.
     pub fn run(self: Arc<Self>, stop: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(self.run_unboxed(stop))
     }
@@ -164,20 +168,26 @@ impl Retention {
         let watches = async {
             loop {
                 // A new watch is protected at once, an old one needs no more than the interval.
-                let _ = timeout(WATCH_INTERVAL, self.peers.leader.holds.wake.notified()).await;
+                tokio::select! {
+                    biased;
+                    () = self.peers.leader.holds.wake.notified() => {}
+                    () = self.peers.router().scans.needs_older.notified() => {}
+                    () = sleep(WATCH_INTERVAL) => {}
+                }
                 self.hold_for_watches().await;
             }
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            _ = join(rounds, watches) => {}
+            _ = join3(rounds, watches, renewal::run(self.peers.router())) => {}
         }
     }
 
-    /// Updates the holds that watches need on the shards that this node serves. It reads no
-    /// cursors, so it also works while another shard is down.
+    /// Updates the holds that watches and scans need on the shards that this node serves. It reads
+    /// no cursors, so it also works while another shard is down.
     pub async fn hold_for_watches(&self) {
+        self.peers.router().scans.expire();
         if self.peers.check_enabled().is_err() {
             return;
         }
@@ -331,18 +341,18 @@ impl Retention {
             report.error.clone_from(&fault.message);
             report.failed_rounds
         };
-        if failed_rounds < FAILED_ROUNDS_MIN {
-            return;
-        }
         let mut updates = Vec::new();
         for group in groups {
-            updates.push(timeout(STEP_TIMEOUT, self.hold_all(map, group)));
+            if failed_rounds >= FAILED_ROUNDS_MIN || (self.is_short_of_space)(group.shard()) {
+                updates.push(timeout(STEP_TIMEOUT, self.hold_all(map, group)));
+            }
         }
         join_all(updates).await;
     }
 
-    /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription, unless
-    /// the shard is short of space. The next round that succeeds replaces these holds.
+    /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription. The
+    /// next round that succeeds replaces these holds. A shard that is short of space instead gives
+    /// up history that scans hold.
     async fn hold_all(&self, map: &ShardMap, group: &Group) {
         if !self.has_current_holds(group).await {
             return;
@@ -350,7 +360,12 @@ impl Retention {
         let stop = |keyspace: u32| Hold { keyspace, version: 0, keep_ms: KEEP_MS_MAX };
         let (mut holds, read_at) = group.holds_with_read_at();
         holds.retain(|hold| !hold.is_for_watches() && *hold != stop(hold.keyspace));
-        if !(self.is_short_of_space)(group.shard()) {
+        if (self.is_short_of_space)(group.shard()) {
+            let now = self.peers.router().newest_version();
+            for hold in holds.iter_mut().filter(|hold| is_for_scans(hold)) {
+                hold.version = raised(hold.version, group.threshold(hold.keyspace), now);
+            }
+        } else {
             for id in map.keyspaces().map(|keyspace| keyspace.id.0) {
                 let may_have_one = watchable_history_ms(map, id) >= Some(SUBSCRIBED_HISTORY_MIN_MS);
                 if may_have_one && holds.iter().all(|hold| hold.keyspace != id) {
@@ -389,8 +404,8 @@ impl Retention {
             || group.read(Instant::now() + STEP_TIMEOUT, |_| ()).await.is_ok()
     }
 
-    /// Sets a shard's holds to those of subscriptions and, if it has space, those of watches.
-    async fn replicate(&self, group: &Group, mut holds: Vec<Hold>, read_at: u64) {
+    /// Sets a shard's holds to those of subscriptions and scans and, if it has space, of watches.
+    async fn replicate(&self, group: &Group, holds: Vec<Hold>, read_at: u64) {
         let (router, shard, held) = (self.peers.router(), group.shard(), group.holds());
         let Ok(map) = router.current_map() else { return };
         let history_ms = |keyspace: u32| {
@@ -398,6 +413,13 @@ impl Retention {
             watchable_history_ms(&map, keyspace).filter(|_| !is_deleted)
         };
         let watches = &self.peers.leader.holds;
+        if watches.inherits(shard, router.now_ms()) {
+            router.scans.inherit(shard, &held);
+        }
+        let mut holds = router.scans.add_to(holds, shard, || self.space(shard), router.now_ms());
+        holds.retain(|hold| {
+            !is_for_scans(hold) || group.settings_revision(hold.keyspace) != REVISION_DELETED
+        });
         let all = watches.add_to(holds.clone(), (shard, &held), history_ms, router.now_ms());
         if all != holds && !(self.is_short_of_space)(shard) {
             holds = all;
@@ -409,6 +431,14 @@ impl Retention {
         }
         if let Err(error) = group.set_holds(read_at, holds).await {
             tracing::debug!(%shard, %error, "cannot update the holds of subscriptions and watches");
+        }
+    }
+
+    fn space(&self, shard: ShardId) -> Space {
+        match self.peers.router().parts.gate.check(shard, Growth::Adds) {
+            Err(fault) if fault.reason == Reason::DiskFull => Space::Full,
+            _ if (self.is_short_of_space)(shard) => Space::Short,
+            _ => Space::Enough,
         }
     }
 

@@ -1,49 +1,27 @@
 //! Runs a [`Scan`] as a task behind a client stream. The task builds pages on demand, drops
-//! prefetched data when the reader stalls, keeps the version pinned through [`Pins`], and ends the
-//! scan if the reader does not return. A stream that is not polled could do none of this.
+//! prefetched data when the reader stalls, records the reader's progress, and ends the scan
+//! if the reader does not return. A stream that is not polled could do none of this.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
-use coracle_proto::shard_map::Shard;
+use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1;
 use coracle_storage_env::Exec;
-use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Scan;
-use crate::context::RequestContext;
+use super::renewal::{CHECK_INTERVAL, is_old};
 use crate::router::Router;
 
 /// Idle time after which a scan drops prefetched data. Longer than any client round trip, so an
 /// active reader never waits for a reread.
 pub const RELEASE_AFTER: Duration = Duration::from_secs(1);
 /// Idle time after which a scan ends and frees its scarce slot. Far longer than a live reader
-/// pauses, and half of a pin's maximum lifetime, so a prompt resume still finds its version.
-pub const IDLE_MAX: Duration = Duration::from_secs(300);
-/// Interval for checking whether the version needs a pin; short relative to any retention.
-const PIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for pinning. A shard in an election is retried at the next check.
-const PIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The pins that one scan holds on its shards.
-pub trait Pins: Send {
-    /// Pins a keyspace's version on `shards` if that is due. Called repeatedly during the scan.
-    /// Returns `STALE_ROUTE` if the shards have changed.
-    fn pin_if_due<'a>(
-        &'a mut self,
-        router: &'a Arc<Router>,
-        shards: &'a [v1::Route],
-        keyspace: &'a str,
-        version: u64,
-        ctx: &'a RequestContext,
-    ) -> BoxFuture<'a, Result<(), Fault>>;
-}
-
-/// Factory for a scan's initial pin state.
-pub type PinsFactory = Arc<dyn Fn() -> Box<dyn Pins> + Send + Sync>;
+/// pauses, and as long as the shards keep its version.
+pub const IDLE_MAX: Duration = crate::scan_holds::KEEP;
 
 type PageResult = Result<Option<v1::ScanResponse>, Fault>;
 
@@ -55,13 +33,12 @@ pub struct ScanStream {
     finished: bool,
 }
 
-/// Starts a scan's task. Without `pins`, a scan that outlives its keyspace's retention fails with
-/// `VERSION_GONE`. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
-pub fn open(mut scan: Scan, exec: &Arc<dyn Exec>, pins: Option<PinsFactory>) -> ScanStream {
+/// Starts a scan's task. A scan idle for [`IDLE_MAX`] fails with `OVERLOADED` and can be resumed.
+pub fn open(mut scan: Scan, exec: &Arc<dyn Exec>) -> ScanStream {
     scan.exec = Some(exec.clone());
     let (requests, receiver) = mpsc::channel(1);
     let (error_sender, error) = oneshot::channel();
-    exec.spawn("scan", Box::pin(run(scan, ReaderChannels { receiver, error_sender }, pins)));
+    exec.spawn("scan", Box::pin(run(scan, ReaderChannels { receiver, error_sender })));
     ScanStream { requests, error, finished: false }
 }
 
@@ -95,21 +72,57 @@ struct ReaderChannels {
     error_sender: oneshot::Sender<Fault>,
 }
 
-async fn run(scan: Scan, reader: ReaderChannels, pins: Option<PinsFactory>) {
-    let Some(pins) = pins.filter(|_| scan.pinnable()) else {
-        return serve(scan, reader).await;
+/// Decides which of a stream's pages keep its version (see `scan_holds`).
+///
+/// Pages that were sent may never be read: a client can take the first, close the stream, and come
+/// back with its token. So only a scan of one page keeps nothing, or one whose client reads to the
+/// end and is done before the version is old.
+struct Progress {
+    router: Arc<Router>,
+    keyspace: KeyspaceId,
+    reads_to_end: bool,
+    /// Whether the scan has had a page, on this stream or another.
+    has_begun: bool,
+    /// The version to record if the stream ends before the scan.
+    unrecorded: Option<u64>,
+}
+
+impl Progress {
+    fn on_page(&mut self, page: &v1::ScanResponse) {
+        let has_several = std::mem::replace(&mut self.has_begun, true) || !page.done;
+        // No reader spends time on an empty page.
+        let may_wait = self.reads_to_end || page.entries.is_empty() || page.done;
+        self.unrecorded = None;
+        if has_several && (!may_wait || is_old(&self.router, self.keyspace, page.version)) {
+            self.router.scans.record(self.keyspace.0, page.version);
+        } else if !page.done {
+            self.unrecorded = Some(page.version);
+        }
+    }
+}
+
+async fn run(scan: Scan, reader: ReaderChannels) {
+    let (router, keyspace, version) = (scan.router.clone(), scan.token.keyspace, scan.version());
+    let mut progress = Progress {
+        router: router.clone(),
+        keyspace,
+        reads_to_end: scan.ctx.reads_to_end,
+        has_begun: !scan.request.resume_token.is_empty(),
+        unrecorded: None,
     };
-    let (router, keyspace) = (scan.router.clone(), scan.request.keyspace.clone());
-    let pinned = keep_pinned(router, keyspace, scan.version(), pins);
     tokio::select! {
-        () = serve(scan, reader) => {}
-        () = pinned => {}
+        () = serve(scan, reader, &mut progress) => {}
+        () = record_when_old(&router, keyspace, version) => {}
+    }
+    if let Some(version) = progress.unrecorded {
+        router.scans.record(keyspace.0, version);
     }
 }
 
 /// Builds pages on demand until the scan is done or the reader is gone. After two consecutive pages
 /// the reader probably continues, so the next is prefetched while the last is in transit.
-async fn serve(mut scan: Scan, ReaderChannels { mut receiver, mut error_sender }: ReaderChannels) {
+async fn serve(mut scan: Scan, reader: ReaderChannels, progress: &mut Progress) {
+    let ReaderChannels { mut receiver, mut error_sender } = reader;
     let mut consecutive = 0;
     loop {
         if consecutive > 1 {
@@ -141,6 +154,9 @@ async fn serve(mut scan: Scan, ReaderChannels { mut receiver, mut error_sender }
             page = scan.next_page() => page,
             () = reply.closed() => return,
         };
+        if let Ok(Some(page)) = &page {
+            progress.on_page(page);
+        }
         let finished = is_last(&page);
         // An undelivered page would leave a gap, so the scan ends in both cases.
         if reply.send(page).is_err() || finished {
@@ -160,29 +176,19 @@ fn idle_timeout() -> Fault {
     Fault::new(Reason::Overloaded, message)
 }
 
-/// Keeps the scan's version pinned on all shards once it is known. Never returns: if the version is
-/// gone, the next page reports that.
-async fn keep_pinned(
-    router: Arc<Router>,
-    keyspace: String,
+/// Records the version once it is old, for a scan whose reader has paused or whose first page is
+/// slow. Never returns.
+async fn record_when_old(
+    router: &Router,
+    keyspace: KeyspaceId,
     versions: watch::Receiver<Option<u64>>,
-    new_pins: PinsFactory,
 ) {
-    let mut pins = new_pins();
     loop {
-        tokio::time::sleep(PIN_CHECK_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
         let version = *versions.borrow();
-        let (Some(version), Ok(map)) = (version, router.current_map()) else { continue };
-        let route = |shard: &Shard| v1::Route { shard: shard.id.0, shard_epoch: shard.epoch.0 };
-        let shards: Vec<v1::Route> = map.shards().iter().map(route).collect();
-        let ctx = RequestContext::internal(PIN_TIMEOUT);
-        let Err(fault) = pins.pin_if_due(&router, &shards, &keyspace, version, &ctx).await else {
-            continue;
-        };
-        tracing::debug!(version, %fault, "a scan's version could not be pinned");
-        if fault.reason == Reason::StaleRoute {
-            router.refresh(ctx.deadline).await;
-            pins = new_pins();
+        if let Some(version) = version.filter(|version| is_old(router, keyspace, *version)) {
+            router.scans.record(keyspace.0, version);
+            return std::future::pending().await;
         }
     }
 }

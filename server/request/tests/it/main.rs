@@ -17,5 +17,6 @@ mod service_harness;
 mod service_locked_reads;
 mod service_router;
 mod service_scan;
+mod service_scan_holds;
 mod service_scan_readers;
 mod service_split;
