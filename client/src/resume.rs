@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::{trace_context, v1};
 use tokio::time::{Instant, sleep, timeout_at};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster_header::Era;
@@ -23,6 +24,9 @@ use crate::span::CallSpan;
 const TIMEOUT_DIVISOR: u32 = 4;
 /// Minimum attempt timeout: a server may search for keys for 250 ms before it ends a page.
 const ATTEMPT_MIN: Duration = Duration::from_millis(300);
+/// Header with which a scan promises to resume only after the last page that reached it. The shards
+/// then keep no history for one that soon ends.
+const READS_TO_END: &str = "coracle-reads-to-end";
 
 /// A request with a streamed response that a token can resume.
 pub(crate) trait Resumable: Clone + Send + Sync + 'static {
@@ -80,6 +84,8 @@ pub(crate) struct ResumingCall<R: Resumable> {
     /// An attempt that failed may have had an effect.
     pub(crate) outcome_unknown: bool,
     pub(crate) done: bool,
+    /// Whether to send [`READS_TO_END`].
+    pub(crate) reads_to_end: bool,
 }
 
 impl<R: Resumable> ResumingCall<R> {
@@ -95,6 +101,7 @@ impl<R: Resumable> ResumingCall<R> {
             streams_opened: 0,
             outcome_unknown: false,
             done: false,
+            reads_to_end: false,
         }
     }
 
@@ -220,6 +227,9 @@ impl<R: Resumable> ResumingCall<R> {
             if let Some(context) = span.and_then(|it| it.attempt(pipeline.connection().address())) {
                 let header = context.to_string().parse().expect("it is ASCII");
                 request.metadata_mut().insert(trace_context::HEADER, header);
+            }
+            if self.reads_to_end {
+                request.metadata_mut().insert(READS_TO_END, MetadataValue::from_static("1"));
             }
             let opening = R::open(request, pipeline.connection());
             let answer = match timeout_at(accept_by, opening).await {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::ops::{Range, RangeFrom, RangeFull, RangeTo};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,8 +23,10 @@ use crate::request::{CallContext, version_zero_error};
 use crate::resume::{AfterPart, Resumable, ResumingCall, StreamError};
 
 mod list;
+mod renewal;
 
 pub use list::Listing;
+use renewal::Renewal;
 
 /// A range of keys: `a..b`, `a..`, `..b` or `..`.
 pub trait KeyRange {
@@ -57,7 +59,8 @@ impl KeyRange for RangeFull {
 }
 
 /// Builder of a scan, which reads a range in key order at one version across all shards. A scan
-/// sees every write acknowledged before it began.
+/// sees every write acknowledged before it began. It keeps its version while its reader goes on,
+/// and through pauses of up to five minutes.
 #[must_use = "a scan begins when its stream is polled"]
 pub struct Scan {
     context: CallContext,
@@ -149,23 +152,29 @@ impl Scan {
 
     /// Returns a stream of single entries.
     pub fn stream(self) -> ScanStream {
-        ScanStream { pages: self.pages(), buffered: VecDeque::new() }
+        // Its reader sees no token with which to come back.
+        ScanStream { pages: self.open(true), buffered: VecDeque::new() }
     }
 
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
+        self.open(false)
+    }
+
+    fn open(self, reads_to_end: bool) -> Pages {
         let driver = self.context.driver.clone();
         let timeout = self.context.timeout.unwrap_or(driver.operation_timeout());
         let timeout = timeout.min(TIMEOUT_MAX);
         let cache = driver.cache.clone();
+        let renewal = Renewal::new(driver.clone(), &self.request);
         let pages = ResumingCall::new(driver, timeout, self.request);
         let mut pager = Pager { pages, checked: false, cache };
-        pager.pages.done = self.is_empty;
+        (pager.pages.done, pager.pages.reads_to_end) = (self.is_empty, reads_to_end);
         let pages = try_unfold(pager, |mut pager| async move {
             let page = pager.next_page().await?;
             Ok(page.map(|page| (page, pager)))
         });
-        Pages { pages: Box::pin(pages) }
+        Pages { pages: Box::pin(pages), renewal }
     }
 }
 
@@ -173,13 +182,21 @@ impl Scan {
 #[must_use = "a scan begins when its stream is polled"]
 pub struct Pages {
     pages: Pin<Box<dyn Stream<Item = Result<Page, Error>> + Send>>,
+    renewal: Renewal,
 }
 
 impl Stream for Pages {
     type Item = Result<Page, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.pages.as_mut().poll_next(context)
+        ready!(self.renewal.poll(context));
+        let next = self.pages.as_mut().poll_next(context);
+        self.renewal.follow(if let Poll::Ready(Some(Ok(page))) = &next {
+            Some(page)
+        } else {
+            None
+        });
+        next
     }
 }
 
@@ -194,6 +211,7 @@ impl Stream for ScanStream {
     type Item = Result<KeyValue, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        ready!(self.pages.renewal.poll(context));
         loop {
             if let Some(pair) = self.buffered.pop_front() {
                 return Poll::Ready(Some(Ok(pair)));

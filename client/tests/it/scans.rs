@@ -9,7 +9,7 @@ use coracle_client::{Client, ErrorKind, Version};
 use futures_util::TryStreamExt;
 use tokio::time::Instant;
 
-use crate::harness::{refuse, start};
+use crate::harness::{refuse, shape, start};
 
 async fn filled(count: u32) -> (FakeCluster, Client) {
     let cluster = start(3, 4);
@@ -239,4 +239,25 @@ async fn version_gone_follows_the_delivered_entries() {
     let error = stream.try_next().await.expect_err("the version is gone");
     assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::VersionGone, false));
     assert!(stream.try_next().await.expect("end of stream").is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reader_asks_for_pages_while_it_works_through_those_that_it_has() {
+    let cluster = shape(3, 4).page_entries(20).start();
+    let kv = cluster.client().await;
+    for key in expected(0..50) {
+        kv.put(key, "").await.expect("a put");
+    }
+    let scans = || cluster.take_requests().iter().filter(|it| it.method == "scan").count();
+    assert_eq!((keys(kv.scan(..).stream()).await, scans()), (expected(0..50), 1));
+    let mut stream = kv.scan(..).stream();
+    for (number, key) in expected(0..50).into_iter().enumerate() {
+        if number == 5 {
+            cluster.refuse(1, Refusal::new("VERSION_GONE"));
+        }
+        assert_eq!(stream.try_next().await.expect("an entry").expect("not the end").key, key);
+        // The last page needs no version.
+        assert_eq!(scans(), usize::from(number <= 40), "at entry {number}");
+        tokio::time::sleep(Duration::from_secs(40)).await;
+    }
 }
