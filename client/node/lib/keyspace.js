@@ -24,6 +24,12 @@ const { transact } = require("./transaction.js");
 /** @import { Transaction } from "./transaction.js" */
 
 /**
+ * Time after which a reader that is still within a page asks for a small one, and drops it. Shards
+ * keep a scan's version for five minutes after each page.
+ */
+const RENEW_AFTER_MS = 30_000;
+
+/**
  * The calls on one keyspace. A `Client` is the keyspace "default"; `keyspace()` returns others.
  *
  * Calls run concurrently, and take effect in order only if each is awaited before the next. They
@@ -214,7 +220,8 @@ class Keyspace {
    * @returns {AsyncGenerator<KeyValue, void, undefined>}
    */
   scan(options) {
-    return itemsOf(this.scanPages(options));
+    const again = { ...options, pageBytes: 1 };
+    return itemsOf(this.scanPages(options), (resume) => this.scanPages({ ...again, resume }));
   }
 
   /**
@@ -451,9 +458,25 @@ function rangeFields(kind, options) {
   return fields;
 }
 
-/** @param {AsyncIterable<Page>} pages */
-async function* itemsOf(pages) {
-  for await (const page of pages) yield* page.items;
+/**
+ * @param {AsyncIterable<Page>} pages
+ * @param {(resume: string) => AsyncIterator<Page>} pagesAfter
+ */
+async function* itemsOf(pages, pagesAfter) {
+  for await (const { items, resumeToken } of pages) {
+    let renewedAt = Date.now();
+    for (const item of items) {
+      if (resumeToken && Math.abs(Date.now() - renewedAt) >= RENEW_AFTER_MS) {
+        try {
+          await pagesAfter(resumeToken).next();
+        } catch {
+          // The next page reports an error that persists.
+        }
+        renewedAt = Date.now();
+      }
+      yield item;
+    }
+  }
 }
 
 /** @param {AsyncIterable<DeletedRange>} steps */

@@ -193,6 +193,18 @@ test("scans and deletes cover their range, and resume", async (t) => {
   assert.equal((await kv.deleteRange({ all: true })).deleted, 2);
 });
 
+test("a slow reader renews its scan within a page", async (t) => {
+  const { kv } = inMemory(t);
+  const keys = Array.from({ length: 40 }, (_, index) => `k/${10 + index}`);
+  await Promise.all(keys.map((key) => kv.put(key, "v".repeat(2_000))));
+  const [found, now] = [[], Date.now];
+  const scans = t.mock.method(kv, "scanPages");
+  t.mock.method(Date, "now", () => now() + Math.min(found.length, 3) * 40_000);
+  for await (const item of kv.scan({ pageBytes: 16_384 })) found.push(item.key);
+  assert.deepEqual(found, keys);
+  assert.equal(scans.mock.calls.filter((call) => call.arguments[0].resume).length, 3);
+});
+
 test("only a valid mark or a weaker consistency sends a read to the nearest replica", async (t) => {
   const { cluster, kv } = inMemory(t);
   const { mark } = await kv.put("a", "new");

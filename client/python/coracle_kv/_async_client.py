@@ -12,7 +12,7 @@ from ._base import (
     key_list,
     pipeline_calls,
 )
-from ._described import Async, run_async
+from ._described import Async, iterate_async, run_async
 from ._errors import CoracleError, note_earlier_steps
 from ._feed import Snapshot
 from ._locks import AsyncElection, AsyncLock, PendingLock
@@ -21,6 +21,7 @@ from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
+from ._scans import scan_items
 from ._shared import SharedCalls
 from ._transactions import AsyncTransaction, transact_async
 from ._types import UNSET, Consistency, Data, Duration, Unset
@@ -279,20 +280,9 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
             resume: The `resume_token` of a page from `scan_pages` with the same arguments.
             timeout: The timeout of each page.
         """
-        async for page in self.scan_pages(
-            start,
-            end,
-            prefix=prefix,
-            limit=limit,
-            reverse=reverse,
-            keys_only=keys_only,
-            at=at,
-            page_bytes=page_bytes,
-            resume=resume,
-            timeout=timeout,
-        ):
-            for item in page.items:
-                yield item
+        keys, options = (start, end, prefix), (limit, reverse, keys_only, at, page_bytes)
+        async for item in iterate_async(scan_items(self._calls, keys, options, resume, timeout)):
+            yield item
 
     async def scan_pages(
         self,

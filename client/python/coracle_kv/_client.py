@@ -12,7 +12,7 @@ from ._base import (
     key_list,
     pipeline_calls,
 )
-from ._described import Blocking, run
+from ._described import Blocking, iterate, run
 from ._errors import CoracleError, note_earlier_steps
 from ._feed import Snapshot
 from ._locks import Election, Lock, acquire
@@ -21,6 +21,7 @@ from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
 from ._results import BatchResult, DeletedRange, DeleteProgress, Page, Stats, Written
+from ._scans import scan_items
 from ._shared import SharedCalls
 from ._transactions import Transaction, transact
 from ._types import UNSET, Consistency, Data, Duration, Unset
@@ -271,19 +272,8 @@ class Client(BaseClient, SharedCalls[Blocking]):
             resume: The `resume_token` of a page from `scan_pages` with the same arguments.
             timeout: The timeout of each page.
         """
-        for page in self.scan_pages(
-            start,
-            end,
-            prefix=prefix,
-            limit=limit,
-            reverse=reverse,
-            keys_only=keys_only,
-            at=at,
-            page_bytes=page_bytes,
-            resume=resume,
-            timeout=timeout,
-        ):
-            yield from page.items
+        keys, options = (start, end, prefix), (limit, reverse, keys_only, at, page_bytes)
+        yield from iterate(scan_items(self._calls, keys, options, resume, timeout))
 
     def scan_pages(
         self,

@@ -1,7 +1,8 @@
 """Turns one description of a call into a blocking method and one for asyncio.
 
 A description is a generator. It yields each native call, and gets its answer back. That of a stream
-also yields lists of items. An error or a cancellation closes it, which runs its `finally`.
+also yields lists of items, and may catch a call's `CoracleError`. Any other error or a cancellation
+closes it, which runs its `finally`.
 """
 
 import contextlib
@@ -10,6 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from types import MethodType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVar, overload
 
+from ._errors import CoracleError
 from ._mailboxes import answer, wait
 from ._native import Call, Calls
 
@@ -72,8 +74,13 @@ def iterate(steps: Items[T]) -> Generator[T, None, None]:
             if isinstance(step, list):
                 yield from step
                 step = next(steps)
+                continue
+            try:
+                answered = wait(step)
+            except CoracleError as error:
+                step = steps.throw(error)
             else:
-                step = steps.send(wait(step))
+                step = steps.send(answered)
 
 
 async def iterate_async(steps: Items[T]) -> AsyncGenerator[T, None]:
@@ -85,8 +92,13 @@ async def iterate_async(steps: Items[T]) -> AsyncGenerator[T, None]:
                 for item in step:
                     yield item
                 step = next(steps)
+                continue
+            try:
+                answered = await answer(step)
+            except CoracleError as error:
+                step = steps.throw(error)
             else:
-                step = steps.send(await answer(step))
+                step = steps.send(answered)
 
 
 class _Method:

@@ -22,6 +22,7 @@ from ._described import (
 from ._errors import CoracleError, create_error
 from ._native import Call, Calls, Entry, Item
 from ._results import Change, DeadLetter, DeadTask, Gap, QueueInfo
+from ._scans import scan_items
 from ._types import Data, Duration
 
 T = TypeVar("T")
@@ -92,10 +93,7 @@ class Snapshot(Described[Mode]):
     ) -> Items[Item]:
         """Iterates over a range in key order. The arguments are those of `Client.scan`."""
         keys, options = (start, end, prefix), (limit, reverse, keys_only, self.version, None)
-        resume, is_last = None, False
-        while not is_last:
-            items, _, resume, is_last = yield self._calls.scan_page(keys, options, resume, timeout)
-            yield items
+        yield from scan_items(self._calls, keys, options, None, timeout)
 
 
 class _Work(Described[Mode]):

@@ -199,6 +199,20 @@ def test_scans_page_and_resume(kv):
     assert [item.key for item in [*first.items, *rest]] == keys[:30]
 
 
+def test_a_slow_reader_renews_its_scan_within_a_page(kv, coracle, monkeypatch):
+    keys = [f"a/{n:02}" for n in range(40)]
+    kv.pipeline(Put(key, bytes(4096)) for key in keys)
+
+    def requests():
+        before = coracle.counts().requests
+        assert [item.key for item in kv.scan(page_bytes=65536)] == keys
+        return coracle.counts().requests - before
+
+    plain = requests()
+    monkeypatch.setattr("coracle_kv._scans.RENEW_AFTER", 0)
+    assert requests() >= plain + 20
+
+
 def test_ranges_are_deleted_whole_in_steps_and_atomically(kv):
     orders = kv.keyspace("orders")
     orders.pipeline(Put(f"{entity}/{n}", "") for entity in "abcd" for n in range(5))

@@ -1,0 +1,33 @@
+"""Describes a scan by items, for both clients and for snapshots."""
+
+import contextlib
+import time
+
+from ._described import Items
+from ._errors import CoracleError
+from ._native import Calls, Item
+
+# Seconds after which a reader that is still within a page asks for a small one, and drops it.
+# Shards keep a scan's version for five minutes after each page.
+RENEW_AFTER = 30.0
+
+
+def scan_items(
+    calls: Calls,
+    keys: tuple[object, ...],
+    options: tuple[object, ...],
+    resume: object,
+    timeout: object,
+) -> Items[Item]:
+    """Yields the items of all pages. The last of the `options` is the size of a page."""
+    is_last = False
+    while not is_last:
+        items, _, resume, is_last = yield calls.scan_page(keys, options, resume, timeout)
+        due = time.monotonic() + RENEW_AFTER
+        for item in items:
+            if not is_last and time.monotonic() >= due:
+                # The next page reports an error that persists.
+                with contextlib.suppress(CoracleError):
+                    yield calls.scan_page(keys, (*options[:-1], 1), resume, timeout)
+                due = time.monotonic() + RENEW_AFTER
+            yield [item]
