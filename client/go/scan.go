@@ -6,7 +6,9 @@ import (
 	"context"
 	"encoding/base64"
 	"iter"
+	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -15,6 +17,10 @@ import (
 )
 
 const keyBytesMax = 4 << 10
+
+// scanRenewAfter is how often a reader asks for a page only to show that it goes on. Shards keep a
+// scan's version for five minutes after each page, and those already received can take longer.
+const scanRenewAfter = 30 * time.Second
 
 // Range is the keys from Start up to but without End that begin with Prefix. An empty field sets
 // no bound.
@@ -70,7 +76,7 @@ func Resume(token []byte) ReadOption { return func(r *reading) { r.resume = toke
 type Page struct {
 	Entries []*Entry
 	Version Version // At which the whole scan reads.
-	Token   []byte  // For [Resume]. It lasts as long as the keyspace's history.
+	Token   []byte  // For [Resume]. It lasts for five minutes, or the keyspace's history.
 	IsLast  bool
 }
 
@@ -79,6 +85,7 @@ func hasSwitched(began, now *routes) bool { return began.switches != now.switche
 // Scan yields the entries of a range in key order, at one version. It ends after an error.
 func (c *Client) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[*Entry, error] {
 	return func(yield func(*Entry, error) bool) {
+		renew := c.scanRenewer(ctx, keys, options)
 		for page, err := range c.Pages(ctx, keys, options...) {
 			if err != nil {
 				yield(nil, err)
@@ -87,6 +94,7 @@ func (c *Client) Scan(ctx context.Context, keys Range, options ...ReadOption) it
 				if !yield(entry, nil) {
 					return
 				}
+				renew(page)
 			}
 		}
 	}
@@ -114,6 +122,7 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 			return v1.NewKvServiceClient(conn).Scan(ctx, scan)
 		}
 		defer pages.close()
+		renew := c.scanRenewer(ctx, keys, options)
 		for isFirst := true; ; isFirst = false {
 			part, err := pages.next(ctx)
 			if err != nil {
@@ -130,6 +139,20 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 			if !yield(page, nil) || part.Done {
 				return
 			}
+			renew(page)
+		}
+	}
+}
+
+// scanRenewer returns a function that reads and drops the page after the given one, if that is due.
+// The scan itself reports an error that persists.
+func (c *Client) scanRenewer(ctx context.Context, keys Range, options []ReadOption) func(Page) {
+	renewed := time.Now()
+	return func(page Page) {
+		if !page.IsLast && time.Since(renewed) >= scanRenewAfter {
+			rest := c.Pages(ctx, keys, append(slices.Clip(options), Resume(page.Token))...)
+			rest(func(Page, error) bool { return false })
+			renewed = time.Now()
 		}
 	}
 }
