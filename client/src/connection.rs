@@ -49,10 +49,10 @@ const PROBE_DELAY_MAX: Duration = Duration::from_secs(2);
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Receive windows for scans. One scan buffers half of what a node may hold for it, and sixteen
-/// readers can stall before they block the others on the connection.
+/// Receive windows for scans. One scan buffers half of what a node may hold for it, and the
+/// connection has room for nearly all its streams, so that a reader that stalls blocks no other.
 const SCAN_STREAM_WINDOW: u32 = 2 << 20;
-const SCAN_CONNECTION_WINDOW: u32 = 32 << 20;
+const SCAN_CONNECTION_WINDOW: u32 = SCAN_STREAM_WINDOW * 1_000;
 
 /// Watches on one channel. A node accepts no more than `PIPELINE_IN_FLIGHT_MAX` streams on a
 /// connection, and some may still be closing. Further watches get another channel.

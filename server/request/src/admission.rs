@@ -16,12 +16,15 @@ use super::context::Origin;
 
 /// Retry delay sent with `OVERLOADED`: longer than most requests take, shorter than any timeout.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Maximum number of open scans per node, active or idle: each holds a task and a stream. Further
-/// scans get `OVERLOADED`.
-const SCANS_OPEN_MAX: usize = 256;
-/// Memory held by a scan whose reader has stalled: one page in the connection's buffer and the next
-/// one. All scans together may hold half of the byte budget, so a small budget allows fewer scans.
+/// Maximum number of active scans per node. Further scans get `OVERLOADED`.
+const SCANS_ACTIVE_MAX: usize = 256;
+/// Memory held by a scan whose reader has just stalled: one page in the connection's buffer and the
+/// next one. Active scans may hold half of the byte budget, so a small budget allows fewer.
 const STALLED_SCAN_BYTES: u64 = 2 * SCAN_PAGE_BYTES as u64;
+/// Open scans, active or paused, for each one that may be active. A paused one holds a task, a
+/// stream, and at most a page that the node drops if it needs the room. Further scans get
+/// `OVERLOADED`.
+const OPEN_PER_ACTIVE_SCAN: usize = 16;
 /// Lateness of timers from which requests give way: a heartbeat interval, and a fifth of the lease.
 /// A saturated node with enough processor time stays far below it.
 const DELAY_MAX: Duration = Duration::from_millis(100);
@@ -31,8 +34,8 @@ const REQUESTS_MIN: usize = 256;
 
 /// Counters and limits for the work in flight on a node.
 ///
-/// Invariant: `requests`, `bytes` and `scans` are the sums over all live permits, reservations and
-/// scan slots.
+/// Invariant: `requests`, `bytes`, `scans` and `scans_active` are the sums over all live permits,
+/// reservations and scan slots.
 pub struct Admission {
     requests_max: usize,
     /// Requests in flight from which the node refuses more because its timers run late. It has no
@@ -45,6 +48,7 @@ pub struct Admission {
     requests: AtomicUsize,
     bytes: AtomicU64,
     scans: AtomicUsize,
+    scans_active: AtomicUsize,
     shutdown: CancellationToken,
     starting: AtomicBool,
 }
@@ -59,10 +63,11 @@ impl Admission {
             requests_paced: AtomicUsize::new(requests_max),
             was_late: AtomicBool::new(false),
             bytes_max,
-            scans_max: affordable.clamp(1, SCANS_OPEN_MAX),
+            scans_max: affordable.clamp(1, SCANS_ACTIVE_MAX),
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
             scans: AtomicUsize::new(0),
+            scans_active: AtomicUsize::new(0),
             shutdown,
             starting: AtomicBool::new(false),
         })
@@ -138,11 +143,13 @@ impl Admission {
             let message = "this node has just started and has not caught up yet: try another node";
             return Err(Fault::new(Reason::TooStale, message));
         }
-        if self.scans.fetch_add(1, Ordering::AcqRel) >= self.scans_max {
-            self.scans.fetch_sub(1, Ordering::AcqRel);
-            return Err(overloaded(&format!("{} open scans", self.scans_max)));
+        let mut slot = ScanSlot { admission: self.clone(), is_active: false };
+        let open_max = self.scans_max * OPEN_PER_ACTIVE_SCAN;
+        if self.scans.fetch_add(1, Ordering::AcqRel) >= open_max {
+            return Err(overloaded(&format!("{open_max} open scans, including paused ones")));
         }
-        Ok(ScanSlot { admission: self.clone() })
+        slot.activate()?;
+        Ok(slot)
     }
 
     /// Accounts for bytes that are already allocated, even over the limit. New requests get
@@ -162,7 +169,7 @@ impl Admission {
         self.scans.load(Ordering::Acquire)
     }
 
-    /// Returns the limit on open scans.
+    /// Returns the limit on active scans.
     pub fn scans_max(&self) -> usize {
         self.scans_max
     }
@@ -230,10 +237,40 @@ impl Drop for Permit {
 /// Slot of one open scan, released on drop.
 pub struct ScanSlot {
     admission: Arc<Admission>,
+    is_active: bool,
+}
+
+impl ScanSlot {
+    /// Counts the scan as active, unless it is.
+    pub(crate) fn activate(&mut self) -> Result<(), Fault> {
+        let Admission { scans_active, scans_max, bytes_max, .. } = &*self.admission;
+        if self.is_active {
+            return Ok(());
+        }
+        // The node drops the pages of paused scans only after some seconds. Until then, further
+        // scans must leave room for other requests.
+        let has_many = self.admission.scans_open() > *scans_max;
+        if has_many && self.admission.in_flight().1 > bytes_max / 4 * 3 {
+            return Err(overloaded("open scans and limits.request_bytes_in_flight"));
+        }
+        let add = |active: usize| Some(active + 1).filter(|sum| sum <= scans_max);
+        let added = scans_active.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+        added.map_err(|_| overloaded(&format!("{scans_max} open scans that are being read")))?;
+        self.is_active = true;
+        Ok(())
+    }
+
+    /// Counts the scan as paused. It must hold no prefetched data.
+    pub(crate) fn pause(&mut self) {
+        if std::mem::take(&mut self.is_active) {
+            self.admission.scans_active.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
 }
 
 impl Drop for ScanSlot {
     fn drop(&mut self) {
+        self.pause();
         self.admission.scans.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -312,6 +349,25 @@ mod tests {
     }
 
     #[test]
+    fn paused_scans_have_a_higher_limit_and_leave_room_for_requests() {
+        let admission = Admission::new(9, 48 << 20, CancellationToken::new());
+        let paused = || {
+            let mut slot = admission.open_scan(Origin::Client).ok()?;
+            slot.pause();
+            Some(slot)
+        };
+        let mut slots: Vec<_> = std::iter::from_fn(paused).collect();
+        assert_eq!((slots.len(), admission.scans_open()), (192, 192));
+        let unread = admission.force_reserve(37 << 20);
+        assert!(slots[0].activate().is_err());
+        drop(unread);
+        assert_eq!(slots.iter_mut().filter_map(|slot| slot.activate().ok()).count(), 12);
+        drop(slots);
+        let _unread = admission.force_reserve(37 << 20);
+        assert_eq!(std::iter::from_fn(paused).collect::<Vec<_>>().len(), 12);
+    }
+
+    #[test]
     fn open_scans_are_bounded_by_number_and_by_the_byte_budget() {
         let open = |bytes_max| {
             let admission = Admission::new(9, bytes_max, CancellationToken::new());
@@ -325,7 +381,7 @@ mod tests {
             assert_eq!(admission.scans_open(), 0);
             opened
         };
-        assert_eq!(open(u64::MAX), SCANS_OPEN_MAX);
+        assert_eq!(open(u64::MAX), SCANS_ACTIVE_MAX);
         assert_eq!(open(64 << 20), 16);
         assert_eq!(open(0), 1);
     }

@@ -18,9 +18,9 @@
 //!
 //! **Slow readers.** A scan counts as a request in flight only while it builds a requested page, or
 //! prefetches one for a returning reader ([`Scan::prefetch`]). Prefetched data counts against the
-//! byte budget; an idle scan drops it ([`Scan::release`]) and rereads it later. No iterator or view
-//! outlives a page, so a scan retains no file or log. After [`IDLE_MAX`] without a read the scan
-//! ends, and its token resumes it.
+//! byte budget; an idle scan drops it ([`Scan::release`]), rereads it later, and meanwhile does not
+//! count as active. No iterator or view outlives a page, so a scan retains no file or log. After
+//! [`IDLE_MAX`] without a read the scan ends, and its token resumes it.
 //!
 //! **Long scans** keep their version while their readers ask for pages, on one stream or with
 //! tokens. `stream` records that progress, and `renewal` passes it on to the shards.
@@ -84,7 +84,7 @@ pub struct Scan {
     /// Whether the scan has prefetched since its last release, so that its reader likely continues.
     continues: bool,
     done: bool,
-    _slot: ScanSlot,
+    slot: ScanSlot,
 }
 
 enum ScanScope {
@@ -153,7 +153,7 @@ impl Scan {
             reservation,
             exec: None,
             continues: false,
-            _slot: slot,
+            slot,
         })
     }
 
@@ -232,6 +232,7 @@ impl Scan {
     }
 
     async fn admitted_page(&mut self, ctx: &RequestContext) -> Result<v1::ScanResponse, Fault> {
+        self.slot.activate()?;
         let bytes = self.page_bytes as u64;
         let _permit = self.router.admission().admit_part(bytes, ctx.origin)?;
         let page = match self.scope {

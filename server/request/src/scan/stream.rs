@@ -16,10 +16,10 @@ use super::Scan;
 use super::renewal::{CHECK_INTERVAL, is_old};
 use crate::router::Router;
 
-/// Idle time after which a scan drops prefetched data. Longer than any client round trip, so an
-/// active reader never waits for a reread.
+/// Idle time after which a scan drops prefetched data and counts as paused. Longer than any client
+/// round trip, so an active reader never waits for a reread.
 pub const RELEASE_AFTER: Duration = Duration::from_secs(1);
-/// Idle time after which a scan ends and frees its scarce slot. Far longer than a live reader
+/// Idle time after which a scan ends and frees its slot. Far longer than a live reader
 /// pauses, and as long as the shards keep its version.
 pub const IDLE_MAX: Duration = crate::scan_holds::KEEP;
 
@@ -140,6 +140,7 @@ async fn serve(mut scan: Scan, reader: ReaderChannels, progress: &mut Progress) 
             Ok(reply) => reply,
             Err(_) => {
                 scan.release();
+                scan.slot.pause();
                 consecutive = 0;
                 let Ok(reply) = timeout_at(since + IDLE_MAX, receiver.recv()).await else {
                     // The reader may be gone by now.

@@ -8,7 +8,7 @@ use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_server_request::context::RequestContext;
-use coracle_server_request::scan::{IDLE_MAX, Scan, ScanStream};
+use coracle_server_request::scan::{IDLE_MAX, RELEASE_AFTER, Scan, ScanStream};
 use coracle_storage_env::exec::{Exec, Job, Task, Wake, WorkerStep};
 use coracle_storage_env::testing::VirtualExec;
 
@@ -176,6 +176,23 @@ async fn open_scans_are_bounded_and_released_on_drop() {
     drop(readers);
     until(|| admission.scans_open() == 0).await;
     nodes.assert_drain_ends_scans(&exec).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_scans_keep_no_other_from_beginning_and_go_on_later() {
+    let (nodes, exec) = (Nodes::start().await, exec());
+    let all: Vec<_> = fill(&nodes.one, 100).await.into_keys().collect();
+    let mut paused = Vec::new();
+    for _ in 0..2 * nodes.one.router.admission().scans_max() {
+        let mut reader = open(&nodes.one, &exec, scan()).await.unwrap();
+        paused.push((reader.next().await.unwrap().unwrap(), reader));
+        tokio::time::sleep(RELEASE_AFTER / 10).await;
+    }
+    assert_eq!(keys(&pages(&nodes.one, scan()).await.unwrap()), all);
+    for (first, mut reader) in paused {
+        assert_eq!(keys(&[first, reader.next().await.unwrap().unwrap()]), all);
+    }
+    nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
