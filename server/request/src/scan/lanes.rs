@@ -28,7 +28,8 @@ use crate::scan_page::{PAGE_BYTES_MIN, entry_bytes, page_entries};
 
 /// Key and value bytes that a scan prefetches across all shards; up to 50 % more while pages
 /// overlap, background fetches included. Small entries take twice that in memory, and as much again
-/// in transit. With many shards, pages shrink down to [`PAGE_BYTES_MIN`].
+/// in transit. With many shards, pages shrink down to [`PAGE_BYTES_MIN`], so from 128 shards on
+/// a scan needs more.
 const PREFETCH_BYTES: usize = 2 << 20;
 /// Key limit up to which the first pages usually complete a scan. Such a scan refills only empty
 /// lanes; a longer one refills all low lanes together.
@@ -75,7 +76,7 @@ impl ShardCursor {
             only_shard: Some(v1::Route { shard: self.shard, shard_epoch: self.epoch }),
             resume_token: self.token.encode(),
             page_bytes,
-            page_entries: self.page_entries,
+            page_entries: lane_page_entries(self.page_entries, page_bytes),
             ..request.clone()
         }
     }
@@ -87,14 +88,10 @@ impl BackgroundFetch {
     fn start(
         exec: &dyn Exec,
         router: &Arc<Router>,
-        mut request: v1::ScanRequest,
+        request: v1::ScanRequest,
         ctx: RequestContext,
     ) -> Option<BackgroundFetch> {
-        // The entry limit keeps the reservation within twice the page size.
-        let page_bytes = request.page_bytes as usize;
-        let entries = page_entries(&request).min(page_bytes / ENTRY_OVERHEAD_BYTES);
-        request.page_entries = entries as u32;
-        let reserved = page_bytes + entries * ENTRY_OVERHEAD_BYTES;
+        let reserved = request.page_bytes as usize + page_entries(&request) * ENTRY_OVERHEAD_BYTES;
         let admission = router.admission();
         let (_, in_flight) = admission.in_flight();
         let in_flight_max = admission.scans_max() * BACKGROUND_BYTES_PER_SLOT;
@@ -279,10 +276,12 @@ fn first_page(
     lanes: usize,
     length: u64,
 ) -> v1::ScanRequest {
+    let expected = token.remaining.map_or(0, |remaining| expected_keys(remaining, length));
+    let page_bytes = lane_page_bytes(lanes);
     v1::ScanRequest {
         resume_token: token.encode(),
-        page_bytes: lane_page_bytes(lanes),
-        page_entries: token.remaining.map_or(0, |remaining| expected_keys(remaining, length)),
+        page_bytes,
+        page_entries: lane_page_entries(expected, page_bytes),
         ..request.clone()
     }
 }
@@ -290,6 +289,13 @@ fn first_page(
 /// Returns the page size per lane.
 fn lane_page_bytes(lanes: usize) -> u32 {
     (PREFETCH_BYTES / lanes).clamp(PAGE_BYTES_MIN, SCAN_PAGE_BYTES) as u32
+}
+
+/// Returns the entry limit that keeps a lane's page within twice its size in memory. `wanted` is 0
+/// for any number.
+fn lane_page_entries(wanted: u32, page_bytes: u32) -> u32 {
+    let affordable = page_bytes / ENTRY_OVERHEAD_BYTES as u32;
+    if wanted == 0 { affordable } else { wanted.min(affordable) }
 }
 
 /// Estimates a likely upper bound of how many of the next `remaining` keys fall in an arc, given
@@ -327,4 +333,22 @@ pub(super) fn out_of_order(_: OutOfOrder) -> Fault {
     let message =
         "two shards returned the same key, or one returned unordered keys or made no progress";
     Fault::new(Reason::Internal, message).with_outcome(Outcome::NotApplied)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_proto::shard_map::DEFAULT_KEYSPACE;
+
+    use super::*;
+
+    #[test]
+    fn first_pages_of_small_entries_take_4_mib_or_32_kib_for_each_shard() {
+        for (lanes, limit) in [(1, 0), (16, 0), (128, u64::MAX), (4_096, 0), (4_096, 1 << 40)] {
+            let request = v1::ScanRequest { limit, ..Default::default() };
+            let token = ScanToken::begin(&request, DEFAULT_KEYSPACE, 0);
+            let page = first_page(&token, &request, lanes, u64::MAX / lanes as u64);
+            let bytes = page.page_bytes as usize + page_entries(&page) * ENTRY_OVERHEAD_BYTES;
+            assert!(lanes * bytes <= (4 << 20).max(lanes << 15), "{lanes} lanes of {bytes} bytes");
+        }
+    }
 }
