@@ -17,6 +17,9 @@ use crate::prompt;
 
 use super::connection::{self, Connection, node_names};
 
+/// Longest time for which a scan or a subscription keeps a deleted value: a week and some seconds.
+const HELD_MAX: Duration = Duration::from_millis(7 * DAY_MS + 60_000);
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ErasedView {
@@ -83,7 +86,7 @@ pub async fn run(erase: Erase, global: &Global, output: &Output) -> Result<(), F
 
 /// Returns the time by which values that are deleted now have left the disks.
 fn gone_by_ms(now_ms: u64, forget_after: Duration, history: Duration) -> Option<u64> {
-    let wait_ms = forget_after.saturating_add(history).as_millis() as u64;
+    let wait_ms = forget_after.saturating_add(history.max(HELD_MAX)).as_millis() as u64;
     (!forget_after.is_zero()).then(|| now_ms.saturating_add(wait_ms))
 }
 
@@ -116,9 +119,9 @@ mod tests {
     fn the_named_day_is_never_too_early() {
         let days = |count: u64| Duration::from_millis(count * DAY_MS);
         let named = |now, forget, history| gone_by_ms(now, days(forget), days(history)).map(day);
-        assert_eq!(named(0, 30, 1).unwrap(), "1970-02-01 (UTC)");
-        assert_eq!(named(1, 30, 1).unwrap(), "1970-02-02 (UTC)");
-        assert_eq!(named(0, 1, 7).unwrap(), "1970-01-09 (UTC)");
+        assert_eq!(named(0, 30, 8).unwrap(), "1970-02-08 (UTC)");
+        assert_eq!(named(1, 30, 8).unwrap(), "1970-02-09 (UTC)");
+        assert_eq!(named(0, 1, 1).unwrap(), "1970-01-10 (UTC)", "a scan may last a week");
         assert_eq!(named(0, 0, 7), None);
     }
 }
