@@ -86,7 +86,7 @@ func hasSwitched(began, now *routes) bool { return began.switches != now.switche
 func (c *Client) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[*Entry, error] {
 	return func(yield func(*Entry, error) bool) {
 		renew := c.scanRenewer(ctx, keys, options)
-		for page, err := range c.Pages(ctx, keys, options...) {
+		for page, err := range c.pages(ctx, keys, options, true) {
 			if err != nil {
 				yield(nil, err)
 			}
@@ -102,6 +102,12 @@ func (c *Client) Scan(ctx context.Context, keys Range, options ...ReadOption) it
 
 // Pages is like [Client.Scan], but yields whole pages.
 func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Page, error] {
+	return c.pages(ctx, keys, options, false)
+}
+
+// pages yields a scan's pages. A caller that readsToEnd does not come back with their tokens, so
+// the shards keep no history for a scan that soon ends.
+func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, readsToEnd bool) iter.Seq2[Page, error] {
 	return func(yield func(Page, error) bool) {
 		r := readingOf(options)
 		if r.err != nil {
@@ -118,6 +124,9 @@ func (c *Client) Pages(ctx context.Context, keys Range, options ...ReadOption) i
 		pages.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.ScanResponse], error) {
 			if r.needs() != 0 {
 				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-needs", "1")
+			}
+			if readsToEnd {
+				ctx = metadata.AppendToOutgoingContext(ctx, "coracle-reads-to-end", "1")
 			}
 			return v1.NewKvServiceClient(conn).Scan(ctx, scan)
 		}

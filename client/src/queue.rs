@@ -266,7 +266,7 @@ impl Queue {
 /// Counts the tasks of the queues whose keys have this prefix.
 async fn count(client: &Client, prefix: String) -> Result<Vec<QueueInfo>, Error> {
     let keyspace = store::open(client, QUEUES);
-    let mut pages = keyspace.scan(..).prefix(prefix).keys_only().pages();
+    let mut pages = keyspace.scan(..).prefix(prefix).keys_only().pages_to_end();
     let mut queues: BTreeMap<String, QueueInfo> = BTreeMap::new();
     while let Some(page) = pages.try_next().await? {
         let now_ms = store::time_ms(page.version).max(keyspace.server_time_ms().unwrap_or(0));

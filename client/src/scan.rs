@@ -153,12 +153,18 @@ impl Scan {
     /// Returns a stream of single entries.
     pub fn stream(self) -> ScanStream {
         // Its reader sees no token with which to come back.
-        ScanStream { pages: self.open(true), buffered: VecDeque::new() }
+        ScanStream { pages: self.pages_to_end(), buffered: VecDeque::new() }
     }
 
     /// Returns a stream of pages, each within [`Scan::page_bytes`] (1 MiB) or a single entry.
     pub fn pages(self) -> Pages {
         self.open(false)
+    }
+
+    /// Like [`Scan::pages`], for a reader that does not come back with a page's token. The shards
+    /// then keep no history for a scan that soon ends.
+    pub fn pages_to_end(self) -> Pages {
+        self.open(true)
     }
 
     fn open(self, reads_to_end: bool) -> Pages {

@@ -335,7 +335,7 @@ pub async fn scan(scan: Scan, global: &Global, output: &Output) -> Result<(), Fa
         let listing = call.list(usize::try_from(limit).unwrap_or(usize::MAX), Some(cursor)).await;
         return rows.page(listing.map_err(|error| Failure::call("scan", &error))?);
     }
-    let mut pages = call.pages();
+    let mut pages = call.pages_to_end();
     rows.begin()?;
     while let Some(page) = pages.try_next().await.map_err(|error| Failure::call("scan", &error))? {
         for pair in page.entries {

@@ -61,7 +61,7 @@ pub(crate) fn explain(error: Error, noun: &str) -> Error {
 
 /// Returns all entries of a scan, and the version at which it read.
 pub(crate) async fn read_all(scan: Scan) -> Result<(Vec<KeyValue>, Version), Error> {
-    let (mut pages, mut entries, mut version) = (scan.pages(), Vec::new(), Version(0));
+    let (mut pages, mut entries, mut version) = (scan.pages_to_end(), Vec::new(), Version(0));
     while let Some(page) = pages.try_next().await? {
         entries.extend(page.entries);
         version = page.version;
