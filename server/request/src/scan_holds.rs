@@ -5,10 +5,11 @@
 //! 2. The node names each keyspace's oldest recorded version to the leaders of all shards
 //!    (`scan/renewal.rs`). That costs no log entry, and the same for any number of scans.
 //! 3. A leader holds the oldest version that was named within [`KEEP`] (`feed/retention.rs`). Only
-//!    a change of that hold is an entry, and it rises at most once in a round.
+//!    a change of that hold is an entry, it rises at most once in a round, and its end moves
+//!    once a minute.
 //!
 //! A new leader, also that of a split's child, finds the hold in the replicated state, and keeps it
-//! as if its version had just been named. A shard that is short of space limits the hold's age.
+//! until the minute that its [`Mark`] names. A shard that is short of space limits the hold's age.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -28,8 +29,8 @@ use tokio::time::Instant;
 pub(crate) const KEEP: Duration = Duration::from_secs(300);
 /// Time for which a node names a version after a page: several renewals, since some may fail.
 const NAMED_FOR: Duration = Duration::from_secs(60);
-/// The `keep_ms` of a hold that a scan needs, and so the longest life of a scan: a week. No
-/// subscription, backup or watch has this value, and all of theirs are lower.
+/// The lowest `keep_ms` of a hold that a scan needs, and so the longest life of a scan: a week. All
+/// those of subscriptions, backups and watches are lower.
 const SCAN_KEEP_MS: u64 = Hold::WATCH_KEEP_MS + 1;
 /// Age up to which a shard that is short of space keeps a scan's version, unless it is full.
 const SHORT_OF_SPACE_MS: u64 = 600_000;
@@ -37,6 +38,38 @@ const SHORT_OF_SPACE_MS: u64 = 600_000;
 const RAISE_STEP_MS: u64 = 10_000;
 /// The `until_ms` with which a `PinVersionRequest` names a scan's version, and asks for no pin.
 pub(crate) const UNTIL_SCANS_END: u64 = 0;
+
+const MINUTE_MS: u64 = 60_000;
+/// Minutes after which the ends in marks repeat. A mark thus lengthens a hold by 20 s at most.
+const MARK_MINUTES: u64 = 10_000;
+
+/// What a hold for scans tells later leaders. It is the excess of `keep_ms` over [`SCAN_KEEP_MS`],
+/// because a hold has no other room that earlier releases replicate.
+#[derive(Clone, Copy)]
+struct Mark {
+    /// The minute at which no scan needs the hold any more, modulo [`MARK_MINUTES`].
+    end_minute: u64,
+    /// Whether a subscription or a backup may need the hold too.
+    is_shared: bool,
+}
+
+impl Mark {
+    fn of(hold: &Hold) -> Option<Mark> {
+        let excess = hold.keep_ms.checked_sub(SCAN_KEEP_MS)?;
+        Some(Mark { end_minute: excess / 2, is_shared: excess % 2 == 1 })
+    }
+
+    fn keep_ms(self) -> u64 {
+        SCAN_KEEP_MS + self.end_minute % MARK_MINUTES * 2 + u64::from(self.is_shared)
+    }
+
+    /// Returns the time until the end, or `None` if that has passed.
+    fn left(self, now_ms: u64) -> Option<Duration> {
+        let cycle_ms = MARK_MINUTES * MINUTE_MS;
+        let left_ms = (self.end_minute * MINUTE_MS + cycle_ms - now_ms % cycle_ms) % cycle_ms;
+        Some(Duration::from_millis(left_ms)).filter(|left| *left <= 2 * KEEP)
+    }
+}
 
 /// The disk space of a shard's voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +103,8 @@ pub(crate) struct ScanHolds {
 struct Needs(BTreeMap<u32, VecDeque<(u64, Instant)>>);
 
 impl Needs {
-    /// Keeps a version until `until` or a second longer. No earlier call had a later time. Returns
-    /// whether it is older than all others.
+    /// Keeps a version until `until` or a second longer, and at least as long as all others.
+    /// Returns whether it is older than those.
     fn add(&mut self, keyspace: u32, version: u64, until: Instant) -> bool {
         let list = self.0.entry(keyspace).or_default();
         let is_oldest = list.front().is_none_or(|(oldest, _)| version < *oldest);
@@ -93,6 +126,14 @@ impl Needs {
 
     fn oldest(&self) -> BTreeMap<u32, u64> {
         self.0.iter().map(|(keyspace, list)| (*keyspace, list[0].0)).collect()
+    }
+
+    /// Returns each keyspace's oldest version, and the time after which it needs none.
+    fn spans(&self) -> Vec<(u32, u64, Instant)> {
+        self.0
+            .iter()
+            .map(|(keyspace, list)| (*keyspace, list[0].0, list[list.len() - 1].1))
+            .collect()
     }
 }
 
@@ -124,16 +165,22 @@ impl ScanHolds {
 impl ScanHolds {
     /// Keeps a version for [`KEEP`]. One that is gone counts too, since it stands for later ones.
     pub(crate) fn keep(&self, shard: ShardId, keyspace: u32, version: u64) {
+        self.keep_for(shard, keyspace, version, KEEP);
+    }
+
+    fn keep_for(&self, shard: ShardId, keyspace: u32, version: u64, time: Duration) {
         let mut named = self.named.lock();
-        if named.entry(shard).or_default().add(keyspace, version, Instant::now() + KEEP) {
+        if named.entry(shard).or_default().add(keyspace, version, Instant::now() + time) {
             self.needs_older.notify_one();
         }
     }
 
-    /// Keeps what the previous leader held for scans.
-    pub(crate) fn inherit(&self, shard: ShardId, held: &[Hold]) {
-        for hold in held.iter().filter(|hold| is_for_scans(hold)) {
-            self.keep(shard, hold.keyspace, hold.version);
+    /// Keeps what the previous leader held for scans, for the time that it had left.
+    pub(crate) fn inherit(&self, shard: ShardId, held: &[Hold], now_ms: u64) {
+        for hold in held {
+            if let Some(left) = Mark::of(hold).and_then(|mark| mark.left(now_ms)) {
+                self.keep_for(shard, hold.keyspace, hold.version, left);
+            }
         }
     }
 
@@ -155,7 +202,7 @@ impl ScanHolds {
         space: impl FnOnce() -> Space,
         now_ms: u64,
     ) -> Vec<Hold> {
-        let Some(oldest) = self.named.lock().get(&shard).map(Needs::oldest) else { return holds };
+        let Some(spans) = self.named.lock().get(&shard).map(Needs::spans) else { return holds };
         let from_ms = match space() {
             Space::Enough => 0,
             Space::Short => now_ms.saturating_sub(SHORT_OF_SPACE_MS),
@@ -164,13 +211,18 @@ impl ScanHolds {
         let from = HybridTime::at_ms(from_ms - from_ms % RAISE_STEP_MS).0;
         let mut holds: BTreeMap<u32, Hold> =
             holds.into_iter().map(|hold| (hold.keyspace, hold)).collect();
-        for (keyspace, version) in oldest {
+        for (keyspace, version, end) in spans {
             if version < from {
                 self.ended_below.lock().insert(shard, from);
             }
-            let needed = Hold { keyspace, version: version.max(from), keep_ms: SCAN_KEEP_MS };
+            // Without the second that `Needs` adds, or each new leader would gain a minute.
+            let left_ms = end.saturating_duration_since(Instant::now()).as_millis() as u64;
+            let end_minute = (now_ms + left_ms).saturating_sub(2_000).div_ceil(MINUTE_MS);
+            let is_shared = holds.get(&keyspace).is_some_and(|hold| !is_only_for_scans(hold));
+            let keep_ms = Mark { end_minute, is_shared }.keep_ms();
+            let needed = Hold { keyspace, version: version.max(from), keep_ms };
             let hold = holds.entry(keyspace).or_insert(needed);
-            (hold.version, hold.keep_ms) = (hold.version.min(needed.version), SCAN_KEEP_MS);
+            (hold.version, hold.keep_ms) = (hold.version.min(needed.version), keep_ms);
         }
         holds.into_values().collect()
     }
@@ -198,7 +250,12 @@ impl ScanHolds {
 
 /// Returns whether a scan needed the hold when it was set. Subscriptions may need it too.
 pub(crate) fn is_for_scans(hold: &Hold) -> bool {
-    hold.keep_ms == SCAN_KEEP_MS
+    Mark::of(hold).is_some()
+}
+
+/// Returns whether no subscription or backup needed the hold when it was set.
+pub(crate) fn is_only_for_scans(hold: &Hold) -> bool {
+    Mark::of(hold).is_some_and(|mark| !mark.is_shared)
 }
 
 #[cfg(test)]
@@ -232,6 +289,21 @@ mod tests {
         assert!(needs.oldest().is_empty());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn new_leaders_do_not_prolong_an_abandoned_hold() {
+        // The marks wrap around during the test.
+        let start_ms = MARK_MINUTES * MINUTE_MS - 100_000;
+        let first = ScanHolds::default();
+        first.keep(SHARD, 1, at(100));
+        let mut held = first.add_to(Vec::new(), SHARD, || Space::Enough, start_ms);
+        for seconds in (7..400).step_by(7) {
+            let (next, now_ms) = (ScanHolds::default(), start_ms + seconds * 1_000);
+            next.inherit(SHARD, &held, now_ms);
+            held = next.add_to(Vec::new(), SHARD, || Space::Enough, now_ms);
+            assert_eq!(held.len(), usize::from(seconds <= 340), "after {seconds} s");
+        }
+    }
+
     #[test]
     fn scans_lower_and_lengthen_other_holds_as_far_as_the_space_allows() {
         let scans = ScanHolds::default();
@@ -239,7 +311,9 @@ mod tests {
         let others = vec![hold(1, 50, 7), hold(2, 900, 7), hold(4, 900, 7)];
         for (space, from) in [(Space::Enough, 100), (Space::Short, 400), (Space::Full, 1_000)] {
             let held = [(1, 50), (2, from.min(900)), (3, from)];
-            let held = held.map(|(keyspace, seconds)| hold(keyspace, seconds, SCAN_KEEP_MS));
+            let keep_ms = |is_shared| Mark { end_minute: 22, is_shared }.keep_ms();
+            let held =
+                held.map(|(keyspace, seconds)| hold(keyspace, seconds, keep_ms(keyspace < 3)));
             let holds = scans.add_to(others.clone(), SHARD, || space, 1_009_000);
             assert_eq!(holds, [&held[..], &others[2..]].concat());
             let fault = scans.gone(SHARD, at(100), at(from));

@@ -43,7 +43,7 @@ use super::walk;
 use crate::fix_version::FAN_OUT_MAX;
 use crate::growth::Growth;
 use crate::scan::renewal;
-use crate::scan_holds::{Space, is_for_scans};
+use crate::scan_holds::{Space, is_for_scans, is_only_for_scans};
 pub use backups::AskBackupCursor;
 use backups::Need;
 
@@ -343,11 +343,24 @@ impl Retention {
         };
         let mut updates = Vec::new();
         for group in groups {
-            if failed_rounds >= FAILED_ROUNDS_MIN || (self.is_short_of_space)(group.shard()) {
-                updates.push(timeout(STEP_TIMEOUT, self.hold_all(map, group)));
-            }
+            updates.push(timeout(STEP_TIMEOUT, async move {
+                if failed_rounds >= FAILED_ROUNDS_MIN || (self.is_short_of_space)(group.shard()) {
+                    self.hold_all(map, group).await;
+                } else {
+                    self.release_for_scans(group).await;
+                }
+            }));
         }
         join_all(updates).await;
+    }
+
+    /// Raises or ends the holds that only scans needed, which takes no cursors.
+    async fn release_for_scans(&self, group: &Group) {
+        if self.has_current_holds(group).await {
+            let (mut holds, read_at) = group.holds_with_read_at();
+            holds.retain(|hold| !hold.is_for_watches() && !is_only_for_scans(hold));
+            self.replicate(group, holds, read_at).await;
+        }
     }
 
     /// Stops a shard's GC threshold in each keyspace that could have an unseen subscription. The
@@ -360,6 +373,7 @@ impl Retention {
         let stop = |keyspace: u32| Hold { keyspace, version: 0, keep_ms: KEEP_MS_MAX };
         let (mut holds, read_at) = group.holds_with_read_at();
         holds.retain(|hold| !hold.is_for_watches() && *hold != stop(hold.keyspace));
+        holds.retain(|hold| !is_only_for_scans(hold));
         if (self.is_short_of_space)(group.shard()) {
             let now = self.peers.router().newest_version();
             for hold in holds.iter_mut().filter(|hold| is_for_scans(hold)) {
@@ -414,7 +428,7 @@ impl Retention {
         };
         let watches = &self.peers.leader.holds;
         if watches.inherits(shard, router.now_ms()) {
-            router.scans.inherit(shard, &held);
+            router.scans.inherit(shard, &held, router.now_ms());
         }
         let mut holds = router.scans.add_to(holds, shard, || self.space(shard), router.now_ms());
         holds.retain(|hold| {

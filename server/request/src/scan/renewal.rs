@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::{Keyspace, KeyspaceId, Node, ShardMap};
+use coracle_proto::shard_map::{Keyspace, KeyspaceId, ShardMap};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::{formats, v1};
 use coracle_raft::apply::history::{PIN_MS_MAX, RETENTION_MS_MIN};
 use coracle_raft::clock::HybridTime;
-use coracle_server_base::release::Release;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
@@ -34,14 +33,19 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_MS: u64 = KEEP.as_millis() as u64;
 /// Age of the oldest version that can be pinned for [`KEEP`], with a margin for the clocks.
 const PINNED_AGE_MS_MAX: u64 = PIN_MS_MAX - KEEP_MS - 1_000;
+/// Age up to which a node extends a pin instead of taking another. A shard has few pins.
+const REPINNED_AGE_MS_MAX: u64 = PINNED_AGE_MS_MAX + KEEP_MS / 2;
 
 /// Renews the versions of this node's scans. Never returns.
 pub(crate) async fn run(router: &Arc<Router>) {
     // The version that was last named in each keyspace, and the time of the next renewal.
     let mut named: BTreeMap<u32, (u64, Instant)> = BTreeMap::new();
+    // The version that was last pinned in each keyspace.
+    let mut pinned: BTreeMap<u32, Option<u64>> = BTreeMap::new();
     loop {
         let oldest = router.scans.oldest_served();
         named.retain(|keyspace, _| oldest.contains_key(keyspace));
+        pinned.retain(|keyspace, _| oldest.contains_key(keyspace));
         if oldest.is_empty() {
             router.scans.has_served.notified().await;
             continue;
@@ -56,7 +60,7 @@ pub(crate) async fn run(router: &Arc<Router>) {
             {
                 let interval_ms = RENEW_MS.min(keyspace.history_ms.max(RETENTION_MS_MIN) / 4);
                 named.insert(id, (version, Instant::now() + Duration::from_millis(interval_ms)));
-                renew(router, &map, keyspace, version).await;
+                renew(router, &map, keyspace, version, pinned.entry(id).or_default()).await;
             }
         }
         sleep(CHECK_INTERVAL).await;
@@ -83,42 +87,84 @@ fn is_due(history_ms: u64, age_ms: u64) -> bool {
     age_ms >= old_ms(history_ms) && age_ms + KEEP_MS >= history_ms
 }
 
-/// Names a version to all leaders. Also pins it where those may hold nothing for scans.
-async fn renew(router: &Arc<Router>, map: &ShardMap, keyspace: &Keyspace, version: u64) {
-    let is_earlier = |node: &Node| {
-        Release::parse(&node.version).is_some_and(|it| Release::CURRENT.is_later_minor_than(it))
-    };
-    let mut wanted = vec![(version, UNTIL_SCANS_END)];
-    if map.active_version() < formats::CHANGE_LOG || map.nodes().any(is_earlier) {
-        let now_ms = router.now_ms();
-        let oldest = HybridTime::at_ms(now_ms.saturating_sub(PINNED_AGE_MS_MAX)).0;
-        wanted.push((version.max(oldest), now_ms + KEEP_MS));
+/// Names a version to all leaders. If one holds nothing for scans, it also pins the version on all
+/// shards, since that node may come to lead any.
+async fn renew(
+    router: &Arc<Router>,
+    map: &ShardMap,
+    keyspace: &Keyspace,
+    version: u64,
+    pinned: &mut Option<u64>,
+) {
+    let errors = send_to_all(router, map, keyspace, version, UNTIL_SCANS_END).await;
+    // An earlier release takes the request for a pin, and refuses its end or its version.
+    let is_refusal =
+        |reason: &Reason| matches!(reason, Reason::InvalidArgument | Reason::VersionGone);
+    if map.active_version() >= formats::CHANGE_LOG && !errors.iter().any(is_refusal) {
+        return;
     }
+    let (pin, until_ms) = next_pin(*pinned, version, router.now_ms());
+    let errors = send_to_all(router, map, keyspace, pin, until_ms).await;
+    // A shard that has lost an earlier scan's version may still have this one.
+    *pinned = Some(pin).filter(|pin| *pin >= version || !errors.contains(&Reason::VersionGone));
+}
+
+/// Returns the version and end of the pin for a scan. A pin also keeps all later versions, so the
+/// `last` one serves while it can be extended.
+fn next_pin(last: Option<u64>, version: u64, now_ms: u64) -> (u64, u64) {
+    let aged = |age_ms: u64| HybridTime::at_ms(now_ms.saturating_sub(age_ms)).0;
+    let wanted = version.max(aged(PINNED_AGE_MS_MAX));
+    let pin = last.filter(|last| (aged(REPINNED_AGE_MS_MAX)..=wanted).contains(last));
+    let pin = pin.unwrap_or(wanted);
+    (pin, now_ms.min(HybridTime(pin).ms() + PINNED_AGE_MS_MAX) + KEEP_MS)
+}
+
+/// Sends a `PinVersionRequest` to every shard's leader. Returns the reasons of those that fail.
+async fn send_to_all(
+    router: &Arc<Router>,
+    map: &ShardMap,
+    keyspace: &Keyspace,
+    version: u64,
+    until_ms: u64,
+) -> Vec<Reason> {
     let mut requests = Vec::new();
     for shard in map.shards() {
         let route = Some(v1::Route { shard: shard.id.0, shard_epoch: 0 });
-        for &(version, until_ms) in &wanted {
-            let keyspace = keyspace.name.clone();
-            requests.push(v1::PinVersionRequest { route, keyspace, version, until_ms });
-        }
+        let keyspace = keyspace.name.clone();
+        requests.push(v1::PinVersionRequest { route, keyspace, version, until_ms });
     }
     let timeout = router.timing().stretch(TIMEOUT, 2);
     let send = |request| async move {
         let ctx = RequestContext::internal(timeout);
-        match router.execute(Operation::PinVersion(request), &ctx).await {
-            // An earlier release refuses `UNTIL_SCANS_END`.
-            Err(fault) if fault.reason != Reason::InvalidArgument => {
-                tracing::debug!(version, %fault, "cannot renew a scan's version");
-            }
-            _ => {}
-        }
+        let fault = router.execute(Operation::PinVersion(request), &ctx).await.err()?;
+        tracing::debug!(version, %fault, "cannot renew a scan's version");
+        Some(fault.reason)
     };
-    stream::iter(requests).for_each_concurrent(FAN_OUT_MAX, send).await;
+    let errors = stream::iter(requests).map(send).buffer_unordered(FAN_OUT_MAX);
+    errors.filter_map(std::future::ready).collect().await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_series_of_scans_or_a_long_one_takes_few_pins() {
+        for is_long in [false, true] {
+            let (mut pins, mut last) = (BTreeMap::new(), None);
+            for now_ms in (1_000_000..5_000_000).step_by(RENEW_MS as usize) {
+                let version = HybridTime::at_ms(if is_long { 990_000 } else { now_ms - OLD_MS }).0;
+                let (pin, until_ms) = next_pin(last, version, now_ms);
+                assert!(until_ms >= now_ms + KEEP_MS / 2);
+                assert!(until_ms < HybridTime(pin).ms() + PIN_MS_MAX);
+                assert!(is_long || pin <= version);
+                last = Some(pin);
+                pins.insert(pin, until_ms);
+                pins.retain(|_, until_ms| *until_ms > now_ms);
+                assert!(pins.len() <= 3, "{pins:?}");
+            }
+        }
+    }
 
     #[test]
     fn version_is_named_well_before_it_leaves_the_history() {

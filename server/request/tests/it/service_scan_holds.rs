@@ -220,6 +220,25 @@ async fn version_is_held_before_the_first_page() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn abandoned_hold_ends_while_the_subscriptions_are_closed() {
+    let it = Fixture::start().await;
+    let mut map = shard_map(2);
+    let name = coracle_proto::feed_keys::SUBSCRIPTIONS.to_owned();
+    map.keyspaces.push(v1::Keyspace { id: 3, name, fence: 7, ..map.keyspaces[1].clone() });
+    for node in [&it.nodes.one, &it.nodes.two] {
+        node.map.update_from_proto(&map).unwrap();
+    }
+    let retention = Retention::new(it.nodes.one.feed.peers.clone(), Arc::new(|_| false));
+    assert_eq!(retention.round().await.unwrap_err().reason, Reason::KeyspaceClosed);
+    let first = page(&it.nodes.one, &scan(), None).await.unwrap();
+    it.pass(280).await;
+    assert_eq!(it.readable(first.version), 4);
+    it.pass(100).await;
+    assert_eq!(it.readable(first.version), 0);
+    it.nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn lack_of_space_ends_a_scan_and_says_so() {
     // A shard that is short of space allows ten minutes, and a full one none.
     for (is_full, pages_read) in [(false, 4), (true, 1)] {
@@ -244,12 +263,11 @@ async fn lack_of_space_ends_a_scan_and_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn version_is_also_pinned_while_a_node_runs_an_earlier_release() {
+async fn version_is_also_pinned_when_a_leader_of_an_earlier_release_refuses_to_hold_it() {
     let it = Fixture::start().await;
-    let mut map = shard_map(2);
-    map.nodes[1].version = "0.3.0".to_owned();
-    it.nodes.one.map.update_from_proto(&map).unwrap();
     let first = page(&it.nodes.one, &scan(), None).await.unwrap();
+    it.pass(4).await;
+    *it.nodes.net.reject_next.lock() = Some(Reason::InvalidArgument);
     it.pass(100).await;
     // Such a leader removes the hold.
     let group = it.nodes.two.host.group(ShardId(3)).unwrap();

@@ -8,6 +8,8 @@ use coracle_raft::command::Hold;
 use coracle_storage_env::Mutant;
 use futures_util::future::BoxFuture;
 
+use crate::scan_holds::is_only_for_scans;
+
 /// Time for which shards keep changes that no delta has. Beyond it, the backup has a gap.
 const KEEP_MS: u64 = 24 * 3_600 * 1_000;
 
@@ -39,7 +41,9 @@ impl Need {
             }
             // Any hold that lasts this long may be a backup's.
             Need::Unknown => {
-                let may_be_needed = |hold: &Hold| hold.keep_ms >= KEEP_MS && !hold.is_for_watches();
+                let may_be_needed = |hold: &Hold| {
+                    hold.keep_ms >= KEEP_MS && !hold.is_for_watches() && !is_only_for_scans(hold)
+                };
                 held.iter().copied().filter(may_be_needed).collect()
             }
         };
