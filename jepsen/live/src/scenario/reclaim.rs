@@ -39,6 +39,11 @@ const SLACK: Duration = Duration::from_secs(2);
 /// Deadline for reclaiming the data; missing it fails the test.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Duration from which a scan may hold its version, unless half of the history is less.
+const SLOW_SCAN: Duration = Duration::from_secs(10);
+/// Time after which the shards have released the version of such a scan.
+const SCAN_HOLD: Duration = Duration::from_secs(380);
+
 /// Pause between compactions. Each reclaims based on the state that the previous one made durable.
 const PAUSE: Duration = Duration::from_secs(3);
 
@@ -103,6 +108,9 @@ struct ReclaimRun {
     session: Keyspace,
     keys: Keys,
     passed: bool,
+    /// The duration from which a scan may hold garbage, and the time until which one may do so.
+    slow_scan: Duration,
+    held_until: Instant,
 }
 
 async fn measure(opts: &Options) -> Result<bool, String> {
@@ -126,6 +134,7 @@ async fn measure(opts: &Options) -> Result<bool, String> {
     run.check("expired", true).await?;
     // Expired keys stay readable at older versions until the retention has passed.
     tokio::time::sleep_until(loaded + opts.ttl() + opts.history() + SLACK).await;
+    tokio::time::sleep_until(run.held_until).await;
     let after = run.reclaim(empty, before, opts.left_max).await?;
     run.check("compacted", true).await?;
     run.crash_all().await?;
@@ -172,7 +181,16 @@ async fn start(opts: &Options) -> Result<ReclaimRun, String> {
     let kv = cluster.client().keyspace(KEYSPACE);
     let session = another_client(&cluster)?.keyspace(KEYSPACE);
     let keys = Keys::new(opts.keys, opts.seed);
-    Ok(ReclaimRun { cluster, kv, session, keys, passed: true })
+    let slow_scan = SLOW_SCAN.min(opts.history() / 2).saturating_sub(Duration::from_secs(1));
+    Ok(ReclaimRun {
+        cluster,
+        kv,
+        session,
+        keys,
+        passed: true,
+        slow_scan,
+        held_until: Instant::now(),
+    })
 }
 
 fn another_client(cluster: &Cluster) -> Result<Client, String> {
@@ -214,7 +232,11 @@ impl ReclaimRun {
                 self.keys.check(how, found, expired, &mut finding);
             }
         }
+        let scan_began = Instant::now();
         let scanned = self.scan().await.map_err(|error| format!("{step}, a scan: {error}"))?;
+        if scan_began.elapsed() >= self.slow_scan {
+            self.held_until = Instant::now() + SCAN_HOLD;
+        }
         self.keys.check_scan(&scanned, expired, &mut finding);
         let verdict = if finding.wrong.is_empty() { "ok" } else { "WRONG" };
         println!(
