@@ -224,7 +224,7 @@ async fn abandoned_hold_ends_while_the_subscriptions_are_closed() {
     let it = Fixture::start().await;
     let mut map = shard_map(2);
     let name = coracle_proto::feed_keys::SUBSCRIPTIONS.to_owned();
-    map.keyspaces.push(v1::Keyspace { id: 3, name, fence: 7, ..map.keyspaces[1].clone() });
+    map.keyspaces.push(v1::Keyspace { id: 3, name, fence: 7, ..map.keyspaces[2].clone() });
     for node in [&it.nodes.one, &it.nodes.two] {
         node.map.update_from_proto(&map).unwrap();
     }
