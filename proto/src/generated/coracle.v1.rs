@@ -776,9 +776,9 @@ pub struct FixVersionResponse {
     #[prost(message, optional, boxed, tag = "6")]
     pub page: ::core::option::Option<::prost::alloc::boxed::Box<ScanResponse>>,
 }
-/// Keeps a version readable on one shard beyond the keyspace's history. A long scan pins its version
-/// on every shard and renews the pins. Pins of one version merge and keep the latest expiry. For
-/// nodes only; clients get NOT_ALLOWED.
+/// Keeps a version readable on one shard beyond the keyspace's history. If until_ms is 0, the leader
+/// holds it for scans for five minutes, which releases before 0.5.0 refuse. Otherwise it is a pin.
+/// Pins of one version merge and keep the latest expiry. For nodes only; clients get NOT_ALLOWED.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinVersionRequest {
     /// The shard.
