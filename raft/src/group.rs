@@ -468,13 +468,16 @@ impl Group {
                     let why = format!("the replica has failed: {why}");
                     return Ok(PeerResponse::SnapshotRefused(why));
                 }
-                let accepted = self.snapshots.check_offer(vote, bytes).await;
+                let accepted = self.snapshots.check_offer(vote, bytes, self.snapshot_room()).await;
                 Ok(accepted.map_or_else(PeerResponse::SnapshotRefused, |()| {
                     PeerResponse::SnapshotAccepted
                 }))
             }
             PeerRequest::SnapshotBegin { vote, transfer, meta, manifest } => {
-                let begun = self.snapshots.begin(vote, transfer, meta, manifest).await;
+                let begun = self
+                    .snapshots
+                    .begin(vote, transfer, meta, manifest, self.snapshot_room())
+                    .await;
                 Ok(begun.map_or_else(PeerResponse::SnapshotRefused, |()| {
                     PeerResponse::SnapshotAccepted
                 }))

@@ -56,6 +56,7 @@ use crate::lease::{TRANSFER_ROUND_TRIPS, Timing};
 use crate::network::transport::{ResponseFuture, Transport, TransportError};
 use crate::observer::Observer;
 use crate::raft_status::RaftRole;
+use crate::room::Room;
 use crate::runtime::Ticks;
 use crate::state_machine::{AppliedState, store_dir};
 use crate::types::{NodeId, ShardId};
@@ -194,6 +195,7 @@ impl Host {
             transport: options.transport,
             observer: options.observer,
             snapshot_slots: Arc::default(),
+            reserve_bytes: AtomicU64::new(0),
             stop: options.stop,
             healthy: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
@@ -242,6 +244,20 @@ impl Host {
     /// opening the replicas.
     pub fn honour_earlier_lease(&self, lease: Duration) {
         *self.context.earlier_lease.lock() = lease;
+    }
+
+    /// Sets the disk space that cleanups, requested compactions and incoming snapshots leave free.
+    /// Call it before opening the replicas.
+    pub fn set_disk_reserve(&self, bytes: u64) {
+        self.context.reserve_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn room(&self) -> Room {
+        let (fs, dir) = (self.context.engines.fs(), self.shards_dir.clone());
+        Room {
+            free_bytes: Arc::new(move || Ok(fs.space(&dir)?.free_bytes)),
+            reserve_bytes: self.context.reserve_bytes.load(Ordering::Relaxed),
+        }
     }
 
     /// Creates a replica or returns the existing one. Durable when it returns. Continues if the
@@ -511,14 +527,15 @@ impl Host {
     }
 
     /// Runs [`Group::reclaim`]. Concurrent calls on a node are refused, because each saturates the
-    /// disk.
+    /// disk. It also fails if the disk has no room for the files that the replica shares.
     pub async fn reclaim(&self, group: Arc<Group>) -> Result<Reclaimed, GroupError> {
         let Ok(guard) = self.compaction_lock.clone().try_lock_owned() else {
             return Err(GroupError::Overloaded { retry_after: RECLAIM_RETRY });
         };
         let (sender, done) = oneshot::channel();
+        let room = self.room();
         let reclaim = async move {
-            let reclaimed = group.reclaim().await;
+            let reclaimed = group.reclaim_within(Some(room)).await;
             // Held until now even if the caller left, and released before replying so that the
             // caller can start another.
             drop(guard);

@@ -35,6 +35,8 @@ pub(crate) struct HostContext {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) snapshot_slots: Arc<SnapshotSlots>,
+    /// See [`Host::set_disk_reserve`](crate::host::Host::set_disk_reserve).
+    pub(crate) reserve_bytes: AtomicU64,
     pub(crate) stop: CancellationToken,
     pub(crate) healthy: AtomicBool,
     /// See [`Host::decline_transfers`](crate::host::Host::decline_transfers).

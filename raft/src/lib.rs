@@ -29,6 +29,7 @@ mod batch_interval;
 pub mod clock;
 pub mod disk_health;
 mod node_delay;
+mod room;
 mod host_context;
 mod keyed_lock;
 mod successor;

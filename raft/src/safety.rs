@@ -32,6 +32,7 @@ use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
 use crate::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use crate::observer::{Observer, Stage};
+use crate::room::SnapshotRoom;
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
 use crate::types::{
     EncodedCommand, Entry, NodeId, Position, ShardId, SnapshotMeta, TypeConfig, Vote, log_id,
@@ -249,6 +250,7 @@ struct Receiver {
     slots: Arc<SnapshotSlots>,
     snapshots: Snapshots,
     manifest: Manifest,
+    room: SnapshotRoom,
 }
 
 const CONTENT: &[u8] = b"the whole state";
@@ -265,13 +267,13 @@ impl Receiver {
         let slots: Arc<SnapshotSlots> = Arc::default();
         let snapshots =
             Snapshots::new(fs.clone(), exec(), slots.clone(), Path::new("/shards/1"), 0);
-        Self { fs, slots, snapshots, manifest }
+        Self { fs, slots, snapshots, manifest, room: SnapshotRoom::default() }
     }
 
     async fn begin(&self, term: u64, transfer: u64) -> Result<(), String> {
         let manifest = self.manifest.encode().into();
         let vote = Vote::new_committed(term, 7);
-        self.snapshots.begin(vote, transfer, SnapshotMeta::default(), manifest).await
+        self.snapshots.begin(vote, transfer, SnapshotMeta::default(), manifest, self.room).await
     }
 
     async fn chunk(&self, transfer: u64) -> Result<(), String> {
@@ -463,14 +465,33 @@ async fn snapshot_is_unthrottled_under_log_pressure() {
 async fn full_disk_refuses_a_snapshot_offer() {
     let receiver = Receiver::new();
     let (vote, bytes) = (Vote::new_committed(1, 7), CONTENT.len() as u64);
-    receiver.snapshots.check_offer(vote, bytes).await.expect("an empty disk");
+    receiver.snapshots.check_offer(vote, bytes, receiver.room).await.expect("an empty disk");
     let used = receiver.fs.used_bytes();
     receiver.fs.set_capacity(used + bytes);
-    let refused = receiver.snapshots.check_offer(vote, bytes).await.expect_err("a full disk");
+    let refused =
+        receiver.snapshots.check_offer(vote, bytes, receiver.room).await.expect_err("a full disk");
     assert!(refused.contains("no space left"), "{refused}");
     receiver.begin(1, 1).await.expect_err("a full disk");
     assert_eq!(receiver.fs.used_bytes(), used, "nothing was reserved");
     receiver.fs.set_capacity(1 << 30);
     receiver.begin(1, 2).await.expect("enough space");
-    receiver.snapshots.check_offer(vote, bytes).await.expect("it replaces the previous transfer");
+    receiver
+        .snapshots
+        .check_offer(vote, bytes, receiver.room)
+        .await
+        .expect("it replaces the previous transfer");
+}
+
+#[tokio::test]
+async fn snapshot_waits_while_it_would_enter_the_reserve() {
+    let room = SnapshotRoom { reserve_bytes: 200, store_bytes: 0 };
+    let receiver = Receiver { room, ..Receiver::new() };
+    let (vote, bytes) = (Vote::new_committed(1, 7), CONTENT.len() as u64);
+    receiver.fs.set_capacity(receiver.fs.used_bytes() + 200 + bytes - 1);
+    let offered = receiver.snapshots.check_offer(vote, bytes, room).await;
+    for refused in [offered, receiver.begin(1, 1).await] {
+        assert!(refused.as_ref().is_err_and(|why| why.contains("reserve")), "{refused:?}");
+    }
+    receiver.fs.set_capacity(1 << 30);
+    receiver.begin(1, 2).await.expect("enough space");
 }

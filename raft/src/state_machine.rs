@@ -13,6 +13,7 @@ mod replay;
 mod durability;
 mod read_view;
 mod merge;
+mod cleanup;
 mod sweep;
 mod stall;
 mod dead_ranges;
@@ -53,8 +54,10 @@ use live_state::LiveState;
 use local_groups::{ChildSpec, LocalGroupsRef, StartChild};
 
 pub(crate) use applied_state::AppliedState;
+pub(crate) use cleanup::clean_family;
 pub(crate) use live_state::{applied_bytes, decode_applied};
 pub use lock_waits::WriterTurn;
+pub(crate) use merge::Compacted;
 pub use read_view::ReadView;
 pub(crate) use sweep::SweepSchedule;
 

@@ -55,7 +55,8 @@ pub use deletes::Deletes;
 #[doc(hidden)]
 pub use encrypted_env::EncryptedEnv;
 pub use engine::{
-    Cursor, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View, WriteWaits,
+    Cursor, DataFile, Engine, EngineMemory, Engines, Entry, FileRange, OpenState, SweepMode, View,
+    WriteWaits,
 };
 pub use export::{LiveKey, Slice, SliceRequest, read_slice};
 pub use filter::{ArcFilter, Filter, FilterState};

@@ -17,6 +17,7 @@ use crate::command::{Command, Pin, Settings};
 use crate::error::GroupError;
 use crate::job::{background, blocking};
 use crate::raft_status::RaftRole;
+use crate::room::Room;
 use crate::state_machine::AppliedState;
 
 /// A store's size before and after a full compaction.
@@ -82,13 +83,19 @@ impl Group {
     /// installs a snapshot. A leader first advances the group clock, because data in an idle group
     /// does not age.
     pub async fn reclaim(self: &Arc<Self>) -> Result<Reclaimed, GroupError> {
+        self.reclaim_within(None).await
+    }
+
+    /// Runs [`Group::reclaim`], unless `room` is too small for the files that the store shares.
+    pub(crate) async fn reclaim_within(&self, room: Option<Room>) -> Result<Reclaimed, GroupError> {
         if self.status().state == RaftRole::Leader {
             self.update_settings(Vec::new()).await?;
         }
         let (sender, done) = oneshot::channel();
         let state = self.state.clone();
         self.context.exec.blocking(Box::new(move || {
-            let _ = sender.send(state.reclaim());
+            let checked = room.map_or(Ok(()), |room| state.check_room(&room, 0));
+            let _ = sender.send(checked.and_then(|()| state.reclaim()));
         }));
         let done = done.await.map_err(|_| GroupError::Stopped)?;
         let (before, after) = done.map_err(|error| match self.stop.is_cancelled() {
@@ -125,10 +132,17 @@ impl Group {
         self.in_background(move || state.garbage_ranges()).await
     }
 
-    /// Compacts one such range.
-    pub(crate) async fn compact_range(&self, range: Range<Vec<u8>>) -> Result<(), GroupError> {
-        let state = self.state.clone();
-        self.in_background(move || state.compact_range(range)).await
+    /// Compacts one such range, if the disk has room.
+    pub(crate) async fn compact_range(
+        &self,
+        range: Range<Vec<u8>>,
+        room: Room,
+    ) -> Result<(), GroupError> {
+        self.with_state(move |state| {
+            state.check_room(&room, 0)?;
+            state.compact_range(range)
+        })
+        .await
     }
 
     /// Estimates a keyspace's bytes in this replica: compressed in files, plus its write buffers.

@@ -3,15 +3,22 @@
 //! `snapshot` receives the files, and the state machine swaps the stores.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
 
 use super::Group;
 use super::install_state::{Install, InstallResult};
 use crate::network::message::PeerResponse;
+use crate::room::SnapshotRoom;
 use crate::types::Vote;
 
 impl Group {
+    pub(super) fn snapshot_room(&self) -> SnapshotRoom {
+        let reserve_bytes = self.context.reserve_bytes.load(Ordering::Relaxed);
+        SnapshotRoom { reserve_bytes, store_bytes: self.state.state_bytes() }
+    }
+
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry
     /// waits for the same installation.
     pub(super) async fn install(self: &Arc<Self>, vote: Vote, transfer: u64) -> PeerResponse {

@@ -2,7 +2,6 @@
 //! child on each node.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use coracle_storage::ReplicaId;
 use futures_util::future::BoxFuture;
@@ -15,7 +14,7 @@ use crate::command::descriptor::Descriptor;
 use crate::command::entity_rules::EntityRules;
 use crate::command::{Command, PlannedState, SplitShard};
 use crate::error::{ChangeError, GroupError};
-use crate::job::{background, blocking};
+use crate::job::blocking;
 use crate::load_histogram::LoadBucket;
 use crate::state_machine::AppliedState;
 use crate::types::{ShardId, position};
@@ -170,17 +169,6 @@ impl Group {
     /// Returns an id of the store that changes when a snapshot replaces it.
     pub(crate) fn store_id(&self) -> usize {
         self.state.store_marker().as_ptr().addr()
-    }
-
-    /// Drops out-of-range keys. Occupies a thread for a full compaction.
-    pub(crate) async fn drop_out_of_range(&self) -> Result<bool, GroupError> {
-        let (exec, state) = (&*self.context.exec, self.state.clone());
-        let compacted = background(exec, move || state.compact_to_arc()).await;
-        let failed = |error: io::Error| GroupError::Storage(error.to_string());
-        let compacted = compacted.map_err(|_| GroupError::Stopped)?.map_err(failed)?;
-        let state = self.state.clone();
-        let dropped = blocking(exec, move || state.mark_clean(&compacted)).await;
-        dropped.map_err(|_| GroupError::Stopped)?.map_err(failed)
     }
 }
 

@@ -1,8 +1,9 @@
-//! Schedules the removal of out-of-range keys after splits.
+//! Schedules the removal of out-of-range keys after splits. `state_machine::cleanup` removes them.
 //!
-//! These keys are never read, but they use disk space and inflate the shard's size.
+//! These keys are never read, but they use disk space once the halves no longer share their files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use tokio::time::Instant;
 
 use super::Host;
 use crate::group::Group;
+use crate::job::{background, blocking};
+use crate::state_machine::{Compacted, clean_family};
 
 /// Interval between checks for a replica that needs cleanup.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,86 +22,119 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Retry delay after a failed cleanup.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Retry delay of a cleanup that waits for disk space.
+const SPACE_POLL: Duration = Duration::from_secs(2);
 /// Assumed minimum compaction rate. Used to stagger a group's replicas so that they do not all
 /// compact at once.
 const COMPACT_BYTES_PER_SEC: u64 = 32 << 20;
-/// Maximum extra space for a stepwise compaction: one step, plus files of the previous step that
-/// readers still hold.
-const COMPACT_SPACE_MAX: u64 = 1 << 30;
-/// Disk space left free for the log, which keeps growing.
-const LOG_HEADROOM: u64 = 256 << 20;
+/// Longest delay between two replicas of a group. Meanwhile, the halves' own compactions copy the
+/// files that they share.
+const STAGGER_MAX: Duration = Duration::from_secs(30);
+
+/// A replica, its store, its epoch and its merge.
+type CleanupKey = (ReplicaId, usize, u64, Option<u64>);
+
+fn key(group: &Group) -> CleanupKey {
+    let epoch = group.descriptor().map_or(0, |descriptor| descriptor.epoch);
+    (group.replica(), group.store_id(), epoch, group.merge_status().merging)
+}
+
+/// The state of a replica that needs cleanup.
+struct Pending {
+    since: Instant,
+    /// The earliest time of the next attempt, if one has failed.
+    retry_at: Option<Instant>,
+    waits_for_space: bool,
+    /// Whether it has a keyspace without a known entity rule. The next split or merge supplies it.
+    lacks_rules: bool,
+}
 
 impl Host {
-    /// Cleans one replica at a time, unless another compaction is running or disk space is short. A
-    /// replica that lacks entity rules waits for the next split or merge to supply them. Failures
-    /// are retried later.
+    /// Cleans one family of replicas at a time, unless another compaction is running.
     pub(super) async fn run_cleanup(self: Arc<Self>) {
-        let mut tried: BTreeSet<CleanupKey> = BTreeSet::new();
-        let mut failed: BTreeMap<ReplicaId, Instant> = BTreeMap::new();
-        let mut since: BTreeMap<CleanupKey, Instant> = BTreeMap::new();
+        let mut pending: BTreeMap<CleanupKey, Pending> = BTreeMap::new();
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,
                 () = self.next_round(CLEANUP_INTERVAL) => {}
             }
-            let groups = self.groups();
-            let key = |group: &Group| {
-                let epoch = group.descriptor().map_or(0, |descriptor| descriptor.epoch);
-                (group.replica(), group.store_id(), epoch, group.merge_status().merging)
+            let groups = self.groups().into_iter().filter(|group| group.needs_cleanup());
+            let mut groups: Vec<_> = groups.map(|group| (key(&group), group)).collect();
+            let keys: BTreeSet<CleanupKey> = groups.iter().map(|(key, _)| *key).collect();
+            pending.retain(|key, _| keys.contains(key));
+            let now = Instant::now();
+            groups.retain(|(key, _)| {
+                let new = Pending {
+                    since: now,
+                    retry_at: None,
+                    waits_for_space: false,
+                    lacks_rules: false,
+                };
+                let pending = pending.entry(*key).or_insert(new);
+                let may_retry = pending.waits_for_space || pending.retry_at <= Some(now);
+                !pending.lacks_rules && may_retry
+            });
+            // Merges wait for cleanup, so their replicas go first. Those that have failed go last.
+            groups.sort_by_key(|(key @ (.., merge), _)| (merge.is_none(), pending[key].retry_at));
+            let is_due = |(key @ (.., merge), group): &(CleanupKey, Arc<Group>)| {
+                let Pending { since, retry_at, .. } = pending[key];
+                retry_at <= Some(now)
+                    && (merge.is_some() || now >= since + QUIET_PERIOD + stagger(group))
             };
-            tried.retain(|(replica, ..)| groups.iter().any(|group| group.replica() == *replica));
-            failed.retain(|_, at| at.elapsed() < RETRY_DELAY);
-            let pending: BTreeSet<CleanupKey> = groups
-                .iter()
-                .filter(|group| group.needs_cleanup())
-                .map(|group| key(group))
-                .collect();
-            since.retain(|key, _| pending.contains(key));
-            for key in &pending {
-                since.entry(*key).or_insert_with(Instant::now);
-            }
-            // Merges wait for cleanup, so their replicas go first.
-            let merging = |group: &&Arc<Group>| group.merge_status().merging.is_some();
-            let is_due = |group: &&Arc<Group>| {
-                let waited = since.get(&key(group)).map(Instant::elapsed);
-                waited
-                    .is_some_and(|waited| merging(group) || waited >= QUIET_PERIOD + stagger(group))
-                    && !tried.contains(&key(group))
-                    && !failed.contains_key(&group.replica())
-                    && self.has_space_to_compact(group.state_bytes())
-            };
-            let first = groups.iter().filter(is_due).find(merging);
-            let pending = first.or_else(|| groups.iter().find(is_due)).cloned();
-            let Some(group) = pending else { continue };
+            let Some(first) = groups.iter().position(is_due) else { continue };
             let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { continue };
-            let cleanup_key = key(&group);
-            match group.drop_out_of_range().await {
-                Ok(all) => {
-                    if !all {
-                        tried.insert(cleanup_key);
-                    }
-                    tracing::info!(shard = %group.shard(), all, "dropped out-of-range keys")
-                }
-                Err(error) => {
-                    failed.insert(group.replica(), Instant::now());
-                    tracing::warn!(shard = %group.shard(), %error, "failed to drop out-of-range keys");
-                }
+            groups.swap(0, first);
+            let states: Vec<_> = groups.iter().map(|(_, group)| group.state().clone()).collect();
+            let room = self.room();
+            let cleaned = background(&*self.context.exec, move || clean_family(&states, &room));
+            for (at, compacted) in cleaned.await.unwrap_or_default() {
+                let (key, group) = &groups[at];
+                let pending = pending.get_mut(key).expect("each candidate is pending");
+                pending.record(group, self.mark_clean(group, compacted).await);
             }
         }
     }
 
-    /// Returns whether the disk has space for a compaction's output plus [`LOG_HEADROOM`].
-    fn has_space_to_compact(&self, bytes: u64) -> bool {
-        let space = self.context.engines.fs().space(&self.shards_dir);
-        space.is_ok_and(|space| space.free_bytes >= bytes.min(COMPACT_SPACE_MAX) + LOG_HEADROOM)
+    async fn mark_clean(
+        &self,
+        group: &Group,
+        compacted: io::Result<Compacted>,
+    ) -> io::Result<bool> {
+        let (state, compacted) = (group.state().clone(), compacted?);
+        // It locks the state, which a thread of low priority would hold for too long.
+        let marked = blocking(&*self.context.exec, move || state.mark_clean(&compacted));
+        marked.await.map_err(io::Error::other)?
+    }
+}
+
+impl Pending {
+    /// Logs the outcome of an attempt, and schedules the next.
+    fn record(&mut self, group: &Group, outcome: io::Result<bool>) {
+        let (shard, has_waited) = (group.shard(), std::mem::take(&mut self.waits_for_space));
+        match outcome {
+            Ok(all) => {
+                self.lacks_rules = !all;
+                tracing::info!(%shard, all, "dropped out-of-range keys");
+            }
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                (self.retry_at, self.waits_for_space) = (Some(Instant::now() + SPACE_POLL), true);
+                if !has_waited {
+                    tracing::warn!(%shard, %error, "cleanup of out-of-range keys postponed");
+                }
+            }
+            // The replica has another key now, under which it starts again.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => {
+                self.retry_at = Some(Instant::now() + RETRY_DELAY);
+                tracing::warn!(%shard, %error, "failed to drop out-of-range keys");
+            }
+        }
     }
 }
 
 /// Returns the delay that lets the group's lower-numbered replicas go first.
 fn stagger(group: &Group) -> Duration {
     let rank = group.status().members.range(..group.replica().0).count() as u32;
-    CLEANUP_INTERVAL.max(Duration::from_secs(group.state_bytes() / COMPACT_BYTES_PER_SEC)) * rank
+    let takes = Duration::from_secs(group.state_bytes() / COMPACT_BYTES_PER_SEC);
+    takes.clamp(CLEANUP_INTERVAL, STAGGER_MAX) * rank
 }
-
-/// A replica, its store, its epoch and its merge.
-type CleanupKey = (ReplicaId, usize, u64, Option<u64>);

@@ -21,7 +21,8 @@ use super::Host;
 use crate::clock::HybridTime;
 use crate::error::GroupError;
 use crate::group::Group;
-use crate::state_machine::SweepSchedule;
+use crate::room::STEP_BYTES_MAX;
+use crate::state_machine::{AppliedState, SweepSchedule};
 
 /// Ticks, sweeps of each store, and rounds of `old_entries` per deadline.
 const TICKS: u32 = 20;
@@ -108,7 +109,13 @@ impl Host {
         }
         loop {
             let guard = self.compaction_lock.lock().await;
-            if merges(group) || !group.with_state(move |state| state.sweep_step(schedule)).await? {
+            let room = self.room();
+            let step = move |state: &AppliedState| {
+                // A thorough sweep cannot fall back on rewrites of single files.
+                state.check_room(&room, state.state_bytes().min(STEP_BYTES_MAX))?;
+                state.sweep_step(schedule)
+            };
+            if merges(group) || !group.with_state(step).await? {
                 return Ok(());
             }
             drop(guard);

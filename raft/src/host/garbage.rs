@@ -104,7 +104,7 @@ impl Host {
         let (before, mut collected) = (group.state_bytes(), Collected::Nothing);
         for range in ranges {
             let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { break };
-            collected = collected.max(match group.compact_range(range).await {
+            collected = collected.max(match group.compact_range(range, self.room()).await {
                 Ok(()) => Collected::Garbage,
                 Err(error) => {
                     // The disk may be full or the replica stopping. The next scan finds the rest.

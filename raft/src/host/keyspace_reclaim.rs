@@ -106,7 +106,11 @@ impl Host {
     ) -> Result<(), GroupError> {
         loop {
             let (guard, rest) = (self.compaction_lock.lock().await, range.clone());
-            let next = group.with_state(move |state| state.sweep_part(rest, SweepMode::Visible));
+            let room = self.room();
+            let next = group.with_state(move |state| {
+                state.check_room(&room, 0)?;
+                state.sweep_part(rest, SweepMode::Visible)
+            });
             let Some(next) = next.await? else { return Ok(()) };
             range.start = next;
             drop(guard);

@@ -22,10 +22,10 @@ const INGEST_BATCH_BYTES: usize = 1 << 20;
 
 /// A store compacted to the arc in `group`.
 pub(crate) struct Compacted {
-    store: ReplicaState,
-    group: GroupState,
+    pub(super) store: ReplicaState,
+    pub(super) group: GroupState,
     /// The compaction filter's pause count when the compaction began.
-    pause_count: u64,
+    pub(super) pause_count: u64,
 }
 
 impl AppliedState {
@@ -158,6 +158,14 @@ impl AppliedState {
 
     /// Runs the compaction of [`AppliedState::drop_out_of_range`], without holding a lock.
     pub(crate) fn compact_to_arc(&self) -> io::Result<Compacted> {
+        let compacted = self.begin_cleanup()?;
+        compacted.store.compact(None).map_err(io::Error::other)?;
+        Ok(compacted)
+    }
+
+    /// Passes the arc to the compaction filter. The result is valid once all files have been through
+    /// it.
+    pub(super) fn begin_cleanup(&self) -> io::Result<Compacted> {
         let (store, group) = {
             let current = self.0.current.read();
             (current.store.clone().ok_or_else(no_store)?, current.group.clone())
@@ -168,7 +176,6 @@ impl AppliedState {
             // A paused filter would drop nothing, yet the store would be marked as clean.
             return Err(io::Error::other("absorbed data is not durable yet"));
         }
-        store.compact(None).map_err(io::Error::other)?;
         Ok(Compacted { store, group, pause_count })
     }
 

@@ -88,6 +88,7 @@ impl Member {
             GatedTransport { transport: ctx.transport.clone(), all_open: all_open.clone() };
         let host = new_host(ctx, log.clone(), clock.clone(), (identity.start_count, transport));
         host.honour_earlier_lease(earlier_lease);
+        host.set_disk_reserve(parts.config.storage.disk_reserve_bytes);
         // Register the host first, then read the lost replicas, so that a concurrently detected
         // rollback is not missed.
         ctx.gossip.rollback().set_host(host.clone());

@@ -79,6 +79,20 @@ fn files_per_store(fds_max: u64, stores: u64) -> u32 {
     each.clamp(STORE_FILES_MIN, u64::from(StateOptions::default().open_files_max)) as u32
 }
 
+/// Fits the stores to the settings and the machine.
+fn state_options(config: &Config, seed: u64) -> StateOptions {
+    let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
+    let fds_max = config::read_fd_usage(&RealFs).map_or(u64::MAX, |fds| fds.max);
+    StateOptions {
+        memory_bytes: MemoryShares::of(config.storage.memory_budget).state_bytes,
+        open_files_max: files_per_store(fds_max, stores as u64),
+        open_files_total: fds_max / 2,
+        reserve_bytes: config.storage.disk_reserve_bytes,
+        seed,
+        ..StateOptions::default()
+    }
+}
+
 /// Starts a node. Returns when it listens.
 pub fn run(config: Config) -> BoxFuture<'static, Result<RunningNode, StartError>> {
     Box::pin(run_unboxed(config))
@@ -93,19 +107,13 @@ async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
         std::mem::forget(abort_after(ABORT_DELAY));
     });
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), BLOCKING_MAX));
-    let shares = MemoryShares::of(config.storage.memory_budget);
     let store_fatal = on_fatal.clone();
     let store_fatal = Arc::new(move |error: &coracle_storage::Error| {
         store_fatal(error.to_string());
     });
     #[allow(clippy::disallowed_methods, reason = "the one place where randomness enters a node")]
     let seed = rand::random();
-    let memory_bytes = shares.state_bytes;
-    let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
-    let fds_max = config::read_fd_usage(&RealFs).map_or(u64::MAX, |fds| fds.max);
-    let open_files_max = files_per_store(fds_max, stores as u64);
-    let (open_files_total, defaults) = (fds_max / 2, StateOptions::default());
-    let options = StateOptions { memory_bytes, open_files_max, open_files_total, seed, ..defaults };
+    let options = state_options(&config, seed);
     // A node in memory runs the same code, on another file system and RocksDB environment.
     let fs: Arc<dyn Fs> =
         if config.test.in_memory { Arc::new(FaultyFs::new(seed)) } else { Arc::new(RealFs) };

@@ -221,6 +221,16 @@ impl SpaceManager {
         }
     }
 
+    /// Fails if `bytes` would take the disk into the node's reserve.
+    pub(crate) fn check_reserve(&self, dir: &Path, bytes: u64, reserve: u64) -> Result<(), Error> {
+        match self.fs.space(dir) {
+            Ok(space) if (reserve..reserve + bytes).contains(&space.free_bytes) => {
+                Err(Error::Full { path: dir.to_path_buf() })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Fails if RocksDB would postpone a compaction of `bytes`.
     pub(crate) fn check_compaction(&self, dir: &Path, bytes: u64) -> Result<(), Error> {
         match self.fs.space(dir) {
@@ -416,6 +426,24 @@ mod tests {
         }
         assert!(engine.approximate_bytes() < 17 << 20, "{}", engine.approximate_bytes());
         assert_eq!(versions(&*engine), (1..32).step_by(2).map(|it| (it, 1)).collect::<Vec<_>>());
+    }
+
+    /// An ordinary compaction would merge the two files.
+    #[test]
+    fn compaction_that_would_enter_the_reserve_rewrites_single_files() {
+        let (temporary, disk) = (tempfile::tempdir().expect("a directory"), FaultyFs::new(0));
+        let options = StateOptions { reserve_bytes: 1 << 30, ..StateOptions::test_min() };
+        let mut engines = RocksEngines::on_disk(&options, Arc::new(|_| {})).expect("valid options");
+        engines.space = Some(SpaceManager::new(Arc::new(disk.clone())));
+        let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
+        let engine = engine.expect("a new store");
+        fill(&*engine, 3);
+        put_mib(&*engine, 1, 2);
+        for (spare_mib, files) in [(2, 2), (64, 1)] {
+            disk.set_capacity((1 << 30) + (spare_mib << 20));
+            engine.compact(None).expect("enough space");
+            assert_eq!(engine.data_files().expect("readable").len(), files, "{spare_mib} MiB");
+        }
     }
 
     /// On a large disk, compactions leave more space free than the smallest reserve.

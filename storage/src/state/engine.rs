@@ -92,6 +92,24 @@ pub trait Engine: Send + Sync + 'static {
     /// freed what it can.
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error>;
 
+    /// Returns the files on a real disk that may hold data keys. Other stores have none.
+    fn data_files(&self) -> Result<Vec<DataFile>, Error> {
+        Ok(Vec::new())
+    }
+
+    /// Flushes, and returns the highest number of a file that may not have been through the current
+    /// compaction filter. Once no such file is among [`Engine::data_files`], the store has no
+    /// out-of-range key, unless the filter was paused meanwhile.
+    fn begin_rewrites(&self) -> Result<u64, Error> {
+        Err(Error::invalid("the store has no files to rewrite"))
+    }
+
+    /// Replaces a file by the entries that the compaction filter keeps, unless a compaction has
+    /// replaced it already. It needs space only for those, and fails like [`Engine::compact`].
+    fn rewrite_file(&self, _number: u64) -> Result<(), Error> {
+        Err(Error::invalid("the store has no files to rewrite"))
+    }
+
     /// Returns ranges with enough garbage to justify an [`Engine::compact`] of a few seconds each.
     /// Samples about 1% of the store.
     fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {
@@ -186,6 +204,19 @@ pub struct FileRange {
     pub last: Bytes,
     /// Size in bytes.
     pub bytes: u64,
+}
+
+/// A file with data keys. Checkpoints and the halves of a split share files as hard links.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub struct DataFile {
+    /// Its number in the store. Later files have higher ones.
+    pub number: u64,
+    /// Size in bytes.
+    pub bytes: u64,
+    /// Its identity on the disk, which all its links share.
+    pub inode: u64,
+    /// Number of its links. Its space becomes free with the last one.
+    pub links: u64,
 }
 
 /// A consistent view of a store.

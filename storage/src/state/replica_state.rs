@@ -172,11 +172,15 @@ impl ReplicaState {
         let is_full = range.is_none();
         let compacted = self.engine.compact(range);
         if is_full {
-            // Out-of-range keys may be gone now, and a merge may bring them back with other values.
-            // Each merge runs a full compaction first.
-            self.rows.invalidate();
+            self.invalidate_rows();
         }
         compacted
+    }
+
+    /// Empties the store's part of the row cache. Call it once the out-of-range keys are gone,
+    /// because a merge may bring them back with other values.
+    pub fn invalidate_rows(&self) {
+        self.rows.invalidate();
     }
 
     /// Samples about `max` data entries across the store. May omit unflushed data.

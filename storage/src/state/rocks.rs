@@ -26,7 +26,8 @@ use crate::state::deferred::Deferred;
 use crate::state::disk_space::{BackgroundError, FlushReservation, RocksListener, SpaceManager};
 use crate::state::encrypted_env::EncryptedEnv;
 use crate::state::engine::{
-    self, Cursor, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View, WriteWaits,
+    self, Cursor, DataFile, Engine, EngineMemory, Engines, FileRange, OpenState, SweepMode, View,
+    WriteWaits,
 };
 use crate::state::filter::{Filter, FilterState};
 use crate::state::image::{self, Entries};
@@ -187,6 +188,7 @@ impl RocksEngines {
             _file_share,
             dir: dir.to_path_buf(),
             space: self.space.clone(),
+            reserve_bytes: self.resources.reserve_bytes,
             failure,
             fs: self.fs.clone(),
             filter,
@@ -306,6 +308,8 @@ struct RocksEngine {
     _file_share: SharedCounter,
     dir: PathBuf,
     space: Option<SpaceManager>,
+    /// See [`StateOptions::reserve_bytes`].
+    reserve_bytes: u64,
     /// First background error.
     failure: Arc<BackgroundError>,
     fs: Arc<dyn Fs>,
@@ -584,6 +588,18 @@ impl Engine for RocksEngine {
 
     fn compact(&self, range: Option<Range<Vec<u8>>>) -> Result<(), Error> {
         self.compact_range(range)
+    }
+
+    fn data_files(&self) -> Result<Vec<DataFile>, Error> {
+        self.list_data_files()
+    }
+
+    fn begin_rewrites(&self) -> Result<u64, Error> {
+        self.prepare_compaction()
+    }
+
+    fn rewrite_file(&self, number: u64) -> Result<(), Error> {
+        self.rewrite_numbered(number)
     }
 
     fn garbage(&self) -> Result<Vec<Range<Vec<u8>>>, Error> {

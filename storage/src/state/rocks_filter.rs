@@ -19,17 +19,28 @@ const FILTER_NAME: &CStr = c"coracle.filter.1";
 /// The last of RocksDB's seven levels, where every manual compaction ends.
 pub(crate) const BOTTOM_LEVEL: u32 = 6;
 
-thread_local! {
-    /// Set from the start of this thread's rewrite until its pass begins (see [`as_rewrite`]).
-    static ON_REWRITE_BEGUN: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+/// What a rewrite does about versions that are superseded in other files.
+#[derive(Copy, Clone, Eq, PartialEq)]
+pub(crate) enum OldVersions {
+    /// It finds them with [`Coverage::Rewrite`].
+    LookedUp,
+    /// It keeps them, like any manual compaction.
+    MayStay,
 }
 
-/// Runs `compact`, which compacts files on the calling thread, with [`Coverage::Rewrite`]. Calls
-/// `on_begun` before the first entry. RocksDB passes nothing from a caller to the filter's factory.
-pub(crate) fn as_rewrite<T>(on_begun: Box<dyn FnOnce()>, compact: impl FnOnce() -> T) -> T {
-    ON_REWRITE_BEGUN.set(Some(on_begun));
+type OnBegun = Box<dyn FnOnce()>;
+
+thread_local! {
+    /// Set from the start of this thread's rewrite until its pass begins (see [`as_rewrite`]).
+    static REWRITE: Cell<Option<(OldVersions, OnBegun)>> = const { Cell::new(None) };
+}
+
+/// Runs `compact`, which compacts files on the calling thread. Calls `on_begun` before the first
+/// entry. RocksDB passes nothing from a caller to the filter's factory.
+pub(crate) fn as_rewrite<T>(old: OldVersions, on_begun: OnBegun, compact: impl FnOnce() -> T) -> T {
+    REWRITE.set(Some((old, on_begun)));
     let result = compact();
-    ON_REWRITE_BEGUN.set(None);
+    REWRITE.set(None);
     result
 }
 
@@ -44,7 +55,10 @@ impl CompactionFilterFactory for FilterFactory {
     type Filter = RocksFilter;
 
     fn create(&mut self, context: CompactionFilterContext) -> RocksFilter {
-        let is_rewrite = ON_REWRITE_BEGUN.take().map(|on_begun| on_begun()).is_some();
+        let finds_newer = REWRITE.take().is_some_and(|(old, on_begun)| {
+            on_begun();
+            old == OldVersions::LookedUp
+        });
         let coverage = if context.is_full_compaction {
             Coverage::All
         } else if context.is_manual_compaction
@@ -53,7 +67,7 @@ impl CompactionFilterFactory for FilterFactory {
             && let Some(db) = self.db.get().and_then(Weak::upgrade)
         {
             let lookup = Box::new(StoreLookup::new(db));
-            if is_rewrite { Coverage::Rewrite(lookup) } else { Coverage::Lookup(lookup) }
+            if finds_newer { Coverage::Rewrite(lookup) } else { Coverage::Lookup(lookup) }
         } else {
             Coverage::Partial
         };

@@ -41,6 +41,9 @@ pub struct StateOptions {
     pub open_files_max: u32,
     /// Limit on the sum of those limits. A database that opens beyond it keeps few files open.
     pub open_files_total: u64,
+    /// Free disk space below which the node refuses writes. A requested compaction that could take
+    /// the disk below it rewrites one file at a time instead.
+    pub reserve_bytes: u64,
     /// Per-node seed that jitters thresholds, so that replicas do not compact at the same time.
     pub seed: u64,
 }
@@ -53,6 +56,7 @@ impl Default for StateOptions {
             write_bytes_per_second: 256 * MIB,
             open_files_max: 4_096,
             open_files_total: u64::MAX,
+            reserve_bytes: 0,
             seed: 0,
         }
     }
@@ -67,6 +71,7 @@ impl StateOptions {
             write_bytes_per_second: 0,
             open_files_max: 32,
             open_files_total: u64::MAX,
+            reserve_bytes: 0,
             seed: 0,
         }
     }
@@ -193,6 +198,8 @@ pub(crate) struct RocksResources {
     /// Open file limits of one database and of all together, and the sum of the shares given out.
     open_files_max: [u64; 2],
     shared_files: Arc<AtomicU64>,
+    /// See [`StateOptions::reserve_bytes`].
+    pub(crate) reserve_bytes: u64,
     seed: u64,
 }
 
@@ -391,6 +398,7 @@ impl RocksResources {
             waits: Arc::default(),
             open_files_max: [settings.open_files_max.into(), settings.open_files_total],
             shared_files: Arc::default(),
+            reserve_bytes: settings.reserve_bytes,
             seed,
         })
     }

@@ -1,16 +1,18 @@
 //! Receives a snapshot: takes a slot, writes the chunks, and verifies the files.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_storage::state::{IncomingCheckpoint, Manifest};
-use coracle_storage_env::Failpoint;
+use coracle_storage_env::{Failpoint, Fs};
 use tokio::time::Instant;
 
 use super::{CheckpointDir, Receiving, Snapshot, SnapshotData, Snapshots};
 use crate::job::blocking;
+use crate::room::SnapshotRoom;
 use crate::types::{SnapshotMeta, Vote};
 
 /// Poll interval while waiting for chunk writes to finish.
@@ -20,7 +22,12 @@ const NO_RECEIVE_SLOT: &str = "all receive slots are taken";
 
 impl Snapshots {
     /// Checks whether a snapshot of this size would be accepted now.
-    pub(crate) async fn check_offer(&self, vote: Vote, bytes: u64) -> Result<(), String> {
+    pub(crate) async fn check_offer(
+        &self,
+        vote: Vote,
+        bytes: u64,
+        room: SnapshotRoom,
+    ) -> Result<(), String> {
         let is_free = match &*self.receiving.lock() {
             // Preempting the current transfer frees its slot.
             Some(other) => can_preempt(other, &vote)?,
@@ -30,11 +37,7 @@ impl Snapshots {
             return Err(NO_RECEIVE_SLOT.to_owned());
         }
         let (fs, store_path) = (self.fs.clone(), self.store_path.clone());
-        let space = blocking(&*self.exec, move || {
-            IncomingCheckpoint::check_space(&*fs, &store_path, bytes)
-        })
-        .await?;
-        space.map_err(|error| error.to_string())
+        blocking(&*self.exec, move || check_space(&*fs, &store_path, bytes, room)).await?
     }
 
     /// Starts receiving. Preempts a transfer from the same or an older leader: a leader sends one
@@ -45,6 +48,7 @@ impl Snapshots {
         transfer: u64,
         meta: SnapshotMeta,
         manifest: Bytes,
+        room: SnapshotRoom,
     ) -> Result<(), String> {
         let slot = {
             let mut receiving = self.receiving.lock();
@@ -61,10 +65,11 @@ impl Snapshots {
             Arc::new(CheckpointDir::new(self.fs.clone(), self.exec.clone(), path.into(), None));
         let (fs, into) = (self.fs.clone(), dir.clone());
         let incoming = blocking(&*self.exec, move || {
-            let manifest = Manifest::decode(&into.path, &manifest)?;
-            IncomingCheckpoint::begin(fs, &into.path, manifest)
+            let manifest = Manifest::decode(&into.path, &manifest).map_err(|it| it.to_string())?;
+            check_space(&*fs, &into.path, manifest.bytes(), room)?;
+            IncomingCheckpoint::begin(fs, &into.path, manifest).map_err(|it| it.to_string())
         });
-        let incoming = incoming.await?.map_err(|error| error.to_string())?;
+        let incoming = incoming.await??;
         let begun = self.exec.try_failpoint(Failpoint::SnapshotBegun, 0).await;
         begun.map_err(|error| error.to_string())?;
         *self.receiving.lock() = Some(Receiving {
@@ -125,6 +130,12 @@ impl Snapshots {
         received.map_err(|error| error.to_string())?;
         Ok(Snapshot { meta, snapshot: SnapshotData::Received(dir) })
     }
+}
+
+/// Checks that a snapshot of `bytes` fits beside `dir`. Blocks.
+fn check_space(fs: &dyn Fs, dir: &Path, bytes: u64, room: SnapshotRoom) -> Result<(), String> {
+    room.check(bytes, || Ok(fs.space(dir.parent().unwrap_or(dir))?.free_bytes))?;
+    IncomingCheckpoint::check_space(fs, dir, bytes).map_err(|error| error.to_string())
 }
 
 /// Checks that a leader with `vote` may preempt the current transfer.

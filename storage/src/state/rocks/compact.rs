@@ -9,6 +9,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch};
 
 use super::RocksEngine;
 use crate::error::Error;
+use crate::state::disk_space::SpaceManager;
 use crate::state::engine::Engine;
 use crate::state::filter::{Coverage, Filter};
 use crate::state::garbage::{self, SstFile};
@@ -33,8 +34,12 @@ impl RocksEngine {
         if range.as_ref().is_some_and(|range| range.is_empty()) {
             return Ok(());
         }
+        let bytes = self.approximate_bytes().min(AMPLE_BYTES);
+        let spares_reserve =
+            |space: &SpaceManager| space.check_reserve(&self.dir, bytes, self.reserve_bytes);
         let merged = self
-            .check_compaction_space(self.approximate_bytes().min(AMPLE_BYTES))
+            .check_compaction_space(bytes)
+            .and_then(|()| self.space.as_ref().map_or(Ok(()), spares_reserve))
             .and_then(|()| self.merge_levels(range.as_ref()));
         match (merged, &self.space) {
             (Err(Error::Full { .. }), Some(space)) => {
@@ -54,7 +59,7 @@ impl RocksEngine {
 
     /// Flushes, and returns the highest number of a file that may not have been through the current
     /// filter.
-    fn prepare_compaction(&self) -> Result<u64, Error> {
+    pub(super) fn prepare_compaction(&self) -> Result<u64, Error> {
         self.check_not_closing()?;
         // The output of older passes has not been through the current filter.
         let generation = self.filter.generation();

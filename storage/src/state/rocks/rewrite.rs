@@ -1,12 +1,13 @@
-//! Frees the space of garbage on a disk that has no room for ordinary compactions.
+//! Rewrites single files: after a split, and on a disk that has no room for ordinary compactions.
 //!
 //! RocksDB admits a compaction only if its whole input fits on the disk once more, and a range's
 //! first step includes all of level 0. A *rewrite* instead replaces one file by its live entries, in
-//! the same level. It needs space only for those, and each one makes room for the next. It costs a
-//! lookup per key (rule 5 in `filter`).
+//! the same level. It needs space only for those, and each one makes room for the next. To find old
+//! versions, it costs a lookup per key (rule 5 in `filter`). Out-of-range keys need none.
 
 use std::cmp::Reverse;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 
 use rocksdb::{CompactionOptions, ErrorKind, LiveFile};
 
@@ -14,8 +15,14 @@ use super::RocksEngine;
 use super::compact::{CLOSE_POLL, COMPACTION_ROUNDS, file_number};
 use crate::error::Error;
 use crate::state::disk_space::{Margin, SpaceManager, is_over_limit};
-use crate::state::rocks_filter::{BOTTOM_LEVEL, as_rewrite};
+use crate::state::engine::DataFile;
+use crate::state::key::Kind;
+use crate::state::rocks_filter::{BOTTOM_LEVEL, OldVersions, as_rewrite};
 use crate::state::rocks_view::is_disk_full;
+
+/// Attempts to rewrite a file that another compaction uses, which take five minutes. Beyond them
+/// the rewrite fails.
+const BUSY_ATTEMPTS_MAX: usize = 3_000;
 
 /// The outcome of a rewrite.
 #[derive(Copy, Clone, Eq, PartialEq)]
@@ -28,6 +35,43 @@ enum Rewritten {
 }
 
 impl RocksEngine {
+    /// See [`Engine::data_files`](crate::state::Engine::data_files).
+    #[allow(clippy::disallowed_methods, reason = "RocksDB's files are on the real disk")]
+    pub(super) fn list_data_files(&self) -> Result<Vec<DataFile>, Error> {
+        if self.space.is_none() {
+            return Ok(Vec::new());
+        }
+        let mut files = self.map_err(self.db.live_files())?;
+        files.retain(|file| overlaps(file, Some(&Kind::Data.range())));
+        let describe = |file: &LiveFile| {
+            // A compaction may just have removed it. An unreadable file must stay in the list.
+            let found = std::fs::metadata(self.dir.join(file.name.trim_start_matches('/')));
+            let (inode, links) = found.map_or((0, 1), |found| (found.ino(), found.nlink()));
+            DataFile { number: file_number(file), bytes: file.size as u64, inode, links }
+        };
+        Ok(files.iter().map(describe).collect())
+    }
+
+    /// See [`Engine::rewrite_file`](crate::state::Engine::rewrite_file).
+    #[allow(clippy::disallowed_methods, reason = "compactions run on blocking threads")]
+    pub(super) fn rewrite_numbered(&self, number: u64) -> Result<(), Error> {
+        let space = self.space.as_ref().ok_or_else(|| Error::invalid("the store has no disk"))?;
+        let margin = space.rewrite_margin(&self.dir)?;
+        for _ in 0..BUSY_ATTEMPTS_MAX {
+            // RocksDB may have moved the file to another level.
+            let mut files = self.map_err(self.db.live_files())?;
+            files.retain(|file| file_number(file) == number);
+            let Some(file) = files.first() else { return Ok(()) };
+            match self.rewrite(space, margin, &files, file.level, OldVersions::MayStay)? {
+                Rewritten::Done => return Ok(()),
+                Rewritten::NoSpace => return Err(Error::Full { path: self.dir.clone() }),
+                Rewritten::Busy => std::thread::sleep(CLOSE_POLL),
+            }
+        }
+        let why = format!("{}: compactions keep file {number} busy", self.dir.display());
+        Err(Error::Engine { why })
+    }
+
     /// Rewrites each file numbered up to `newest` that overlaps `range`. Fails with [`Error::Full`]
     /// if one is left.
     #[allow(clippy::disallowed_methods, reason = "compactions run on blocking threads")]
@@ -49,7 +93,13 @@ impl RocksEngine {
             let mut outcomes = Vec::new();
             for file in pending()? {
                 let level = file.level;
-                outcomes.push(self.rewrite(space, margin, &[file], level)?);
+                outcomes.push(self.rewrite(
+                    space,
+                    margin,
+                    &[file],
+                    level,
+                    OldVersions::LookedUp,
+                )?);
             }
             if outcomes.contains(&Rewritten::Busy) {
                 std::thread::sleep(CLOSE_POLL);
@@ -77,8 +127,9 @@ impl RocksEngine {
         let pause = |value| drop(self.db.set_options(&[("disable_auto_compactions", value)]));
         pause("true");
         let files = self.map_err(self.db.live_files());
-        let rewritten =
-            files.and_then(|files| self.rewrite(space, margin, &files, BOTTOM_LEVEL as i32));
+        let rewritten = files.and_then(|files| {
+            self.rewrite(space, margin, &files, BOTTOM_LEVEL as i32, OldVersions::LookedUp)
+        });
         pause("false");
         rewritten.map(drop)
     }
@@ -90,6 +141,7 @@ impl RocksEngine {
         margin: Margin,
         files: &[LiveFile],
         level: i32,
+        old: OldVersions,
     ) -> Result<Rewritten, Error> {
         self.check_not_closing()?;
         let input_bytes = files.iter().map(|file| file.size as u64).sum();
@@ -103,7 +155,7 @@ impl RocksEngine {
         options.set_output_file_size_limit(margin.file_bytes());
         let names = files.iter().map(|file| file.name.as_str());
         let result =
-            as_rewrite(turn.on_admitted(), || self.db.compact_files(&options, names, level));
+            as_rewrite(old, turn.on_admitted(), || self.db.compact_files(&options, names, level));
         drop(turn);
         self.check_not_closing()?;
         self.check()?;

@@ -1,0 +1,138 @@
+//! Decides whether work that needs disk space may start. Such work leaves the node's reserve free,
+//! because below it the node refuses writes.
+//!
+//! Work that gives space back is the exception: on a disk that is under its reserve already, it may
+//! use the upper half. Otherwise a full node could never recover.
+
+use std::io;
+use std::sync::Arc;
+
+/// Input of one compaction of RocksDB, and so the space that it needs at most.
+pub(crate) const STEP_BYTES_MAX: u64 = 384 << 20;
+/// Divisor of the reserve up to which a snapshot ignores it. A full node must still be able to
+/// catch up with the meta group.
+const SMALL_SNAPSHOT_DIVISOR: u64 = 16;
+
+/// The space that a compaction needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Need {
+    /// Bytes that it gives back after each step.
+    pub(crate) step_bytes: u64,
+    /// Bytes of its inputs that stay on the disk, because another store or a checkpoint links them.
+    pub(crate) kept_bytes: u64,
+}
+
+impl Need {
+    /// Returns the free space at which the compaction may start. What it does not give back may
+    /// take half of the space above the reserve, so that writes have the other half.
+    fn free_bytes_min(self, free_bytes: u64, reserve_bytes: u64) -> u64 {
+        let is_recovery = free_bytes < reserve_bytes && self.kept_bytes == 0;
+        let floor = if is_recovery { reserve_bytes / 2 } else { reserve_bytes };
+        floor + self.step_bytes + 2 * self.kept_bytes
+    }
+}
+
+/// The disk of a node's stores.
+#[derive(Clone)]
+pub(crate) struct Room {
+    /// Source of its free bytes, which blocks.
+    pub(crate) free_bytes: Arc<dyn Fn() -> io::Result<u64> + Send + Sync>,
+    pub(crate) reserve_bytes: u64,
+}
+
+impl Room {
+    /// Fails with [`io::ErrorKind::StorageFull`] if a compaction must wait. Blocks.
+    pub(crate) fn check(&self, need: Need) -> io::Result<()> {
+        if need == Need::default() {
+            return Ok(());
+        }
+        let free = (self.free_bytes)()?;
+        let needed = need.free_bytes_min(free, self.reserve_bytes);
+        if free >= needed {
+            return Ok(());
+        }
+        let mut why = no_room(free, needed, self.reserve_bytes);
+        if need.kept_bytes > 0 {
+            let mib = need.kept_bytes.div_ceil(1 << 20);
+            why += &format!("; a checkpoint or another replica shares {mib} MiB of the files");
+        }
+        Err(io::Error::new(io::ErrorKind::StorageFull, why))
+    }
+}
+
+/// What a replica knows about the room for a snapshot.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SnapshotRoom {
+    pub(crate) reserve_bytes: u64,
+    /// Size of the store that the snapshot replaces.
+    pub(crate) store_bytes: u64,
+}
+
+impl SnapshotRoom {
+    /// Refuses a snapshot of `bytes` that must wait. `free` is called only for a large one.
+    pub(crate) fn check(
+        self,
+        bytes: u64,
+        free: impl FnOnce() -> io::Result<u64>,
+    ) -> Result<(), String> {
+        let reserve = self.reserve_bytes;
+        if reserve == 0 || bytes <= reserve / SMALL_SNAPSHOT_DIVISOR {
+            return Ok(());
+        }
+        let free = free().map_err(|error| error.to_string())?;
+        let is_recovery = free < reserve && bytes <= self.store_bytes;
+        let needed = bytes.saturating_add(if is_recovery { reserve / 2 } else { reserve });
+        if free >= needed { Ok(()) } else { Err(no_room(free, needed, reserve)) }
+    }
+}
+
+fn no_room(free: u64, needed: u64, reserve: u64) -> String {
+    let (free, needed, reserve) = (free >> 20, needed.div_ceil(1 << 20), reserve >> 20);
+    format!(
+        "waiting for disk space: {free} MiB are free, and {needed} MiB are needed with a reserve \
+         of {reserve} MiB"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn compactions_enter_the_reserve_only_to_leave_it() {
+        for (free, step, kept, starts) in [
+            (1_032, 32, 0, true),
+            (1_031, 32, 0, false),
+            (999, 32, 0, true),
+            (531, 32, 0, false),
+            (0, 0, 0, true),
+            (1_232, 32, 100, true),
+            (1_231, 32, 100, false),
+            (999, 0, 1, false),
+        ] {
+            let free_bytes = Arc::new(move || Ok(free * MIB));
+            let room = Room { free_bytes, reserve_bytes: 1_000 * MIB };
+            let checked = room.check(Need { step_bytes: step * MIB, kept_bytes: kept * MIB });
+            assert_eq!(checked.is_ok(), starts, "{free} {step} {kept}");
+        }
+    }
+
+    #[test]
+    fn only_small_or_shrinking_snapshots_enter_the_reserve() {
+        for (free, bytes, store, starts) in [
+            (1_200, 200, 0, true),
+            (1_199, 200, 0, false),
+            (1_199, 200, 900, false),
+            (700, 200, 900, true),
+            (699, 200, 900, false),
+            (999, 200, 199, false),
+            (100, 62, 0, true),
+        ] {
+            let room = SnapshotRoom { reserve_bytes: 1_000 * MIB, store_bytes: store * MIB };
+            let checked = room.check(bytes * MIB, || Ok(free * MIB));
+            assert_eq!(checked.is_ok(), starts, "{free} {bytes} {store}");
+        }
+    }
+}
