@@ -241,9 +241,10 @@ impl Group {
         self.state.clock_and_ceiling().clock
     }
 
-    /// Returns the approximate size of the state.
+    /// Returns the approximate size of the state inside the arc. After a split, the store is larger
+    /// until its cleanup.
     pub fn state_bytes(&self) -> u64 {
-        self.state.state_bytes()
+        self.state.arc_bytes()
     }
 
     /// Returns the time spent applying entries since the replica started, including waits.

@@ -232,6 +232,7 @@ impl Host {
         exec.spawn("garbage", Box::pin(host.clone().run_gc()));
         exec.spawn("growth", Box::pin(host.clone().sample_growth()));
         exec.spawn("commits", Box::pin(host.clone().watch_commits()));
+        host.spawn_until_stopped("arc sizes", host.clone().measure_arcs());
         host.spawn_until_stopped("dead ranges", host.clone().sweep_dead_ranges());
         host.spawn_until_stopped("delays", host.clone().sample_delays());
         host.spawn_until_stopped("slowness", host.clone().watch_slowness());

@@ -14,6 +14,7 @@ mod durability;
 mod read_view;
 mod merge;
 mod cleanup;
+mod arc_size;
 mod sweep;
 mod stall;
 mod dead_ranges;
@@ -408,6 +409,7 @@ impl StateMachine {
                 replica,
                 membership: membership.clone(),
                 state: child.state.clone(),
+                arc_bytes: self.parts.state.bytes_of_part(&child.state),
                 parent: self.parts.replica,
                 store: prepared.store.clone(),
             };

@@ -16,7 +16,7 @@ use crate::types::Vote;
 impl Group {
     pub(super) fn snapshot_room(&self) -> SnapshotRoom {
         let reserve_bytes = self.context.reserve_bytes.load(Ordering::Relaxed);
-        SnapshotRoom { reserve_bytes, store_bytes: self.state.state_bytes() }
+        SnapshotRoom { reserve_bytes, store_bytes: self.state.store_bytes() }
     }
 
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry

@@ -170,7 +170,7 @@ impl Group {
     fn merge_size(&self) -> MergeSize {
         MergeSize {
             shard: self.shard,
-            bytes: self.state_bytes(),
+            bytes: self.state.store_bytes(),
             is_clean: self.merge_status().clean_epoch.is_some(),
             dedup_size: self.state.dedup_size(),
         }

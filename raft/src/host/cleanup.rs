@@ -1,7 +1,9 @@
 //! Schedules the removal of out-of-range keys after splits. `state_machine::cleanup` removes them.
 //!
 //! These keys are never read, but they use disk space once the halves no longer share their files.
+//! Until they are gone, the size of each arc is measured by sampling.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -30,6 +32,11 @@ const COMPACT_BYTES_PER_SEC: u64 = 32 << 20;
 /// Longest delay between two replicas of a group. Meanwhile, the halves' own compactions copy the
 /// files that they share.
 const STAGGER_MAX: Duration = Duration::from_secs(30);
+
+/// Interval at which the size of an arc is measured until its cleanup, to follow its writes.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+/// Store size below which no decision depends on the size of the arc, so that it is not measured.
+const MEASURED_BYTES_MIN: u64 = 1 << 20;
 
 /// A replica, its store, its epoch and its merge.
 type CleanupKey = (ReplicaId, usize, u64, Option<u64>);
@@ -95,6 +102,25 @@ impl Host {
         }
     }
 
+    /// Measures the arcs of the replicas that have out-of-range keys. Never returns.
+    pub(super) async fn measure_arcs(self: Arc<Self>) {
+        let mut measured: BTreeMap<CleanupKey, Instant> = BTreeMap::new();
+        loop {
+            self.next_round(CLEANUP_INTERVAL).await;
+            measured.retain(|_, at| at.elapsed() < MEASURE_INTERVAL);
+            for group in self.groups() {
+                if group.needs_cleanup()
+                    && group.state().store_bytes() >= MEASURED_BYTES_MIN
+                    && let Entry::Vacant(entry) = measured.entry(key(&group))
+                {
+                    entry.insert(Instant::now());
+                    // After a failure the earlier estimate stays.
+                    let _ = group.with_state(|state| state.measure_arc()).await;
+                }
+            }
+        }
+    }
+
     async fn mark_clean(
         &self,
         group: &Group,
@@ -135,6 +161,6 @@ impl Pending {
 /// Returns the delay that lets the group's lower-numbered replicas go first.
 fn stagger(group: &Group) -> Duration {
     let rank = group.status().members.range(..group.replica().0).count() as u32;
-    let takes = Duration::from_secs(group.state_bytes() / COMPACT_BYTES_PER_SEC);
+    let takes = Duration::from_secs(group.state().store_bytes() / COMPACT_BYTES_PER_SEC);
     takes.clamp(CLEANUP_INTERVAL, STAGGER_MAX) * rank
 }

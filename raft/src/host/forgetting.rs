@@ -112,7 +112,7 @@ impl Host {
             let room = self.room();
             let step = move |state: &AppliedState| {
                 // A thorough sweep cannot fall back on rewrites of single files.
-                state.check_room(&room, state.state_bytes().min(STEP_BYTES_MAX))?;
+                state.check_room(&room, state.store_bytes().min(STEP_BYTES_MAX))?;
                 state.sweep_step(schedule)
             };
             if merges(group) || !group.with_state(step).await? {

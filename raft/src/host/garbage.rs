@@ -72,7 +72,7 @@ impl Host {
                 }
             }
             let is_due = |group: &&Arc<Group>| {
-                let pause = Duration::from_secs(group.state_bytes() / SCAN_BYTES_PER_SEC);
+                let pause = Duration::from_secs(group.state().store_bytes() / SCAN_BYTES_PER_SEC);
                 let merge = group.merge_status();
                 scanned[&group.replica()].last_scan.elapsed() >= SCAN_INTERVAL + pause
                     && merge.merging.is_none()
@@ -101,7 +101,7 @@ impl Host {
                 return Collected::Nothing;
             }
         };
-        let (before, mut collected) = (group.state_bytes(), Collected::Nothing);
+        let (before, mut collected) = (group.state().store_bytes(), Collected::Nothing);
         for range in ranges {
             let Ok(_guard) = self.compaction_lock.clone().try_lock_owned() else { break };
             collected = collected.max(match group.compact_range(range, self.room()).await {
@@ -109,13 +109,13 @@ impl Host {
                 Err(error) => {
                     // The disk may be full or the replica stopping. The next scan finds the rest.
                     tracing::info!(shard = %group.shard(), %error, "garbage collection postponed");
-                    let has_freed = group.state_bytes() + FREED_BYTES_MIN <= before;
+                    let has_freed = group.state().store_bytes() + FREED_BYTES_MIN <= before;
                     if has_freed { Collected::Garbage } else { Collected::InVain }
                 }
             });
         }
         if collected == Collected::Garbage {
-            let after = group.state_bytes();
+            let after = group.state().store_bytes();
             tracing::info!(shard = %group.shard(), before, after, "garbage collected");
         }
         collected

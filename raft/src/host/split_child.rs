@@ -185,7 +185,15 @@ impl Host {
         spec: ChildSpec,
         store_path: &Path,
     ) -> Result<AppliedState, Error> {
-        let ChildSpec { descriptor, replica, state, membership, parent: parent_id, store } = spec;
+        let ChildSpec {
+            descriptor,
+            replica,
+            state,
+            arc_bytes,
+            membership,
+            parent: parent_id,
+            store,
+        } = spec;
         let child = match self.take_prepared(replica).await? {
             Some(child) => child,
             None => {
@@ -206,6 +214,7 @@ impl Host {
             AppliedState::open(child).map_err(|error| Error::io(&dir, error))
         };
         let child = self.run_blocking(rewrite).await?;
+        child.inherit_arc_bytes(arc_bytes);
         self.context.exec.failpoint(Failpoint::SplitRewritten, parent_id.0).await;
         let dir = store_path.to_owned();
         self.run_blocking(move || checkpoint::finish_create(&*fs, &dir)).await?;

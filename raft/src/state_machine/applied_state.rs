@@ -34,6 +34,8 @@ use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Keys sampled to find the median: about 1% error, in a few milliseconds.
 const SAMPLES_MAX: usize = 20_000;
+/// Bytes that they may have. With the largest values, the sample would be the whole store.
+const SAMPLE_BYTES_MAX: u64 = 1 << 30;
 /// Wait of a retry's lookup for a batch to be written. A store that hangs must not hold threads.
 const LOOKUP_WAIT: Duration = Duration::from_millis(20);
 /// Interval at which an async task tries again to read the state.
@@ -60,6 +62,8 @@ pub(super) struct Inner {
     busy: AtomicBool,
     /// Whether the last flush failed for lack of disk space.
     pub(super) disk_full: AtomicBool,
+    /// See [`AppliedState::arc_bytes`]; `None` until it is known. Set under `current`.
+    pub(super) arc_bytes: Mutex<Option<u64>>,
     /// See [`AppliedState::apply_time`].
     pub(super) apply_time: Mutex<Duration>,
     /// See [`AppliedState::stalled_for`].
@@ -121,6 +125,7 @@ impl AppliedState {
             dead_ranges,
             locks_changed: watch::Sender::new(()),
             waiting_writers,
+            arc_bytes: Mutex::default(),
             apply_time: Mutex::default(),
         };
         Ok(Self(Arc::new(inner)))
@@ -248,7 +253,7 @@ impl AppliedState {
         };
         // Flush so that the sample includes recent writes.
         store.flush().map_err(io::Error::other)?;
-        let samples = store.sample(SAMPLES_MAX).map_err(io::Error::other)?;
+        let samples = store.sample(SAMPLES_MAX, SAMPLE_BYTES_MAX).map_err(io::Error::other)?;
         Ok(group.median(&samples, rules))
     }
 
@@ -299,6 +304,7 @@ impl AppliedState {
         {
             let mut slot = self.0.current.write();
             *slot = current;
+            *self.0.arc_bytes.lock() = None;
             *self.0.summary.write() = summary;
         }
         self.0.inherited_at.send_replace(inherited_at);
@@ -313,7 +319,8 @@ impl AppliedState {
         self.engine().map_or(Ok(()), |engine| engine.health())
     }
 
-    pub(crate) fn state_bytes(&self) -> u64 {
+    /// Estimates the store's size, including out-of-range keys.
+    pub(crate) fn store_bytes(&self) -> u64 {
         self.engine().map_or(0, |engine| engine.approximate_bytes())
     }
 
@@ -399,6 +406,7 @@ impl AppliedState {
         let PreparedBatch { store, group, membership, last, replies, splits, .. } = prepared;
         // Reset only on a split: a cleanup may have finished since the batch was prepared.
         if splits {
+            *self.0.arc_bytes.lock() = Some(self.bytes_of_part(&group));
             current.clean_epoch = None;
         }
         let ends_a_merge = current.group.merge.merging.is_some() && group.merge.merging.is_none();

@@ -35,7 +35,7 @@ pub(crate) fn clean_family(candidates: &[AppliedState], room: &Room) -> Outcomes
     let mut family: Files = candidates.iter().map(files).enumerate().collect();
     family.retain(|(at, files)| *at == 0 || files.iter().any(|it| inodes.contains(&it.inode)));
     let members = family.iter().map(|(at, _)| (*at, &candidates[*at]));
-    let bytes: u64 = members.clone().map(|(_, state)| state.state_bytes()).sum();
+    let bytes: u64 = members.clone().map(|(_, state)| state.store_bytes()).sum();
     let step = next_step(&family);
     let kept_bytes = step.as_ref().map_or(0, |step| step.need.kept_bytes);
     let whole = room.check(Need { step_bytes: bytes.min(STEP_BYTES_MAX), kept_bytes });

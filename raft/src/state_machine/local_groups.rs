@@ -20,6 +20,8 @@ pub(crate) struct ChildSpec {
     pub(crate) descriptor: Descriptor,
     pub(crate) replica: ReplicaId,
     pub(crate) state: GroupState,
+    /// The estimated size of its keys.
+    pub(crate) arc_bytes: u64,
     pub(crate) membership: StoredMembership,
     /// The local parent replica, and its store before the split.
     pub(crate) parent: ReplicaId,

@@ -156,10 +156,11 @@ impl AppliedState {
         self.store().map(|store| store.deletes().untrack(keyspace))
     }
 
-    /// Estimates a keyspace's bytes in the store. May read files.
+    /// Estimates a keyspace's bytes in the arc. May read files.
     pub(crate) fn keyspace_bytes(&self, keyspace: u32) -> io::Result<u64> {
         let range = key::data_range(keyspace, b"", None);
-        self.store()?.engine().approximate_bytes_in(range).map_err(io::Error::other)
+        let bytes = self.store()?.engine().approximate_bytes_in(range).map_err(io::Error::other)?;
+        Ok(self.without_out_of_range(bytes))
     }
 }
 

@@ -438,3 +438,22 @@ async fn child_starts_with_a_purged_log() {
     let request = ring.request("k0", Change::Put { value, ttl_ms: 0 });
     ring.write(&request).await;
 }
+
+/// With their parent's size, the halves would be due for another split.
+#[tokio::test(start_paused = true)]
+async fn halves_report_their_own_bytes_at_once() {
+    let ring = Ring::new().await;
+    for n in 0..100 {
+        ring.put(&format!("k{n}"), &"x".repeat(2_000)).await;
+    }
+    let whole = ring.leading(SHARD).await.state_bytes();
+    ring.split().await;
+    for node in (1..=3).map(NodeId) {
+        for shard in [SHARD, CHILD] {
+            let group = ring.caught_up(node, shard).await;
+            assert_eq!(group.merge_status().clean_epoch, None, "the cleanup has run");
+            let bytes = group.state_bytes();
+            assert!(bytes.abs_diff(whole / 2) < whole / 10, "{shard} has {bytes} of {whole}");
+        }
+    }
+}

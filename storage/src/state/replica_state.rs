@@ -183,9 +183,10 @@ impl ReplicaState {
         self.rows.invalidate();
     }
 
-    /// Samples about `max` data entries across the store. May omit unflushed data.
-    pub fn sample(&self, max: usize) -> Result<Vec<Sample>, Error> {
-        sample::sample(&*self.engine, max)
+    /// Samples about `max` data entries across the store, or fewer if they exceed `bytes_max`. May
+    /// omit unflushed data.
+    pub fn sample(&self, max: usize, bytes_max: u64) -> Result<Vec<Sample>, Error> {
+        sample::sample(&*self.engine, max, bytes_max)
     }
 
     /// Returns the keyspaces with any data entry in the store, including dead ones.

@@ -20,8 +20,13 @@ pub struct Sample {
     pub bytes: u64,
 }
 
-/// Samples about `max` data entries across the store's files.
-pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Error> {
+/// Samples about `max` data entries across the store's files. Reads about `bytes_max` at most, and
+/// one entry of each file at least.
+pub(crate) fn sample(
+    engine: &dyn Engine,
+    max: usize,
+    bytes_max: u64,
+) -> Result<Vec<Sample>, Error> {
     let data = Kind::Data.range();
     let mut files = engine.file_ranges()?;
     files.retain(|file| file.last[..] >= data.start[..] && file.first[..] < data.end[..]);
@@ -31,6 +36,7 @@ pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Err
         files.push(FileRange { first, last, bytes: total });
     }
     let per_file = (max / files.len()).max(FILE_SAMPLES_MIN);
+    let bytes_per_file = bytes_max / files.len() as u64;
     let view = engine.data_view()?;
     let mut samples = Vec::new();
     for file in files {
@@ -38,6 +44,7 @@ pub(crate) fn sample(engine: &dyn Engine, max: usize) -> Result<Vec<Sample>, Err
         let mut cursor = view.seek(from..data.end.clone(), false)?;
         let (begin, mut sampled) = (samples.len(), 0);
         while samples.len() - begin < per_file
+            && sampled <= bytes_per_file
             && let Some((physical, stored)) = cursor.next()?
             && physical[..] <= file.last[..]
         {

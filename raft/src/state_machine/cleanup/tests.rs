@@ -54,7 +54,8 @@ struct Halves {
 
 impl Halves {
     fn new() -> Halves {
-        let options = StateOptions { memory_bytes: 512 * MIB, ..StateOptions::test_min() };
+        // With larger write buffers, a compaction of level 0 would rewrite the bottom level too.
+        let options = StateOptions { memory_bytes: 64 * MIB, ..StateOptions::test_min() };
         let engines = RocksEngines::on_disk(&options, Arc::new(|_| {})).expect("valid options");
         let halves = Halves { dir: tempfile::tempdir().expect("a directory"), engines };
         let (parent, mut value) = (halves.store(0), vec![0; VALUE_BYTES]);
@@ -207,4 +208,22 @@ fn merge_that_begins_meanwhile_keeps_a_half_from_counting_as_clean() {
     assert_eq!(clean(&states, &Room { free_bytes, reserve_bytes: RESERVE_BYTES }), [false, true]);
     assert!(foreign_keys(&states[0], 0) > 0, "a paused filter drops nothing");
     assert_eq!(foreign_keys(&states[1], 1), 0);
+}
+
+#[test]
+fn halves_measure_their_own_bytes_before_and_during_their_cleanup() {
+    let halves = Halves::new();
+    let states = halves.open();
+    for cleans in [true, true, false] {
+        for (half, state) in states.iter().enumerate() {
+            let own = (0..KEYS).filter(|key| half_of(*key) == half).count() * VALUE_BYTES;
+            state.measure_arc().expect("readable");
+            for bytes in [state.arc_bytes(), state.keyspace_bytes(KEYSPACE).expect("readable")] {
+                assert!(bytes.abs_diff(own as u64) < own as u64 / 5, "{bytes} instead of {own}");
+            }
+        }
+        if cleans {
+            assert_eq!(clean(&states, &halves.room(34 * MIB, 3)), [false, false]);
+        }
+    }
 }
