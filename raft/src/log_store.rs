@@ -198,11 +198,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let range = self.bounds(&range)?;
-        if range.is_empty() {
-            return Ok(Vec::new());
-        }
-        self.read(range, usize::MAX).await
+        // openraft calls this only at startup. See `read_ahead`.
+        self.read_for_replay(self.bounds(&range)?).await
     }
 
     async fn limited_get_log_entries(

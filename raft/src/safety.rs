@@ -244,6 +244,41 @@ async fn append_waits_while_the_log_queue_is_full() {
     log.close();
 }
 
+#[tokio::test]
+async fn replay_holds_few_commands_and_applies_all() {
+    let options = LogOptions { segment_bytes: 4 << 20, ..LogOptions::default() };
+    let (log, _) = Log::open(Arc::new(FaultyFs::new(1)), exec(), Path::new("/log"), options)
+        .expect("an empty log opens");
+    let (sender, created) = tokio::sync::oneshot::channel();
+    log.create(ReplicaId(1), Box::new(move |result| drop(sender.send(result))));
+    created.await.expect("answered").expect("created");
+    let mut store = LogStore::new(log.clone(), ReplicaId(1), exec());
+    let command = |index: u64| Bytes::from(vec![index as u8; READ_BYTES_MAX / 3]);
+    for index in 1..=24 {
+        let payload = EntryPayload::Normal(EncodedCommand(command(index)));
+        let entry = Entry { log_id: log_id(Position { term: 1, index }), payload };
+        let (sender, flushed) = TypeConfig::oneshot();
+        store.append([entry], IOFlushed::signal(sender)).await.expect("taken");
+        flushed.await.expect("answered").expect("synced");
+    }
+    let command_of = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(command) => command.0.clone(),
+        _ => panic!("only commands were appended"),
+    };
+    for chunk in [1..13, 13..25] {
+        let entries = store.try_get_log_entries(chunk.clone()).await.expect("readable");
+        assert!(entries.iter().map(|entry| entry.log_id.index()).eq(chunk));
+        let held: usize = entries.iter().map(|entry| command_of(entry).len()).sum();
+        assert!(held < 2 * READ_BYTES_MAX, "{held} bytes are held");
+        let mut following = VecDeque::new();
+        for entry in entries {
+            let entry = store.restore(entry, &mut following).await.expect("readable");
+            assert!(command_of(&entry) == command(entry.log_id.index()));
+        }
+    }
+    log.close();
+}
+
 /// The receiving side of snapshot transfers.
 struct Receiver {
     fs: Arc<FaultyFs>,

@@ -9,16 +9,23 @@ use coracle_storage::log::Recovery;
 use coracle_storage::state::{OpenState, ReplicaState, checkpoint};
 use coracle_storage::{Error, ReplicaId};
 use futures_util::future::BoxFuture;
+use tokio::sync::Semaphore;
 
 use super::replica_dir::{read_initial, was_never_active};
 use super::{Host, LockKey};
 use crate::job::blocking;
 use crate::state_machine::{AppliedState, store_dir};
 
+/// Memory of one replica's replay: the entries that it has read, and their batch. One with a shorter
+/// log needs no more than that log's size.
+const REPLAY_BYTES: u64 = 24 << 20;
+/// Memory of all replays together. Further replicas wait for their turn.
+const REPLAYS_BYTES_MAX: usize = 2 * REPLAY_BYTES as usize;
+
 impl Host {
-    /// Starts every intact replica, concurrently so that one waiting for a merge neighbour blocks
-    /// no other. Removes the leftovers of creations and destructions that a crash interrupted. Call
-    /// it once, before creating or destroying any replica.
+    /// Starts every intact replica, as many at once as their replays have memory. Removes the
+    /// leftovers of creations and destructions that a crash interrupted. Call it once, before
+    /// creating or destroying any replica.
     pub fn open_all<'a>(&'a self, recovery: &'a Recovery) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(self.open_all_unboxed(recovery))
     }
@@ -69,18 +76,26 @@ impl Host {
             self.mark_failed(replica, "its log exists, but its state is missing");
         }
         // Open only after the cleanup, because a parent recreates its child as soon as it runs.
-        let opened = intact.into_iter().map(|replica| async move {
+        self.open_intact(intact).await;
+        // A crash, or an earlier release, may have left the entries of a destroyed replica.
+        if may_have_lost || !recovery.destroyed.is_empty() {
+            self.note_dead_entries();
+        }
+        Ok(())
+    }
+
+    /// Opens replicas. None of them waits for another: `start_core` postpones such an entry.
+    async fn open_intact(&self, replicas: Vec<ReplicaId>) {
+        let (memory, pins) = (&Semaphore::new(REPLAYS_BYTES_MAX), &self.log_stats().pins);
+        let opened = replicas.into_iter().map(|replica| async move {
+            let log_bytes = pins.iter().find(|pin| pin.replica == replica).map(|it| it.live_bytes);
+            let _turn = memory.acquire_many(log_bytes.unwrap_or(0).min(REPLAY_BYTES) as u32).await;
             // The node serves its other replicas.
             if let Err(error) = self.open(replica).await {
                 self.on_open_error(replica, &error);
             }
         });
         futures_util::future::join_all(opened).await;
-        // A crash, or an earlier release, may have left the entries of a destroyed replica.
-        if may_have_lost || !recovery.destroyed.is_empty() {
-            self.note_dead_entries();
-        }
-        Ok(())
     }
 
     /// Handles a failed open. On a full disk the replica may be intact, so it is retried once space

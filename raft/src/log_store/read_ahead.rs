@@ -1,11 +1,13 @@
 //! Limits the memory of committed entries that wait to be applied.
 //!
 //! openraft reads up to 1,024 entries ahead of apply, whatever their size, and reads a longer range
-//! whole. After a long outage that is the whole log. So beyond a limit it gets entries with an empty
-//! command, which no real entry has, and the state machine reads those again when their turn comes.
+//! whole. After a long outage that is the whole log. At startup it reads 64 at a time, to replay
+//! them or to look for memberships. So beyond a limit it gets entries with an empty command, which
+//! no real entry has, and the state machine reads those again when their turn comes.
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -22,20 +24,25 @@ pub(super) struct ReadAhead(Mutex<Held>);
 struct Held {
     /// Bytes of their commands: at most [`READ_BYTES_MAX`] and one more entry.
     bytes: usize,
-    /// The index after the last one. All before it are committed.
+    /// The index after the last one. All before it are committed while any waits to be applied.
     end: u64,
 }
 
 impl ReadAhead {
     /// Returns the entry for openraft to hold, without its command if it holds enough.
-    pub(super) fn hold(&self, mut entry: Entry) -> Entry {
-        let mut held = self.0.lock();
-        held.end = entry.log_id.index() + 1;
+    pub(super) fn hold(&self, entry: Entry) -> Entry {
+        self.0.lock().hold(entry)
+    }
+}
+
+impl Held {
+    fn hold(&mut self, mut entry: Entry) -> Entry {
+        self.end = entry.log_id.index() + 1;
         match &mut entry.payload {
-            EntryPayload::Normal(command) if held.bytes >= READ_BYTES_MAX => {
+            EntryPayload::Normal(command) if self.bytes >= READ_BYTES_MAX => {
                 *command = EncodedCommand(Bytes::new());
             }
-            EntryPayload::Normal(command) => held.bytes += command.0.len(),
+            EntryPayload::Normal(command) => self.bytes += command.0.len(),
             _ => {}
         }
         entry
@@ -43,6 +50,21 @@ impl ReadAhead {
 }
 
 impl LogStore {
+    /// Returns all entries of a range, but only the first ones with their commands.
+    pub(super) async fn read_for_replay(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        // Counted apart, because openraft may drop these entries without applying them.
+        let (mut held, mut entries) = (Held { bytes: 0, end: range.start }, Vec::new());
+        while held.end < range.end {
+            let read = self.read(held.end..range.end, READ_BYTES_MAX).await?;
+            if read.is_empty() {
+                break;
+            }
+            entries.extend(read.into_iter().map(|entry| held.hold(entry)));
+        }
+        self.read_ahead.0.lock().end = held.end;
+        Ok(entries)
+    }
+
     /// Returns an entry that openraft has held, with its command. `following` keeps the entries
     /// that were read along with an earlier one.
     pub(crate) async fn restore(

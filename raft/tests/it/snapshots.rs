@@ -107,6 +107,24 @@ async fn a_snapshot_that_a_slow_disk_takes_long_to_install_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn restart_replays_more_entries_than_it_holds_at_once() {
+    let mut cluster = TestCluster::of(1).await;
+    let body = |n: u32| n.to_string().repeat(400 << 10);
+    for n in 0..10 {
+        cluster.put(&format!("k{n}"), &body(n)).await;
+    }
+    // The next entry makes the commit index durable.
+    cluster.put("k", "v").await;
+    cluster.stop(NodeId(1)).await;
+    cluster.restart(NodeId(1), 2).await;
+    let group = cluster.nodes[&NodeId(1)].host.group(SHARD).expect("the replica runs");
+    assert!(group.state_bytes() > 3 << 20, "the start has replayed nothing");
+    for n in 0..10 {
+        assert!(cluster.get(&format!("k{n}")).await == Some(body(n).into()), "k{n}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn failing_snapshots_are_retried_with_backoff() {
     let mut cluster = TestCluster::new().await;
     let id = stop_follower_until_purge(&mut cluster).await;
