@@ -11,13 +11,25 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::VoteProgress;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Instant as _, RaftMetrics};
+use openraft::{Instant as _, RaftMetrics, RaftState};
 
 use crate::error::GroupError;
 use crate::state_machine::StateMachine;
 use crate::types::{NodeId, Position, Role, TypeConfig, Vote, position};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// Reads the state of openraft's core, after all earlier messages to it. Unlike with openraft's own
+/// call, a caller that gives up causes no error in the log.
+pub(crate) async fn read_core<T: Send + 'static>(
+    raft: &Raft,
+    read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+) -> Result<T, GroupError> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    let sent = raft.external_request(move |state| drop(sender.send(read(state))));
+    sent.await.map_err(|_| GroupError::Stopped)?;
+    result.await.map_err(|_| GroupError::Stopped)
+}
 
 /// A cheap view of one replica's metrics.
 ///

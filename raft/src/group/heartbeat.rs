@@ -15,6 +15,7 @@ use openraft_rt_tokio::TokioInstant;
 use super::Group;
 use crate::clock::HostServices;
 use crate::network::message::PeerResponse;
+use crate::raft_status::read_core;
 use crate::types::{Role, TypeConfig};
 
 /// Divisor of the heartbeat interval: the time after which a response stops waiting for openraft.
@@ -49,7 +50,7 @@ impl Group {
         let (vote, previous, received) = (request.vote, request.prev_log_id, TokioInstant::now());
         let accepted = async {
             tokio::time::sleep(self.timing.heartbeat / WAIT_DIVISOR).await;
-            let is_accepted = self.raft.with_raft_state(move |state| {
+            let is_accepted = read_core(&self.raft, move |state| {
                 *state.vote_ref() == vote
                     && state.vote_last_modified().is_some_and(|renewed| renewed >= received)
                     && state.log_ids.last() >= previous.as_ref()

@@ -15,7 +15,7 @@ use crate::error::GroupError;
 use crate::lease::Timing;
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::transport::{Address, Lane};
-use crate::raft_status::{GroupStatus, RaftRole};
+use crate::raft_status::{GroupStatus, RaftRole, read_core};
 use crate::successor;
 use crate::types::{NodeId, Role, Vote};
 
@@ -235,7 +235,7 @@ impl Group {
                 return;
             }
             tracing::warn!(term, target, "leadership transfer timed out: stepping down");
-            let last = raft.with_raft_state(|state| state.log_ids.last().copied()).await;
+            let last = read_core(&raft, |state| state.log_ids.last().copied()).await;
             // Cast the vote that the target would have requested. A late request from it is still
             // granted.
             let vote = Vote::new(term + 1, target);
@@ -274,7 +274,7 @@ impl Group {
     /// follows it. The message does not name that leader, but it has led the term before, and a
     /// term has one leader. The lease of any other leader stays in force.
     pub(super) async fn transferring_leader(&self, term: u64) -> Option<Vote> {
-        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()?;
+        let vote = read_core(&self.raft, |state| *state.vote_ref()).await.ok()?;
         (vote.committed && vote.leader_id.term + 1 == term).then_some(vote)
     }
 

@@ -35,7 +35,7 @@ use crate::network::outgoing::READER_PERIOD;
 use crate::network::transport::{Address, Lane, Transport};
 use crate::observer::ReadPath;
 use crate::proposer::{FixTarget, Proposer};
-use crate::raft_status::{Raft, RaftStatus};
+use crate::raft_status::{Raft, RaftStatus, read_core};
 use crate::types::{NodeId, Position, ShardId, TypeConfig, position};
 
 /// Concurrent requests to the leader to fix a version, per replica. Further ones fail with
@@ -210,7 +210,7 @@ impl ReadIndex {
         if !(Mutant::LeaseTooLong.enabled() && self.0.raft_status.has_lost_quorum(lease)) {
             return None;
         }
-        let committed = self.0.raft.with_raft_state(|state| {
+        let committed = read_core(&self.0.raft, |state| {
             state.cluster_committed().map_or(0, |committed| committed.index())
         });
         committed.await.ok()
@@ -265,12 +265,12 @@ impl ReadIndex {
         // far. Require unbroken leadership in this term: another leader may have truncated entries
         // here that a third later commits.
         let self_id = self.0.raft_status.replica_id();
-        let last = self.0.raft.with_raft_state(move |state| {
+        let last = read_core(&self.0.raft, move |state| {
             let vote = state.vote_ref();
             let is_own_vote = vote.leader_id.term == term && vote.leader_id.voted_for == self_id;
             (vote.committed && is_own_vote).then(|| state.log_ids.last().map_or(0, |id| id.index()))
         });
-        let index = last.await.map_err(|_| GroupError::Stopped)?;
+        let index = last.await?;
         let index = index.ok_or(GroupError::NotLeader { leader: None })?;
         Ok(FixedVersion { version, index })
     }
