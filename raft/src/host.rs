@@ -253,6 +253,11 @@ impl Host {
         self.context.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Sets the bytes per second at which each snapshot is sent.
+    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.context.snapshot_slots.rate.store(bytes_per_second.max(1), Ordering::Relaxed);
+    }
+
     fn room(&self) -> Room {
         let (fs, dir) = (self.context.engines.fs(), self.shards_dir.clone());
         Room {

@@ -481,7 +481,7 @@ async fn snapshot_is_unthrottled_under_log_pressure() {
     let second = fs.open(Path::new("/source/second"), OpenMode::CreateNew);
     second.and_then(|file| file.write_at(CONTENT, 0)).expect("a healthy disk");
     // One byte per second.
-    let slots = Arc::new(SnapshotSlots { rate: 1, ..SnapshotSlots::default() });
+    let slots = Arc::new(SnapshotSlots { rate: 1.into(), ..SnapshotSlots::default() });
     slots.unthrottled.store(true, Ordering::SeqCst);
     let snapshots = Snapshots::new(fs.clone(), exec(), slots, Path::new("/shards/1"), 0);
     let follower =

@@ -71,7 +71,7 @@ pub struct Rebuild {
 
 impl Admin {
     /// Compares the replicas of a shard, and waits for the result. That takes as long as reading
-    /// the shard at `backup.rate`; the client's timeout limits only each request.
+    /// the shard at `storage.compare_rate`; the client's timeout limits only each request.
     pub async fn compare_replicas(&self, shard: ShardId) -> Result<Vec<ComparedReplica>, Error> {
         let (mut sequence, mut pause) = (0, POLL_MIN);
         let comparison = loop {

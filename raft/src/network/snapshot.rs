@@ -41,7 +41,7 @@ pub(crate) struct SnapshotSlots {
     pub(crate) send: Arc<Semaphore>,
     pub(crate) receive: Arc<Semaphore>,
     /// Bytes per second per throttled transfer.
-    pub(crate) rate: u64,
+    pub(crate) rate: AtomicU64,
     /// Disables throttling while the log is far over budget and growing for snapshot receivers.
     pub(crate) unthrottled: AtomicBool,
     /// Chunk bytes acknowledged since the node started.
@@ -60,7 +60,7 @@ impl Default for SnapshotSlots {
         Self {
             send: Arc::new(Semaphore::new(SLOTS)),
             receive: Arc::new(Semaphore::new(SLOTS)),
-            rate: 64 << 20,
+            rate: AtomicU64::new(64 << 20),
             unthrottled: AtomicBool::new(false),
             sent_bytes: AtomicU64::new(0),
         }

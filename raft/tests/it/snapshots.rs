@@ -125,6 +125,26 @@ async fn restart_replays_more_entries_than_it_holds_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn snapshot_waits_for_room_above_the_reserve_and_keeps_its_rate() {
+    let mut cluster = TestCluster::new().await;
+    let id = stop_follower_until_purge(&mut cluster).await;
+    cluster.nodes.values().for_each(|node| node.host.set_snapshot_rate(4 << 20));
+    cluster.net.cut.lock().insert(id);
+    cluster.restart(id, 2).await;
+    // The snapshot has 24 MiB.
+    let disk = &cluster.disks[&id];
+    cluster.nodes[&id].host.set_disk_reserve(64 << 20);
+    disk.set_capacity(disk.used_bytes() + (80 << 20));
+    cluster.net.cut.lock().clear();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(cluster.net.snapshots.load(Ordering::SeqCst), 0);
+    disk.set_capacity(1 << 40);
+    let began = Instant::now();
+    catch_up(&cluster, id).await;
+    assert!(began.elapsed() > Duration::from_secs(4), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn failing_snapshots_are_retried_with_backoff() {
     let mut cluster = TestCluster::new().await;
     let id = stop_follower_until_purge(&mut cluster).await;

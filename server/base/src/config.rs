@@ -13,6 +13,7 @@ mod show;
 mod memory;
 mod fd_usage;
 mod cpu;
+mod pace;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,6 +27,7 @@ pub use cpu::{CpuWaits, cpu_limit_millicores, cpu_time, cpu_waits};
 pub use fd_usage::{FdUsage, read_fd_usage};
 pub use memory::{machine_memory_bytes, memory_bytes, resident_bytes};
 pub use outside::{check_outside, real_path};
+pub use pace::Pace;
 pub use problem::{Code, Excerpt, Origin, Problem};
 pub use source::{Flag, SourceFile, Sources};
 pub use value::Address;
@@ -321,6 +323,16 @@ impl Config {
     /// Returns the software version that the node reports, records and checks.
     pub fn release(&self) -> Release {
         self.test.version.unwrap_or(Release::CURRENT)
+    }
+
+    /// Returns the threads and rates of background work on a node that has `millicores`, as
+    /// [`Node::available_millicores`] gives them.
+    pub fn pace(&self, millicores: u64) -> Pace {
+        let chosen = |name: &str| {
+            let is_chosen = self.settings[name].origin != Origin::Default;
+            is_chosen.then(|| TypedValues(&self.settings).number(name))
+        };
+        Pace::new(millicores, chosen)
     }
 
     /// Returns the name and value of each setting that must be the same on all nodes.

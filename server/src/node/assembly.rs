@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use coracle_proto::shard_map::ShardId;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
 use coracle_raft::types::NodeId;
+use coracle_server_base::config::Pace;
 use coracle_server_base::metrics::Stage;
 use coracle_server_control::node_backup::{Uploader, UploaderParts};
 use coracle_server_control::records::Records;
@@ -88,7 +89,6 @@ impl Member {
             GatedTransport { transport: ctx.transport.clone(), all_open: all_open.clone() };
         let host = new_host(ctx, log.clone(), clock.clone(), (identity.start_count, transport));
         host.honour_earlier_lease(earlier_lease);
-        host.set_disk_reserve(parts.config.storage.disk_reserve_bytes);
         // Register the host first, then read the lost replicas, so that a concurrently detected
         // rollback is not missed.
         ctx.gossip.rollback().set_host(host.clone());
@@ -209,7 +209,7 @@ fn new_host(
 ) -> Arc<Host> {
     let parts = &ctx.parts;
     let on_fatal = parts.on_fatal.clone();
-    Host::new(HostOptions {
+    let host = Host::new(HostOptions {
         shards: parts.config.node.data_dir.join("shards"),
         timing: timing(parts),
         log,
@@ -230,7 +230,15 @@ fn new_host(
         incarnation: start_count,
         stop: ctx.stop.clone(),
         on_hang: Arc::new(move || on_fatal("the log's disk hangs".to_owned())),
-    })
+    });
+    host.set_disk_reserve(parts.config.storage.disk_reserve_bytes);
+    host.set_snapshot_rate(pace(ctx).snapshot_rate);
+    host
+}
+
+fn pace(ctx: &NodeContext) -> Pace {
+    let config = &ctx.parts.config;
+    config.pace(config.node.available_millicores(&*ctx.parts.fs))
 }
 
 fn start_uploader(
@@ -250,6 +258,7 @@ fn start_uploader(
         allow: config.backup.allow.clone(),
         keys: ctx.backup_keys.clone(),
         rate: config.backup.rate,
+        compare_rate: pace(ctx).compare_rate,
         forget_after: config.storage.forget_after,
         disk_space: Arc::new(move || gossip.space()),
         reserve_bytes: ctx.gossip.reserve_bytes(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_backup::RealBuckets;
 use coracle_server_base::clock::RealClock;
-use coracle_server_base::config::{self, Config};
+use coracle_server_base::config::{self, Config, Pace};
 use coracle_server_base::identity::Locking;
 use coracle_server_base::net::RealNet;
 use coracle_server_base::spans::{Sampler, SpanQueue};
@@ -28,8 +28,6 @@ use super::at_rest::AtRest;
 use super::context::{Addresses, NodeParts};
 use super::memory::MemoryShares;
 
-/// Maximum concurrent blocking jobs (reads, applies, flushes). More would only queue at the disk.
-const BLOCKING_MAX: usize = 32;
 /// Minimum number of stores to budget file descriptors for, since shards are created, split and
 /// moved at run time. A new cluster has 17.
 const STORES_MIN: u64 = 24;
@@ -80,16 +78,17 @@ fn files_per_store(fds_max: u64, stores: u64) -> u32 {
 }
 
 /// Fits the stores to the settings and the machine.
-fn state_options(config: &Config, seed: u64) -> StateOptions {
+fn state_options(config: &Config, pace: Pace, seed: u64) -> StateOptions {
     let stores = RealFs.read_dir(&config.node.data_dir.join("shards")).map_or(0, |all| all.len());
     let fds_max = config::read_fd_usage(&RealFs).map_or(u64::MAX, |fds| fds.max);
     StateOptions {
         memory_bytes: MemoryShares::of(config.storage.memory_budget).state_bytes,
+        background_threads: pace.compaction_threads,
+        write_bytes_per_second: pace.compaction_rate,
         open_files_max: files_per_store(fds_max, stores as u64),
         open_files_total: fds_max / 2,
         reserve_bytes: config.storage.disk_reserve_bytes,
         seed,
-        ..StateOptions::default()
     }
 }
 
@@ -106,14 +105,15 @@ async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
         fatal_sender.send_replace(Some(why));
         std::mem::forget(abort_after(ABORT_DELAY));
     });
-    let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), BLOCKING_MAX));
+    let pace = config.pace(config.node.available_millicores(&RealFs));
+    let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), pace.blocking_jobs));
     let store_fatal = on_fatal.clone();
     let store_fatal = Arc::new(move |error: &coracle_storage::Error| {
         store_fatal(error.to_string());
     });
     #[allow(clippy::disallowed_methods, reason = "the one place where randomness enters a node")]
     let seed = rand::random();
-    let options = state_options(&config, seed);
+    let options = state_options(&config, pace, seed);
     // A node in memory runs the same code, on another file system and RocksDB environment.
     let fs: Arc<dyn Fs> =
         if config.test.in_memory { Arc::new(FaultyFs::new(seed)) } else { Arc::new(RealFs) };

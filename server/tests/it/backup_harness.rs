@@ -158,6 +158,7 @@ impl Testbed {
             allow: vec![BucketUrl::parse("s3://bucket/prod").unwrap()],
             keys,
             rate: 1 << 40,
+            compare_rate: 1 << 40,
             forget_after: Duration::from_secs(86_400),
             disk_space: Arc::new(move || *space.lock()),
             reserve_bytes: 1 << 30,

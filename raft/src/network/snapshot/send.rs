@@ -173,7 +173,8 @@ impl Snapshots {
                     tokio::time::sleep_until(due).await;
                 }
                 let earliest = Instant::now().checked_sub(BURST_MAX).unwrap_or(due);
-                let send_time = Duration::from_micros(len as u64 * 1_000_000 / self.slots.rate);
+                let rate = self.slots.rate.load(Ordering::Relaxed);
+                let send_time = Duration::from_micros(len as u64 * 1_000_000 / rate);
                 due = due.max(earliest) + send_time;
                 let source = source.clone();
                 let path = source.path.join(&entry.name);

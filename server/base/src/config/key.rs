@@ -157,8 +157,9 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Count(0, 10_000_000),
         default_value: DefaultValue::Fixed("0"),
         doc: "Thousandths of cores that are reserved for this node on a shared machine, such as a \
-             pod's CPU request. Reports measure the node's processor use against it; it limits \
-             nothing. With 0, they use all cores that the process may run on.",
+             pod's CPU request. Reports measure the node's processor use against it, and the \
+             node's threads and default rates follow it. With 0, all cores count that the process \
+             may run on.",
     },
     Key {
         name: "node.slot",
@@ -330,6 +331,37 @@ pub(super) const KEYS: &[Key] = &[
         doc: "Free disk space below which the node refuses writes (DISK_FULL). Reads and \
              deletes continue, and writes resume once space is free. Never less than two log \
              segments.",
+    },
+    Key {
+        name: "storage.compaction_threads",
+        kind: Kind::Count(2, 256),
+        default_value: DefaultValue::Unset("one for each core, from 4 to 32"),
+        doc: "Threads for the flushes and compactions of all shards. A quarter of them flush, and \
+             at least one.",
+    },
+    Key {
+        name: "storage.compaction_rate",
+        kind: Kind::Bytes(MIB, TIB),
+        default_value: DefaultValue::Unset("64MiB for each core, from 256MiB to 2GiB"),
+        doc: "Bytes per second that the flushes and compactions of all shards write. Keep it below \
+             what the disk can write, or they delay the syncs of the Raft log. If it is too low, \
+             writes slow down.",
+    },
+    Key {
+        name: "storage.snapshot_rate",
+        kind: Kind::Bytes(MIB, TIB),
+        default_value: DefaultValue::Unset("16MiB for each core, from 64MiB to 512MiB"),
+        doc: "Bytes per second at which the node sends a snapshot, for a move or a repair. It \
+             sends up to two at once, and ignores the rate while their receivers keep its Raft log \
+             far above storage.log_bytes_target.",
+    },
+    Key {
+        name: "storage.compare_rate",
+        kind: Kind::Bytes(64 * KIB, TIB),
+        default_value: DefaultValue::Unset(
+            "backup.rate if that is set, or else 16MiB for each core, from 64MiB to 512MiB",
+        ),
+        doc: "Bytes per second that the node reads to compare a replica with the others.",
     },
     Key {
         name: "storage.forget_after",

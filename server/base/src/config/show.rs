@@ -41,6 +41,8 @@ fn example(key: &Key) -> String {
         (DefaultValue::MemoryShare { .. }, _) => key.default(Some(16 << 30)).to_string(),
         (_, Value::Unset) if key.name == "node.region" => "\"fra\"".to_owned(),
         (_, Value::Unset) if key.name == "node.slot" => "0".to_owned(),
+        (_, Value::Unset) if key.name.ends_with("_threads") => "8".to_owned(),
+        (_, Value::Unset) if key.name.ends_with("_rate") => "\"512MiB\"".to_owned(),
         (_, Value::Unset) if key.name == "tls.credentials" => "\"node.pem\"".to_owned(),
         (_, Value::Unset) if key.name == "tls.client_ca" => "\"client-ca.crt\"".to_owned(),
         (_, Value::Unset) if key.name == "tls.issuer_token" => "\"issuer.token\"".to_owned(),

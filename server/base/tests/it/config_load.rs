@@ -442,3 +442,26 @@ fn the_round_trip_lengthens_the_raft_timeouts() {
     assert_eq!(timeouts.map(|timeout| timeout.as_millis()), [400, 1_000, 2_000]);
     assert_eq!(problems(&set(&[("raft.round_trip", "401ms")]))[0].code, Code::Range);
 }
+
+#[test]
+fn background_work_follows_the_cores_unless_it_is_set() {
+    let pace = |settings: &[(&str, &str)], cores: u64| {
+        let pace = load(&set(settings)).pace(cores * 1_000);
+        let rates = [pace.compaction_rate, pace.snapshot_rate, pace.compare_rate];
+        (pace.blocking_jobs, pace.compaction_threads, rates.map(|rate| rate >> 20))
+    };
+    for unknown_or_small in [0, 2, 4] {
+        assert_eq!(pace(&[], unknown_or_small), (32, 4, [256, 64, 64]));
+    }
+    assert_eq!(pace(&[], 16), (64, 16, [1_024, 256, 256]));
+    assert_eq!(pace(&[], 192), (128, 32, [2_048, 512, 512]));
+    assert_eq!(pace(&[("backup.rate", "64MiB")], 16).2, [1_024, 256, 64]);
+    let all = [
+        ("storage.compaction_threads", "2"),
+        ("storage.compaction_rate", "1MiB"),
+        ("storage.snapshot_rate", "2MiB"),
+        ("storage.compare_rate", "3MiB"),
+        ("backup.rate", "4MiB"),
+    ];
+    assert_eq!(pace(&all, 16), (64, 2, [1, 2, 3]));
+}

@@ -50,6 +50,8 @@ pub struct UploaderParts {
     pub keys: Keys,
     /// `backup.rate`, in bytes per second.
     pub rate: u64,
+    /// `storage.compare_rate`, in bytes per second.
+    pub compare_rate: u64,
     /// `storage.forget_after`.
     pub forget_after: Duration,
     /// Returns the space on the directory's file system.

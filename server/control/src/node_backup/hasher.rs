@@ -87,7 +87,7 @@ async fn hash(env: &Env, task: &Task, dir: &Path) -> Result<peer::ReplicaHashes,
     let reader = env.background(open).await?;
     let hashes = peer::ReplicaHashes { slices: vec![0; SLICES], keys: 0 };
     // A pacer of its own, so that a comparison delays no backup.
-    let pacer = Pacer::new(env.parts.rate);
+    let pacer = Pacer::new(env.parts.compare_rate);
     let (mut carried, mut next) = ((reader, hashes), Some(ResumeKey::default()));
     while let Some(from) = next {
         check_limits(env, task, began)?;
@@ -145,7 +145,9 @@ fn check_limits(env: &Env, task: &Task, began: Instant) -> Result<(), String> {
         return Err("the controller stopped asking for the result".to_owned());
     }
     if retention::is_outdated(began.elapsed(), Duration::ZERO, parts.forget_after).is_some() {
-        return Err("reading took half of storage.forget_after: raise backup.rate".to_owned());
+        return Err(
+            "reading took half of storage.forget_after: raise storage.compare_rate".to_owned()
+        );
     }
     let space = (parts.disk_space)();
     space.and_then(|space| retention::lacks_space(space, parts.reserve_bytes)).map_or(Ok(()), Err)

@@ -293,6 +293,7 @@ fn new_controller(
         allow: [ALLOWED, FOLDER].map(|url| BucketUrl::parse(url).expect("a URL")).to_vec(),
         keys: Keys::default(),
         rate: 1 << 20,
+        compare_rate: 1 << 20,
         forget_after: Duration::from_secs(3_600),
         disk_space: Arc::new(|| None),
         reserve_bytes: 0,
