@@ -1,7 +1,7 @@
 //! Compares the replicas of each shard once a week, and rebuilds one on an operator's request.
 //!
-//! The controller takes one shard at a time. A replica fixes a version, every replica hashes its
-//! live keys at that version, and the controller records the verdicts. Because the version is
+//! Each node takes part in one comparison at a time. A replica fixes a version, every replica hashes
+//! its live keys at that version, and the controller records the verdicts. Because the version is
 //! fixed, neither lag nor expiry nor compaction can change a hash. A replica that cannot supply the
 //! version is left out.
 //!

@@ -1,6 +1,8 @@
 //! Stores the latest comparison of each shard under the key `comparisons` of the system keyspace,
 //! and derives the schedule from it. Older controllers ignore the record.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{META_SHARD, SYSTEM_KEYSPACE};
@@ -78,17 +80,25 @@ impl Record {
         self.rebuilds.retain(|id| replicas().any(|replica| replica.id == *id));
     }
 
-    /// Returns the shard that is due and has waited longest.
-    pub(super) fn next_due(&self, map: &v1::ShardMap, now_ms: u64) -> Option<u64> {
+    /// Returns due shards that have no node in common, those first that have waited longest. A node
+    /// hashes one replica at a time.
+    pub(super) fn next_due(&self, map: &v1::ShardMap, now_ms: u64) -> Vec<u64> {
         let has_peers = |shard: &&v1::Shard| {
             shard.id != META_SHARD.0 && !shard.forming && members(shard).count() > 1
         };
         let due = map.shards.iter().filter(has_peers).filter_map(|shard| {
             let (from_ms, wait_ms) = self.wait_of(shard);
             // A time from a clock that was far ahead must not stop the schedule.
-            (now_ms.abs_diff(from_ms) >= wait_ms).then_some((from_ms, shard.id))
+            (now_ms.abs_diff(from_ms) >= wait_ms).then_some(((from_ms, shard.id), shard))
         });
-        due.min().map(|(_, shard)| shard)
+        let (mut chosen, mut busy) = (Vec::new(), BTreeSet::new());
+        for shard in due.collect::<BTreeMap<_, _>>().into_values() {
+            if members(shard).all(|replica| !busy.contains(&replica.node)) {
+                busy.extend(members(shard).map(|replica| replica.node));
+                chosen.push(shard.id);
+            }
+        }
+        chosen
     }
 
     /// Returns from when and for how long a shard waits, in milliseconds.
@@ -216,7 +226,7 @@ mod tests {
         let mut compared = Vec::new();
         for hour in 0..14 * 24 {
             let now_ms = SINCE_MS + hour * 3_600_000;
-            if let Some(shard) = record.next_due(&map, now_ms) {
+            for shard in record.next_due(&map, now_ms) {
                 record.add(result(&map.shards[shard as usize], now_ms, [Equal; 3]), &map);
                 compared.push((hour, shard));
             }
@@ -225,13 +235,28 @@ mod tests {
     }
 
     #[test]
+    fn shards_without_a_common_node_are_compared_together() {
+        let mut map = map(&[(1, 0, 1), (2, 1, 2), (3, 2, 3), (4, 3, 0)]);
+        for (shard, offset) in map.shards.iter_mut().zip([0, 2, 3, 6]) {
+            shard.replicas.iter_mut().for_each(|replica| replica.node += offset);
+        }
+        let (mut record, now_ms) = (record(), SINCE_MS + INTERVAL_MS);
+        for round in [vec![1, 3, 4], vec![2], vec![]] {
+            assert_eq!(record.next_due(&map, now_ms), round);
+            for shard in round {
+                record.add(result(&map.shards[shard as usize - 1], now_ms, [Equal; 3]), &map);
+            }
+        }
+    }
+
+    #[test]
     fn a_split_is_compared_at_once_only_after_a_difference() {
         let (before, after) = (map(&[(1, 0, 0)]), map(&[(1, 0, HALF), (2, HALF, 0)]));
         let now_ms = SINCE_MS + 30 * DAY_MS;
-        for (verdict, due) in [(Equal, None), (Differs, Some(1))] {
+        for (verdict, due) in [(Equal, vec![]), (Differs, vec![1])] {
             let mut record = record();
             record.add(result(&before.shards[0], now_ms, [Equal, Equal, verdict]), &before);
-            assert_eq!(record.next_due(&before, now_ms), None);
+            assert!(record.next_due(&before, now_ms).is_empty());
             assert_eq!(record.next_due(&after, now_ms), due, "{verdict:?}");
         }
     }
@@ -243,8 +268,8 @@ mod tests {
         record.add(result(shard, SINCE_MS, [Equal, Equal, Differs]), &map);
         record.add(result(shard, SINCE_MS, [Equal, Equal, Unspecified]), &map);
         assert_eq!(record.verdict(1, 13), Differs);
-        assert_eq!(record.next_due(&map, SINCE_MS + RETRY_MS - 1), None);
-        assert_eq!(record.next_due(&map, SINCE_MS + RETRY_MS), Some(1));
+        assert!(record.next_due(&map, SINCE_MS + RETRY_MS - 1).is_empty());
+        assert_eq!(record.next_due(&map, SINCE_MS + RETRY_MS), [1]);
         record.add(result(shard, SINCE_MS, [Equal; 3]), &map);
         assert_eq!((record.verdict(1, 13), record.sequence, record.results.len()), (Equal, 3, 1));
     }

@@ -1,5 +1,5 @@
-//! Runs the controller's comparisons, one shard at a time: first those that operators wait for,
-//! then those that are due.
+//! Runs the controller's comparisons: first those that operators wait for, one shard at a time,
+//! then those that are due, on all nodes at once.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -63,25 +63,32 @@ impl Controller {
 
     async fn compare_next(&self, may_begin_schedule: bool) -> Result<(), Fault> {
         let (record, map) = record::load(&self.records).await?;
-        let next = self.next_shard(&record, &map);
-        let Some(shard) = map.shards.iter().find(|shard| Some(shard.id) == next) else {
+        let next = self.next_shards(&record, &map);
+        if next.is_empty() {
             if record.since_ms == 0 && may_begin_schedule {
                 record::change(&self.records, |_, _| Ok(())).await?;
             }
             return Ok(());
-        };
+        }
         let keyspaces = keyspaces(&map);
-        let result = self.compare_shard(shard, &keyspaces, map.hash_seed).await;
-        if has_difference(&result) {
-            tracing::error!(shard = shard.id, ?result, "the replicas of a shard differ");
-        } else if !result.complete {
-            tracing::warn!(shard = shard.id, ?result, "not all replicas of a shard were compared");
+        let mut comparisons = Vec::new();
+        for shard in map.shards.iter().filter(|shard| next.contains(&shard.id)) {
+            comparisons.push(self.compare_shard(shard, &keyspaces, map.hash_seed));
+        }
+        let results = join_all(comparisons).await;
+        for result in &results {
+            let shard = result.shard;
+            if has_difference(result) {
+                tracing::error!(shard, ?result, "the replicas of a shard differ");
+            } else if !result.complete {
+                tracing::warn!(shard, ?result, "not all replicas of a shard were compared");
+            }
         }
         record::change(&self.records, |record, current| {
-            // A deleted keyspace loses its history at once. The shard stays due or requested.
+            // A deleted keyspace loses its history at once. The shards stay due or requested.
             let live = self::keyspaces(current);
             if keyspaces.iter().all(|compared| live.iter().any(|it| it.id == compared.id)) {
-                record.add(result.clone(), current);
+                results.iter().for_each(|result| record.add(result.clone(), current));
             }
             Ok(())
         })
@@ -90,7 +97,7 @@ impl Controller {
         Ok(())
     }
 
-    fn next_shard(&self, record: &Record, map: &v1::ShardMap) -> Option<u64> {
+    fn next_shards(&self, record: &Record, map: &v1::ShardMap) -> Vec<u64> {
         let mut requested = self.comparisons.requested.lock();
         requested.retain(|shard, sequence| {
             map.shards.iter().any(|it| it.id == *shard)
@@ -99,8 +106,8 @@ impl Controller {
         let oldest = requested.iter().map(|(shard, sequence)| (*sequence, *shard)).min();
         let now_ms = self.records.checked_now_ms();
         let is_scheduled = record.since_ms != 0 && now_ms != 0;
-        let due = || if is_scheduled { record.next_due(map, now_ms) } else { None };
-        oldest.map(|(_, shard)| shard).or_else(due)
+        let due = || if is_scheduled { record.next_due(map, now_ms) } else { Vec::new() };
+        oldest.map_or_else(due, |(_, shard)| vec![shard])
     }
 
     async fn compare_shard(
