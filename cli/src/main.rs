@@ -92,8 +92,8 @@ fn prepare(command: &Command) -> Result<(Option<Config>, usize), Failure> {
     Ok((config, chosen.unwrap_or(workers)))
 }
 
-/// Returns a node's number of async threads. It leaves one core to the log, to apply and to RocksDB,
-/// which have their own threads. On two cores, tasks then never move between threads.
+/// Returns a node's number of async threads. It leaves one core to the log, to apply and to
+/// RocksDB, which have their own threads. On two cores, tasks then never move between threads.
 ///
 /// A debug build leaves none: its tasks take so long that they would delay each other's heartbeats.
 fn node_workers(cores: usize, reserved_millicores: u64) -> usize {

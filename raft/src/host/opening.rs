@@ -16,8 +16,8 @@ use super::{Host, LockKey};
 use crate::job::blocking;
 use crate::state_machine::{AppliedState, store_dir};
 
-/// Memory of one replica's replay: the entries that it has read, and their batch. One with a shorter
-/// log needs no more than that log's size.
+/// Memory of one replica's replay: the entries that it has read, and their batch. One with a
+/// shorter log needs no more than that log's size.
 const REPLAY_BYTES: u64 = 24 << 20;
 /// Memory of all replays together. Further replicas wait for their turn.
 const REPLAYS_BYTES_MAX: usize = 2 * REPLAY_BYTES as usize;

@@ -2,8 +2,8 @@
 //! a split.
 //!
 //! A split divides the size by the widths of the arcs, which takes no I/O. Samples then correct
-//! that, because one large entity can outweigh the rest of an arc. The estimate is a number of bytes
-//! and not a share, since the store shrinks during its cleanup.
+//! that, because one large entity can outweigh the rest of an arc. The estimate is a number of
+//! bytes and not a share, since the store shrinks during its cleanup.
 
 use std::io;
 

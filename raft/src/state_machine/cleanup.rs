@@ -1,8 +1,8 @@
 //! Drops the out-of-range keys of a *family*: the local replicas that share files after splits.
 //!
-//! A store sorts its keys by name, and an arc selects them by hash. So every file holds keys of both
-//! halves of a split, and none can be dropped whole. The halves share the files as hard links, and
-//! a file's space becomes free only when both have replaced it:
+//! A store sorts its keys by name, and an arc selects them by hash. So every file holds keys of
+//! both halves of a split, and none can be dropped whole. The halves share the files as hard links,
+//! and a file's space becomes free only when both have replaced it:
 //!
 //! ```text
 //! one replica after the other   [AB][AB][AB]  ->  [AB][AB][AB] + [A][A][A]   half as much again
@@ -39,8 +39,8 @@ pub(crate) fn clean_family(candidates: &[AppliedState], room: &Room) -> Outcomes
     let step = next_step(&family);
     let kept_bytes = step.as_ref().map_or(0, |step| step.need.kept_bytes);
     let whole = room.check(Need { step_bytes: bytes.min(STEP_BYTES_MAX), kept_bytes });
-    // Above the bottom level, a rewrite leaves a marker for each dropped key. Those would be a large
-    // part of a small store, so it gets a full compaction if there is room.
+    // Above the bottom level, a rewrite leaves a marker for each dropped key. Those would be a
+    // large part of a small store, so it gets a full compaction if there is room.
     let (is_whole, admitted) = match step {
         Some(step) if bytes > STEP_BYTES_MAX || whole.is_err() => (false, room.check(step.need)),
         _ => (true, whole),

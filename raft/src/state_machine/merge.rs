@@ -163,8 +163,8 @@ impl AppliedState {
         Ok(compacted)
     }
 
-    /// Passes the arc to the compaction filter. The result is valid once all files have been through
-    /// it.
+    /// Passes the arc to the compaction filter. The result is valid once all files have been
+    /// through it.
     pub(super) fn begin_cleanup(&self) -> io::Result<Compacted> {
         let (store, group) = {
             let current = self.0.current.read();

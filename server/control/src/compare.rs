@@ -1,9 +1,9 @@
 //! Compares the replicas of each shard once a week, and rebuilds one on an operator's request.
 //!
-//! Each node takes part in one comparison at a time. A replica fixes a version, every replica hashes
-//! its live keys at that version, and the controller records the verdicts. Because the version is
-//! fixed, neither lag nor expiry nor compaction can change a hash. A replica that cannot supply the
-//! version is left out.
+//! Each node takes part in one comparison at a time. A replica fixes a version, every replica
+//! hashes its live keys at that version, and the controller records the verdicts. Because the
+//! version is fixed, neither lag nor expiry nor compaction can change a hash. A replica that cannot
+//! supply the version is left out.
 //!
 //! The record is the only state: the schedule follows from it, and the controller repeats its marks
 //! to the replicas. Nothing is rebuilt unasked, because that would destroy a defect's evidence.

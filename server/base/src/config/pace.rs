@@ -22,7 +22,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Applies the defaults for `millicores`. `chosen` returns a setting if the operator has set it.
+    /// Applies the defaults for `millicores`. `chosen` returns a setting if the operator has set
+    /// it.
     pub(super) fn new(millicores: u64, chosen: impl Fn(&str) -> Option<u64>) -> Pace {
         let cores = (millicores / 1_000).clamp(CORES_MIN, CORES_MAX);
         let copy_rate = cores * 16 * MIB;
