@@ -10,8 +10,7 @@ use coracle_cli_commands::args::{Cli, Command, command, tips};
 use coracle_cli_commands::context::EnvVars;
 use coracle_cli_commands::failure::{Exit, Failure};
 use coracle_cli_commands::output::Output;
-use coracle_cli_commands::{dispatch, lock, settings, slips};
-use coracle_server_base::config::Config;
+use coracle_cli_commands::{dispatch, lock, slips};
 
 /// Maximum wait for remaining tasks at exit. Terminal reads never finish, and the command has
 /// already awaited everything important.
@@ -49,8 +48,8 @@ fn main() -> ExitCode {
             return code(failure.exit);
         }
     }
-    let (config, workers) = match prepare(&cli.command) {
-        Ok(prepared) => prepared,
+    let workers = match workers(&cli.command) {
+        Ok(workers) => workers,
         Err(failure) => {
             output.failure(&failure);
             return code(failure.exit);
@@ -65,7 +64,7 @@ fn main() -> ExitCode {
         }
     };
     let mut done = code(Exit::Done);
-    let result = runtime.block_on(run(cli, config, &output, &mut done));
+    let result = runtime.block_on(run(cli, &output, &mut done));
     let result = result.and_then(|()| output.flush());
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match result {
@@ -80,42 +79,23 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the settings if the command starts a node, and the number of async threads.
-fn prepare(command: &Command) -> Result<(Option<Config>, usize), Failure> {
-    let chosen = chosen_workers()?;
-    let config = match command {
-        Command::Server(server) => Some(settings::load(&server.settings, None)?),
-        _ => None,
-    };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let workers = config.as_ref().map_or(cores, |it| node_workers(cores, it.node.cpu_millicores));
-    Ok((config, chosen.unwrap_or(workers)))
-}
-
-/// Returns a node's number of async threads. It leaves one core to the log, to apply and to
-/// RocksDB, which have their own threads. On two cores, tasks then never move between threads.
+/// Returns the number of async threads. A node leaves one core to the log, to apply and to RocksDB,
+/// which have their own threads. On two cores, tasks then never move between threads.
 ///
 /// A debug build leaves none: its tasks take so long that they would delay each other's heartbeats.
-fn node_workers(cores: usize, reserved_millicores: u64) -> usize {
-    let cores = match reserved_millicores.div_ceil(1_000) as usize {
-        0 => cores,
-        reserved => cores.min(reserved.max(2)),
-    };
-    if cfg!(debug_assertions) { cores } else { (cores - 1).max(1) }
-}
-
-/// Reads [`WORKERS_VARIABLE`].
-fn chosen_workers() -> Result<Option<usize>, Failure> {
+fn workers(command: &Command) -> Result<usize, Failure> {
     let chosen = std::env::var_os(WORKERS_VARIABLE).unwrap_or_default();
-    if chosen.is_empty() {
-        return Ok(None);
+    if !chosen.is_empty() {
+        let count = chosen.to_str().and_then(|text| text.trim().parse().ok());
+        return count.filter(|count| *count > 0).ok_or_else(|| {
+            Failure::usage(format!(
+                "{WORKERS_VARIABLE} is {chosen:?}: set it to a number above 0, or unset it"
+            ))
+        });
     }
-    let count = chosen.to_str().and_then(|text| text.trim().parse().ok());
-    count.filter(|count| *count > 0).map(Some).ok_or_else(|| {
-        Failure::usage(format!(
-            "{WORKERS_VARIABLE} is {chosen:?}: set it to a number above 0, or unset it"
-        ))
-    })
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let leaves_one = matches!(command, Command::Server(_)) && !cfg!(debug_assertions);
+    Ok(if leaves_one { (cores - 1).max(1) } else { cores })
 }
 
 fn code(exit: Exit) -> ExitCode {
@@ -123,12 +103,7 @@ fn code(exit: Exit) -> ExitCode {
 }
 
 /// Runs a command. One that passes on another program's exit code stores it in `done`.
-async fn run(
-    cli: Cli,
-    config: Option<Config>,
-    output: &Output,
-    done: &mut ExitCode,
-) -> Result<(), Failure> {
+async fn run(cli: Cli, output: &Output, done: &mut ExitCode) -> Result<(), Failure> {
     let Cli { global, command } = cli;
     match command {
         Command::Put(_)
@@ -143,10 +118,7 @@ async fn run(
         // These four commands handle signals themselves.
         Command::Lock(args) => lock::run(args, &global, output).await.map(|code| *done = code),
         Command::Restore(_) => dispatch::run(command, &global, output).await,
-        Command::Server(server) => {
-            let config = config.expect("a node's settings are loaded before its runtime starts");
-            server::run(config, server.exit_with_parent, output).await
-        }
+        Command::Server(server) => server::run(server, output).await,
         Command::Demo(demo) => coracle_cli_console::demo(demo, output).await,
         _ => interruptible(dispatch::run(command, &global, output)).await,
     }
@@ -159,18 +131,5 @@ async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Re
         biased;
         result = command => result,
         _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Interrupted, "interrupted")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn async_threads_follow_the_reserved_cores() {
-        for (reserved_millicores, cores) in [(250, 2), (7_500, 8), (100_000, 64)] {
-            assert_eq!(node_workers(64, reserved_millicores), node_workers(cores, 0));
-        }
-        assert_eq!(node_workers(1, 250), 1);
     }
 }

@@ -1,13 +1,16 @@
-//! Implements `coracle server`: starts the node, and handles signals and shutdown.
+//! Implements `coracle server`: loads settings from flags, environment and file, starts the node,
+//! and handles signals and shutdown.
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use coracle_cli_commands::args::Server;
 use coracle_cli_commands::failure::{Failure, init_command};
 use coracle_cli_commands::output::Output;
 use coracle_cli_commands::quote::shell_word;
+use coracle_cli_commands::settings::load;
 use coracle_proto::credentials::NODE_NAME;
 use coracle_server::RunningNode;
 use coracle_server_base::config::Config;
@@ -39,10 +42,11 @@ const PARENT_INTERVAL: Duration = Duration::from_millis(200);
 /// Wait for the export of the last spans, and so the most that a dead collector delays a stop.
 const LAST_SPANS_WAIT: Duration = Duration::from_secs(1);
 
-/// Runs a node until a signal or a fatal error ends it, or the process `parent` exits.
-pub async fn run(config: Config, parent: Option<u32>, output: &Output) -> Result<(), Failure> {
+/// Runs a node until a signal or a fatal error ends it.
+pub async fn run(server: Server, output: &Output) -> Result<(), Failure> {
+    let config = load(&server.settings, None)?;
     let log = logging::start(&config)?;
-    serve(config, parent, &log).await.map_err(|failure| {
+    serve(config, server.exit_with_parent, &log).await.map_err(|failure| {
         // Printing it directly would overtake queued lines, and wait for a stalled reader.
         log.print(&output.failure_text(&failure));
         Failure::new(failure.exit, "")

@@ -157,9 +157,9 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Count(0, 10_000_000),
         default_value: DefaultValue::Fixed("0"),
         doc: "Thousandths of cores that are reserved for this node on a shared machine, such as a \
-             pod's CPU request. Reports measure the node's processor use against it, and the \
-             node's threads and default rates follow it. With 0, all cores count that the process \
-             may run on.",
+             pod's CPU request. Reports measure the node's processor use against it. Above four \
+             cores, the defaults of background work grow with it. It limits nothing else. With 0, \
+             all cores count that the process may run on.",
     },
     Key {
         name: "node.slot",

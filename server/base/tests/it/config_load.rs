@@ -450,7 +450,7 @@ fn background_work_follows_the_cores_unless_it_is_set() {
         let rates = [pace.compaction_rate, pace.snapshot_rate, pace.compare_rate];
         (pace.blocking_jobs, pace.compaction_threads, rates.map(|rate| rate >> 20))
     };
-    for unknown_or_small in [0, 2, 4] {
+    for unknown_or_small in [0, 1, 2, 4] {
         assert_eq!(pace(&[], unknown_or_small), (32, 4, [256, 64, 64]));
     }
     assert_eq!(pace(&[], 16), (64, 16, [1_024, 256, 256]));
