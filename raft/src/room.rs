@@ -12,6 +12,8 @@ pub(crate) const STEP_BYTES_MAX: u64 = 384 << 20;
 /// Divisor of the reserve up to which a snapshot ignores it. A full node must still be able to
 /// catch up with the meta group.
 const SMALL_SNAPSHOT_DIVISOR: u64 = 16;
+/// Space that a snapshot leaves for the log until it has replaced a store, at most half the reserve.
+const SNAPSHOT_MARGIN_BYTES_MAX: u64 = 256 << 20;
 
 /// The space that a compaction needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,6 +72,9 @@ pub(crate) struct SnapshotRoom {
 
 impl SnapshotRoom {
     /// Refuses a snapshot of `bytes` that must wait. `free` is called only for a large one.
+    ///
+    /// Installing frees the old store, so only the growth must fit above the reserve. A replica
+    /// that waits may be the one that its group needs for a quorum.
     pub(crate) fn check(
         self,
         bytes: u64,
@@ -80,8 +85,11 @@ impl SnapshotRoom {
             return Ok(());
         }
         let free = free().map_err(|error| error.to_string())?;
-        let is_recovery = free < reserve && bytes <= self.store_bytes;
-        let needed = bytes.saturating_add(if is_recovery { reserve / 2 } else { reserve });
+        let during = bytes.saturating_add((reserve / 2).min(SNAPSHOT_MARGIN_BYTES_MAX));
+        let needed = match bytes.saturating_sub(self.store_bytes) {
+            0 => during,
+            growth => during.max(reserve.saturating_add(growth)),
+        };
         if free >= needed { Ok(()) } else { Err(no_room(free, needed, reserve)) }
     }
 }
@@ -120,13 +128,18 @@ mod tests {
     }
 
     #[test]
-    fn only_small_or_shrinking_snapshots_enter_the_reserve() {
+    fn only_small_or_replacing_snapshots_enter_the_reserve() {
         for (free, bytes, store, starts) in [
             (1_200, 200, 0, true),
             (1_199, 200, 0, false),
-            (1_199, 200, 900, false),
+            (1_199, 200, 900, true),
             (700, 200, 900, true),
-            (699, 200, 900, false),
+            (456, 200, 200, true),
+            (455, 200, 900, false),
+            (10_752, 10_342, 10_240, true),
+            (10_597, 10_342, 10_240, false),
+            (1_100, 200, 100, true),
+            (1_099, 200, 100, false),
             (999, 200, 199, false),
             (100, 62, 0, true),
         ] {
