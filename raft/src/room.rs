@@ -1,8 +1,9 @@
 //! Decides whether work that needs disk space may start. Such work leaves the node's reserve free,
 //! because below it the node refuses writes.
 //!
-//! Work that gives space back is the exception: on a disk that is under its reserve already, it may
-//! use the upper half. Otherwise a full node could never recover.
+//! Work that gives space back is the exception: on a disk that is under its reserve already, it
+//! always starts, and the store ends a rewrite that does not fit. Otherwise a full node could never
+//! recover.
 
 use std::io;
 use std::sync::Arc;
@@ -27,10 +28,8 @@ pub(crate) struct Need {
 impl Need {
     /// Returns the free space at which the compaction may start. What it does not give back may
     /// take half of the space above the reserve, so that writes have the other half.
-    fn free_bytes_min(self, free_bytes: u64, reserve_bytes: u64) -> u64 {
-        let is_recovery = free_bytes < reserve_bytes && self.kept_bytes == 0;
-        let floor = if is_recovery { reserve_bytes / 2 } else { reserve_bytes };
-        floor + self.step_bytes + 2 * self.kept_bytes
+    fn free_bytes_min(self, reserve_bytes: u64) -> u64 {
+        reserve_bytes + self.step_bytes + 2 * self.kept_bytes
     }
 }
 
@@ -43,14 +42,20 @@ pub(crate) struct Room {
 }
 
 impl Room {
+    /// Returns whether a compaction fits above the reserve. Blocks.
+    pub(crate) fn fits(&self, need: Need) -> bool {
+        (self.free_bytes)().is_ok_and(|free| free >= need.free_bytes_min(self.reserve_bytes))
+    }
+
     /// Fails with [`io::ErrorKind::StorageFull`] if a compaction must wait. Blocks.
     pub(crate) fn check(&self, need: Need) -> io::Result<()> {
         if need == Need::default() {
             return Ok(());
         }
         let free = (self.free_bytes)()?;
-        let needed = need.free_bytes_min(free, self.reserve_bytes);
-        if free >= needed {
+        let needed = need.free_bytes_min(self.reserve_bytes);
+        let is_recovery = free < self.reserve_bytes && need.kept_bytes == 0;
+        if free >= needed || is_recovery {
             return Ok(());
         }
         let mut why = no_room(free, needed, self.reserve_bytes);
@@ -114,7 +119,8 @@ mod tests {
             (1_032, 32, 0, true),
             (1_031, 32, 0, false),
             (999, 32, 0, true),
-            (531, 32, 0, false),
+            (531, 32, 0, true),
+            (1, 32, 0, true),
             (0, 0, 0, true),
             (1_232, 32, 100, true),
             (1_231, 32, 100, false),

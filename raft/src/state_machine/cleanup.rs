@@ -38,12 +38,13 @@ pub(crate) fn clean_family(candidates: &[AppliedState], room: &Room) -> Outcomes
     let bytes: u64 = members.clone().map(|(_, state)| state.store_bytes()).sum();
     let step = next_step(&family);
     let kept_bytes = step.as_ref().map_or(0, |step| step.need.kept_bytes);
-    let whole = room.check(Need { step_bytes: bytes.min(STEP_BYTES_MAX), kept_bytes });
+    let whole = Need { step_bytes: bytes.min(STEP_BYTES_MAX), kept_bytes };
     // Above the bottom level, a rewrite leaves a marker for each dropped key. Those would be a
     // large part of a small store, so it gets a full compaction if there is room.
     let (is_whole, admitted) = match step {
-        Some(step) if bytes > STEP_BYTES_MAX || whole.is_err() => (false, room.check(step.need)),
-        _ => (true, whole),
+        Some(_) if room.fits(whole) && bytes <= STEP_BYTES_MAX => (true, Ok(())),
+        Some(step) => (false, room.check(step.need)),
+        None => (true, room.check(whole)),
     };
     match admitted {
         // Checked before the first flush, which would leave a file at every attempt.

@@ -428,6 +428,21 @@ mod tests {
         assert_eq!(versions(&*engine), (1..32).step_by(2).map(|it| (it, 1)).collect::<Vec<_>>());
     }
 
+    #[test]
+    fn deletes_let_a_file_be_rewritten_that_does_not_fit_twice() {
+        let (temporary, disk) = (tempfile::tempdir().expect("a directory"), FaultyFs::new(0));
+        let engines = engines_on(&disk);
+        let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
+        let engine = engine.expect("a new store");
+        fill(&*engine, 24);
+        let number = engine.data_files().expect("readable")[0].number;
+        disk.set_capacity(8 << 20);
+        assert!(matches!(engine.rewrite_file(number), Err(Error::Full { .. })));
+        delete(&*engine, 0..20, 2);
+        engine.rewrite_file(number).expect("4 MiB of live keys fit");
+        assert!(engine.approximate_bytes() < 6 << 20, "{}", engine.approximate_bytes());
+    }
+
     /// An ordinary compaction would merge the two files.
     #[test]
     fn compaction_that_would_enter_the_reserve_rewrites_single_files() {

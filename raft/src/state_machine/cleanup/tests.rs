@@ -181,6 +181,29 @@ fn files_that_a_checkpoint_keeps_wait_for_room() {
     states[0].check_room(&room, 0).expect("no file is shared");
 }
 
+/// Until the halves are clean, their links keep every other compaction from freeing deleted keys.
+#[test]
+fn halves_are_cleaned_file_by_file_far_below_the_reserve() {
+    let halves = Halves::new();
+    let (states, dir) = (halves.open(), halves.dir.path().to_owned());
+    let (before, looks) = (used_bytes(&dir), Arc::new(AtomicU64::new(0)));
+    let counted = looks.clone();
+    let free_bytes = Arc::new(move || {
+        counted.fetch_add(1, Ordering::Relaxed);
+        assert!(used_bytes(&dir) < before + MIB, "a step has left the tables larger");
+        Ok(100 * MIB)
+    });
+    let room = Room { free_bytes, reserve_bytes: RESERVE_BYTES };
+    assert_eq!(clean(&states, &room), [true, true]);
+    assert!(looks.load(Ordering::Relaxed) > 3, "one half was compacted after the other");
+    for (half, state) in states.iter().enumerate() {
+        assert_eq!(foreign_keys(state, half), 0);
+        state.check_room(&room, 0).expect("no file is shared");
+        state.reclaim().expect("a healthy disk");
+    }
+    assert!(used_bytes(halves.dir.path()) < before - 10 * VALUE_BYTES as u64);
+}
+
 /// The other half has moved to a new node, and only the cleanup can free its space.
 #[test]
 fn half_that_shares_no_file_is_cleaned_on_a_full_disk() {

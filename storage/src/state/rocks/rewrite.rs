@@ -57,13 +57,18 @@ impl RocksEngine {
     pub(super) fn rewrite_numbered(&self, number: u64) -> Result<(), Error> {
         let space = self.space.as_ref().ok_or_else(|| Error::invalid("the store has no disk"))?;
         let margin = space.rewrite_margin(&self.dir)?;
+        let mut old = OldVersions::MayStay;
         for _ in 0..BUSY_ATTEMPTS_MAX {
             // RocksDB may have moved the file to another level.
             let mut files = self.map_err(self.db.live_files())?;
             files.retain(|file| file_number(file) == number);
             let Some(file) = files.first() else { return Ok(()) };
-            match self.rewrite(space, margin, &files, file.level, OldVersions::MayStay)? {
+            match self.rewrite(space, margin, &files, file.level, old)? {
                 Rewritten::Done => return Ok(()),
+                // The file may fit without its deleted keys.
+                Rewritten::NoSpace if matches!(old, OldVersions::MayStay) => {
+                    old = OldVersions::LookedUp;
+                }
                 Rewritten::NoSpace => return Err(Error::Full { path: self.dir.clone() }),
                 Rewritten::Busy => std::thread::sleep(CLOSE_POLL),
             }
