@@ -94,7 +94,7 @@ impl Group {
         let (sender, done) = oneshot::channel();
         let state = self.state.clone();
         self.context.exec.blocking(Box::new(move || {
-            let checked = room.map_or(Ok(()), |room| state.check_room(&room, 0));
+            let checked = room.map_or(Ok(()), |room| state.check_room(&room));
             let _ = sender.send(checked.and_then(|()| state.reclaim()));
         }));
         let done = done.await.map_err(|_| GroupError::Stopped)?;
@@ -139,7 +139,7 @@ impl Group {
         room: Room,
     ) -> Result<(), GroupError> {
         self.with_state(move |state| {
-            state.check_room(&room, 0)?;
+            state.check_room(&room)?;
             state.compact_range(range)
         })
         .await

@@ -21,7 +21,6 @@ use super::Host;
 use crate::clock::HybridTime;
 use crate::error::GroupError;
 use crate::group::Group;
-use crate::room::STEP_BYTES_MAX;
 use crate::state_machine::{AppliedState, SweepSchedule};
 
 /// Ticks, sweeps of each store, and rounds of `old_entries` per deadline.
@@ -109,12 +108,7 @@ impl Host {
         }
         loop {
             let guard = self.compaction_lock.lock().await;
-            let room = self.room();
-            let step = move |state: &AppliedState| {
-                // A thorough sweep cannot fall back on rewrites of single files.
-                state.check_room(&room, state.store_bytes().min(STEP_BYTES_MAX))?;
-                state.sweep_step(schedule)
-            };
+            let step = move |state: &AppliedState| state.sweep_step(schedule);
             if merges(group) || !group.with_state(step).await? {
                 return Ok(());
             }

@@ -108,7 +108,7 @@ impl Host {
             let (guard, rest) = (self.compaction_lock.lock().await, range.clone());
             let room = self.room();
             let next = group.with_state(move |state| {
-                state.check_room(&room, 0)?;
+                state.check_room(&room)?;
                 state.sweep_part(rest, SweepMode::Visible)
             });
             let Some(next) = next.await? else { return Ok(()) };

@@ -164,10 +164,10 @@ impl<'a> Member<'a> {
 
 impl AppliedState {
     /// Fails if a compaction of this store alone must wait for space. It frees none of the files
-    /// that the store shares. `step_bytes` is 0 if it can rewrite single files. Blocks.
-    pub(crate) fn check_room(&self, room: &Room, step_bytes: u64) -> io::Result<()> {
+    /// that the store shares. Blocks.
+    pub(crate) fn check_room(&self, room: &Room) -> io::Result<()> {
         let shared = self.data_files()?.into_iter().filter(|file| file.links > 1);
-        room.check(Need { step_bytes, kept_bytes: shared.map(|file| file.bytes).sum() })
+        room.check(Need { step_bytes: 0, kept_bytes: shared.map(|file| file.bytes).sum() })
     }
 
     fn data_files(&self) -> io::Result<Vec<DataFile>> {

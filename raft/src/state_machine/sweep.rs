@@ -20,6 +20,9 @@ const LAST_SWEEP: MetaName = MetaName(0x81);
 const FORMAT_VERSION: u8 = 1;
 /// 2⁶⁴ divided by the golden ratio. Its multiples spread consecutive numbers evenly.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Divisor of the period for which a sweep may wait for space above the reserve, once before its
+/// first step and once after it. Then it uses the reserve, because the deadline is a guarantee.
+const PATIENCE_DIVISOR: u64 = 8;
 
 /// The times of the group clock at which a replica's sweeps start: one per period, at an offset
 /// that differs between replicas.
@@ -56,6 +59,21 @@ struct Sweep {
 }
 
 impl Sweep {
+    /// Returns whether the work that is due after this record may no longer wait for space.
+    fn is_overdue(&self, schedule: SweepSchedule, clock: u64, absorbed: u64) -> bool {
+        let began_ms = physical_ms(self.clock);
+        let due_ms = match self.next.is_empty() {
+            true => {
+                let into_ms = began_ms.saturating_add(schedule.offset_ms) % schedule.period_ms;
+                began_ms.saturating_add(schedule.period_ms - into_ms)
+            }
+            false => began_ms,
+        };
+        // The keys that a merge has brought may have waited already.
+        self.absorbed != absorbed
+            || physical_ms(clock).saturating_sub(due_ms) > schedule.period_ms / PATIENCE_DIVISOR
+    }
+
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(FORMAT_VERSION);
@@ -88,7 +106,8 @@ impl AppliedState {
         let Some(mut sweep) = self.due_sweep(&store, schedule)? else { return Ok(false) };
         if !sweep.next.is_empty() {
             let range = sweep.next.to_vec()..Kind::Change.range().end;
-            sweep.next = self.sweep_part(range, SweepMode::Thorough)?.unwrap_or_default().into();
+            let mode = self.sweep_mode(&store, schedule)?;
+            sweep.next = self.sweep_part(range, mode)?.unwrap_or_default().into();
         }
         let mut batch = store.indexed_batch();
         batch.put_meta(LAST_SWEEP, sweep.encode());
@@ -99,6 +118,15 @@ impl AppliedState {
         }
         self.flush()?;
         Ok(!sweep.next.is_empty())
+    }
+
+    /// Returns the mode of the step that is due.
+    fn sweep_mode(&self, store: &ReplicaState, schedule: SweepSchedule) -> io::Result<SweepMode> {
+        let last = store.meta(LAST_SWEEP).map_err(io::Error::other)?.and_then(Sweep::decode);
+        let summary = self.0.summary.read();
+        let absorbed = summary.merge.absorbed.unwrap_or(0);
+        let is_overdue = last.is_some_and(|it| it.is_overdue(schedule, summary.clock, absorbed));
+        Ok(if is_overdue { SweepMode::Thorough } else { SweepMode::ThoroughSparingReserve })
     }
 
     /// Returns the sweep to begin or continue. A store without a record gets one as if it had just
@@ -217,6 +245,26 @@ mod tests {
         assert_eq!(due(), Some(interrupted));
         state.0.summary.write().merge.absorbed = Some(7);
         assert_eq!(due(), Some(Sweep { clock: 0, absorbed: 7, next: Bytes::from_static(&[2]) }));
+    }
+
+    #[test]
+    fn overdue_sweep_uses_the_reserve() {
+        let (state, schedule) = (open(&FaultyFs::new(1)), SweepSchedule::new(ReplicaId(0), PERIOD));
+        let store = state.store().expect("open");
+        let uses_reserve = |seconds| {
+            set_clock(&state, seconds);
+            state.sweep_mode(&store, schedule).expect("a healthy disk") == SweepMode::Thorough
+        };
+        set_clock(&state, 100);
+        state.sweep_step(schedule).expect("a healthy disk");
+        assert_eq!([1_000, 1_125, 1_126, 2_001].map(uses_reserve), [false, false, true, true]);
+        let next = Bytes::from_static(b"\x10m");
+        let mut batch = store.indexed_batch();
+        batch.put_meta(LAST_SWEEP, Sweep { clock: 0, absorbed: 0, next }.encode());
+        store.write(batch.into_batch()).expect("a healthy disk");
+        assert_eq!([125, 126].map(uses_reserve), [false, true]);
+        state.0.summary.write().merge.absorbed = Some(7);
+        assert!(uses_reserve(1));
     }
 
     #[test]

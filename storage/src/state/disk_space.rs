@@ -461,6 +461,28 @@ mod tests {
         }
     }
 
+    #[test]
+    fn sweep_spares_the_reserve_only_if_asked_and_only_to_compact() {
+        let (temporary, disk) = (tempfile::tempdir().expect("a directory"), FaultyFs::new(0));
+        let options = StateOptions { reserve_bytes: 1 << 30, ..StateOptions::test_min() };
+        let mut engines = RocksEngines::on_disk(&options, Arc::new(|_| {})).expect("valid options");
+        engines.space = Some(SpaceManager::new(Arc::new(disk.clone())));
+        let engine = engines.open(&temporary.path().join("1"), OpenState { create: true });
+        let engine = engine.expect("a new store");
+        let sweep = |mode| engine.sweep(key::data_range(1, b"", None), mode);
+        fill(&*engine, 4);
+        disk.set_capacity((1 << 30) + (1 << 20));
+        sweep(SweepMode::ThoroughSparingReserve).expect("it only reads");
+        delete(&*engine, 0..1, 2);
+        assert!(matches!(sweep(SweepMode::ThoroughSparingReserve), Err(Error::Full { .. })));
+        sweep(SweepMode::Thorough).expect("it may use the reserve");
+        assert_eq!(versions(&*engine), [(1, 1), (2, 1), (3, 1)]);
+        delete(&*engine, 1..2, 3);
+        disk.set_capacity((1 << 30) + (8 << 20));
+        sweep(SweepMode::ThoroughSparingReserve).expect("its files fit");
+        assert_eq!(versions(&*engine), [(2, 1), (3, 1)]);
+    }
+
     /// On a large disk, compactions leave more space free than the smallest reserve.
     #[test]
     fn rewrites_may_use_half_of_what_is_free() {

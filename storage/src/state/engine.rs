@@ -193,6 +193,9 @@ pub enum SweepMode {
     /// Also those that may hold entries that no read finds, such as the first copy of a version
     /// that a merge ingested twice. A store without writes since its last such sweep has none.
     Thorough,
+    /// The same files, but the sweep fails with [`Error::Full`] before a compaction that could take
+    /// the disk into the node's reserve.
+    ThoroughSparingReserve,
 }
 
 /// Key range and size of one file of a store.

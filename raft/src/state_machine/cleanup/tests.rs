@@ -175,10 +175,10 @@ fn files_that_a_checkpoint_keeps_wait_for_room() {
     assert_eq!(clean(&states, &room), [false, false]);
     assert_eq!(states[0].data_files().expect("readable"), files, "waiting writes nothing");
     std::fs::remove_dir_all(backup).expect("a healthy disk");
-    let alone = states[0].check_room(&room, 0).expect_err("the other half keeps the files");
+    let alone = states[0].check_room(&room).expect_err("the other half keeps the files");
     assert_eq!(alone.kind(), io::ErrorKind::StorageFull);
     assert_eq!(clean(&states, &room), [true, true]);
-    states[0].check_room(&room, 0).expect("no file is shared");
+    states[0].check_room(&room).expect("no file is shared");
 }
 
 /// Until the halves are clean, their links keep every other compaction from freeing deleted keys.
@@ -198,7 +198,7 @@ fn halves_are_cleaned_file_by_file_far_below_the_reserve() {
     assert!(looks.load(Ordering::Relaxed) > 3, "one half was compacted after the other");
     for (half, state) in states.iter().enumerate() {
         assert_eq!(foreign_keys(state, half), 0);
-        state.check_room(&room, 0).expect("no file is shared");
+        state.check_room(&room).expect("no file is shared");
         state.reclaim().expect("a healthy disk");
     }
     assert!(used_bytes(halves.dir.path()) < before - 10 * VALUE_BYTES as u64);

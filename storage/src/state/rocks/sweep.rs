@@ -49,18 +49,29 @@ impl RocksEngine {
         let ends = files.iter().filter_map(|file| Some((file.end_key.clone()?, file.size as u64)));
         let rest = part_end(ends.collect(), &range);
         let mut part = range.start..rest.clone().unwrap_or(range.end);
-        if mode == SweepMode::Thorough && files.iter().any(|file| may_hide_entries(file, &part)) {
-            self.merge_levels(Some(&part))?;
+        if mode != SweepMode::Visible && files.iter().any(|file| may_hide_entries(file, &part)) {
+            self.compact_part(&part, mode)?;
         }
         for _ in 0..ROUNDS_MAX {
             let Some(garbage) = self.garbage_in(part, &filter)? else { return Ok(rest) };
-            match mode {
-                SweepMode::Thorough => self.merge_levels(Some(&garbage))?,
-                SweepMode::Visible => self.compact_range(Some(garbage.clone()))?,
-            }
+            self.compact_part(&garbage, mode)?;
             part = garbage;
         }
         Err(failed("compactions repeatedly left old versions"))
+    }
+
+    fn compact_part(&self, part: &Range<Vec<u8>>, mode: SweepMode) -> Result<(), Error> {
+        match (mode, &self.space) {
+            (SweepMode::Visible, _) => return self.compact_range(Some(part.clone())),
+            (SweepMode::ThoroughSparingReserve, Some(space)) => {
+                let mut files = self.map_err(self.db.live_files())?;
+                files.retain(|file| overlaps(file, Some(part)));
+                let bytes: u64 = files.iter().map(|file| file.size as u64).sum();
+                space.check_reserve(&self.dir, bytes.min(COMPACTION_BYTES), self.reserve_bytes)?;
+            }
+            _ => {}
+        }
+        self.merge_levels(Some(part))
     }
 
     /// Returns the range from the first to the last key with an entry that `filter` may drop.
