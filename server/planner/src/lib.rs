@@ -10,3 +10,6 @@ pub mod plan_cache;
 pub mod observed;
 pub mod decide;
 pub mod testing;
+
+#[cfg(test)]
+mod growth_tests;

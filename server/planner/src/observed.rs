@@ -3,11 +3,13 @@
 //!
 //! Node reports update it; the balancer reads it.
 
+mod arc_bytes;
 mod reported_shards;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use arc_bytes::Sampled;
 use coracle_proto::{layout, peer, v1};
 use prost::Message;
 pub use reported_shards::ReportedShards;
@@ -77,8 +79,10 @@ pub struct ObservedState {
     pub full: BTreeSet<u64>,
     /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
     pub removed: BTreeSet<u64>,
-    /// Size of each shard in bytes, as reported by its leader.
+    /// Size of each shard in bytes, as reported by its leader and corrected by `sampled`.
     pub bytes: BTreeMap<u64, u64>,
+    /// Shards whose leaders have recently found fewer bytes in their arcs than they report.
+    pub sampled: BTreeMap<u64, Sampled>,
     /// Shards whose leaders report no out-of-range keys.
     pub cleaned: BTreeSet<u64>,
     /// Keys read and written per second, by shard and node. Idle replicas are absent.
@@ -211,7 +215,7 @@ impl ObservedState {
             shards.push(reported_shards::entry(&replica));
             if replica.role == "leader" {
                 led_terms.insert(replica.shard, replica.term);
-                self.bytes.insert(replica.shard, replica.state_bytes);
+                self.note_bytes(replica.shard, replica.state_bytes, now);
                 match replica.foreign_free > 0 {
                     true => self.cleaned.insert(replica.shard),
                     false => self.cleaned.remove(&replica.shard),
@@ -259,6 +263,7 @@ impl ObservedState {
         self.reported_shards.retain(|node, _| is_node(node));
         self.starting.retain(|node, _| is_node(node));
         self.bytes.retain(|shard, _| is_shard(shard));
+        self.sampled.retain(|shard, _| is_shard(shard));
         self.cleaned.retain(is_shard);
         self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
         if self.damaged.is_empty() && self.damaged_voting.is_empty() {

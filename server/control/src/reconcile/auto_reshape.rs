@@ -41,6 +41,12 @@ impl Controller {
             Ok(shard_count::middle(&shard))
         } else {
             let points = self.split_points(records, shard.id).await;
+            if let (SplitBy::Size, Ok(points)) = (by, &points) {
+                let mut observed = self.observed.lock();
+                if !auto_split::confirm_size(records, &mut observed, (shard.id, points), now) {
+                    return;
+                }
+            }
             points.and_then(|points| auto_split::split_point(&shard, &points, by))
         };
         let started = match at {

@@ -185,6 +185,21 @@ fn has_idle_core(work: &peer::NodeWork, cores: u32) -> bool {
     (least..most).contains(&used) && work.waiting_permille <= WAITING_MAX
 }
 
+/// Returns whether a shard that was chosen for its size holds that much in its own arc, by its
+/// leader's sample. Otherwise corrects its observed size, so that other shards get their turn.
+pub fn confirm_size(
+    records: &RecordSet,
+    observed: &mut ObservedState,
+    (shard, points): (u64, &peer::SplitPoints),
+    now: Instant,
+) -> bool {
+    let is_large = points.bytes >= records.operations.split_bytes();
+    if !is_large {
+        observed.note_sample(shard, points.bytes, now);
+    }
+    is_large
+}
+
 /// Returns the split point, or why there is none.
 pub fn split_point(
     shard: &v1::Shard,
