@@ -4,6 +4,7 @@
 //! fail themselves, and clients that use only ready nodes would lose the shards that still work.
 //! For the same reason, only one end of a broken link fails.
 
+use coracle_proto::layout;
 use coracle_proto::survival::Survival;
 use coracle_proto::v1::{self, NodeStatusResponse};
 use coracle_storage_env::Mutant;
@@ -19,6 +20,8 @@ const DISABLING: [Problem; 4] =
     [Problem::OldCopy, Problem::Isolated, Problem::DiskSlow, Problem::ReplicaStalled];
 /// Time within which the peers list a node as unreached, once its connections have closed.
 const LISTED_MS: u64 = 2_000;
+/// Fewest voters of which one may stop.
+const TOLERANT_VOTERS: usize = 3;
 
 /// Returns why the snapshot's observer could not make up for another node that stops. `behind`
 /// counts its replicas that have not caught up.
@@ -48,8 +51,14 @@ pub fn stop_obstacle(snapshot: &Snapshot, behind: usize) -> Option<String> {
             "has no contact with n{other}, which runs and shares a shard with it"
         ));
     }
-    if let Some(shard) = view.shards.values().find(|shard| is_awaited(&view, shard, node)) {
-        return Some(format!("shard {} can lose no node until this one votes in it", shard.id));
+    let needs_node = |shard: &&ShardView<'_>| {
+        is_awaited(&view, shard, node) || answers_for_vacancy(&view, shard, node, status)
+    };
+    if let Some(shard) = view.shards.values().find(needs_node) {
+        return Some(format!(
+            "shard {} can lose no node until this or another one votes in it",
+            shard.id
+        ));
     }
     let idle = view.shards.values().filter(|shard| is_idle(shard, node, status)).count();
     (idle > 0).then(|| format!("no leader or no working replica in {}", count(idle, "shard")))
@@ -126,6 +135,38 @@ fn is_awaited(view: &View<'_>, shard: &ShardView<'_>, node: u64) -> bool {
         && Survival::of(&shard.voters, &view.zones, |_| true, |_, _| true).nodes == 0
 }
 
+/// Returns whether a shard has too few voters to lose one, and `node` could fill the vacancy. The
+/// map may name no future voter yet: a repair on the same node removes the old one first.
+///
+/// Of several such nodes, only the newest that is in contact fails. Otherwise one shard would make
+/// nearly all nodes of a large cluster unready.
+fn answers_for_vacancy(
+    view: &View<'_>,
+    shard: &ShardView<'_>,
+    node: u64,
+    status: &NodeStatusResponse,
+) -> bool {
+    // Nobody probes a node that has left.
+    let voters = || shard.voters.iter().filter_map(|voter| view.members.get(voter));
+    let is_short = voters().count() < view.voters_configured().min(TOLERANT_VOTERS);
+    let Some(map) = view.snapshot.map.as_ref().filter(|_| is_short) else { return false };
+    let (layout, abroad) = (layout::of(map), layout::nodes_abroad(map));
+    let has_place = |region: &str| {
+        let present = voters().filter(|voter| voter.region == region).count();
+        let lacks = |it: &v1::RegionReplicas| it.region == region && it.voters as usize > present;
+        layout.is_empty() || layout.iter().any(lacks)
+    };
+    let could_vote = |other: &&&v1::Node| {
+        other.state() != v1::NodeState::Decommissioning
+            && !shard.voters.contains(&other.id)
+            && !abroad.contains(&other.id)
+            && has_place(&other.region)
+            && reaches(node, other.id, status)
+    };
+    reaches_majority(shard, node, status)
+        && view.members.values().rfind(could_vote).is_some_and(|newest| newest.id == node)
+}
+
 /// Returns whether the node's voter is lost or damaged, or reaches a majority but no leader.
 fn is_idle(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> bool {
     if shard.is_forming || !shard.voters.contains(&node) {
@@ -143,8 +184,9 @@ fn is_idle(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> boo
 }
 
 fn reaches_majority(shard: &ShardView<'_>, node: u64, status: &NodeStatusResponse) -> bool {
-    let reaches = |other: u64| {
-        other == node || status.peers.iter().any(|it| it.node == other && is_in_contact(it))
-    };
-    shard.voters.iter().filter(|it| reaches(**it)).count() >= shard.majority()
+    shard.voters.iter().filter(|it| reaches(node, **it, status)).count() >= shard.majority()
+}
+
+fn reaches(node: u64, other: u64, status: &NodeStatusResponse) -> bool {
+    other == node || status.peers.iter().any(|it| it.node == other && is_in_contact(it))
 }

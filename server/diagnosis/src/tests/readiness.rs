@@ -128,6 +128,48 @@ fn a_node_fails_until_it_is_the_third_voter() {
     }
 }
 
+/// Builds a cluster whose shard 1 has voters only on n2 and n3.
+fn with_vacancy(nodes: u64) -> Snapshot {
+    cluster_with(nodes, 2, |shard| if shard == 1 { vec![2, 3] } else { vec![2, 3, 1] })
+}
+
+#[test]
+fn a_node_fails_between_the_removal_of_its_voter_and_the_next_one() {
+    let mut snapshot = with_vacancy(3);
+    assert_eq!(failing(&snapshot), [1]);
+    set_state(&mut snapshot, 1, NodeState::Draining);
+    assert_eq!(failing(&snapshot), [1]);
+    map(&mut snapshot).replicas = 1;
+    assert_eq!(failing(&snapshot), NONE, "the operator wants no more voters");
+}
+
+#[test]
+fn one_running_node_answers_for_a_missing_voter() {
+    let mut snapshot = with_vacancy(6);
+    assert_eq!(failing(&snapshot), [6]);
+    kill(&mut snapshot, 6, 60_000);
+    set_state(&mut snapshot, 5, NodeState::Decommissioning);
+    assert_eq!(failing(&snapshot), [4]);
+    kill(&mut snapshot, 3, 60_000);
+    assert_eq!(failing(&snapshot), NONE, "the shard waits for n3, which fails itself");
+
+    let mut snapshot = cluster(4);
+    kill(&mut snapshot, 3, 60_000);
+    set_state(&mut snapshot, 3, NodeState::Gone);
+    assert_eq!(failing(&snapshot), [4], "nobody probes n3");
+}
+
+#[test]
+fn a_missing_voter_fails_a_node_of_its_region() {
+    let mut snapshot = with_vacancy(5);
+    let map = map(&mut snapshot);
+    map.nodes.iter_mut().zip("abcbd".chars()).for_each(|(node, name)| node.region = name.into());
+    let share =
+        |name: char| v1::RegionReplicas { region: name.into(), voters: 1, read_replicas: 0 };
+    coracle_proto::layout::set(map, "abc".chars().map(share).collect());
+    assert_eq!(failing(&snapshot), [1]);
+}
+
 #[test]
 fn a_read_replica_passes_without_its_home() {
     let mut snapshot = cluster(5);
