@@ -55,6 +55,13 @@ fn is_open(state: OperationState) -> bool {
     matches!(state, OperationState::Pending | OperationState::Running)
 }
 
+/// Returns whether an operation's message names an obstacle. The planner begins it with "waiting
+/// for" if the wait ends by itself, or has a cause that another rule reports.
+fn has_obstacle(operation: &ClusterOperation) -> bool {
+    let is_wait = operation.message.starts_with("waiting for ") && !is_reshape(operation);
+    !operation.message.is_empty() && !is_wait
+}
+
 fn stalled(view: &View<'_>) -> Option<Draft> {
     let operations = &view.snapshot.operations;
     let balancing = view.snapshot.balancing.as_ref()?;
@@ -64,7 +71,7 @@ fn stalled(view: &View<'_>) -> Option<Draft> {
     }
     let draft = Draft::new(Problem::RebalanceStalled, CLUSTER, balancing.reasons.join("; "))
         .suspect(view.members.keys().copied());
-    let is_blocked = |it: &&ClusterOperation| is_open(it.state()) && !it.message.is_empty();
+    let is_blocked = |it: &&ClusterOperation| is_open(it.state()) && has_obstacle(it);
     let blocked = operations.iter().filter(is_blocked).find(|it| !is_reshape(it));
     let advice = "remove the cause, usually by adding a node or disk space. See coracle rebalance \
                   status";
@@ -106,7 +113,7 @@ fn stuck(view: &View<'_>, operation: &ClusterOperation) -> Option<Draft> {
     let is_moving = open().any(|step| step.state() == OperationState::Running);
     let why = match open().find_map(|step| obstacle(view, step)) {
         Some(why) => why,
-        None if !is_moving && !operation.message.is_empty() => operation.message.clone(),
+        None if !is_moving && has_obstacle(operation) => operation.message.clone(),
         None => return None,
     };
     let evidence = format!("operation {id} began {} ago, and is blocked: {why}", span(age_ms));

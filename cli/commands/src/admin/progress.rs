@@ -52,6 +52,8 @@ pub fn estimate(operation: &ClusterOperation, now_ms: u64) -> Option<Duration> {
         _ => (bytes_done, bytes_all),
     };
     let elapsed = now_ms.checked_sub(operation.began_ms)?;
-    let remaining = total.saturating_sub(done) as f64 / (done > 0).then_some(done)? as f64;
+    // After its last move, an operation may wait for any time.
+    let remaining =
+        total.checked_sub(done).filter(|left| *left > 0 && done > 0)? as f64 / done as f64;
     Some(Duration::from_millis((elapsed as f64 * remaining) as u64))
 }

@@ -297,6 +297,8 @@ fn estimate_requires_progress() {
     let mut empty = operation.clone();
     empty.moves.clear();
     assert_eq!(estimate(&empty, 108_000), Some(Duration::from_secs(24)), "by moves");
+    empty.moves_done = 4;
+    assert_eq!(estimate(&empty, 108_000), None, "it waits for something else");
     empty.moves_done = 0;
     assert_eq!(estimate(&empty, 108_000), None);
     let paused = ClusterOperation { state: OperationState::Paused, ..operation };

@@ -166,6 +166,14 @@ fn a_decommission_without_a_spare_node_can_be_withdrawn() {
 }
 
 #[test]
+fn an_ordinary_wait_is_no_problem() {
+    let mut snapshot = cluster(3);
+    let message = "waiting for n3 to upload its part of a backup".to_owned();
+    begin(&mut snapshot, OperationKind::Decommission, HOUR_MS).message = message;
+    assert_eq!(found(&snapshot), NOTHING);
+}
+
+#[test]
 fn a_long_move_is_stuck_only_with_an_obstacle() {
     let mut snapshot = cluster(4);
     let state = OperationState::Running.into();

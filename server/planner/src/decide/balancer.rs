@@ -15,7 +15,7 @@ use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
-use super::operations::OperationSpec;
+use super::operations::{OperationSpec, is_wait};
 use super::planning::{make_plan, moves_of, settings, transfers_of, view};
 use super::shard_count;
 use super::voters::surplus_moves;
@@ -174,7 +174,8 @@ pub fn balancer_status(
         }
         let moving = active.iter().flat_map(|operation| &operation.moves);
         let moving = moving.into_iter().any(|step| step.state() == OperationState::Running);
-        match moving || reasons.is_empty() {
+        let waits = active.iter().filter(|operation| is_wait(operation)).count();
+        match moving || reasons.len() == waits {
             true => v1::BalancerState::InProgress,
             false => v1::BalancerState::Stalled,
         }

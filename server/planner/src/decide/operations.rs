@@ -19,6 +19,9 @@ use crate::operations_record::{Operations, has_ended, is_active};
 use crate::record_set::{RecordSet, is_voter};
 
 mod start;
+mod waiting;
+
+pub(crate) use waiting::is_wait;
 
 /// Maximum active operations; more get `CONFLICT`. Cluster-wide plans run alone, and other
 /// operations are few.
@@ -304,6 +307,7 @@ pub fn advance(records: &mut RecordSet, reach: &Reachability, now_ms: u64) -> bo
         end_if_done(records, operation, reach, now_ms);
     }
     records.operations.list = list;
+    waiting::explain(records, reach);
     records.operations.prune_history();
     map_changed || before != (records.operations.clone(), records.ids)
 }

@@ -154,7 +154,10 @@ pub(super) fn evacuate_node(
     let stalled: Vec<String> = plan.stalls.iter().map(ToString::to_string).collect();
     let message = stalled.join("; ");
     let mut list = records.operations.list.iter_mut();
-    let operation = list.find(|op| op.id == id && op.message != message);
+    let keeps = |op: &v1::ClusterOperation| {
+        op.message == message || (message.is_empty() && operations::is_wait(op))
+    };
+    let operation = list.find(|op| op.id == id && !keeps(op));
     operation.map(|operation| operation.message = message).is_some()
 }
 

@@ -474,3 +474,38 @@ fn repair_outranks_any_number_of_decommissions() {
     let incoming: Vec<_> = joining(&records).iter().map(|it| (it.replaces, it.node)).collect();
     assert_eq!(incoming, [(22, 5)]);
 }
+
+fn message(records: &mut RecordSet, id: u64, reach: &Reachability) -> String {
+    advance(records, reach, NOW);
+    assert!(!advance(records, reach, NOW), "a wait is recorded once");
+    records.operations.find(id).expect("operation exists").message.clone()
+}
+
+#[test]
+fn a_move_says_what_it_waits_for_until_it_proceeds() {
+    let none = Reachability::default();
+    let down = |nodes: &[u64]| Reachability {
+        unreachable: nodes.iter().copied().collect(),
+        ..none.clone()
+    };
+    for (reach, awaited) in [
+        (down(&[4]), "n4, which does not answer"),
+        (down(&[1, 3]), "a majority of the voters of s1"),
+        (Reachability { cut_off: [1].into(), ..none.clone() }, "the leader of s1"),
+    ] {
+        let mut records = fixture();
+        let id = begin(&mut records, spec(OperationKind::Move, &[planned(1, 2, 4)]), NOW).unwrap();
+        for state in ["pending", "running"] {
+            let said = message(&mut records, id, &reach);
+            assert!(said.contains(awaited), "{state}: {said}");
+            assert_eq!(message(&mut records, id, &none), "");
+        }
+    }
+    let mut records = fixture();
+    records.operations.moves_at_a_time = 1;
+    start(&mut records, spec(OperationKind::Move, &[planned(1, 2, 4)]));
+    let id = start(&mut records, spec(OperationKind::Move, &[planned(2, 2, 4)]));
+    assert_eq!(message(&mut records, id, &none), "waiting for other moves to end");
+    records.operations.list[1].cancelling = true;
+    assert_eq!(message(&mut records, id, &none), "", "it has ended");
+}

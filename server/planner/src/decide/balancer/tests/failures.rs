@@ -432,3 +432,29 @@ fn replaced_node_is_repaired_at_once_and_gone_after_the_usual_wait() {
     assert_eq!(records.map.nodes[2].state(), NodeState::Gone);
     assert!(!schedule(&mut records, &observed, later, NOW_MS), "no change");
 }
+
+#[test]
+fn decommission_of_a_dead_node_names_the_way_out() {
+    let (mut records, mut observed, now) = world(1);
+    records.map.nodes[2].state = NodeState::Decommissioning.into();
+    let replicas = records.map.shards.iter_mut().flat_map(|shard| &mut shard.replicas);
+    replicas.filter(|replica| replica.node == 3).for_each(|replica| replica.node = 4);
+    records.leaving.push(peer::LeavingReplica { shard: 1, node: 3, ..Default::default() });
+    assert!(schedule(&mut records, &observed, now, NOW_MS));
+    observed.unreachable.insert(3, now);
+    let none = Reachability::default();
+    for (reach, awaited) in [
+        (none.clone(), "waiting for n3 to delete its files"),
+        (Reachability { uploading: [3].into(), ..none.clone() }, "its part of a backup"),
+        (Reachability { unreachable: [3].into(), ..none.clone() }, "coracle node gone n3"),
+    ] {
+        assert!(advance(&mut records, &reach, NOW_MS));
+        assert!(!schedule(&mut records, &observed, now, NOW_MS), "the message stays");
+        let status = balancer_status(&records, &observed, now);
+        assert!(status.reasons.concat().ends_with(awaited), "{:?}", status.reasons);
+        assert_eq!(status.state(), v1::BalancerState::InProgress);
+    }
+    advance(&mut records, &Reachability { lost: [3].into(), ..none }, NOW_MS);
+    let ended = &records.operations.list[0];
+    assert_eq!((ended.state(), ended.message.as_str()), (OperationState::Done, ""));
+}
