@@ -4,7 +4,9 @@ mod model;
 
 use std::time::Duration;
 
-use model::Model;
+use coracle_proto::limits::SHARDS_MAX;
+use coracle_proto::v1::NodeState;
+use model::{Model, STEP};
 
 const GIB: u64 = 1 << 30;
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -24,5 +26,43 @@ fn a_shard_just_above_the_split_size_splits_once() {
         model.data *= 2;
         model.run(HOUR);
         assert_eq!(model.shards().count(), 12, "the halves have reached the size themselves");
+    }
+}
+
+/// Runs until the cluster is at rest. Each node in turn is down for four minutes.
+fn settle_with_outages(model: &mut Model) {
+    let deadline = model.now + 12 * HOUR;
+    while !model.is_at_rest() {
+        assert!(model.now < deadline, "{} shards: {:?}", model.shards().count(), model.used());
+        let nodes = &model.records.map.nodes;
+        let is_active = |node: u64| nodes[node as usize - 1].state() == NodeState::Active;
+        let last = model.down.iter().find(|(node, _)| is_active(**node));
+        if last.is_none_or(|(_, since)| model.now - *since >= 48 * STEP) {
+            let last = last.map_or(0, |(node, _)| *node);
+            let mut next = (last..).map(|node| node % nodes.len() as u64 + 1);
+            model.down.retain(|node, _| *node != last);
+            model.down.extend(next.find(|node| is_active(*node)).map(|node| (node, model.now)));
+        }
+        model.step();
+    }
+}
+
+/// `CORACLE_MODEL_NODES=200` runs the full form, which ends with 100 TB.
+#[test]
+fn a_cluster_grows_while_some_node_is_always_down() {
+    let last = std::env::var("CORACLE_MODEL_NODES").map_or(12, |it| it.parse().expect("a number"));
+    let mut model = Model::new(40 * GIB);
+    let sizes = [6, 12, 25, 50, 100, 200].into_iter().take_while(|nodes| *nodes <= last);
+    for (lost, nodes) in (1..).zip(sizes) {
+        // One more node is lost for good at each size.
+        model.grow_to(nodes + lost);
+        model.records.map.nodes[lost as usize - 1].set_state(NodeState::Gone);
+        model.down.insert(lost, model.now);
+        settle_with_outages(&mut model);
+        model.data = nodes * 500_000_000_000;
+        settle_with_outages(&mut model);
+        let shards = model.shards().count();
+        println!("{nodes} nodes: {shards} shards, {} GiB copied", model.copied / GIB);
+        assert!(shards < SHARDS_MAX);
     }
 }

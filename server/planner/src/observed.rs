@@ -22,11 +22,13 @@ use crate::decide::scale::ScaleState;
 use crate::placement::model::{Disk, NodeRole};
 use crate::plan_cache::PlanCache;
 use crate::record_set::RecordSet;
-use crate::size::MISSING_ONE_IN;
+use crate::size::{self, MISSING_ONE_IN};
 
 /// Time for which the node set must be unchanged before rebalancing, since nodes join and restart
 /// one by one. All nodes must also be reachable.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Time for which some node may always be missing before one of them no longer delays rebalancing.
+const OUTAGES_AWAITED_FOR: Duration = Duration::from_secs(30 * 60);
 /// Time without contact after which a node is unreachable and gets no replicas or leaderships.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a node must be reachable again before leaders come home to it. A link that flaps
@@ -63,6 +65,8 @@ pub struct ObservedState {
     pub scale: ScaleState,
     /// Unreachable nodes, and since when.
     pub unreachable: BTreeMap<u64, Instant>,
+    /// The time since which some expected node has always been unreachable.
+    pub outages_since: Option<Instant>,
     /// The last time at which each node was unreachable, or silent for long enough to be deposed.
     pub missed_at: BTreeMap<u64, Instant>,
     /// Unreachable nodes whose peer address belongs to a node that joined later.
@@ -231,13 +235,16 @@ impl ObservedState {
         led_terms
     }
 
-    /// Copies the balancer settings and the number of active operations.
-    pub fn note_settings(&mut self, operations: &Operations) {
+    /// Notes what follows from the records, once the unreachable nodes are known.
+    pub fn note_records(&mut self, records: &RecordSet, now: Instant) {
+        let operations = &records.operations;
+        let is_missing = self.missing_nodes(records, now).next().is_some();
+        self.outages_since = is_missing.then(|| self.outages_since.unwrap_or(now));
         self.scale.is_managed = !operations.scales.is_empty();
         self.settings = BalancerSettings {
             active: operations.active().count(),
             automatic: !operations.balancing_off,
-            split_bytes: operations.split_bytes(),
+            split_bytes: size::split_bytes(records),
             split_load: operations.split_load(),
         };
     }
@@ -303,6 +310,11 @@ impl ObservedState {
             |node: u64| self.unreachable.contains_key(&node) && self.may_have_contact(node, now);
         let cut_off = self.leaders.iter().filter(|(_, node)| is_cut_off(**node));
         cut_off.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Returns a shard's size; 0 if it is unknown.
+    pub(crate) fn size(&self, shard: u64) -> u64 {
+        self.bytes.get(&shard).copied().unwrap_or(0)
     }
 
     /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.
@@ -492,21 +504,34 @@ impl ObservedState {
         expected.filter(move |node| self.unreachable.contains_key(node))
     }
 
-    /// Returns whether the cluster is stable enough to reshape: the node set is unchanged for a
+    /// Returns whether the cluster is stable enough to merge or shrink: the node set is unchanged for a
     /// while, all nodes are reachable and have reported, no replica is lost, and all shard sizes
     /// are known. Partial sizes would look like imbalance.
     pub(crate) fn is_stable(&self, records: &RecordSet, now: Instant) -> bool {
         self.missing_nodes(records, now).next().is_none() && self.may_balance(records, now)
     }
 
-    /// Like [`Self::is_stable`], but one node in [`MISSING_ONE_IN`] may be unreachable.
+    /// Returns whether the node set is unchanged for a while.
+    fn has_steady_nodes(&self, now: Instant) -> bool {
+        self.nodes.as_ref().is_some_and(|(_, since)| now.duration_since(*since) >= STABLE_AFTER)
+    }
+
+    /// Returns whether the node set is unchanged for a while, and each node has reported its cores.
+    pub(crate) fn knows_all_nodes(&self, records: &RecordSet, now: Instant) -> bool {
+        let mut nodes = self.expected_nodes(records, now);
+        self.has_steady_nodes(now) && nodes.all(|node| self.reported_at.contains_key(&node.id))
+    }
+
+    /// Like [`Self::is_stable`], but one node in [`MISSING_ONE_IN`] may be unreachable. So may one
+    /// of fewer, if waiting for all has long been in vain.
     pub(crate) fn may_balance(&self, records: &RecordSet, now: Instant) -> bool {
+        let is_overdue = |since| now.duration_since(since) >= OUTAGES_AWAITED_FOR;
         let missing_max = self.expected_nodes(records, now).count() / MISSING_ONE_IN;
+        let missing_max = missing_max.max(self.outages_since.is_some_and(is_overdue).into());
         let is_known =
             |id: u64| self.reported_at.contains_key(&id) || self.unreachable.contains_key(&id);
-        let since = self.nodes.as_ref().map(|(_, since)| *since);
         let sized = |shard: &v1::Shard| shard.forming || self.bytes.contains_key(&shard.id);
-        since.is_some_and(|at| now.duration_since(at) >= STABLE_AFTER)
+        self.has_steady_nodes(now)
             && self.missing_nodes(records, now).count() <= missing_max
             && self.damaged.is_empty()
             && records.map.shards.iter().all(sized)

@@ -152,7 +152,7 @@ impl Operations {
         if self.disk_fill_max == 0 { DISK_FILL_MAX } else { self.disk_fill_max }
     }
 
-    /// Returns the size threshold of automatic splits.
+    /// Returns the size threshold of automatic splits in a small cluster; `size` has that of any.
     pub fn split_bytes(&self) -> u64 {
         match self.split_bytes {
             0 if self.has_default_shards => DEFAULT_SHARDS_SPLIT_BYTES,
@@ -174,6 +174,11 @@ impl Operations {
     /// Returns the running and paused operations.
     pub fn active(&self) -> impl Iterator<Item = &v1::ClusterOperation> {
         self.list.iter().filter(|operation| is_active(operation))
+    }
+
+    /// Returns the running and paused splits.
+    pub(crate) fn active_splits(&self) -> impl Iterator<Item = &v1::ShardSplit> {
+        self.active().filter_map(|operation| operation.split.as_ref())
     }
 
     /// Returns the operation with this id, active or ended.

@@ -25,7 +25,7 @@ impl RecordSet {
     /// Returns the lowest shard id that may still appear: that of a pending split's child, or the
     /// next unassigned one.
     fn first_new_shard(&self) -> u64 {
-        let splits = self.operations.active().filter_map(|operation| operation.split.as_ref());
+        let splits = self.operations.active_splits();
         let in_progress = splits.filter(|split| split.step() == v1::SplitStep::Split);
         in_progress.map(|split| split.child).fold(self.ids.next_shard, u64::min)
     }

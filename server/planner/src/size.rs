@@ -12,6 +12,9 @@ const LARGE_FROM: usize = 10_000;
 const NODES_PER_MOVE: usize = 8;
 /// Most concurrent moves by default. Each needs several of the controller's turns.
 const MOVES_MAX: usize = 64;
+/// Least default split size for each shard of the cluster. At the most shards that is 64 GiB, which
+/// they reach with more than 128 TiB of data.
+const SPLIT_BYTES_PER_SHARD: u64 = 16 << 20;
 /// One in this many nodes may be missing while the others are balanced. In a large cluster, some
 /// node is nearly always down.
 pub(crate) const MISSING_ONE_IN: usize = 50;
@@ -28,6 +31,16 @@ pub fn moves_at_a_time(records: &RecordSet) -> u32 {
     let limit = records.operations.moves_at_a_time();
     match records.operations.moves_at_a_time {
         0 => limit.max((active_nodes(&records.map) / NODES_PER_MOVE).min(MOVES_MAX) as u32),
+        _ => limit,
+    }
+}
+
+/// Returns the size at which a shard splits: the operator's, or else one that grows with their
+/// number.
+pub fn split_bytes(records: &RecordSet) -> u64 {
+    let (limit, shards) = (records.operations.split_bytes(), records.map.shards.len() as u64);
+    match records.operations.split_bytes {
+        0 => limit.max(shards.saturating_sub(1) * SPLIT_BYTES_PER_SHARD),
         _ => limit,
     }
 }
@@ -50,6 +63,17 @@ mod tests {
         };
         assert_eq!([3, 39, 100, 900].map(|nodes| moves(nodes, 0)), [4, 4, 12, 64]);
         assert_eq!(moves(100, 2), 2);
+    }
+
+    #[test]
+    fn the_split_size_grows_with_the_shards_unless_it_is_set() {
+        let gib = |shards, set| {
+            let mut records = testing::records((0..=shards).map(testing::shard), 3);
+            (records.operations.has_default_shards, records.operations.split_bytes) = (true, set);
+            split_bytes(&records) >> 30
+        };
+        assert_eq!([3, 1_024, 2_048, 4_096].map(|shards| gib(shards, 0)), [16, 16, 32, 64]);
+        assert_eq!(gib(4_096, 1 << 30), 1);
     }
 
     #[test]

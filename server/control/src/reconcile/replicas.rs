@@ -110,8 +110,8 @@ impl Controller {
         if state.is_resting(records.version, Instant::now()) {
             return;
         }
-        self.observed.lock().note_settings(&records.operations);
         self.refresh_observed(&records.map, state);
+        self.observed.lock().note_records(&records, Instant::now());
         state.forget_gone(&records.leaving);
         let joining = {
             let observed = self.observed.lock();

@@ -65,7 +65,7 @@ impl AutoMerge {
         }
         self.refused
             .retain(|pair, at| small.contains_key(pair) && now.duration_since(*at) < BACKOFF_MIN);
-        // One at a time, like splits.
+        // One at a time, and only in a cluster at rest.
         let idle = records.operations.active().next().is_none();
         if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
             return None;

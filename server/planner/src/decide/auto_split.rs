@@ -3,19 +3,25 @@
 //! A shard is hot if it has far more load than the others, or if its own serial work limits it.
 //! One that is hot because of a single key or entity is left alone: no split would help.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_proto::limits::SHARDS_MAX;
 use coracle_proto::{peer, v1};
 use tokio::time::Instant;
 use v1::SplitBy;
 
-use super::shard_count;
+use super::{reshape, shard_count};
 use crate::observed::ObservedState;
-use crate::record_set::RecordSet;
+use crate::record_set::{RecordSet, is_voter};
+use crate::size;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Splits from which no automatic one starts: half of all that may run, so that an operator can
+/// start some too.
+const TOGETHER_MAX: usize = 8;
 /// Time for which a shard must be hot before it is split.
 const HOT_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
@@ -74,29 +80,32 @@ impl AutoSplit {
         }
         let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
         self.refused.retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < BACKOFF);
-        // Splits by load or size run one at a time, so that the next decision sees their effect.
-        let idle = records.operations.active().next().is_none();
-        if records.operations.balancing_off || !idle || !observed.is_stable(records, now) {
+        let running: Vec<&v1::ShardSplit> = records.operations.active_splits().collect();
+        let slots = TOGETHER_MAX.saturating_sub(running.len());
+        if records.operations.balancing_off || slots == 0 {
             return Vec::new();
         }
         let eligible = |shard: &&v1::Shard| shard.id != 0 && !self.refused.contains_key(&shard.id);
-        let mut shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
-        shards.sort_by_key(|shard| std::cmp::Reverse(observed.load(shard.id)));
-        let is_hot = |shard: &v1::Shard| {
+        let shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
+        let is_hot = |shard: &&v1::Shard| {
             let since = self.hot_since.get(&shard.id);
             since.is_some_and(|since| now.duration_since(*since) >= HOT_FOR)
+                && may_split(records, observed, shard)
         };
-        if let Some(shard) = shards.iter().find(|shard| is_hot(shard)) {
+        let hottest = shards.iter().copied().filter(is_hot);
+        let hottest = hottest.min_by_key(|shard| Reverse(observed.load(shard.id)));
+        // Splits by load run one at a time, so that the next decision sees their effect.
+        if let Some(shard) = hottest.filter(|_| running.iter().all(|it| it.by() != SplitBy::Load)) {
             self.hot_since.remove(&shard.id);
-            return vec![((*shard).clone(), SplitBy::Load)];
+            return vec![(shard.clone(), SplitBy::Load)];
         }
-        let bytes = |shard: &v1::Shard| observed.bytes.get(&shard.id).copied().unwrap_or(0);
-        let largest = shards.iter().copied().max_by_key(|shard| bytes(shard));
-        if let Some(shard) = largest.filter(|it| bytes(it) >= records.operations.split_bytes()) {
-            return vec![(shard.clone(), SplitBy::Size)];
+        let (mut due, mut by) = (largest(records, observed, &shards), SplitBy::Size);
+        if due.is_empty() && observed.knows_all_nodes(records, now) {
+            (due, by) =
+                (shard_count::to_split(records, observed, &shards, now), SplitBy::Unspecified);
+            due.retain(|shard| may_split(records, observed, shard));
         }
-        let widest = shard_count::to_split(records, observed, &shards, now);
-        widest.into_iter().map(|shard| (shard.clone(), SplitBy::Unspecified)).collect()
+        due.into_iter().take(slots).map(|shard| (shard.clone(), by)).collect()
     }
 
     /// Notes that a shard could not be split.
@@ -108,6 +117,74 @@ impl AutoSplit {
     pub fn reasons(&self) -> BTreeMap<u64, String> {
         self.refused.iter().map(|(shard, (why, _))| (*shard, why.clone())).collect()
     }
+}
+
+/// Returns the data shards that have reached the split size.
+fn oversized<'a>(
+    records: &'a RecordSet,
+    observed: &ObservedState,
+) -> impl Iterator<Item = &'a v1::Shard> {
+    let limit = size::split_bytes(records);
+    records.map.shards.iter().filter(move |it| it.id != 0 && observed.size(it.id) >= limit)
+}
+
+/// Returns the oversized `candidates` that may split, largest first. They share no node with each
+/// other or with a running split, because a node takes part in one at a time.
+fn largest<'a>(
+    records: &RecordSet,
+    observed: &ObservedState,
+    candidates: &[&'a v1::Shard],
+) -> Vec<&'a v1::Shard> {
+    let (limit, mut due) = (size::split_bytes(records), candidates.to_vec());
+    due.retain(|shard| observed.size(shard.id) >= limit);
+    due.sort_by_key(|shard| Reverse(observed.size(shard.id)));
+    let running = records.operations.active_splits();
+    let running = running.filter_map(|split| reshape::find(records, split.shard));
+    let mut taken: BTreeSet<u64> = running.flat_map(|it| &it.replicas).map(|it| it.node).collect();
+    due.retain(|shard| {
+        let is_free = shard.replicas.iter().all(|replica| !taken.contains(&replica.node))
+            && may_split(records, observed, shard);
+        taken.extend(shard.replicas.iter().map(|replica| replica.node).filter(|_| is_free));
+        is_free
+    });
+    due
+}
+
+/// Returns whether a shard has no other work, and nothing is wrong with its own nodes.
+fn may_split(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) -> bool {
+    !shard.forming
+        && shard.replicas.iter().all(|replica| !replica.joining)
+        && obstacle(records, observed, shard).is_none()
+        && !records.operations.is_busy(shard.id)
+}
+
+/// Returns what keeps a shard from splitting automatically.
+fn obstacle(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) -> Option<String> {
+    if records.map.shards.len() > SHARDS_MAX {
+        return Some(format!("a cluster has at most {SHARDS_MAX} shards"));
+    }
+    shard.replicas.iter().find_map(|replica| {
+        let node = replica.node;
+        if !observed.is_available(node) {
+            // A read replica stays on a lost node if no other can take it.
+            is_voter(replica).then(|| format!("n{node} does not answer"))
+        } else if observed.damaged.contains_key(&replica.id) {
+            Some(format!("its replica on n{node} is damaged"))
+        } else {
+            // The halves need space to rewrite the files that they share.
+            observed
+                .full
+                .contains(&node)
+                .then(|| format!("the disk of n{node} is under its reserve"))
+        }
+    })
+}
+
+/// Explains why a shard stays above the split size, if one does.
+pub(super) fn waiting_reason(records: &RecordSet, observed: &ObservedState) -> Option<String> {
+    oversized(records, observed).find_map(|shard| {
+        Some(format!("s{} waits to be split: {}", shard.id, obstacle(records, observed, shard)?))
+    })
 }
 
 /// Returns the shards with high absolute and relative load whose leader nodes are overloaded.
@@ -193,7 +270,7 @@ pub fn confirm_size(
     (shard, points): (u64, &peer::SplitPoints),
     now: Instant,
 ) -> bool {
-    let is_large = points.bytes >= records.operations.split_bytes();
+    let is_large = points.bytes >= size::split_bytes(records);
     if !is_large {
         observed.note_sample(shard, points.bytes, now);
     }
@@ -212,7 +289,7 @@ pub fn split_point(
             format!("s{} holds too few keys to find its middle, or only one entity", shard.id)
         })?,
     };
-    match super::reshape::is_inside(shard, at) {
+    match reshape::is_inside(shard, at) {
         true => Ok(at),
         false => Err(format!("the arc of s{} has changed: try again", shard.id)),
     }

@@ -17,8 +17,8 @@ use v1::{NodeState, OperationKind, OperationState};
 
 use super::operations::{OperationSpec, is_wait};
 use super::planning::{make_plan, moves_of, settings, transfers_of, view};
-use super::shard_count;
 use super::voters::surplus_moves;
+use super::{auto_split, shard_count};
 use crate::observed::ObservedState;
 use crate::operations_record::{Operations, is_active};
 use crate::placement::model::Goal;
@@ -194,6 +194,7 @@ pub fn balancer_status(
         let plan = make_plan(records, observed, Goal::Balance, now);
         reasons.extend(full_disks::reasons(records, observed));
         reasons.extend(observed.split_refusals.values().cloned());
+        reasons.extend(auto_split::waiting_reason(records, observed));
         reasons.extend(plan.stalls.iter().map(ToString::to_string));
         match reasons.is_empty() {
             true => v1::BalancerState::Ready,
@@ -208,7 +209,7 @@ pub fn balancer_status(
         down_after_ms: operations.down_after_ms(),
         disk_fill_max: operations.disk_fill_max(),
         threshold: operations.threshold,
-        split_bytes: operations.split_bytes(),
+        split_bytes: crate::size::split_bytes(records),
         split_load: operations.split_load(),
         split_pause_ms: operations.split_pause_ms(),
     }

@@ -334,7 +334,7 @@ pub fn begin_split(records: &mut RecordSet, spec: SplitSpec, now_ms: u64) -> Res
         return Err(format!("{:016x} is not inside the arc of s{}", spec.at, spec.shard));
     }
     // Count active splits too: once a group has split, the map must accept the child.
-    let pending = records.operations.active().filter(|op| op.split.is_some()).count();
+    let pending = records.operations.active_splits().count();
     if records.map.shards.len() + pending > coracle_proto::limits::SHARDS_MAX {
         let limit = coracle_proto::limits::SHARDS_MAX;
         return Err(format!("a cluster has at most {limit} shards"));

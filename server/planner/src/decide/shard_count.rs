@@ -33,8 +33,6 @@ const PER_NODE_ENOUGH: u64 = 3;
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
 const SPLIT_AFTER: Duration = Duration::from_secs(120);
-/// Splits that start together: half of all that may run, so that an operator can start some too.
-const TOGETHER_MAX: u64 = 8;
 
 /// Returns the default number of shards for a map with nodes and layout, given each node's cores.
 pub fn for_new_cluster(map: &v1::ShardMap, cores: &BTreeMap<u64, u32>) -> u64 {
@@ -137,8 +135,9 @@ pub(super) fn to_split<'a>(
     widest.sort_by_key(|shard| Reverse((last_offset(shard), shard.start)));
     // Narrower shards wait for the halves of the widest one.
     let half = widest.first().map_or(0, |shard| last_offset(shard) / 2);
-    widest.retain(|shard| last_offset(shard) >= half);
-    widest.truncate(splits_due(records, observed, now).min(TOGETHER_MAX) as usize);
+    let running: Vec<u64> = records.operations.active_splits().map(|it| it.shard).collect();
+    widest.retain(|shard| last_offset(shard) >= half && !running.contains(&shard.id));
+    widest.truncate((splits_due(records, observed, now) as usize).saturating_sub(running.len()));
     widest
 }
 
@@ -156,8 +155,10 @@ pub(super) fn delays_balance(records: &RecordSet, observed: &ObservedState, now:
 /// Returns the number of shards that the nodes lack, once they are here to stay.
 fn splits_due(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
     let sizes = &observed.scale.watches;
-    let has_size =
-        !sizes.is_empty() && sizes.values().all(|it| it.status.serving == it.status.target);
+    // A missing node still counts, although another may have taken its slot.
+    let has_size = !sizes.is_empty()
+        && sizes.values().all(|it| it.status.serving == it.status.target)
+        && observed.missing_nodes(records, now).next().is_none();
     let is_settled =
         |(_, since): &(_, Instant)| has_size || now.duration_since(*since) >= SPLIT_AFTER;
     match observed.nodes.as_ref().is_some_and(is_settled) {

@@ -20,7 +20,7 @@ use crate::decide::reshape_records::{self, SplitSpec};
 use crate::decide::{balancer, reshape_step, shard_count};
 use crate::observed::ObservedState;
 use crate::record_set::{RecordSet, is_voter};
-use crate::testing;
+use crate::{size, testing};
 
 /// Time between two rounds of decisions.
 pub(super) const STEP: Duration = Duration::from_secs(5);
@@ -100,6 +100,25 @@ impl Model {
         used
     }
 
+    /// Adds nodes until there are `count`, with those that have left.
+    pub(super) fn grow_to(&mut self, count: u64) {
+        let nodes = testing::records(std::iter::empty(), count).map.nodes;
+        let present = self.records.map.nodes.len();
+        self.records.map.nodes.extend(nodes.into_iter().skip(present));
+        self.records.map.epoch += 1;
+    }
+
+    /// Returns whether no operation runs, no shard has the split size, and the bytes are even.
+    pub(super) fn is_at_rest(&self) -> bool {
+        let (used, limit) = (self.used(), size::split_bytes(&self.records));
+        let nodes = self.records.map.nodes.iter();
+        let nodes = nodes.filter(|node| node.state() == v1::NodeState::Active).count() as u64;
+        self.records.operations.active().next().is_none()
+            && self.shards().all(|shard| self.bytes(shard) < limit)
+            && used.len() as u64 == nodes
+            && used.values().all(|bytes| *bytes <= 3 * self.data / nodes * 5 / 4)
+    }
+
     /// Forgets all that is not in the records.
     pub(super) fn replace_controller(&mut self) {
         (self.observed, self.splits) = Default::default();
@@ -167,6 +186,7 @@ impl Model {
         if self.observed.nodes.as_ref().is_none_or(|(before, _)| *before != nodes) {
             self.observed.nodes = Some((nodes, self.now));
         }
+        self.observed.note_records(&self.records, self.now);
     }
 
     fn reachability(&self) -> Reachability {

@@ -3,6 +3,9 @@
 use coracle_proto::shard_map::ShardMap;
 
 use super::*;
+use crate::decide::balancer::balancer_status;
+use crate::decide::operations::{self, OperationSpec};
+use crate::decide::reshape_records::{SplitSpec, begin_split};
 use crate::testing;
 
 const SHARDS: u64 = 8;
@@ -121,10 +124,10 @@ fn no_split_if_load_is_low_or_even_or_balancing_is_off() {
     };
     assert_eq!(choice(&dead), None, "dead nodes do not lower the mean");
     let busy = |records: &mut RecordSet, _: &mut ObservedState| {
-        let state = v1::OperationState::Running.into();
-        records.operations.list.push(v1::ClusterOperation { state, ..Default::default() });
+        let spec = SplitSpec { shard: 1, at: 1, by: SplitBy::Load, ..SplitSpec::default() };
+        begin_split(records, spec, 0).expect("no conflict");
     };
-    assert_eq!(choice(&busy), None, "one operation at a time");
+    assert_eq!(choice(&busy), None, "one split by load at a time");
     let large = |_: &mut RecordSet, observed: &mut ObservedState| {
         observed.loads.clear();
         observed.bytes.insert(5, 64 << 30);
@@ -197,6 +200,49 @@ fn no_split_where_it_would_only_make_entries_smaller() {
     ] {
         assert_eq!(choice_at_work(true, node, applying), None, "{why}");
     }
+}
+
+/// Makes all shards large. The odd ones stay on n1 to n3, and the even ones move to n4 to n6.
+fn two_groups_of_nodes() -> (RecordSet, ObservedState, Instant) {
+    let (mut records, mut observed, now) = world();
+    records.map.nodes = testing::records(std::iter::empty(), 6).map.nodes;
+    let even = records.map.shards.iter_mut().filter(|shard| shard.id % 2 == 0);
+    even.flat_map(|shard| &mut shard.replicas).for_each(|replica| replica.node += 3);
+    observed.reported_at.extend((4..=6).map(|node| (node, now)));
+    observed.bytes.extend((1..=SHARDS).map(|shard| (shard, (80 - shard) << 30)));
+    (records, observed, now)
+}
+
+#[test]
+fn large_shards_split_together_as_far_as_their_own_nodes_allow() {
+    let chosen = |change: &dyn Fn(&mut RecordSet, &mut ObservedState)| -> Vec<u64> {
+        let (mut records, mut observed, now) = two_groups_of_nodes();
+        change(&mut records, &mut observed);
+        let next = AutoSplit::default().next(&records, &observed, now);
+        next.into_iter().map(|(shard, _)| shard.id).collect()
+    };
+    assert_eq!(chosen(&|_, _| ()), [1, 2]);
+    assert_eq!(chosen(&|_, observed| _ = observed.unreachable.insert(2, Instant::now())), [2]);
+    assert_eq!(chosen(&|_, observed| _ = observed.damaged.insert(12, Instant::now())), [2, 3]);
+    let moves = |records: &mut RecordSet, _: &mut ObservedState| {
+        let moves = vec![v1::PlannedMove { shard: 2, from_node: 4, to_node: 1, bytes: 0 }];
+        operations::begin(records, OperationSpec { moves, ..Default::default() }, 0).unwrap();
+    };
+    assert_eq!(chosen(&moves), [1, 4]);
+    let splits = |records: &mut RecordSet, _: &mut ObservedState| {
+        begin_split(records, SplitSpec { shard: 1, at: 1, ..SplitSpec::default() }, 0).unwrap();
+    };
+    assert_eq!(chosen(&splits), [2]);
+}
+
+#[test]
+fn a_split_waits_for_disk_space_and_says_so() {
+    let (records, mut observed, now) = world();
+    observed.bytes.insert(5, 64 << 30);
+    observed.full.insert(2);
+    assert!(AutoSplit::default().next(&records, &observed, now).is_empty());
+    let reasons = balancer_status(&records, &observed, now).reasons.concat();
+    assert!(reasons.contains("s5 waits to be split: the disk of n2"), "{reasons}");
 }
 
 #[test]
