@@ -66,3 +66,37 @@ fn a_cluster_grows_while_some_node_is_always_down() {
         assert!(shards < SHARDS_MAX);
     }
 }
+
+#[test]
+fn replacing_nodes_leaves_the_number_of_shards_as_it_was() {
+    for (nodes, shards, dead) in [(3, 3, 0), (3, 3, 1), (6, 12, 0), (6, 12, 2)] {
+        let mut model = Model::new(9 * GIB);
+        model.grow_to(nodes);
+        model.run(HOUR / 4);
+        assert_eq!(model.shards().count(), shards);
+        model.down.extend((1..=dead).map(|at| (at * 3, model.now)));
+        model.grow_to(nodes + dead.max(1));
+        model.run(HOUR / 4);
+        model.replace_controller();
+        model.run(HOUR);
+        if dead == 0 {
+            model.records.map.nodes[2].set_state(NodeState::Decommissioning);
+            model.run(HOUR / 4);
+            assert!(!model.used().contains_key(&3));
+        }
+        model.now += 24 * HOUR;
+        model.run(HOUR / 4);
+        assert_eq!(model.shards().count(), shards, "{nodes} nodes, of which {dead} have died");
+    }
+}
+
+#[test]
+fn one_more_node_gets_its_shards_after_a_day() {
+    let mut model = Model::new(9 * GIB);
+    model.grow_to(4);
+    model.run(HOUR / 4);
+    assert_eq!((model.shards().count(), model.used().len()), (3, 4), "it takes replicas at once");
+    model.now += 24 * HOUR;
+    model.run(HOUR / 4);
+    assert_eq!(model.shards().count(), 8);
+}

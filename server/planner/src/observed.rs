@@ -19,6 +19,7 @@ use v1::NodeState;
 use super::operations_record::Operations;
 use super::replica_status::{is_damaged_voter, is_lost_role};
 use crate::decide::scale::ScaleState;
+use crate::decide::shard_count;
 use crate::placement::model::{Disk, NodeRole};
 use crate::plan_cache::PlanCache;
 use crate::record_set::RecordSet;
@@ -113,6 +114,8 @@ pub struct ObservedState {
     pub avoided_targets: BTreeSet<(u64, u64)>,
     /// The node ids, and when they last changed.
     pub nodes: Option<(Vec<u64>, Instant)>,
+    /// The last time at which the nodes lacked shards even without their spares.
+    pub outgrown_at: Option<Instant>,
     /// Time of each node's last report.
     pub reported_at: BTreeMap<u64, Instant>,
     /// Nodes that respond but have not opened their replicas yet, and since when.
@@ -240,6 +243,9 @@ impl ObservedState {
         let operations = &records.operations;
         let is_missing = self.missing_nodes(records, now).next().is_some();
         self.outages_since = is_missing.then(|| self.outages_since.unwrap_or(now));
+        if self.knows_all_nodes(records, now) && shard_count::is_outgrown(records, self, now) {
+            self.outgrown_at = Some(now);
+        }
         self.scale.is_managed = !operations.scales.is_empty();
         self.settings = BalancerSettings {
             active: operations.active().count(),

@@ -33,10 +33,14 @@ const PER_NODE_ENOUGH: u64 = 3;
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
 const SPLIT_AFTER: Duration = Duration::from_secs(120);
+/// The same time if the shards lack only for spare nodes. A replacement joins before the old node
+/// leaves, and shards that hold data never merge again.
+const SPARE_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// Returns the default number of shards for a map with nodes and layout, given each node's cores.
 pub fn for_new_cluster(map: &v1::ShardMap, cores: &BTreeMap<u64, u32>) -> u64 {
-    default_count(&counted_nodes(map, |_| false), cores)
+    let nodes = counted_nodes(map, |_| false);
+    default_count(nodes.len() as u64, fewest_cores(&nodes, cores))
 }
 
 /// Returns the number of a map's shards if it may be a default that only the default's rule raises.
@@ -48,36 +52,65 @@ pub fn possible_default(map: &v1::ShardMap) -> Option<u64> {
 /// Returns the fewest shards that automatic merges leave; 0 if the requested count is unknown. An
 /// operator's splits raise that count, which must not undo the splits for the nodes.
 pub(super) fn floor(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    needed(records, observed, REQUESTED_MIN, now).max(records.operations.shards_requested)
+    needed(records, observed, REQUESTED_MIN, Spares::Counted, now)
+        .max(records.operations.shards_requested)
 }
 
 /// Returns the number of shards to which the cluster splits for its nodes; 0 if it does not.
 fn goal(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
-    needed(records, observed, records.operations.shards_requested, now)
+    needed(records, observed, records.operations.shards_requested, Spares::Counted, now)
+}
+
+/// Returns whether the nodes lack shards even without their spares.
+pub(crate) fn is_outgrown(records: &RecordSet, observed: &ObservedState, now: Instant) -> bool {
+    let requested = records.operations.shards_requested;
+    needed(records, observed, requested, Spares::Ignored, now) > present(records)
+}
+
+/// How to treat the nodes that may be replacements: one for each unreachable node, and at least one.
+#[derive(Clone, Copy)]
+enum Spares {
+    Counted,
+    Ignored,
 }
 
 /// Returns the shards that the nodes need. With a requested count, that is 0 if it does not follow
 /// the nodes, or if `shards` are enough.
-fn needed(records: &RecordSet, observed: &ObservedState, shards: u64, now: Instant) -> u64 {
+fn needed(
+    records: &RecordSet,
+    observed: &ObservedState,
+    shards: u64,
+    spares: Spares,
+    now: Instant,
+) -> u64 {
     let (map, operations) = (&records.map, &records.operations);
     let nodes = counted_nodes(map, |node| observed.is_node_lost(node, operations, now));
+    let unreachable = nodes.iter().filter(|node| observed.unreachable.contains_key(node));
+    let ignored = match spares {
+        Spares::Counted => 0,
+        Spares::Ignored => unreachable.count().max(1),
+    };
+    let cores = fewest_cores(&nodes, &observed.cores);
+    let nodes = nodes.len().saturating_sub(ignored) as u64;
     if operations.has_default_shards {
-        return default_count(&nodes, &observed.cores);
+        return default_count(nodes, cores);
     }
     let follows = operations.shards_requested >= REQUESTED_MIN
         && map.active_version >= formats::FULLER_RECORDS;
-    let nodes = nodes.len() as u64;
     match follows && nodes * PER_NODE_ENOUGH > shards {
         true => (nodes * PER_NODE).min(SHARDS_MAX as u64),
         false => 0,
     }
 }
 
-/// Returns the default number of shards for these nodes. Leaders are spread without regard to
-/// cores, so the smallest node that reports its cores counts.
-fn default_count(nodes: &[u64], cores: &BTreeMap<u64, u32>) -> u64 {
-    let cores = nodes.iter().filter_map(|node| cores.get(node).copied()).min().unwrap_or(0);
-    let nodes = nodes.len() as u64;
+/// Returns the cores of the smallest node that reports them. Leaders are spread without regard to
+/// cores, so that node counts.
+fn fewest_cores(nodes: &[u64], cores: &BTreeMap<u64, u32>) -> u32 {
+    nodes.iter().filter_map(|node| cores.get(node).copied()).min().unwrap_or(0)
+}
+
+/// Returns the default number of shards for a number of nodes with `cores` each.
+fn default_count(nodes: u64, cores: u32) -> u64 {
     let least = if nodes > DEFAULT_MIN { GROWN_PER_NODE_MIN } else { 1 };
     let per_node = u64::from(cores / CORES_PER_SHARD).clamp(least, PER_NODE);
     (nodes * per_node).clamp(DEFAULT_MIN, SHARDS_MAX as u64)
@@ -159,8 +192,11 @@ fn splits_due(records: &RecordSet, observed: &ObservedState, now: Instant) -> u6
     let has_size = !sizes.is_empty()
         && sizes.values().all(|it| it.status.serving == it.status.target)
         && observed.missing_nodes(records, now).next().is_none();
-    let is_settled =
-        |(_, since): &(_, Instant)| has_size || now.duration_since(*since) >= SPLIT_AFTER;
+    let is_settled = |(_, since): &(_, Instant)| {
+        // Splits that have begun go on until the spares have their shards too.
+        let has_grown = observed.outgrown_at >= Some(*since) || is_outgrown(records, observed, now);
+        has_size || now.duration_since(*since) >= if has_grown { SPLIT_AFTER } else { SPARE_FOR }
+    };
     match observed.nodes.as_ref().is_some_and(is_settled) {
         true => goal(records, observed, now).saturating_sub(present(records)),
         false => 0,
@@ -286,6 +322,7 @@ mod tests {
         let (mut records, start) = (cluster(22, 6), Instant::now());
         records.operations.shards_requested = 16;
         let mut observed = ObservedState { nodes: Some((Vec::new(), start)), ..Default::default() };
+        observed.outgrown_at = Some(start);
         let shard = |start: u64, end: u64| v1::Shard { start, end, ..Default::default() };
         let (narrow, wide) = (shard(0, 1 << 60), shard(1 << 63, 0));
         let (second, third) = (shard(1 << 60, 7 << 60), shard(1 << 60, 6 << 60));
@@ -306,6 +343,7 @@ mod tests {
         let (records, start) = (cluster(16, 6), Instant::now());
         let observed = ObservedState {
             nodes: Some((Vec::new(), start)),
+            outgrown_at: Some(start),
             bytes: (0..=16).map(|shard| (shard, 1 << 20)).collect(),
             reported_at: (1..=6).map(|node| (node, start)).collect(),
             ..Default::default()

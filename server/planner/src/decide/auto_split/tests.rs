@@ -49,10 +49,10 @@ fn first_choice(
 fn shards_are_split_for_nodes_unless_few_were_requested() {
     for (requested, is_split) in [(SHARDS, false), (16, true)] {
         let (mut records, mut observed, now) = world();
-        records.map.nodes = testing::records(std::iter::empty(), 6).map.nodes;
+        records.map.nodes = testing::records(std::iter::empty(), 7).map.nodes;
         records.map.active_version = coracle_proto::formats::FULLER_RECORDS;
         records.operations.shards_requested = requested;
-        observed.reported_at.extend((4..=6).map(|node| (node, now)));
+        observed.reported_at.extend((4..=7).map(|node| (node, now)));
         let next = first_choice(&mut AutoSplit::default(), (&records, &observed), now, 100);
         let next = next.map(|(second, (_, by))| (second, by));
         assert_eq!(next, is_split.then_some((60, SplitBy::Unspecified)), "{requested} requested");
