@@ -100,3 +100,27 @@ fn one_more_node_gets_its_shards_after_a_day() {
     model.run(HOUR / 4);
     assert_eq!(model.shards().count(), 8);
 }
+
+#[test]
+fn a_growing_cluster_copies_no_byte_twice() {
+    // The shards split for the nodes, for their size, or both.
+    for (data_gib, nodes) in [(12, 6), (40, 12), (51, 4), (51, 6), (400, 6)] {
+        let mut model = Model::new(data_gib * GIB);
+        // The disks are three quarters full.
+        (model.capacity, model.cleanup) = (model.data / 3 * 4, HOUR / 6);
+        model.grow_to(nodes);
+        model.run(HOUR);
+        assert!(model.is_at_rest(), "{data_gib} GiB on {nodes} nodes: {:?}", model.used());
+        let on_new_nodes: u64 = model.used().range(4..).map(|(_, bytes)| bytes).sum();
+        assert_eq!(model.copied, on_new_nodes, "{data_gib} GiB on {nodes} nodes");
+    }
+}
+
+#[test]
+fn moves_do_not_wait_for_a_cleanup_that_never_comes() {
+    let mut model = Model::new(12 * GIB);
+    model.cleanup = 24 * HOUR;
+    model.grow_to(6);
+    model.run(HOUR);
+    assert!(model.is_at_rest());
+}

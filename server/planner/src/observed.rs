@@ -90,6 +90,8 @@ pub struct ObservedState {
     pub sampled: BTreeMap<u64, Sampled>,
     /// Shards whose leaders report no out-of-range keys.
     pub cleaned: BTreeSet<u64>,
+    /// The halves of recent splits, with the wall clock time of their split.
+    pub split_at_ms: BTreeMap<u64, u64>,
     /// Keys read and written per second, by shard and node. Idle replicas are absent.
     pub loads: BTreeMap<(u64, u64), u64>,
     /// Leader node of each shard.
@@ -239,8 +241,9 @@ impl ObservedState {
     }
 
     /// Notes what follows from the records, once the unreachable nodes are known.
-    pub fn note_records(&mut self, records: &RecordSet, now: Instant) {
+    pub fn note_records(&mut self, records: &RecordSet, now: Instant, now_ms: u64) {
         let operations = &records.operations;
+        self.note_splits(operations, now_ms);
         let is_missing = self.missing_nodes(records, now).next().is_some();
         self.outages_since = is_missing.then(|| self.outages_since.unwrap_or(now));
         if self.knows_all_nodes(records, now) && shard_count::is_outgrown(records, self, now) {

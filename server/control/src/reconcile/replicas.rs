@@ -111,7 +111,7 @@ impl Controller {
             return;
         }
         self.refresh_observed(&records.map, state);
-        self.observed.lock().note_records(&records, Instant::now());
+        self.observed.lock().note_records(&records, Instant::now(), self.records.now_ms());
         state.forget_gone(&records.leaving);
         let joining = {
             let observed = self.observed.lock();

@@ -22,6 +22,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Splits from which no automatic one starts: half of all that may run, so that an operator can
 /// start some too.
 const TOGETHER_MAX: usize = 8;
+/// Bytes of all shards below which balancing waits only for splits that are due. Copying so few
+/// twice takes a second.
+const AWAITED_BYTES_MIN: u64 = 32 << 20;
+/// Share of the bytes, in percent, that may await a split or cleanup while the others are balanced.
+/// In a large cluster, some shard nearly always does.
+const UNSETTLED_MAX_PERCENT: u64 = 10;
 /// Time for which a shard must be hot before it is split.
 const HOT_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
@@ -119,13 +125,36 @@ impl AutoSplit {
     }
 }
 
-/// Returns the data shards that have reached the split size.
-fn oversized<'a>(
-    records: &'a RecordSet,
+/// Returns why balancing should wait, if splits would make it copy bytes twice. Before them it
+/// would have to run again, and before their cleanup each half would be copied with the other's
+/// keys. It does not wait for splits that cannot start or have failed.
+pub(super) fn balance_delay(
+    records: &RecordSet,
     observed: &ObservedState,
-) -> impl Iterator<Item = &'a v1::Shard> {
+    now: Instant,
+) -> Option<&'static str> {
+    let last = records.operations.list.iter().rev().find(|it| it.split.is_some());
+    if last.is_some_and(|it| it.state() != v1::OperationState::Done) {
+        return None;
+    }
+    let eligible = |it: &&v1::Shard| it.id != 0 && !observed.split_refusals.contains_key(&it.id);
+    let shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
+    let is_ready = |shard: &v1::Shard| may_split(records, observed, shard);
+    let total = observed.bytes.values().copied().fold(0, u64::saturating_add);
+    let is_awaited = total >= AWAITED_BYTES_MIN;
+    let until = if is_awaited { now + shard_count::SPLIT_AFTER } else { now };
+    if observed.knows_all_nodes(records, now)
+        && shard_count::to_split(records, observed, &shards, until).into_iter().any(is_ready)
+    {
+        return Some("the shards split for the new nodes first, once no more of them join");
+    }
     let limit = size::split_bytes(records);
-    records.map.shards.iter().filter(move |it| it.id != 0 && observed.size(it.id) >= limit)
+    let is_unsettled = |shard: &&v1::Shard| {
+        (observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id)) && is_ready(shard)
+    };
+    let unsettled = shards.into_iter().filter(is_unsettled).map(|shard| observed.size(shard.id));
+    (is_awaited && unsettled.fold(0, u64::saturating_add) > total / 100 * UNSETTLED_MAX_PERCENT)
+        .then_some("shards split, and their halves drop each other's keys, before they move")
 }
 
 /// Returns the oversized `candidates` that may split, largest first. They share no node with each
@@ -182,7 +211,8 @@ fn obstacle(records: &RecordSet, observed: &ObservedState, shard: &v1::Shard) ->
 
 /// Explains why a shard stays above the split size, if one does.
 pub(super) fn waiting_reason(records: &RecordSet, observed: &ObservedState) -> Option<String> {
-    oversized(records, observed).find_map(|shard| {
+    let (limit, shards) = (size::split_bytes(records), records.map.shards.iter());
+    shards.filter(|it| it.id != 0 && observed.size(it.id) >= limit).find_map(|shard| {
         Some(format!("s{} waits to be split: {}", shard.id, obstacle(records, observed, shard)?))
     })
 }

@@ -15,10 +15,10 @@ use coracle_proto::{layout, v1};
 use tokio::time::Instant;
 use v1::{NodeState, OperationKind, OperationState};
 
+use super::auto_split;
 use super::operations::{OperationSpec, is_wait};
 use super::planning::{make_plan, moves_of, settings, transfers_of, view};
 use super::voters::surplus_moves;
-use super::{auto_split, shard_count};
 use crate::observed::ObservedState;
 use crate::operations_record::{Operations, is_active};
 use crate::placement::model::Goal;
@@ -131,7 +131,7 @@ fn balance(records: &mut RecordSet, observed: &ObservedState, now: Instant, now_
     let Some(failures) = check_backoff(&records.operations, kind, 0, now_ms) else {
         return false;
     };
-    if shard_count::delays_balance(records, observed, now) {
+    if auto_split::balance_delay(records, observed, now).is_some() {
         return false;
     }
     let plan = make_plan(records, observed, Goal::Balance, now);
@@ -189,6 +189,9 @@ pub fn balancer_status(
         if lost > 0 {
             reasons.push(format!("{lost} replicas are damaged: they are replaced first"));
         }
+        v1::BalancerState::Starting
+    } else if let Some(why) = auto_split::balance_delay(records, observed, now) {
+        reasons.push(why.to_owned());
         v1::BalancerState::Starting
     } else {
         let plan = make_plan(records, observed, Goal::Balance, now);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use coracle_proto::limits::SHARDS_MAX;
 use coracle_proto::{formats, layout, v1};
 use tokio::time::Instant;
-use v1::{NodeState, OperationState};
+use v1::NodeState;
 
 use crate::observed::ObservedState;
 use crate::record_set::RecordSet;
@@ -32,7 +32,7 @@ const PER_NODE_ENOUGH: u64 = 3;
 /// The default count of releases up to 0.3. A lower requested count does not follow the nodes.
 const REQUESTED_MIN: u64 = 16;
 /// Time for which the nodes must be the same, so that a passing one causes no splits.
-const SPLIT_AFTER: Duration = Duration::from_secs(120);
+pub(super) const SPLIT_AFTER: Duration = Duration::from_secs(120);
 /// The same time if the shards lack only for spare nodes. A replacement joins before the old node
 /// leaves, and shards that hold data never merge again.
 const SPARE_FOR: Duration = Duration::from_secs(24 * 3_600);
@@ -174,17 +174,6 @@ pub(super) fn to_split<'a>(
     widest
 }
 
-/// Returns whether balancing should wait for splits, after which it would have to run again. It
-/// does not wait for splits that cannot start or have failed.
-pub(super) fn delays_balance(records: &RecordSet, observed: &ObservedState, now: Instant) -> bool {
-    let last = records.operations.list.iter().rev().find(|it| it.split.is_some());
-    splits_due(records, observed, now) > 0
-        && observed.is_stable(records, now)
-        && observed.full.is_empty()
-        && observed.split_refusals.is_empty()
-        && last.is_none_or(|it| it.state() == OperationState::Done)
-}
-
 /// Returns the number of shards that the nodes lack, once they are here to stay.
 fn splits_due(records: &RecordSet, observed: &ObservedState, now: Instant) -> u64 {
     let sizes = &observed.scale.watches;
@@ -216,6 +205,7 @@ pub(super) fn last_offset(shard: &v1::Shard) -> u64 {
 #[cfg(test)]
 mod tests {
     use coracle_proto::peer;
+    use v1::OperationState;
 
     use super::*;
     use crate::decide::balancer;
@@ -355,7 +345,11 @@ mod tests {
         };
         assert!(!balances(|_, _| ()));
         assert!(balances(|records, _| records.operations.shards_requested = 15));
-        assert!(balances(|_, observed| _ = observed.split_refusals.insert(1, "why".to_owned())));
+        assert!(!balances(|_, observed| _ = observed.split_refusals.insert(1, "why".to_owned())));
+        assert!(balances(|_, observed| {
+            observed.split_refusals.extend((1..=16).map(|shard| (shard, "why".to_owned())));
+        }));
+        assert!(balances(|_, observed| _ = observed.full.insert(1)), "no shard has room to split");
         assert!(balances(|records, _| {
             let (split, state) = (Some(v1::ShardSplit::default()), OperationState::Failed.into());
             records.operations.list.push(v1::ClusterOperation {

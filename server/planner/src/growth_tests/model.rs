@@ -186,7 +186,7 @@ impl Model {
         if self.observed.nodes.as_ref().is_none_or(|(before, _)| *before != nodes) {
             self.observed.nodes = Some((nodes, self.now));
         }
-        self.observed.note_records(&self.records, self.now);
+        self.observed.note_records(&self.records, self.now, self.now_ms);
     }
 
     fn reachability(&self) -> Reachability {

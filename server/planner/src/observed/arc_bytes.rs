@@ -1,4 +1,4 @@
-//! Corrects the reported sizes of shards for out-of-range keys.
+//! Tracks the shards that have out-of-range keys, and corrects their reported sizes.
 //!
 //! Both halves of a split keep all of the parent's keys until their cleanup, and releases up to 0.4
 //! report them all. A report may also predate the split. But in every release, a leader that is
@@ -6,12 +6,16 @@
 
 use std::time::Duration;
 
+use coracle_proto::v1::{OperationState, SplitBy};
 use tokio::time::Instant;
 
 use super::ObservedState;
+use crate::operations_record::Operations;
 
 /// Time for which a sample corrects the reports. Taking another costs the leader a flush.
 const SAMPLE_VALID_FOR: Duration = Duration::from_secs(60);
+/// Longest time for which moves wait for the cleanup of a split, which may never come.
+const CLEANUP_AWAITED_MS: u64 = 30 * 60_000;
 
 /// The result of sampling a shard's keys.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +28,23 @@ pub struct Sampled {
 }
 
 impl ObservedState {
+    /// Notes the finished splits, of which the record keeps only a few. No report shows them: a
+    /// shard that was never split is not reported as clean either. The halves of a hot shard are
+    /// left out, so that their load is spread at once.
+    pub(super) fn note_splits(&mut self, operations: &Operations, now_ms: u64) {
+        for done in operations.list.iter().filter(|it| it.state() == OperationState::Done) {
+            let split = done.split.iter().filter(|split| split.by() != SplitBy::Load);
+            let halves = split.flat_map(|split| [split.shard, split.child]);
+            self.split_at_ms.extend(halves.map(|shard| (shard, done.ended_ms)));
+        }
+        self.split_at_ms.retain(|_, at_ms| now_ms.abs_diff(*at_ms) < CLEANUP_AWAITED_MS);
+    }
+
+    /// Returns whether a copy of a shard would include the keys of its recent split's other half.
+    pub(crate) fn awaits_cleanup(&self, shard: u64) -> bool {
+        self.split_at_ms.contains_key(&shard) && !self.cleaned.contains(&shard)
+    }
+
     /// Notes the size that a shard's leader reports.
     pub(super) fn note_bytes(&mut self, shard: u64, reported: u64, now: Instant) {
         let sampled = self.sampled.get(&shard);
