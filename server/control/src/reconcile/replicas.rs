@@ -191,6 +191,8 @@ impl Controller {
             cut_off: observed.cut_off_shards(now),
             uploading,
             damaged: observed.damaged.keys().copied().collect(),
+            disks: observed.disks.clone(),
+            bytes: observed.bytes.clone(),
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };

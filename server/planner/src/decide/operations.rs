@@ -16,8 +16,10 @@ use v1::{NodeState, OperationKind, OperationState};
 
 use crate::observed::has_majority;
 use crate::operations_record::{Operations, has_ended, is_active};
+use crate::placement::model::Disk;
 use crate::record_set::{RecordSet, is_voter};
 
+mod room;
 mod start;
 mod waiting;
 
@@ -57,6 +59,10 @@ pub struct Reachability {
     pub uploading: BTreeSet<u64>,
     /// Replicas that are reported as damaged, absent or stopped.
     pub damaged: BTreeSet<u64>,
+    /// Disk usage of each node.
+    pub disks: BTreeMap<u64, Disk>,
+    /// Size of each shard.
+    pub bytes: BTreeMap<u64, u64>,
 }
 
 impl Reachability {

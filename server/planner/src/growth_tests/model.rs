@@ -197,6 +197,8 @@ impl Model {
             unreachable: self.down.keys().copied().collect(),
             ineligible: timed_out.map(|(node, _)| (*node, "does not answer")).collect(),
             lost: lost.map(|node| node.id).collect(),
+            disks: self.observed.disks.clone(),
+            bytes: self.observed.bytes.clone(),
             ..Reachability::default()
         }
     }

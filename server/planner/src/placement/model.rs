@@ -54,7 +54,7 @@ pub struct Disk {
 impl Disk {
     /// Returns the headroom that moves leave free. A node filled up to its reserve would have to
     /// shed replicas again.
-    fn headroom(self) -> u64 {
+    pub(crate) fn headroom(self) -> u64 {
         self.reserve.saturating_mul(2)
     }
 

@@ -7,6 +7,7 @@ use coracle_proto::{layout, peer, v1};
 use coracle_storage_env::Mutant;
 use v1::{NodeState, OperationKind, OperationState};
 
+use super::room::Room;
 use super::{MOVES_PER_NODE, REPLICAS_AT_REST_MAX, Reachability, is_urgent, priority};
 use crate::observed::has_majority;
 use crate::record_set::RecordSet;
@@ -29,19 +30,9 @@ pub(super) fn start_moves(records: &mut RecordSet, reach: &Reachability) {
     if slots == 0 {
         return;
     }
+    let mut room = Room::new(records, reach);
     let mut list = std::mem::take(&mut records.operations.list);
-    let running = list.iter_mut().filter(|op| op.state() == OperationState::Running);
-    let steps = running.flat_map(|operation| {
-        let kind = operation.kind();
-        operation.moves.iter_mut().map(move |step| (kind, step))
-    });
-    let mut steps: Vec<_> =
-        steps.filter(|(_, step)| step.state() == OperationState::Pending).collect();
-    let even = with_even_voters(&records.map);
-    steps.sort_by_key(|(kind, step)| {
-        (priority(*kind), step.from_replica != 0 || !even.contains(&step.shard))
-    });
-    for (kind, step) in steps {
+    for (kind, step) in pending_moves(&mut list, &records.map) {
         if slots == 0 {
             break;
         }
@@ -72,8 +63,10 @@ pub(super) fn start_moves(records: &mut RecordSet, reach: &Reachability) {
             // These moves use no slots, and would all run at once when the link returns.
             continue;
         }
-        match start_move(records, step, reach) {
+        let fits = shard.map_or(Ok(true), |shard| room.admits(kind, shard, step.to_node));
+        match fits.and_then(|fits| Ok(fits && start_move(records, step, reach)?)) {
             Ok(true) => {
+                room.add(step.shard, step.from_node, step.to_node);
                 (slots, *count) = (slots - 1, *count + 1);
                 moving.insert(step.shard);
                 step.state = OperationState::Running.into();
@@ -86,6 +79,25 @@ pub(super) fn start_moves(records: &mut RecordSet, reach: &Reachability) {
         }
     }
     records.operations.list = list;
+}
+
+/// Returns the pending moves of running operations, in the order in which they may start.
+fn pending_moves<'a>(
+    list: &'a mut [v1::ClusterOperation],
+    map: &v1::ShardMap,
+) -> Vec<(OperationKind, &'a mut v1::OperationMove)> {
+    let running = list.iter_mut().filter(|op| op.state() == OperationState::Running);
+    let steps = running.flat_map(|operation| {
+        let kind = operation.kind();
+        operation.moves.iter_mut().map(move |step| (kind, step))
+    });
+    let mut steps: Vec<_> =
+        steps.filter(|(_, step)| step.state() == OperationState::Pending).collect();
+    let even = with_even_voters(map);
+    steps.sort_by_key(|(kind, step)| {
+        (priority(*kind), step.from_replica != 0 || !even.contains(&step.shard))
+    });
+    steps
 }
 
 /// Returns the shards with an even number of voters, which get their next voter first. Two voters

@@ -509,3 +509,39 @@ fn a_move_says_what_it_waits_for_until_it_proceeds() {
     records.operations.list[1].cancelling = true;
     assert_eq!(message(&mut records, id, &none), "", "it has ended");
 }
+
+/// Gives both shards 30 bytes, and n4 a disk of 100 with a reserve of 10.
+fn with_disk(used: u64) -> Reachability {
+    let disks = [(4, Disk { capacity: 100, used, reserve: 10 })].into();
+    Reachability { disks, bytes: [(1, 30), (2, 30)].into(), ..Reachability::default() }
+}
+
+#[test]
+fn an_operators_move_waits_for_space_above_the_reserve() {
+    let mut records = fixture();
+    let [first, second] = [1, 2].map(|shard| {
+        begin(&mut records, spec(OperationKind::Move, &[planned(shard, 2, 4)]), NOW).unwrap()
+    });
+    let said = message(&mut records, first, &with_disk(61));
+    assert_eq!(said, "no disk space for s1 above the reserve of n4");
+    assert_eq!(message(&mut records, first, &with_disk(31)), "");
+    assert_eq!(joining(&records).len(), 1, "either fits, but not both");
+    let said = message(&mut records, second, &with_disk(31));
+    assert!(said.starts_with("waiting for disk space on n4"), "{said}");
+    settle(&mut records);
+    assert_eq!(message(&mut records, second, &with_disk(60)), "");
+    assert_eq!(joining(&records).len(), 1);
+}
+
+#[test]
+fn a_repair_that_no_longer_fits_is_planned_anew() {
+    let mut records = fixture();
+    let moves = [planned(1, 2, 4), planned(2, 2, 4)];
+    let id = begin(&mut records, spec(OperationKind::Repair, &moves), NOW).unwrap();
+    advance(&mut records, &with_disk(21), NOW);
+    assert_eq!(records.operations.list[0].moves[1].state(), OperationState::Pending);
+    settle(&mut records);
+    let said = message(&mut records, id, &with_disk(51));
+    assert_eq!(said, "1 moves failed: n4 lacks the disk space for s2");
+    assert!(!records.operations.is_busy(2), "another node can take it");
+}

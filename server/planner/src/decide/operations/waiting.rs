@@ -3,6 +3,7 @@
 use coracle_proto::v1;
 use v1::{OperationKind, OperationState};
 
+use super::room::{Fit, Room};
 use super::{Reachability, hosts_replicas};
 use crate::observed::has_majority;
 use crate::operations_record::has_ended;
@@ -11,8 +12,10 @@ use crate::record_set::RecordSet;
 /// Start of the message of a wait that ends by itself, or whose cause `coracle doctor` reports
 /// anyway. The diagnosis matches it, to tell such a wait from a stall.
 const WAITING_FOR: &str = "waiting for ";
+/// Start of the message of a move that waits until an operator acts, which is a stall.
+const NO_ROOM: &str = "no disk space for ";
 
-/// Returns whether [`explain`] has written an operation's message.
+/// Returns whether an operation's message tells of a wait that is no stall.
 pub(crate) fn is_wait(operation: &v1::ClusterOperation) -> bool {
     !reshapes(operation) && operation.message.starts_with(WAITING_FOR)
 }
@@ -21,7 +24,8 @@ pub(crate) fn is_wait(operation: &v1::ClusterOperation) -> bool {
 pub(super) fn explain(records: &mut RecordSet, reach: &Reachability) {
     for at in 0..records.operations.list.len() {
         let operation = &records.operations.list[at];
-        if is_wait(operation) || (operation.message.is_empty() && !reshapes(operation)) {
+        let is_open = operation.message.is_empty() || operation.message.starts_with(NO_ROOM);
+        if is_wait(operation) || (is_open && !reshapes(operation)) {
             records.operations.list[at].message =
                 message(records, operation, reach).unwrap_or_default();
         }
@@ -44,25 +48,26 @@ fn message(
     if proceeds || operation.state() != OperationState::Running {
         return None;
     }
-    let awaited = match running().chain(open()).next() {
-        Some(step) => awaited_by_move(records, step, reach)?,
+    match running().chain(open()).next() {
+        Some(step) => message_of_move(records, operation.kind(), step, reach),
         None if operation.kind() == OperationKind::Decommission => {
-            awaited_by_decommission(records, operation.node, reach)
+            let awaited = awaited_by_decommission(records, operation.node, reach);
+            Some(format!("{WAITING_FOR}{awaited}"))
         }
         // Its transfers are under way.
-        None => return None,
-    };
-    Some(format!("{WAITING_FOR}{awaited}"))
+        None => None,
+    }
 }
 
-fn awaited_by_move(
+fn message_of_move(
     records: &RecordSet,
+    kind: OperationKind,
     step: &v1::OperationMove,
     reach: &Reachability,
 ) -> Option<String> {
     let v1::OperationMove { shard: id, to_node, .. } = *step;
     let shard = records.map.shards.iter().find(|shard| shard.id == id)?;
-    Some(if reach.unreachable.contains(&to_node) {
+    let awaited = if reach.unreachable.contains(&to_node) {
         format!("n{to_node}, which does not answer")
     } else if !has_majority(shard, &reach.unreachable) {
         format!("a majority of the voters of s{id} to answer")
@@ -75,8 +80,13 @@ fn awaited_by_move(
     } else if records.leaving.iter().any(|it| (it.shard, it.node) == (id, to_node)) {
         format!("n{to_node} to delete its former replica of s{id}")
     } else {
-        "other moves to end".to_owned()
-    })
+        match Room::new(records, reach).fit(kind, shard, to_node) {
+            Fit::Now => "other moves to end".to_owned(),
+            Fit::Later => format!("disk space on n{to_node}, which its other moves may leave"),
+            Fit::No => return Some(format!("{NO_ROOM}s{id} above the reserve of n{to_node}")),
+        }
+    };
+    Some(format!("{WAITING_FOR}{awaited}"))
 }
 
 fn awaited_by_decommission(records: &RecordSet, node: u64, reach: &Reachability) -> String {
