@@ -51,10 +51,8 @@ pub fn stop_obstacle(snapshot: &Snapshot, behind: usize) -> Option<String> {
             "has no contact with n{other}, which runs and shares a shard with it"
         ));
     }
-    let needs_node = |shard: &&ShardView<'_>| {
-        is_awaited(&view, shard, node) || answers_for_vacancy(&view, shard, node, status)
-    };
-    if let Some(shard) = view.shards.values().find(needs_node) {
+    let awaiting = view.shards.values().find(|shard| is_awaited(&view, shard, node));
+    if let Some(shard) = awaiting.or_else(|| vacancy_answered_by(&view, node, status)) {
         return Some(format!(
             "shard {} can lose no node until this or another one votes in it",
             shard.id
@@ -135,21 +133,33 @@ fn is_awaited(view: &View<'_>, shard: &ShardView<'_>, node: u64) -> bool {
         && Survival::of(&shard.voters, &view.zones, |_| true, |_, _| true).nodes == 0
 }
 
-/// Returns whether a shard has too few voters to lose one, and `node` could fill the vacancy. The
+/// Returns a shard that has too few voters to lose one, if `node` answers for such vacancies. The
 /// map may name no future voter yet: a repair on the same node removes the old one first.
 ///
-/// Of several such nodes, only the newest that is in contact fails. Otherwise one shard would make
-/// nearly all nodes of a large cluster unready.
-fn answers_for_vacancy(
+/// Only the newest node that could fill any of them fails. One for each shard could be all nodes,
+/// although every shard has a quorum.
+fn vacancy_answered_by<'a, 'b>(
+    view: &'a View<'b>,
+    node: u64,
+    status: &NodeStatusResponse,
+) -> Option<&'a ShardView<'b>> {
+    let shards = view.shards.values();
+    let vacancies = shards.filter_map(|it| Some((newest_candidate(view, it, node, status)?, it)));
+    let (newest, shard) = vacancies.max_by_key(|(candidate, _)| *candidate)?;
+    (newest == node).then_some(shard)
+}
+
+/// Returns the newest node in contact with `node` that could fill a shard's vacancy, if it has one.
+fn newest_candidate(
     view: &View<'_>,
     shard: &ShardView<'_>,
     node: u64,
     status: &NodeStatusResponse,
-) -> bool {
+) -> Option<u64> {
     // Nobody probes a node that has left.
     let voters = || shard.voters.iter().filter_map(|voter| view.members.get(voter));
     let is_short = voters().count() < view.voters_configured().min(TOLERANT_VOTERS);
-    let Some(map) = view.snapshot.map.as_ref().filter(|_| is_short) else { return false };
+    let map = view.snapshot.map.as_ref().filter(|_| is_short)?;
     let (layout, abroad) = (layout::of(map), layout::nodes_abroad(map));
     let has_place = |region: &str| {
         let present = voters().filter(|voter| voter.region == region).count();
@@ -163,8 +173,8 @@ fn answers_for_vacancy(
             && has_place(&other.region)
             && reaches(node, other.id, status)
     };
-    reaches_majority(shard, node, status)
-        && view.members.values().rfind(could_vote).is_some_and(|newest| newest.id == node)
+    let newest = view.members.values().rfind(could_vote)?;
+    reaches_majority(shard, node, status).then_some(newest.id)
 }
 
 /// Returns whether the node's voter is lost or damaged, or reaches a majority but no leader.

@@ -160,6 +160,26 @@ fn one_running_node_answers_for_a_missing_voter() {
 }
 
 #[test]
+fn one_node_answers_for_the_missing_voters_of_all_shards() {
+    let mut snapshot = cluster_with(4, 3, |shard| match shard {
+        1 => vec![1, 2, 4],
+        2 => vec![1, 3, 4],
+        3 => vec![2, 3, 4],
+        _ => vec![1, 2, 3],
+    });
+    kill(&mut snapshot, 4, 60_000);
+    set_state(&mut snapshot, 4, NodeState::Gone);
+    assert_eq!(failing(&snapshot), [3]);
+
+    let snapshot = cluster_with(3, 2, |shard| match shard {
+        1 => vec![2, 3],
+        2 => vec![1, 3],
+        _ => vec![1, 2, 3],
+    });
+    assert_eq!(failing(&snapshot), [2], "n3 could fill no vacancy");
+}
+
+#[test]
 fn a_missing_voter_fails_a_node_of_its_region() {
     let mut snapshot = with_vacancy(5);
     let map = map(&mut snapshot);
