@@ -84,8 +84,12 @@ pub struct ObservedState {
     pub full: BTreeSet<u64>,
     /// Leaving replicas that their groups have removed. Only their files remain to be deleted.
     pub removed: BTreeSet<u64>,
-    /// Size of each shard in bytes, as reported by its leader and corrected by `sampled`.
+    /// Size of each shard in bytes, as reported by its leader.
     pub bytes: BTreeMap<u64, u64>,
+    /// Size of the parent's files in each active split, by operation.
+    pub splitting_bytes: BTreeMap<u64, u64>,
+    /// Size of the files that each half of a split has from its parent; 0 after its cleanup.
+    pub inherited_bytes: BTreeMap<u64, u64>,
     /// Shards whose leaders have recently found fewer bytes in their arcs than they report.
     pub sampled: BTreeMap<u64, Sampled>,
     /// Shards whose leaders report no out-of-range keys.
@@ -225,10 +229,7 @@ impl ObservedState {
             if replica.role == "leader" {
                 led_terms.insert(replica.shard, replica.term);
                 self.note_bytes(replica.shard, replica.state_bytes, now);
-                match replica.foreign_free > 0 {
-                    true => self.cleaned.insert(replica.shard),
-                    false => self.cleaned.remove(&replica.shard),
-                };
+                self.note_cleaned(replica.shard, replica.foreign_free > 0);
             }
         }
         self.note_shards(node, shards);
@@ -244,6 +245,7 @@ impl ObservedState {
     pub fn note_records(&mut self, records: &RecordSet, now: Instant, now_ms: u64) {
         let operations = &records.operations;
         self.note_splits(operations, now_ms);
+        self.note_inherited(operations);
         let is_missing = self.missing_nodes(records, now).next().is_some();
         self.outages_since = is_missing.then(|| self.outages_since.unwrap_or(now));
         if self.knows_all_nodes(records, now) && shard_count::is_outgrown(records, self, now) {
@@ -280,6 +282,7 @@ impl ObservedState {
         self.starting.retain(|node, _| is_node(node));
         self.bytes.retain(|shard, _| is_shard(shard));
         self.sampled.retain(|shard, _| is_shard(shard));
+        self.inherited_bytes.retain(|shard, _| is_shard(shard));
         self.cleaned.retain(is_shard);
         self.loads.retain(|(shard, node), _| is_shard(shard) && is_node(node));
         if self.damaged.is_empty() && self.damaged_voting.is_empty() {
@@ -319,11 +322,6 @@ impl ObservedState {
             |node: u64| self.unreachable.contains_key(&node) && self.may_have_contact(node, now);
         let cut_off = self.leaders.iter().filter(|(_, node)| is_cut_off(**node));
         cut_off.map(|(shard, _)| *shard).collect()
-    }
-
-    /// Returns a shard's size; 0 if it is unknown.
-    pub(crate) fn size(&self, shard: u64) -> u64 {
-        self.bytes.get(&shard).copied().unwrap_or(0)
     }
 
     /// Returns a shard's load summed over its replicas, so that leader changes do not affect it.

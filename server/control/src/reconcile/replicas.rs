@@ -192,7 +192,7 @@ impl Controller {
             uploading,
             damaged: observed.damaged.keys().copied().collect(),
             disks: observed.disks.clone(),
-            bytes: observed.bytes.clone(),
+            bytes: observed.copy_sizes(),
             unreachable: state.unreachable.keys().copied().collect(),
             ineligible: full.chain(timed_out.map(|(node, _)| (*node, "does not answer"))).collect(),
         };

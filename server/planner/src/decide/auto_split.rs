@@ -140,7 +140,7 @@ pub(super) fn balance_delay(
     let eligible = |it: &&v1::Shard| it.id != 0 && !observed.split_refusals.contains_key(&it.id);
     let shards: Vec<&v1::Shard> = records.map.shards.iter().filter(eligible).collect();
     let is_ready = |shard: &v1::Shard| may_split(records, observed, shard);
-    let total = observed.bytes.values().copied().fold(0, u64::saturating_add);
+    let total = observed.bytes.keys().map(|it| observed.size(*it)).fold(0, u64::saturating_add);
     let is_awaited = total >= AWAITED_BYTES_MIN;
     let until = if is_awaited { now + shard_count::SPLIT_AFTER } else { now };
     if observed.knows_all_nodes(records, now)

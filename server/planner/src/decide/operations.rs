@@ -61,7 +61,7 @@ pub struct Reachability {
     pub damaged: BTreeSet<u64>,
     /// Disk usage of each node.
     pub disks: BTreeMap<u64, Disk>,
-    /// Size of each shard.
+    /// Bytes that a copy of each shard takes.
     pub bytes: BTreeMap<u64, u64>,
 }
 

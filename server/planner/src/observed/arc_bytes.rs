@@ -1,16 +1,18 @@
-//! Tracks the shards that have out-of-range keys, and corrects their reported sizes.
+//! Tracks the shards that have out-of-range keys, and derives two sizes from their reports: that
+//! of the arc, which decides splits, and that of the files, which a move copies.
 //!
 //! Both halves of a split keep all of the parent's keys until their cleanup, and releases up to 0.4
 //! report them all. A report may also predate the split. But in every release, a leader that is
-//! asked for split points samples only its present arc.
+//! asked for split points samples only its present arc. Later releases report only the arc.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_proto::v1::{OperationState, SplitBy};
+use coracle_proto::v1::{self, OperationState, SplitBy};
 use tokio::time::Instant;
 
 use super::ObservedState;
-use crate::operations_record::Operations;
+use crate::operations_record::{Operations, is_active};
 
 /// Time for which a sample corrects the reports. Taking another costs the leader a flush.
 const SAMPLE_VALID_FOR: Duration = Duration::from_secs(60);
@@ -45,25 +47,73 @@ impl ObservedState {
         self.split_at_ms.contains_key(&shard) && !self.cleaned.contains(&shard)
     }
 
+    /// Notes the size of the files that the halves of each split inherit.
+    pub(super) fn note_inherited(&mut self, operations: &Operations) {
+        let mut seen = std::mem::take(&mut self.splitting_bytes);
+        for operation in &operations.list {
+            let Some(split) = &operation.split else { continue };
+            let before = seen.remove(&operation.id);
+            if is_active(operation) {
+                // The report shrinks before the operation ends.
+                let bytes = before.max(self.copy_size(split.shard));
+                self.splitting_bytes.extend(bytes.map(|bytes| (operation.id, bytes)));
+            } else if operation.state() == OperationState::Done
+                && !self.inherited_bytes.contains_key(&split.child)
+                && let Some(bytes) = before.or_else(|| self.size_of_halves(split))
+            {
+                self.inherited_bytes.extend([(split.shard, bytes), (split.child, bytes)]);
+            }
+        }
+    }
+
+    /// Estimates the size of a parent that this controller has not seen. With leaders of release
+    /// 0.4, the estimate is too high.
+    fn size_of_halves(&self, split: &v1::ShardSplit) -> Option<u64> {
+        Some(self.copy_size(split.shard)?.saturating_add(self.copy_size(split.child)?))
+    }
+
+    /// Returns the bytes that a copy of a shard takes, with its out-of-range keys.
+    pub(crate) fn copy_size(&self, shard: u64) -> Option<u64> {
+        self.bytes.get(&shard).max(self.inherited_bytes.get(&shard)).copied()
+    }
+
+    /// Returns the bytes that a copy of each shard takes, with its out-of-range keys.
+    pub fn copy_sizes(&self) -> BTreeMap<u64, u64> {
+        let shards = self.bytes.keys().chain(self.inherited_bytes.keys());
+        shards.filter_map(|shard| Some((*shard, self.copy_size(*shard)?))).collect()
+    }
+
+    /// Returns the bytes in a shard's arc; 0 if they are unknown.
+    pub(crate) fn size(&self, shard: u64) -> u64 {
+        let reported = self.bytes.get(&shard).copied().unwrap_or(0);
+        // A cleanup may have dropped the excess since.
+        let correct = |it: &Sampled| reported.saturating_sub(it.excess).max(it.inside);
+        self.sampled.get(&shard).map_or(reported, correct).min(reported)
+    }
+
     /// Notes the size that a shard's leader reports.
     pub(super) fn note_bytes(&mut self, shard: u64, reported: u64, now: Instant) {
-        let sampled = self.sampled.get(&shard);
-        let bytes = match sampled.filter(|it| now.duration_since(it.at) < SAMPLE_VALID_FOR) {
-            // A cleanup may have dropped the excess since.
-            Some(it) => reported.saturating_sub(it.excess).max(it.inside).min(reported),
-            None => {
-                self.sampled.remove(&shard);
-                reported
-            }
-        };
-        self.bytes.insert(shard, bytes);
+        if self.sampled.get(&shard).is_some_and(|it| now.duration_since(it.at) >= SAMPLE_VALID_FOR)
+        {
+            self.sampled.remove(&shard);
+        }
+        self.bytes.insert(shard, reported);
+    }
+
+    /// Notes whether a shard's leader reports that it has no out-of-range keys.
+    pub(super) fn note_cleaned(&mut self, shard: u64, is_clean: bool) {
+        if is_clean {
+            self.cleaned.insert(shard);
+            // The entry stays, so that its split is not noted again.
+            self.inherited_bytes.entry(shard).and_modify(|bytes| *bytes = 0);
+        } else {
+            self.cleaned.remove(&shard);
+        }
     }
 
     /// Notes that a shard's leader has found `inside` bytes in its arc.
     pub(crate) fn note_sample(&mut self, shard: u64, inside: u64, now: Instant) {
-        let known = self.bytes.insert(shard, inside).unwrap_or(0);
-        let before = self.sampled.get(&shard).map_or(0, |it| it.excess);
-        let excess = known.saturating_add(before).saturating_sub(inside);
+        let excess = self.bytes.get(&shard).map_or(0, |it| it.saturating_sub(inside));
         self.sampled.insert(shard, Sampled { inside, excess, at: now });
     }
 }
@@ -79,12 +129,51 @@ mod tests {
         observed.note_sample(1, 50, now);
         let mut size = |reported, at| {
             observed.note_bytes(1, reported, at);
-            observed.bytes[&1]
+            assert_eq!(observed.bytes[&1], reported, "plans count the whole files");
+            assert_eq!(observed.copy_sizes()[&1], reported);
+            observed.size(1)
         };
         assert_eq!(size(100, now), 50);
         assert_eq!(size(130, now), 80, "the shard has grown");
         assert_eq!(size(55, now), 50, "it has been cleaned");
         assert_eq!(size(20, now), 20, "keys have been deleted");
         assert_eq!(size(100, now + SAMPLE_VALID_FOR), 100);
+    }
+
+    /// Returns a record with one split of s1 into s1 and `child`.
+    fn split(child: u64, state: OperationState) -> Operations {
+        let split = Some(v1::ShardSplit { shard: 1, child, ..Default::default() });
+        let state = state.into();
+        let list = vec![v1::ClusterOperation { id: child, split, state, ..Default::default() }];
+        Operations { list, ..Operations::default() }
+    }
+
+    #[test]
+    fn a_copy_of_a_half_takes_its_parents_size_until_its_cleanup() {
+        // Leaders report either their arcs or their files.
+        for (half, quarter) in [(50, 25), (100, 100)] {
+            let mut observed = ObservedState { bytes: [(1, 100)].into(), ..Default::default() };
+            for (child, reported) in [(2, half), (3, quarter)] {
+                observed.note_inherited(&split(child, OperationState::Running));
+                observed.bytes.extend([(1, reported), (child, reported)]);
+                observed.note_inherited(&split(child, OperationState::Running));
+                observed.note_inherited(&split(child, OperationState::Done));
+            }
+            assert_eq!(observed.copy_sizes(), [(1, 100), (2, 100), (3, 100)].into());
+            observed.bytes.insert(3, 25);
+            observed.note_cleaned(3, true);
+            observed.note_inherited(&split(3, OperationState::Done));
+            assert_eq!(observed.copy_sizes(), [(1, 100), (2, 100), (3, 25)].into());
+        }
+    }
+
+    #[test]
+    fn a_new_controller_adds_up_the_halves() {
+        let mut observed = ObservedState::default();
+        for (shard, bytes) in [(1, 70), (2, 30)] {
+            observed.bytes.insert(shard, bytes);
+            observed.note_inherited(&split(2, OperationState::Done));
+        }
+        assert_eq!(observed.copy_sizes(), [(1, 100), (2, 100)].into());
     }
 }
