@@ -28,6 +28,8 @@ const AWAITED_BYTES_MIN: u64 = 32 << 20;
 /// Share of the bytes, in percent, that may await a split or cleanup while the others are balanced.
 /// In a large cluster, some shard nearly always does.
 const UNSETTLED_MAX_PERCENT: u64 = 10;
+/// Space above the reserve with which any cleanup proceeds: the input of one compaction.
+const CLEANUP_BYTES_MAX: u64 = 384 << 20;
 /// Time for which a shard must be hot before it is split.
 const HOT_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
@@ -127,7 +129,8 @@ impl AutoSplit {
 
 /// Returns why balancing should wait, if splits would make it copy bytes twice. Before them it
 /// would have to run again, and before their cleanup each half would be copied with the other's
-/// keys. It does not wait for splits that cannot start or have failed.
+/// keys. It does not wait for splits that cannot start or have failed, nor for a cleanup on a tight
+/// disk.
 pub(super) fn balance_delay(
     records: &RecordSet,
     observed: &ObservedState,
@@ -150,11 +153,27 @@ pub(super) fn balance_delay(
     }
     let limit = size::split_bytes(records);
     let is_unsettled = |shard: &&v1::Shard| {
-        (observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id)) && is_ready(shard)
+        observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id)
     };
-    let unsettled = shards.into_iter().filter(is_unsettled).map(|shard| observed.size(shard.id));
+    let unsettled = shards.into_iter().filter(is_unsettled);
+    if unsettled.clone().any(|shard| has_tight_disk(observed, shard)) {
+        return None;
+    }
+    let unsettled = unsettled.filter(|shard| is_ready(shard)).map(|shard| observed.size(shard.id));
     (is_awaited && unsettled.fold(0, u64::saturating_add) > total / 100 * UNSETTLED_MAX_PERCENT)
         .then_some("shards split, and their halves drop each other's keys, before they move")
+}
+
+/// Returns whether one of a shard's disks lacks its headroom, or may lack the space for a cleanup.
+/// Only moves relieve such a disk.
+fn has_tight_disk(observed: &ObservedState, shard: &v1::Shard) -> bool {
+    // Both halves rewrite the files.
+    let files = observed.copy_size(shard.id).unwrap_or(0).saturating_mul(2);
+    let mut disks = shard.replicas.iter().filter_map(|replica| observed.disks.get(&replica.node));
+    disks.any(|disk| {
+        let needed = disk.reserve.saturating_add(files.min(CLEANUP_BYTES_MAX));
+        disk.shortfall() > 0 || disk.capacity.saturating_sub(disk.used) < needed
+    })
 }
 
 /// Returns the oversized `candidates` that may split, largest first. They share no node with each

@@ -6,6 +6,7 @@ use super::*;
 use crate::decide::balancer::balancer_status;
 use crate::decide::operations::{self, OperationSpec};
 use crate::decide::reshape_records::{SplitSpec, begin_split};
+use crate::placement::model::Disk;
 use crate::testing;
 
 const SHARDS: u64 = 8;
@@ -243,6 +244,22 @@ fn a_split_waits_for_disk_space_and_says_so() {
     assert!(AutoSplit::default().next(&records, &observed, now).is_empty());
     let reasons = balancer_status(&records, &observed, now).reasons.concat();
     assert!(reasons.contains("s5 waits to be split: the disk of n2"), "{reasons}");
+}
+
+#[test]
+fn balancing_does_not_wait_for_a_cleanup_on_a_tight_disk() {
+    let waits = |free_mib: u64, reserve_mib: u64| {
+        let (records, mut observed, now) = two_groups_of_nodes();
+        observed.bytes.values_mut().for_each(|bytes| *bytes = 1 << 30);
+        observed.split_at_ms.extend((1..=SHARDS).map(|shard| (shard, 0)));
+        let (capacity, reserve) = (64 << 30, reserve_mib << 20);
+        observed.disks.insert(2, Disk { capacity, used: capacity - (free_mib << 20), reserve });
+        balance_delay(&records, &observed, now).is_some()
+    };
+    assert!(waits(2_048, 1_024));
+    assert!(!waits(2_047, 1_024), "the disk lacks its headroom");
+    assert!(waits(448, 64));
+    assert!(!waits(447, 64), "the cleanup may not fit");
 }
 
 #[test]
