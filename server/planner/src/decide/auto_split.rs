@@ -109,9 +109,9 @@ impl AutoSplit {
         }
         let (mut due, mut by) = (largest(records, observed, &shards), SplitBy::Size);
         if due.is_empty() && observed.knows_all_nodes(records, now) {
-            (due, by) =
-                (shard_count::to_split(records, observed, &shards, now), SplitBy::Unspecified);
-            due.retain(|shard| may_split(records, observed, shard));
+            let is_ready = |shard: &v1::Shard| may_split(records, observed, shard);
+            due = shard_count::to_split(records, observed, &shards, is_ready, now);
+            by = SplitBy::Unspecified;
         }
         due.into_iter().take(slots).map(|shard| (shard.clone(), by)).collect()
     }
@@ -147,14 +147,13 @@ pub(super) fn balance_delay(
     let is_awaited = total >= AWAITED_BYTES_MIN;
     let until = if is_awaited { now + shard_count::SPLIT_AFTER } else { now };
     if observed.knows_all_nodes(records, now)
-        && shard_count::to_split(records, observed, &shards, until).into_iter().any(is_ready)
+        && !shard_count::to_split(records, observed, &shards, is_ready, until).is_empty()
     {
         return Some("the shards split for the new nodes first, once no more of them join");
     }
     let limit = size::split_bytes(records);
-    let is_unsettled = |shard: &&v1::Shard| {
-        observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id)
-    };
+    let is_unsettled =
+        |shard: &&v1::Shard| observed.size(shard.id) >= limit || observed.awaits_cleanup(shard.id);
     let unsettled = shards.into_iter().filter(is_unsettled);
     if unsettled.clone().any(|shard| has_tight_disk(observed, shard)) {
         return None;

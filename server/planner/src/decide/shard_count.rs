@@ -157,11 +157,12 @@ fn present(records: &RecordSet) -> u64 {
     records.map.shards.iter().filter(|shard| shard.id != 0).count() as u64
 }
 
-/// Returns the widest of `candidates`, as far as the nodes need further shards.
+/// Returns the widest of `candidates` that may split, as far as the nodes need further shards.
 pub(super) fn to_split<'a>(
     records: &RecordSet,
     observed: &ObservedState,
     candidates: &[&'a v1::Shard],
+    may_split: impl Fn(&v1::Shard) -> bool,
     now: Instant,
 ) -> Vec<&'a v1::Shard> {
     let mut widest = candidates.to_vec();
@@ -170,8 +171,8 @@ pub(super) fn to_split<'a>(
     let half = widest.first().map_or(0, |shard| last_offset(shard) / 2);
     let running: Vec<u64> = records.operations.active_splits().map(|it| it.shard).collect();
     widest.retain(|shard| last_offset(shard) >= half && !running.contains(&shard.id));
-    widest.truncate((splits_due(records, observed, now) as usize).saturating_sub(running.len()));
-    widest
+    let due = (splits_due(records, observed, now) as usize).saturating_sub(running.len());
+    widest.into_iter().filter(|shard| may_split(shard)).take(due).collect()
 }
 
 /// Returns the number of shards that the nodes lack, once they are here to stay.
@@ -317,7 +318,10 @@ mod tests {
         let (narrow, wide) = (shard(0, 1 << 60), shard(1 << 63, 0));
         let (second, third) = (shard(1 << 60, 7 << 60), shard(1 << 60, 6 << 60));
         let points = |observed: &ObservedState, candidates: &[&v1::Shard], now| -> Vec<u64> {
-            to_split(&records, observed, candidates, now).into_iter().map(middle).collect()
+            to_split(&records, observed, candidates, |_| true, now)
+                .into_iter()
+                .map(middle)
+                .collect()
         };
         let (all, later) = ([&third, &wide, &narrow, &second], start + SPLIT_AFTER);
         assert!(points(&observed, &all, start).is_empty());

@@ -61,6 +61,24 @@ fn shards_are_split_for_nodes_unless_few_were_requested() {
 }
 
 #[test]
+fn other_shards_split_for_new_nodes_in_place_of_blocked_ones() {
+    let (mut records, mut observed, now) = world();
+    records.map.nodes = testing::records(std::iter::empty(), 5).map.nodes;
+    records.operations.has_default_shards = true;
+    observed.reported_at.extend((4..=5).map(|node| (node, now)));
+    observed.outgrown_at = Some(now);
+    let later = now + shard_count::SPLIT_AFTER;
+    let chosen = |observed: &ObservedState| -> Vec<u64> {
+        assert!(balance_delay(&records, observed, later).is_some());
+        let next = AutoSplit::default().next(&records, observed, later);
+        next.into_iter().map(|(shard, _)| shard.id).collect()
+    };
+    assert_eq!(chosen(&observed), [8, 7]);
+    observed.damaged.extend([(82, now), (72, now)]);
+    assert_eq!(chosen(&observed), [6, 5]);
+}
+
+#[test]
 fn shard_hot_for_a_minute_is_split_by_load() {
     let (records, mut observed, now) = world();
     let mut splits = AutoSplit::default();
