@@ -41,8 +41,8 @@ const RECORDS_FIRST: usize = 2 * RECORDS_MIN;
 const IMPORT_TIME: Duration = Duration::from_secs(5);
 
 /// Imported records per second for each operation per second of the load. Single calls cost about
-/// twice as much as imported records, so the load is under half of what the machine can serve.
-const IMPORTS_PER_OPERATION: f64 = 6.0;
+/// three times as much as imported records, so the load is a third of what the machine can serve.
+const IMPORTS_PER_OPERATION: f64 = 10.0;
 
 /// Fewest operations per second, which end the tour within about a minute.
 const RATE_MIN: u32 = 50;
@@ -369,6 +369,6 @@ mod tests {
 
     #[test]
     fn a_slow_machine_gets_less_load() {
-        assert_eq!([600.0, 1_500.0, 20_000.0].map(load_rate), [100, 250, LOAD_DEFAULT]);
+        assert_eq!([1_000.0, 2_500.0, 20_000.0].map(load_rate), [100, 250, LOAD_DEFAULT]);
     }
 }
