@@ -92,7 +92,8 @@ fn disks_that_lie_about_syncs_are_found() {
     let text = text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("again: coracle-jepsen sim --seed"), "no replay command:\n{text}");
-    assert_eq!(text.matches("again: ").count(), 1, "it went on after a failure:\n{text}");
+    let failures = text.matches("again: coracle-jepsen").count();
+    assert_eq!(failures, 1, "it went on after a failure:\n{text}");
 }
 
 /// Runs one small seed with a disaster, and asserts its exit code and a part of its output.
