@@ -259,6 +259,7 @@ pub(crate) fn is_only_for_scans(hold: &Hold) -> bool {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
     use super::*;
 
