@@ -12,7 +12,8 @@ const TOP: f64 = 34.0;
 const BOTTOM: f64 = 46.0;
 
 /// Distinguishable on light and dark backgrounds, and with most forms of colour blindness.
-const COLOURS: [&str; 6] = ["#3b75af", "#d9832c", "#519e3e", "#c53a32", "#8d69b8", "#84584e"];
+const COLOURS: [&str; 7] =
+    ["#3b75af", "#d9832c", "#519e3e", "#c53a32", "#8d69b8", "#84584e", "#57bbcc"];
 
 /// A line chart with a logarithmic x axis, except in [`over_time`].
 #[derive(Clone, Debug)]

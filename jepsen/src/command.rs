@@ -12,9 +12,9 @@ use clap::{Parser, Subcommand, ValueEnum};
 use coracle_jepsen_check::{agreement, export, replay};
 use coracle_jepsen_live::chaos::{self, CaseOptions, Suite, doctor};
 use coracle_jepsen_live::scenario::{
-    backup, clients, elastic, everything, exactly_once, failover, hot, lost, plan, reads, reclaim,
-    recover, regions, restart, saturation, scan, scan_reader, security, slow, standby, steps,
-    traces, transactions, upgrade,
+    backup, clients, elastic, everything, exactly_once, failover, grow, hot, lost, plan, reads,
+    reclaim, recover, regions, restart, saturation, scan, scan_reader, security, slow, standby,
+    steps, traces, transactions, upgrade,
 };
 use coracle_storage::log::testing::run_history;
 use coracle_storage_env::Mutant;
@@ -127,6 +127,8 @@ pub enum Command {
     Reads(reads::Options),
     /// Real processes: checks that no request fails while nodes join, leave and restart
     Elastic(elastic::Options),
+    /// Real processes: grows, repairs and shrinks a cluster with full disks (needs root)
+    Grow(grow::Options),
     /// Real processes: kills each participant of a move between any two of its steps
     Steps(steps::Options),
     /// Real processes: compares a rebalance plan with its execution
@@ -247,6 +249,7 @@ pub fn run(args: Args) -> ExitCode {
         Command::ScanReader(cmd) => scan::read(&cmd),
         Command::Reads(cmd) => reads::run(&cmd),
         Command::Elastic(cmd) => elastic::run(&cmd),
+        Command::Grow(cmd) => grow::run(&cmd),
         Command::Steps(cmd) => steps::run(&cmd),
         Command::Plan(cmd) => plan::run(&cmd),
         Command::Hot(cmd) => hot::run(&cmd),

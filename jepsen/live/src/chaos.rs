@@ -29,6 +29,8 @@ mod cases;
 pub mod doctor;
 
 pub use cases::{CaseOptions, Suite, run_cases};
+pub(crate) use disk::Disk;
 pub use run::{Options, run};
 pub use table::{TableOptions, table};
+pub(crate) use tools::enter_for_disks;
 pub use workloads::replay;

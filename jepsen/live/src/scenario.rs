@@ -20,6 +20,7 @@ mod scan_load;
 pub mod scan_reader;
 pub mod scan;
 pub mod elastic;
+pub mod grow;
 mod steps_work;
 pub mod steps;
 pub mod plan;

@@ -25,7 +25,7 @@ const CANARY: &str = "unsynced";
 const CANARY_DATA: &[u8] = b"lost";
 
 /// A node's disk.
-pub(super) struct Disk {
+pub(crate) struct Disk {
     image: PathBuf,
     folder: PathBuf,
     /// The mount error, if this is a plain directory.
@@ -34,7 +34,7 @@ pub(super) struct Disk {
 
 impl Disk {
     /// Creates the image `NAME.img` of the given size and mounts it at `NAME`.
-    pub(super) fn make(dir: &Path, name: &str, bytes: u64) -> Result<Disk, String> {
+    pub(crate) fn make(dir: &Path, name: &str, bytes: u64) -> Result<Disk, String> {
         let (image, folder) = (dir.join(name).with_extension("img"), dir.join(name));
         let failed = |error: io::Error| format!("{}: {error}", folder.display());
         fs::create_dir_all(&folder).map_err(failed)?;
@@ -46,12 +46,12 @@ impl Disk {
     }
 
     /// Returns the mount point.
-    pub(super) fn folder(&self) -> &Path {
+    pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
     /// Fails if this is a plain directory.
-    pub(super) fn check_supported(&self) -> Result<(), String> {
+    pub(crate) fn check_supported(&self) -> Result<(), String> {
         self.mount_error.clone().map_or(Ok(()), |why| Err(format!("no loop devices: {why}")))
     }
 
@@ -84,7 +84,7 @@ impl Disk {
     }
 
     /// Consumes space until at most `bytes` are free.
-    pub(super) fn leave_free(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn leave_free(&self, bytes: u64) -> Result<(), String> {
         self.consume(self.free()?.saturating_sub(bytes))
     }
 
@@ -105,6 +105,12 @@ impl Disk {
             }
         }
         Ok(())
+    }
+
+    /// Returns the size of the file system.
+    pub(crate) fn bytes(&self) -> Result<u64, String> {
+        let space = statvfs(&self.folder).map_err(|error| error.to_string())?;
+        Ok(space.f_blocks * space.f_frsize)
     }
 
     /// Returns the free space in bytes.

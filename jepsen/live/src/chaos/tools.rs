@@ -33,6 +33,17 @@ pub(super) fn faketime() -> Option<PathBuf> {
     LIBRARIES.iter().map(|folder| Path::new(folder).join(file)).find(|path| path.exists())
 }
 
+/// Prepares this process for mounting disks. Unless it is `inside` private namespaces, it runs
+/// again there, with the flag `--inside`.
+pub(crate) fn enter_for_disks(inside: bool) -> Result<(), String> {
+    if !inside {
+        prepare(&[NAMESPACES, DISKS])?;
+        return Err(enter());
+    }
+    check_entered()?;
+    shell::sh("ip link set lo up").map(drop)
+}
+
 /// Installs the missing tools. The error lists the packages to install manually.
 pub(super) fn prepare(wanted: &[&[Program]]) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {

@@ -61,6 +61,7 @@ pub(super) const PARTS: &[Part] = &[
     real("reads", "reads --checks 5000 --bounded 1000 --rounds 0"),
     real("scan", "scan --keys 100000 --kills 1 --pause 5"),
     real("elastic", "elastic --quick --rate 200 --p99-times 1000"),
+    real("grow", "grow --mib 512"),
     real("steps", "steps --quick --point added,promoted,split-done,frozen,absorb-decided"),
     real("plan", "plan --quick"),
     real("hot", "hot --quick"),
