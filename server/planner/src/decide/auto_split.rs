@@ -28,8 +28,8 @@ const AWAITED_BYTES_MIN: u64 = 32 << 20;
 /// Share of the bytes, in percent, that may await a split or cleanup while the others are balanced.
 /// In a large cluster, some shard nearly always does.
 const UNSETTLED_MAX_PERCENT: u64 = 10;
-/// Space above the reserve with which any cleanup proceeds: the input of one compaction.
-const CLEANUP_BYTES_MAX: u64 = 384 << 20;
+/// Space above the reserve with which any cleanup proceeds: it rewrites one file at a time.
+const CLEANUP_BYTES_MAX: u64 = 64 << 20;
 /// Time for which a shard must be hot before it is split.
 const HOT_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
@@ -163,15 +163,14 @@ pub(super) fn balance_delay(
         .then_some("shards split, and their halves drop each other's keys, before they move")
 }
 
-/// Returns whether one of a shard's disks lacks its headroom, or may lack the space for a cleanup.
-/// Only moves relieve such a disk.
+/// Returns whether one of a shard's disks may lack the space for a cleanup. Only moves relieve it.
 fn has_tight_disk(observed: &ObservedState, shard: &v1::Shard) -> bool {
     // Both halves rewrite the files.
     let files = observed.copy_size(shard.id).unwrap_or(0).saturating_mul(2);
     let mut disks = shard.replicas.iter().filter_map(|replica| observed.disks.get(&replica.node));
     disks.any(|disk| {
         let needed = disk.reserve.saturating_add(files.min(CLEANUP_BYTES_MAX));
-        disk.shortfall() > 0 || disk.capacity.saturating_sub(disk.used) < needed
+        disk.capacity.saturating_sub(disk.used) < needed
     })
 }
 

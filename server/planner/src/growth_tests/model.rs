@@ -198,7 +198,7 @@ impl Model {
             ineligible: timed_out.map(|(node, _)| (*node, "does not answer")).collect(),
             lost: lost.map(|node| node.id).collect(),
             disks: self.observed.disks.clone(),
-            bytes: self.observed.bytes.clone(),
+            bytes: self.observed.copy_sizes(),
             ..Reachability::default()
         }
     }

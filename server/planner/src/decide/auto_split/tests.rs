@@ -274,10 +274,8 @@ fn balancing_does_not_wait_for_a_cleanup_on_a_tight_disk() {
         observed.disks.insert(2, Disk { capacity, used: capacity - (free_mib << 20), reserve });
         balance_delay(&records, &observed, now).is_some()
     };
-    assert!(waits(2_048, 1_024));
-    assert!(!waits(2_047, 1_024), "the disk lacks its headroom");
-    assert!(waits(448, 64));
-    assert!(!waits(447, 64), "the cleanup may not fit");
+    assert!(waits(1_088, 1_024));
+    assert!(!waits(1_087, 1_024), "the cleanup may not fit");
 }
 
 #[test]
