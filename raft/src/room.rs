@@ -71,7 +71,7 @@ impl Room {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct SnapshotRoom {
     pub(crate) reserve_bytes: u64,
-    /// Size of the store that the snapshot replaces.
+    /// Bytes that become free with the store that the snapshot replaces.
     pub(crate) store_bytes: u64,
 }
 

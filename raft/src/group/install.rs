@@ -16,7 +16,9 @@ use crate::types::Vote;
 impl Group {
     pub(super) fn snapshot_room(&self) -> SnapshotRoom {
         let reserve_bytes = self.context.reserve_bytes.load(Ordering::Relaxed);
-        SnapshotRoom { reserve_bytes, store_bytes: self.state.store_bytes() }
+        // Until its cleanup, the half of a split frees nothing: the other half links its files.
+        let store_bytes = if self.needs_cleanup() { 0 } else { self.state.store_bytes() };
+        SnapshotRoom { reserve_bytes, store_bytes }
     }
 
     /// Installs a transfer's snapshot. Continues if the sender times out or disconnects; a retry

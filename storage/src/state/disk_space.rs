@@ -481,6 +481,13 @@ mod tests {
         disk.set_capacity((1 << 30) + (8 << 20));
         sweep(SweepMode::ThoroughSparingReserve).expect("its files fit");
         assert_eq!(versions(&*engine), [(2, 1), (3, 1)]);
+        delete(&*engine, 2..3, 4);
+        disk.set_capacity(1 << 29);
+        let copy = temporary.path().join("checkpoint");
+        engine.checkpoint(&copy).expect("links fit");
+        assert!(matches!(sweep(SweepMode::ThoroughSparingReserve), Err(Error::Full { .. })));
+        std::fs::remove_dir_all(copy).expect("removable");
+        sweep(SweepMode::ThoroughSparingReserve).expect("it gives space back");
     }
 
     /// On a large disk, compactions leave more space free than the smallest reserve.

@@ -68,6 +68,12 @@ impl RocksEngine {
                 files.retain(|file| overlaps(file, Some(part)));
                 let bytes: u64 = files.iter().map(|file| file.size as u64).sum();
                 space.check_reserve(&self.dir, bytes.min(COMPACTION_BYTES), self.reserve_bytes)?;
+                // Shared files stay on the disk, so this cannot help one that is under its reserve.
+                let shared = self.list_data_files()?.into_iter().filter(|file| file.links > 1);
+                let kept_bytes = shared.map(|file| file.bytes).sum::<u64>().min(bytes);
+                if kept_bytes > 0 {
+                    space.check(&self.dir, self.reserve_bytes + 2 * kept_bytes)?;
+                }
             }
             _ => {}
         }
