@@ -136,8 +136,9 @@ fn is_awaited(view: &View<'_>, shard: &ShardView<'_>, node: u64) -> bool {
 /// Returns a shard that has too few voters to lose one, if `node` answers for such vacancies. The
 /// map may name no future voter yet: a repair on the same node removes the old one first.
 ///
-/// Only the newest node that could fill any of them fails. One for each shard could be all nodes,
-/// although every shard has a quorum.
+/// The newest node that could fill any of them fails. One for each shard could be all nodes,
+/// although every shard has a quorum. Kubernetes evicts a pod that alone is unready, so a second
+/// node fails if the first votes in such a shard.
 fn vacancy_answered_by<'a, 'b>(
     view: &'a View<'b>,
     node: u64,
@@ -145,8 +146,11 @@ fn vacancy_answered_by<'a, 'b>(
 ) -> Option<&'a ShardView<'b>> {
     let shards = view.shards.values();
     let vacancies = shards.filter_map(|it| Some((newest_candidate(view, it, node, status)?, it)));
-    let (newest, shard) = vacancies.max_by_key(|(candidate, _)| *candidate)?;
-    (newest == node).then_some(shard)
+    let vacancies: Vec<_> = vacancies.collect();
+    let first = vacancies.iter().max_by_key(|(candidate, _)| *candidate)?;
+    let needing_first = vacancies.iter().filter(|(_, shard)| shard.voters.contains(&first.0));
+    let second = needing_first.max_by_key(|(candidate, _)| *candidate);
+    [first].into_iter().chain(second).find(|(it, _)| *it == node).map(|(_, shard)| *shard)
 }
 
 /// Returns the newest node in contact with `node` that could fill a shard's vacancy, if it has one.
