@@ -86,7 +86,7 @@ install_packages() {
 }
 
 # Runs a cargo command on this checkout, under the path that all checkouts share.
-cargo() { command cargo "$1" --manifest-path "$CARGO_TARGET_DIR/source/Cargo.toml" "${@:2}"; }
+cargo() { command cargo "$1" --manifest-path "$CARGO_TARGET_DIR/root/Cargo.toml" "${@:2}"; }
 
 fetch() {
   type -P cargo >/dev/null || die "cargo is missing: install Rust with rustup (https://rustup.rs), then run again"
@@ -106,7 +106,7 @@ use_profile() {
     die "CORACLE_PROFILE is \"$profile\": set it to dev, sim, experiment or release"
   fetch
   unset RUSTC_WORKSPACE_WRAPPER
-  [[ $profile != dev ]] || export RUSTC_WORKSPACE_WRAPPER=$CARGO_TARGET_DIR/source/.cargo/unoptimized-tests
+  [[ $profile != dev ]] || export RUSTC_WORKSPACE_WRAPPER=$CARGO_TARGET_DIR/root/.cargo/unoptimized-tests
   if [[ $profile == dev && $(uname -m) == x86_64 ]] && library=$(deploy/tool librocksdb.so); then
     dir=$(dirname "$library")
     unset ROCKSDB_STATIC
@@ -236,7 +236,7 @@ test_crate() {
 
 # test_matching FILTER ARGUMENT…: runs the tests in `targets` that match a filter of nextest.
 test_matching() {
-  "$nextest" nextest run --manifest-path "$CARGO_TARGET_DIR/source/Cargo.toml" --locked --cargo-quiet \
+  "$nextest" nextest run --manifest-path "$CARGO_TARGET_DIR/root/Cargo.toml" --locked --cargo-quiet \
     --workspace "${targets[@]}" --filterset "$@"
 }
 

@@ -48,11 +48,9 @@ impl File {
 
 /// Returns the root of the checkout.
 pub(super) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .ancestors()
-        .nth(2)
-        .expect("the crate is two folders below the root")
-        .to_owned()
+    // `./x` builds in a folder of links, which a walk would not follow.
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    root.canonicalize().expect("the crate is two folders below the root")
 }
 
 /// Returns every file in the checkout, sorted by path.
