@@ -69,7 +69,7 @@ pub fn run(options: &Options) -> Result<bool, String> {
         let envs = (0..3).map(|_| machines.add(&operator.root)).collect::<Result<_, _>>()?;
         let settings = vec![
             format!("storage.memory_budget={BUDGET_MIB}MiB"),
-            format!("storage.disk_reserve_bytes={}", data_bytes / RESERVES),
+            format!("storage.disk_reserve_bytes={}B", data_bytes / RESERVES),
         ];
         let setup = Setup { nodes: 3, envs, settings, stays_empty: true, ..Setup::default() };
         let mut testbed = Testbed::start(operator, setup, machines).await?;
