@@ -111,6 +111,9 @@ pub struct Hello {
     /// With `refused`: a recovery has given the receiver up as lost, so it must exit.
     #[prost(bool, tag = "24")]
     pub shut_out: bool,
+    /// Fills a packet, so that a link that drops large ones carries no Hello. The receiver ignores it.
+    #[prost(bytes = "bytes", tag = "30")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// A Raft request or response of one group, in the raft crate's encoding.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -223,6 +226,9 @@ pub struct Envelope {
     /// envelope acknowledges.
     #[prost(uint64, tag = "20")]
     pub log_end: u64,
+    /// Fills a packet now and then, so that a link that drops large ones falls silent. It is ignored.
+    #[prost(bytes = "bytes", tag = "30")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// A forwarded client request or its response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4400,6 +4400,10 @@ pub struct PeerStatus {
     /// Whether it has sent `unreached`. Always false up to release 0.3.
     #[prost(bool, tag = "11")]
     pub lists_unreached: bool,
+    /// Why the last attempt to dial it failed, with the address tried. Empty while it is connected,
+    /// and always up to release 0.4.
+    #[prost(string, tag = "12")]
+    pub dial_error: ::prost::alloc::string::String,
 }
 /// A problem that a node has detected in itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
