@@ -26,6 +26,10 @@
 //! Known nodes are gossiped with every Hello, and changes with the next control envelope. A cluster
 //! that restarts at new addresses therefore reconnects as long as one known address is still valid.
 //!
+//! *Names* are looked up for each dial, but their last known addresses serve while the name server
+//! is late. `padding` finds links that drop only large packets, and `outage` records why a peer
+//! cannot be dialled.
+//!
 //! *Versions* are in the Hello too. Both ends refuse a node two or more minor versions away.
 //!
 //! *Encryption* lies below the framing, in `socket`. A certificate proves that the other end is a
@@ -60,7 +64,11 @@ mod start_history;
 
 mod socket;
 
+mod padding;
+
 mod handshake;
+
+mod outage;
 
 mod renewal;
 
@@ -97,6 +105,7 @@ use tokio_util::sync::CancellationToken;
 pub use hub::{Inbound, PeerEvents};
 pub use inquiry::Introduction;
 pub use message::Connection;
+pub use outage::Reach;
 pub use peer::PeerStatus;
 
 use coracle_server_base::net::{Listener, Net};
@@ -313,6 +322,11 @@ impl PeerTransport {
         self.hub.peers().get(&node)?.since_contact()
     }
 
+    /// Returns whether another node is reached, and if not, whether it may be running.
+    pub fn reach(&self, node: NodeId) -> Reach {
+        self.hub.peer(node).map_or(Reach::Down, |peer| outage::reach(&self.hub, &peer))
+    }
+
     /// Returns how many requests to the present peers have timed out.
     pub fn timeouts(&self) -> u64 {
         let peers = self.hub.peers();
@@ -340,6 +354,7 @@ impl PeerTransport {
                 accepted: self.hub.gates.lanes_of(peer.node),
                 since_contact: peer.since_contact(),
                 unreached: peer.unreached.lock().clone(),
+                dial_error: peer.outage.lock().as_ref().map(|outage| outage.error.clone()),
                 sent_bytes_per_second: peer.lanes().iter().map(|lane| lane.sent_per_second()).sum(),
                 known,
             })

@@ -4,6 +4,7 @@
 //! their own listeners.
 
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -13,12 +14,14 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 mod free;
+mod names;
 mod probe;
 pub mod strangers;
 pub mod peek;
 pub mod distances;
 
 pub use free::{QUIET_PORTS, free_addresses, is_free};
+pub use names::{Names, Resolved};
 pub use probe::{http_get, http_get_over};
 
 /// Both directions of one connection.
@@ -31,6 +34,12 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a silent address of a name holds up the next one, as in RFC 8305.
 const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Payload of a full TCP packet at the usual MTU of 1,500 bytes.
+const SEGMENT_BYTES: usize = 1460;
+
+/// The largest such payload on any connection of this process to another machine.
+static SEGMENT_BYTES_SEEN: AtomicUsize = AtomicUsize::new(SEGMENT_BYTES);
 
 /// Waits for the first byte of `stream`. Returns it, and a stream that still begins with it.
 pub async fn peek(stream: Box<dyn Stream>) -> io::Result<(u8, Box<dyn Stream>)> {
@@ -57,10 +66,16 @@ pub trait Net: Send + Sync + 'static {
     /// Listens; port 0 takes a free one.
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 
-    /// Resolves `host:port` to all of its addresses. The caller must apply a timeout.
+    /// Resolves `host:port` to all of its addresses. The caller must apply a timeout. `NotFound`
+    /// means that the name has none. The lookup must go on after its first poll; see [`Names`].
     fn resolve(&self, address: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
         let itself = vec![address.to_owned()];
         Box::pin(std::future::ready(Ok(itself)))
+    }
+
+    /// Returns the bytes that fill a packet on any connection so far.
+    fn segment_bytes(&self) -> usize {
+        SEGMENT_BYTES
     }
 }
 
@@ -77,17 +92,19 @@ pub trait Listener: Send {
     fn local_address(&self) -> String;
 }
 
-/// The operating system's TCP. Names are resolved again for every connection, which goes to the
-/// address that answers first.
+/// The operating system's TCP. Names are resolved again for every connection, as [`Names`]
+/// describes. The connection goes to the address that answers first.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
 
 impl Net for RealNet {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let resolving = self.resolve(address);
+        static NAMES: Names = Names::new();
+        let address = address.to_owned();
         Box::pin(async move {
+            let Resolved { addresses, .. } = NAMES.resolve(&RealNet, &address).await?;
             #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
-            let attempts: Vec<_> = resolving.await?.into_iter().map(TcpStream::connect).collect();
+            let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).collect();
             let stream = first_to_open(attempts).await?;
             tune(&stream)?;
             Ok(Box::new(stream) as Box<dyn Stream>)
@@ -109,7 +126,7 @@ impl Net for RealNet {
         let address = address.to_owned();
         Box::pin(async move {
             #[allow(clippy::disallowed_methods, reason = "real implementation of the env")]
-            let found = tokio::net::lookup_host(address).await?;
+            let found = tokio::net::lookup_host(address).await.map_err(names::classify)?;
             let mut addresses: Vec<String> = Vec::new();
             for address in found.map(|address| address.to_string()) {
                 if !addresses.contains(&address) {
@@ -118,6 +135,10 @@ impl Net for RealNet {
             }
             Ok(addresses)
         })
+    }
+
+    fn segment_bytes(&self) -> usize {
+        SEGMENT_BYTES_SEEN.load(Ordering::Relaxed)
     }
 }
 
@@ -148,6 +169,11 @@ fn tune(stream: &TcpStream) -> io::Result<()> {
     // from a short outage. Best effort.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_thin_linear_timeouts(true);
+    if stream.peer_addr().is_ok_and(|peer| !peer.ip().to_canonical().is_loopback())
+        && let Ok(bytes) = socket2::SockRef::from(stream).tcp_mss()
+    {
+        SEGMENT_BYTES_SEEN.fetch_max(bytes as usize, Ordering::Relaxed);
+    }
     Ok(())
 }
 

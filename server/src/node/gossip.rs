@@ -338,6 +338,11 @@ impl PeerEvents for Gossip {
         map.is_some_and(|map| map.losses().is_some_and(|losses| losses.nodes.contains(&node.0)))
     }
 
+    fn has_left(&self, node: NodeId) -> bool {
+        let state = self.map.current().and_then(|map| Some(map.node(node)?.state));
+        matches!(state, Some(NodeState::Decommissioned | NodeState::Gone))
+    }
+
     fn on_shut_out(&self, by: NodeId) {
         (self.on_fatal)(format!(
             "n{by} refuses this node, because `coracle recover` has given it up as lost: move {} \

@@ -273,5 +273,6 @@ fn peer_status(
         sent_bytes_per_second: status.sent_bytes_per_second,
         lists_unreached: status.unreached.is_some(),
         unreached: status.unreached.unwrap_or_default(),
+        dial_error: status.dial_error.unwrap_or_default(),
     }
 }

@@ -25,6 +25,7 @@ use super::handshake::{self, Link, Reader};
 use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, MESSAGE_BYTES_MAX};
 use super::outbox::Outbox;
+use super::padding::Padder;
 use super::peer::Peer;
 use super::pieces::{self, Joiner};
 use super::{link_test, socket};
@@ -131,7 +132,9 @@ type Member<'a> = Option<(&'a Peer, &'a Gate)>;
 
 /// Serves the connection until it breaks.
 async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> LinkError {
-    let Link { reader, writer, activity, from, session, .. } = link;
+    let Link { reader, writer, activity, from, session, connection, .. } = link;
+    let tested = member.filter(|_| *connection == super::Connection::Control);
+    let padder = tested.map(|(peer, _)| Padder::accepted(hub, peer));
     let outbox = Outbox::default();
     let inbound = InboundConnection { hub, member, from, outbox: &outbox };
     let read = async {
@@ -147,7 +150,7 @@ async fn run_connection(hub: &Arc<Hub>, member: Member<'_>, link: &mut Link) -> 
                 peer.lane(super::Connection::Control).count_sent(bytes);
             }
         };
-        match outbox.write_responses(hub, writer, activity, count_sent).await {
+        match outbox.write_responses(hub, writer, activity, padder, count_sent).await {
             Err(why) => why,
             Ok(never) => match never {},
         }

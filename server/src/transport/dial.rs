@@ -16,21 +16,23 @@ use tokio_util::sync::CancellationToken;
 
 use super::directory::Access;
 use super::frame::{Activity, LinkError};
-use super::handshake::{self, Link, Reader, Writer};
+use super::handshake::{self, DialError, Link, Reader, Writer};
 use super::hub::Hub;
 use super::lane::Lane;
 use super::message::Connection;
+use super::padding::Padder;
 use super::peer::Peer;
 use super::renewal::Renewal;
-use super::socket;
+use super::{outage, socket};
 
 /// Reconnect backoff, doubling with each failure up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// Silence after which a node whose address a later one has taken counts as replaced.
+/// Silence after which a node counts as replaced, if it has left the cluster or a later node has
+/// taken its address.
 const REPLACED_AFTER: Duration = Duration::from_secs(10);
-/// Backoff for a replaced node, since each attempt only disturbs its successor. If the node
-/// returns, it dials this one, which ends the backoff.
+/// Backoff for a replaced node, since each attempt only disturbs its successor or the name
+/// server. If the node returns, it dials this one, which ends the backoff.
 const REPLACED_BACKOFF: Duration = Duration::from_secs(60);
 /// Interval for sending node status, above all the clock, between nodes that share no shard and so
 /// exchange no heartbeats. It is attached to the next message; an idle connection sends one every
@@ -97,6 +99,7 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
                 peer.mark_connected();
                 lane.set_up();
                 if connection == Connection::Control {
+                    *peer.outage.lock() = None;
                     // Exchange clock samples before anything depends on them.
                     lane.force_send();
                 }
@@ -111,9 +114,12 @@ async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
                 lane.set_down(&format!("the connection to node {} broke: {why}", peer.node));
                 hub.on_disconnect(peer, connection, &why);
             }
-            Err(why) => {
-                hub.log_refusal(&format!("by node {}", peer.node), &why);
-                lane.set_down(&format!("node {} is unreachable: {why}", peer.node));
+            Err(failed) => {
+                hub.log_refusal(&format!("by node {}", peer.node), &failed.why);
+                lane.set_down(&format!("node {} is unreachable: {}", peer.node, failed.why));
+                if connection == Connection::Control {
+                    outage::record(hub, peer, &failed).await;
+                }
             }
         }
         // Contact from the peer shortens the backoff, but never to zero: a connection that breaks
@@ -131,7 +137,8 @@ fn is_replaced(hub: &Hub, peer: &Peer) -> bool {
         peers.get(&node).and_then(|it| it.since_contact()).is_some_and(|age| age < REPLACED_AFTER)
     };
     peer.since_contact().unwrap_or_else(|| peer.age()) >= REPLACED_AFTER
-        && hub.directory(|directory| directory.has_successor(peer.node, runs))
+        && (hub.handlers().events.has_left(peer.node)
+            || hub.directory(|directory| directory.has_successor(peer.node, runs)))
 }
 
 /// Computes the exponential backoff between `BACKOFF_MIN` and `BACKOFF_MAX`. The jitter `jitter` keeps
@@ -146,22 +153,22 @@ async fn connect(
     hub: &Arc<Hub>,
     peer: &Peer,
     connection: Connection,
-) -> Result<(Link, CancellationToken), LinkError> {
+) -> Result<(Link, CancellationToken), DialError> {
     if hub.is_partitioned(peer.node) {
-        return Err(LinkError::Cut);
+        return Err(LinkError::Cut.into());
     }
     let advertised = || {
         hub.directory(|directory| directory.get(peer.node).map(|known| known.peer_address.clone()))
     };
     let Some(address) = advertised() else {
-        return Err(LinkError::Refused("the node was forgotten".into()));
+        return Err(LinkError::Refused("the node was forgotten".into()).into());
     };
     let link = handshake::dial(hub, &address, peer.node.0, connection).await?;
     let closed = check_link(hub, peer, &link, &address)?;
     // A restarted node may answer at its old address. A connection to that would hide a wrong new
     // one until it breaks.
     if advertised() != Some(address) {
-        return Err(LinkError::Replaced);
+        return Err(LinkError::Replaced.into());
     }
     Ok((link, closed))
 }
@@ -235,7 +242,7 @@ async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Lin
         }
     };
     let write = async {
-        match write_requests(hub, lane, writer, activity, *gossip_version).await {
+        match write_requests(hub, peer, lane, writer, activity, *gossip_version).await {
             Err(why) => why,
             Ok(never) => match never {},
         }
@@ -265,6 +272,7 @@ async fn read_responses(
 
 async fn write_requests(
     hub: &Arc<Hub>,
+    peer: &Peer,
     lane: &Lane,
     writer: &mut Writer,
     activity: &Activity,
@@ -273,6 +281,7 @@ async fn write_requests(
     let is_control = lane.connection() == Connection::Control;
     let mut facts_due = Instant::now();
     let mut links_due = facts_due;
+    let mut padder = Padder::dialled(hub, peer);
     loop {
         let (mut envelope, with_facts) = lane.next_envelope().await;
         let now = Instant::now();
@@ -288,6 +297,7 @@ async fn write_requests(
         if is_control {
             (envelope.known, gossip_version) =
                 hub.directory(|directory| directory.changed_since(gossip_version));
+            padder.pad(&mut envelope);
         }
         envelope.log_end = hub.handlers().events.log_end();
         writer.send(&envelope, activity).await?;

@@ -44,7 +44,9 @@ pub(crate) enum LinkError {
     Malformed(String),
     #[error("nothing was received for {:?}", KEEPALIVE * SILENT_INTERVALS_MAX)]
     Silent,
-    /// Name resolution, connecting or the handshake timed out.
+    #[error("the name lookup failed: {0}")]
+    Lookup(io::Error),
+    /// Connecting or the handshake timed out.
     #[error("{0} timed out")]
     Slow(&'static str),
     /// Either end rejected the other's identity.

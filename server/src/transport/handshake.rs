@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use coracle_proto::peer::{Hello, KnownNode};
 use coracle_raft::types::NodeId;
-use coracle_server_base::net::Stream;
+use coracle_server_base::net::{Resolved, Stream};
 use coracle_server_security::tls::PeerSession;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, timeout};
@@ -19,9 +20,10 @@ use super::frame::{
 };
 use super::hub::Hub;
 use super::message::Connection;
+use super::padding;
 use super::socket::{self, HELLO_TIMEOUT, Socket};
 
-/// DNS timeout. A name server in the same region answers within it unless the query is lost.
+/// Wait for the first addresses of a name. The lookup goes on, and serves a later dial.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum addresses tried per name; gossip finds any further nodes.
 const RESOLVED_MAX: usize = 16;
@@ -45,12 +47,39 @@ pub(crate) struct Link {
     pub(crate) session: Option<PeerSession>,
 }
 
+/// A failed dial.
+pub(crate) struct DialError {
+    pub(crate) why: LinkError,
+    /// The resolved address, if the dial got that far.
+    pub(crate) dialled: Option<String>,
+    /// See [`Resolved::is_stale`].
+    is_stale: bool,
+}
+
+impl From<LinkError> for DialError {
+    fn from(why: LinkError) -> DialError {
+        DialError { why, dialled: None, is_stale: false }
+    }
+}
+
+impl fmt::Display for DialError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.why.fmt(f)?;
+        self.dialled.iter().try_for_each(|address| write!(f, " at {address}"))?;
+        match self.is_stale {
+            true => f.write_str(" (its last known address, since the name server is late)"),
+            false => Ok(()),
+        }
+    }
+}
+
 /// Resolves `host:port`. A name may yield several nodes, including this one.
-pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Vec<String>, LinkError> {
-    let resolved = timeout(RESOLVE_TIMEOUT, hub.net.resolve(address)).await;
-    let mut addresses = resolved.map_err(|_| LinkError::Slow("the name lookup"))??;
-    addresses.truncate(RESOLVED_MAX);
-    Ok(addresses)
+pub(crate) async fn resolve(hub: &Hub, address: &str) -> Result<Resolved, LinkError> {
+    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the name server does not answer"));
+    let resolved = timeout(RESOLVE_TIMEOUT, hub.names.resolve(&*hub.net, address)).await;
+    let mut resolved = resolved.unwrap_or_else(late).map_err(LinkError::Lookup)?;
+    resolved.addresses.truncate(RESOLVED_MAX);
+    Ok(resolved)
 }
 
 /// Connects and shakes hands. A `to_node` of 0 accepts any node, as a guest. Tries each address of
@@ -60,17 +89,18 @@ pub(crate) async fn dial(
     address: &str,
     to_node: u64,
     connection: Connection,
-) -> Result<Link, LinkError> {
+) -> Result<Link, DialError> {
     let mut last_error = None;
-    for address in resolve(hub, address).await? {
+    let Resolved { addresses, is_stale } = resolve(hub, address).await?;
+    for address in addresses {
         match dial_one(hub, &address, to_node, connection).await {
             Ok(link) => return Ok(link),
             // Keep the earlier error, which is more informative than reaching this node itself.
             Err(LinkError::Myself) if last_error.is_some() => {}
-            Err(why) => last_error = Some(why),
+            Err(why) => last_error = Some(DialError { why, dialled: Some(address), is_stale }),
         }
     }
-    Err(last_error.unwrap_or_else(|| std::io::Error::from(std::io::ErrorKind::NotFound).into()))
+    Err(last_error.unwrap_or_else(|| LinkError::Lookup(io::ErrorKind::NotFound.into()).into()))
 }
 
 /// Connects to one resolved address and shakes hands.
@@ -99,6 +129,9 @@ pub(crate) async fn greet(
             (hello, directory.version())
         });
         hub.complete_hello(&mut hello, to_node);
+        if to_node != 0 {
+            hello.padding = padding::full_packet(hub);
+        }
         writer.send(&hello, &activity).await?;
         let reply: Hello = reader.next(&activity).await.map_err(socket::explain)?;
         if reply.shut_out && reply.cluster_id == hello.cluster_id && hub.started() {
@@ -181,6 +214,9 @@ pub(crate) async fn send_hello(hub: &Arc<Hub>, link: &mut Link) -> Result<(), Li
         directory.hello(to_node, link.connection.to_wire(), Instant::now(), String::new())
     });
     hub.complete_hello(&mut hello, link.from.node);
+    if to_node != 0 {
+        hello.padding = padding::full_packet(hub);
+    }
     timeout(HELLO_TIMEOUT, link.writer.send(&hello, &link.activity))
         .await
         .map_err(|_| LinkError::Slow("the handshake"))?

@@ -14,7 +14,7 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{Envelope, GroupMessage, Hello, KnownNode, Memory, NodeFacts, Start};
 use coracle_raft::lease::Timing;
 use coracle_raft::types::NodeId;
-use coracle_server_base::net::Net;
+use coracle_server_base::net::{Names, Net};
 use coracle_server_security::tls::Tls;
 use coracle_storage_env::exec::Exec;
 use futures_util::future::BoxFuture;
@@ -102,6 +102,11 @@ pub trait PeerEvents: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a node is decommissioned or gone.
+    fn has_left(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Reports that a node of this cluster refuses this one, which a recovery has given up.
     fn on_shut_out(&self, _by: NodeId) {}
 
@@ -120,6 +125,7 @@ pub(crate) struct Handlers {
 
 pub(crate) struct Hub {
     pub(crate) net: Arc<dyn Net>,
+    pub(crate) names: Names,
     /// Empty on a node without credentials.
     pub(crate) tls: OnceLock<Arc<Tls>>,
     exec: Arc<dyn Exec>,
@@ -154,6 +160,7 @@ impl Hub {
     ) -> Self {
         Self {
             net,
+            names: Names::new(),
             tls: OnceLock::new(),
             exec,
             seed,
@@ -279,7 +286,7 @@ impl Hub {
         peer.record_contact();
         if let Some(mut facts) = envelope.facts.take() {
             if facts.lists_unreached {
-                *peer.unreached.lock() = Some(std::mem::take(&mut facts.unreached));
+                self.record_unreached(peer, std::mem::take(&mut facts.unreached));
             }
             self.handlers().events.on_facts(peer.node, facts, Instant::now());
         } else if !envelope.messages.is_empty() {
@@ -287,6 +294,16 @@ impl Hub {
             // control connection, where no entries delay the clock reading.
             peer.lane(Connection::Control).request_facts();
         }
+    }
+
+    /// Stores the sorted list of the nodes that `peer` does not reach, and suspects the new ones.
+    fn record_unreached(&self, peer: &Peer, unreached: Vec<u64>) {
+        let mut stored = peer.unreached.lock();
+        if let Some(before) = &*stored {
+            let new = unreached.iter().filter(|node| before.binary_search(node).is_err());
+            new.filter_map(|node| self.peer(NodeId(*node))).for_each(|lost| lost.suspect());
+        }
+        *stored = Some(unreached);
     }
 
     /// Applies directory changes: adds peers, redials new addresses, and triggers gossip.
@@ -352,6 +369,7 @@ impl Hub {
 
     /// Handles a broken connection to `peer`.
     pub(crate) fn on_disconnect(&self, peer: &Peer, lane: Connection, why: &LinkError) {
+        peer.suspect();
         let is_reported = matches!(lane, Connection::Control | Connection::Appends);
         if is_reported
             && !self.stop.is_cancelled()

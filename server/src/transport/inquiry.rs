@@ -31,7 +31,8 @@ pub(crate) async fn run(hub: &Hub, address: &str, deadline: Instant) -> Vec<Intr
     let Ok(Ok(resolved)) = timeout_at(deadline, handshake::resolve(hub, address)).await else {
         return Vec::new();
     };
-    let inquiries = resolved.iter().map(|address| timeout_at(deadline, inquire(hub, address)));
+    let inquiries =
+        resolved.addresses.iter().map(|address| timeout_at(deadline, inquire(hub, address)));
     let replies = join_all(inquiries).await.into_iter().flatten().flatten();
     replies.filter_map(introduction).collect()
 }

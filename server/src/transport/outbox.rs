@@ -13,6 +13,7 @@ use super::frame::{Activity, LinkError};
 use super::handshake::Writer;
 use super::hub::Hub;
 use super::message::{IN_FLIGHT_MAX, Item, Packer};
+use super::padding::Padder;
 
 /// Maximum number and bytes of queued responses. At either limit the connection is not read.
 const OUTBOX_MAX: usize = 2 * IN_FLIGHT_MAX;
@@ -65,6 +66,7 @@ impl Outbox {
         hub: &Hub,
         writer: &mut Writer,
         activity: &Activity,
+        mut padder: Option<Padder<'_>>,
         count_sent: impl Fn(u64),
     ) -> Result<Infallible, LinkError> {
         loop {
@@ -78,6 +80,9 @@ impl Outbox {
             };
             if with_facts {
                 envelope.facts = Some(hub.handlers().events.facts());
+            }
+            if let Some(padder) = &mut padder {
+                padder.pad(&mut envelope);
             }
             // Read last, so that it covers everything that this envelope acknowledges.
             envelope.log_end = hub.handlers().events.log_end();

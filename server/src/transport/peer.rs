@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::lane::Lane;
 use super::message::Connection;
+use super::outage::Outage;
 
 /// Starts recorded per peer. More than one, because a start may exit before it has been checked
 /// against the previous one.
@@ -36,6 +37,8 @@ pub struct PeerStatus {
     pub sent_bytes_per_second: u64,
     /// The nodes to which it has no working link; `None` if it has not listed them.
     pub unreached: Option<Vec<u64>>,
+    /// Why the last dial of the control connection failed; `None` if it succeeded.
+    pub dial_error: Option<String>,
 }
 
 pub(crate) struct Peer {
@@ -58,6 +61,10 @@ pub(crate) struct Peer {
     presented: Mutex<Option<(Sha256, Instant)>>,
     /// See [`PeerStatus::unreached`].
     pub(crate) unreached: Mutex<Option<Vec<u64>>>,
+    /// `None` unless the last dial of the control connection has failed.
+    pub(crate) outage: Mutex<Option<Outage>>,
+    /// Calls of [`Peer::suspect`].
+    suspicions: AtomicU64,
 }
 
 impl Peer {
@@ -74,6 +81,8 @@ impl Peer {
             copied: AtomicBool::new(false),
             presented: Mutex::new(None),
             unreached: Mutex::new(None),
+            outage: Mutex::new(None),
+            suspicions: AtomicU64::new(0),
         }
     }
 
@@ -103,6 +112,15 @@ impl Peer {
         for lane in &self.lanes {
             lane.skip_backoff();
         }
+    }
+
+    /// Has the next envelope on each control connection padded, to test the link.
+    pub(crate) fn suspect(&self) {
+        self.suspicions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn suspicions(&self) -> u64 {
+        self.suspicions.load(Ordering::Relaxed)
     }
 
     pub(crate) fn record_contact(&self) {

@@ -9,7 +9,7 @@ use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{ClusterCommand, Envelope};
 use coracle_raft::network::transport::TransportError;
 use coracle_raft::types::NodeId;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::frame::LinkError;
 use super::handshake::{self, Link};
@@ -21,6 +21,9 @@ const DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter initial intervals until a node answers, so that nodes started together find each other
 /// quickly.
 const FIRST_INTERVALS_MS: [u64; 4] = [50, 100, 200, 400];
+/// Time after which a failing seed is dialled only this often, unless a member is missing. It may
+/// name a node that was removed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Keepalive interval while a command waits for its response.
 const KEEPALIVE: Duration = Duration::from_millis(500);
 
@@ -29,8 +32,13 @@ const KEEPALIVE: Duration = Duration::from_millis(500);
 /// this node itself does not end the search.
 pub(crate) async fn run(hub: Arc<Hub>, address: String) {
     let mut intervals = FIRST_INTERVALS_MS.iter();
+    let mut answered_at = Instant::now();
     loop {
-        match dial_all(&hub, &address).await {
+        let contact = dial_all(&hub, &address).await;
+        if contact.is_ok() {
+            answered_at = Instant::now();
+        }
+        match contact {
             Ok(SeedContact::Member) => return,
             Ok(SeedContact::NonMember) => intervals = [].iter(),
             Ok(SeedContact::Unresolved) => {}
@@ -43,7 +51,18 @@ pub(crate) async fn run(hub: Arc<Hub>, address: String) {
         let interval = intervals.next().map_or(DIAL_INTERVAL, |ms| Duration::from_millis(*ms));
         // Retry after the pause, or as soon as the node gets its identity.
         let _ = timeout(interval, hub.identity_set.notified()).await;
+        let due = Instant::now() + IDLE_INTERVAL;
+        while answered_at.elapsed() >= IDLE_INTERVAL && Instant::now() < due && misses_nobody(&hub)
+        {
+            sleep(DIAL_INTERVAL).await;
+        }
     }
+}
+
+/// Returns whether this node has peers, and reaches all that have not left the cluster.
+fn misses_nobody(hub: &Hub) -> bool {
+    let has_left = |node: u64| hub.handlers().events.has_left(NodeId(node));
+    !hub.peers().is_empty() && hub.unreached().into_iter().all(has_left)
 }
 
 /// Result of dialling a seed.
@@ -59,7 +78,7 @@ enum SeedContact {
 /// Shakes hands with each address of a seed. Fails if every handshake fails.
 async fn dial_all(hub: &Arc<Hub>, address: &str) -> Result<SeedContact, LinkError> {
     let (mut contact, mut last_error) = (SeedContact::Unresolved, None);
-    for resolved in handshake::resolve(hub, address).await? {
+    for resolved in handshake::resolve(hub, address).await?.addresses {
         match handshake::dial_one(hub, &resolved, 0, Connection::Control).await {
             Ok(Link { from, .. }) => {
                 hub.clear_refusal(address);
@@ -103,7 +122,7 @@ pub(crate) async fn command(
 
 async fn send_command(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, LinkError> {
     let Link { mut reader, mut writer, activity, .. } =
-        handshake::dial(hub, address, 0, Connection::Control).await?;
+        handshake::dial(hub, address, 0, Connection::Control).await.map_err(|failed| failed.why)?;
     let request = ClusterCommand { call: 1, kind: Some(kind) };
     let mut envelope = Envelope { cluster: Some(request), ..Default::default() };
     loop {

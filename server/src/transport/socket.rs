@@ -24,6 +24,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// other process may be busy.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The step before the handshakes, in [`LinkError::Slow`].
+pub(crate) const CONNECTING: &str = "connecting";
+
 const SPEAKS_NO_TLS: &str = "the other node closed the connection without speaking TLS. Unless it \
     is stopping, start it with --credentials node.pem, or this node with --insecure while the \
     cluster migrates";
@@ -78,10 +81,11 @@ pub(crate) async fn open_encrypted(
     }
 }
 
-async fn connect(hub: &Hub, address: &str) -> Result<Box<dyn Stream>, LinkError> {
+/// Opens a TCP connection to a resolved address.
+pub(crate) async fn connect(hub: &Hub, address: &str) -> Result<Box<dyn Stream>, LinkError> {
     let connected =
         timeout(hub.timing().stretch(CONNECT_TIMEOUT, 1), hub.net.connect(address)).await;
-    Ok(connected.map_err(|_| LinkError::Slow("connecting"))??)
+    Ok(connected.map_err(|_| LinkError::Slow(CONNECTING))??)
 }
 
 /// Opens an accepted connection. The caller must apply a timeout.

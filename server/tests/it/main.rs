@@ -35,6 +35,7 @@ mod transport_cluster;
 mod transport_handshake;
 mod transport_lanes;
 mod transport_net;
+mod transport_outages;
 mod transport_harness;
 mod transport_real;
 mod transport_slow;

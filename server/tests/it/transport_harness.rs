@@ -37,6 +37,8 @@ pub(crate) struct Recorder {
     pub(crate) facts: Mutex<Vec<(NodeId, u64)>>,
     pub(crate) superseded: Mutex<Vec<KnownNode>>,
     pub(crate) histories: Mutex<Vec<(NodeId, Memory)>>,
+    /// The nodes that have left the cluster.
+    pub(crate) left: Mutex<Vec<NodeId>>,
     /// Whether the node's data directory is a copy.
     pub(crate) copied: AtomicBool,
     /// Release signals of the held requests.
@@ -123,6 +125,10 @@ impl PeerEvents for Recorder {
     fn on_facts(&self, node: NodeId, facts: NodeFacts, at: Instant) {
         assert!(at <= Instant::now());
         self.facts.lock().push((node, facts.map_epoch));
+    }
+
+    fn has_left(&self, node: NodeId) -> bool {
+        self.left.lock().contains(&node)
     }
 
     fn is_copy(&self) -> bool {

@@ -22,6 +22,8 @@ pub(crate) struct Link {
     pub(crate) silent: bool,
     /// Whether new connections are refused; applies only to the outbound direction.
     pub(crate) refused: bool,
+    /// Whether a write of over 1,400 bytes blocks its direction of the connection for ever.
+    pub(crate) drops_large: bool,
     pub(crate) delay: Duration,
     /// Whether to flip one bit of the next data.
     pub(crate) damage: bool,
@@ -37,6 +39,9 @@ struct NetState {
     breaks: BTreeMap<String, u64>,
     /// Names that resolve to several addresses.
     names: BTreeMap<String, Vec<String>>,
+    /// The time that the name server takes.
+    lookup_delay: Duration,
+    lookups: u64,
     /// By host: its bytes per second, and when it will have sent what is queued.
     uplinks: BTreeMap<String, (u64, Instant)>,
 }
@@ -79,6 +84,16 @@ impl MemoryNet {
     pub(crate) fn set_name(&self, name: &str, addresses: &[&str]) {
         let addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
         self.0.lock().names.insert(name.to_owned(), addresses);
+    }
+
+    /// Makes each lookup take this long.
+    pub(crate) fn delay_lookups(&self, delay: Duration) {
+        self.0.lock().lookup_delay = delay;
+    }
+
+    /// Returns the number of lookups so far.
+    pub(crate) fn lookups(&self) -> u64 {
+        self.0.lock().lookups
     }
 
     /// Makes all that `host` sends wait in one queue, which empties at this rate.
@@ -145,7 +160,15 @@ impl Net for MemoryHost {
     }
 
     fn resolve(&self, address: &str) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        Box::pin(std::future::ready(Ok(self.addresses(address))))
+        self.net.0.lock().lookups += 1;
+        let addresses = self.addresses(address);
+        let delay = self.net.0.lock().lookup_delay;
+        Box::pin(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            Ok(addresses)
+        })
     }
 }
 
@@ -197,7 +220,7 @@ async fn carry(
     mut from: impl AsyncReadExt + Unpin,
     mut into: impl AsyncWriteExt + Unpin,
 ) {
-    let mut seen = Vec::new();
+    let (mut seen, mut is_blocked) = (Vec::new(), false);
     let mut bytes = vec![0; 64 << 10];
     loop {
         let Ok(len @ 1..) = from.read(&mut bytes).await else {
@@ -207,11 +230,12 @@ async fn carry(
             if std::mem::take(&mut link.damage) {
                 bytes[len - 1] ^= 0x10;
             }
-            if !link.silent {
+            is_blocked |= link.drops_large && len > 1_400;
+            if !link.silent && !is_blocked {
                 seen.extend_from_slice(&bytes[..len]);
                 link.frames.extend(whole_frames(&mut seen));
             }
-            (link.silent, link.delay)
+            (link.silent || is_blocked, link.delay)
         });
         let sender = if outbound { name } else { address.split(':').next().unwrap_or(address) };
         if let Some(sent_at) = net.queue(sender, len) {
