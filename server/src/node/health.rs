@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::shard_map::NodeState;
+use coracle_proto::shard_map::{NodeId, NodeState, Shard};
 use coracle_server_diagnosis::stop_obstacle;
 use futures_util::future::BoxFuture;
 
@@ -15,6 +15,7 @@ use super::context::{NodeContext, NodeParts};
 use super::{gauges, memory};
 use crate::rpc::health::{Health, HealthStatus};
 use crate::rpc::http::{Check, Probe};
+use crate::transport::Reach;
 
 /// Update interval of the gRPC health service. HTTP evaluates on each request.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,6 +26,10 @@ const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// Message for a node that was declared gone and then restarted with its old data.
 const GONE_MESSAGE: &str = "this node was given up (coracle node gone), and gets no replicas: stop it, and start it with an empty data directory";
+
+/// Message for a node that [`is_cut_off`].
+const CUT_OFF_MESSAGE: &str =
+    "reaches no shard's quorum, and the other nodes may serve without it: coracle doctor";
 
 /// Health probe of a node.
 pub(crate) struct NodeHealth(pub(crate) Arc<NodeContext>);
@@ -62,6 +67,16 @@ impl NodeHealth {
         node == Some(NodeState::Gone)
     }
 
+    /// Returns a failed check if the node [`is_cut_off`].
+    fn cut_off_check(&self) -> Option<Check> {
+        let (local, map) = (self.0.member()?.identity.node, self.0.map.current()?);
+        is_cut_off(map.shards(), local, |node| self.0.transport.reach(node)).then(|| Check {
+            name: "connected",
+            ok: false,
+            detail: CUT_OFF_MESSAGE.to_owned(),
+        })
+    }
+
     /// Checks that the node is in a cluster or exempt from that; see [`JoinState::is_ready`].
     fn join_check(&self) -> Check {
         let ctx = &self.0;
@@ -87,6 +102,26 @@ impl NodeHealth {
         };
         Check { name: "joined", ok, detail }
     }
+}
+
+/// Returns whether `local` reaches the quorum of no shard, while the nodes that it has lost may have
+/// one. Clients are then better off elsewhere.
+///
+/// Nodes that are down form no quorum. So the nodes of a cluster that is starting, or whose other
+/// processes have ended, stay ready, and a StatefulSet goes on to start the rest. A node with only
+/// read replicas stays ready too, for its `any` reads.
+fn is_cut_off(shards: &[Shard], local: NodeId, reach: impl Fn(NodeId) -> Reach) -> bool {
+    let reach = |node| if node == local { Reach::Reached } else { reach(node) };
+    let has_quorum = |shard: &Shard, of: Reach| {
+        shard.voters().filter(|voter| reach(voter.node) == of).count() * 2 > shard.voters().count()
+    };
+    let reads_alone = || {
+        shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node == local)
+            && !shards.iter().flat_map(Shard::voters).any(|voter| voter.node == local)
+    };
+    !shards.iter().any(|shard| has_quorum(shard, Reach::Reached))
+        && shards.iter().any(|shard| has_quorum(shard, Reach::Lost))
+        && !reads_alone()
 }
 
 /// Progress of a node towards cluster membership.
@@ -171,7 +206,7 @@ impl Probe for NodeHealth {
                 detail: obstacle.unwrap_or("yes").to_owned(),
             },
         ];
-        checks.into_iter().chain(gone).collect()
+        checks.into_iter().chain(gone).chain(self.cut_off_check()).collect()
     }
 
     fn strict(&self) -> Check {
@@ -224,7 +259,43 @@ impl Probe for NodeHealth {
 
 #[cfg(test)]
 mod tests {
+    use coracle_proto::shard_map::ShardMap;
+    use coracle_proto::v1;
+
     use super::*;
+
+    #[test]
+    fn node_is_cut_off_only_if_the_others_may_serve_without_it() {
+        use Reach::{Down, Lost, Reached};
+        // Nodes 1 to 3 vote, node 4 has a read replica, and node 5 has nothing.
+        let shard = |id| {
+            let replica = |node| {
+                let role = if node < 4 { v1::ReplicaRole::Voter } else { v1::ReplicaRole::Learner };
+                v1::Replica { id: id * 10 + node, node, role: role.into(), ..Default::default() }
+            };
+            v1::Shard {
+                id,
+                epoch: 1,
+                replicas: (1..=4).map(replica).collect(),
+                ..Default::default()
+            }
+        };
+        let shards = vec![shard(0), shard(1)];
+        let map = v1::ShardMap { cluster_id: "c".to_owned(), shards, ..Default::default() };
+        let map = ShardMap::from_proto(&map).unwrap();
+        for (local, voters, expected) in [
+            (1, [Reached, Lost, Lost], true),
+            (1, [Reached, Reached, Lost], false),
+            (1, [Reached, Down, Lost], false),
+            (1, [Reached, Down, Down], false),
+            (4, [Lost; 3], false),
+            (5, [Reached, Lost, Lost], true),
+            (5, [Down; 3], false),
+        ] {
+            let found = is_cut_off(map.shards(), NodeId(local), |node| voters[node.0 as usize - 1]);
+            assert_eq!(found, expected, "n{local}: {voters:?}");
+        }
+    }
 
     #[test]
     fn node_that_waits_for_later_nodes_eventually_reports_ready() {

@@ -190,6 +190,48 @@ async fn pod_with_an_empty_volume_is_not_strictly_ready_until_it_has_the_voters(
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cut_off_node_is_not_ready_but_the_last_one_running_is() {
+    let (pods, mut nodes) = (Pods::new(1), Vec::new());
+    for pod in 0..3 {
+        nodes.push(pods.start(pod, ("test.fault_injection", "true")).await.unwrap());
+    }
+    until("the nodes meet", || (nodes[0].status().peers.len() == 2).then_some(())).await;
+    let mut admin = AdminServiceClient::connect(pods.url(0)).await.unwrap();
+    let init = v1::InitRequest { shards: 1, replicas: 3, nodes: 3, ..Default::default() };
+    admin.init(init).await.unwrap();
+    pods.write(0).await;
+    let machine = Machine { http: nodes[0].addresses().http.parse().unwrap(), ..Machine::new() };
+    machine.until("/readyz?strict&verbose", "[+] strict").await;
+
+    let others = nodes[0].status().peers.iter().map(|peer| peer.node).collect();
+    admin.inject_fault(v1::InjectFaultRequest { cut_from: others }).await.unwrap();
+    assert_eq!(machine.until("/readyz", "[-] connected").await, UNAVAILABLE);
+    assert_eq!(nodes[0].live(), Ok(()));
+    let channel = Endpoint::from_shared(pods.url(0)).unwrap().connect().await.unwrap();
+    let request = HealthCheckRequest { service: "coracle.v1.KvService".to_owned() };
+    let mut changes = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
+    let mut becomes = async |status: i32| {
+        let changed = async { while changes.message().await.unwrap().unwrap().status != status {} };
+        tokio::time::timeout(LONG, changed).await.unwrap();
+    };
+    let (yes, no) = (1, 2);
+    becomes(no).await;
+    admin.inject_fault(v1::InjectFaultRequest::default()).await.unwrap();
+    becomes(yes).await;
+
+    for pod in [1, 2] {
+        pods.stop(pod, &nodes[pod]).await;
+    }
+    // Longer than a cut takes to fail the probe.
+    let deadline = Instant::now() + Duration::from_secs(3);
+    while Instant::now() < deadline {
+        assert_eq!(machine.until("/readyz", "").await, OK);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    pods.stop(0, &nodes[0]).await;
+}
+
 /// A failing liveness probe would cause a restart loop, because a restart frees no space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_waiting_for_disk_space_stays_live() {
