@@ -28,6 +28,7 @@ mod context;
 mod gauges;
 mod persist;
 mod older_peers;
+mod retirement;
 mod problems;
 mod health;
 mod operator;
@@ -352,6 +353,7 @@ impl NodeContext {
             seed: if has_ages { self.draw("connection ages") } else { 0 },
             tls: self.tls.clone(),
             closing: self.closing.clone(),
+            retired: self.watch_retirement(),
         }
     }
 

@@ -4,8 +4,8 @@
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-/// Token that is cancelled when a request's connection must close, on shutdown or at its age limit.
-/// The listener attaches it to each request.
+/// Token that is cancelled when a request's connection must close: on shutdown, at its age limit,
+/// or in a retired cluster. The listener attaches it to each request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CloseSignal(pub(crate) CancellationToken);
 

@@ -11,6 +11,7 @@ mod connection;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use axum::http::Request;
 use axum::response::Response;
 pub(crate) use connection::GOAWAY_WAIT;
 use connection::{CallCounter, Connection};
+use coracle_proto::cluster::ANY_ROLE;
 use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
 use coracle_server_base::net::strangers::{Stranger, Strangers};
 use coracle_server_base::net::{Listener, Stream};
@@ -31,6 +33,7 @@ use limiter::ConnectionSlot;
 pub(crate) use limiter::{ConnectionLimiter, spare_fds};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
 use tonic::transport::Server;
@@ -78,6 +81,8 @@ pub(crate) struct Settings {
     pub(crate) tls: Option<Arc<Tls>>,
     /// Cancelled to close the listener and drain the connections.
     pub(crate) closing: CancellationToken,
+    /// Whether the node's cluster is retired.
+    pub(crate) retired: watch::Receiver<bool>,
 }
 
 /// Handle to the client listener.
@@ -116,7 +121,7 @@ async fn accept(
     exec: Arc<dyn Exec>,
     routes: SharedRoutes,
 ) {
-    let Settings { mut limiter, age, seed, tls, closing } = settings;
+    let Settings { mut limiter, age, seed, tls, closing, retired } = settings;
     let mut random = StdRng::seed_from_u64(seed);
     let requires_tls = tls.as_ref().is_some_and(|tls| tls.is_required());
     let strangers = requires_tls.then(|| Strangers::new(limiter.capacity() / STRANGERS_DIVISOR));
@@ -136,8 +141,8 @@ async fn accept(
                 let stranger = strangers.as_ref().map(Strangers::add);
                 // Jitter keeps clients that connected together from reconnecting together.
                 let jitter = random.random_range(0.9..1.1);
-                let closing = closing.clone();
-                let admitted = Admitted { address, slot, stranger, age, jitter, closing };
+                let (closing, retired) = (closing.clone(), retired.clone());
+                let admitted = Admitted { address, slot, stranger, age, jitter, closing, retired };
                 let connection = open_and_serve(stream, tls.clone(), admitted, routes.clone());
                 exec.spawn("client connection", Box::pin(connection));
             }
@@ -170,6 +175,7 @@ struct Admitted {
     /// Factor for its maximum age.
     jitter: f64,
     closing: CancellationToken,
+    retired: watch::Receiver<bool>,
 }
 
 /// Returns the age at which a connection gets GOAWAY, before jitter.
@@ -219,13 +225,14 @@ async fn serve(
     admitted: Admitted,
     routes: SharedRoutes,
 ) {
-    let Admitted { address, slot, stranger, age, jitter, closing } = admitted;
+    let Admitted { address, slot, stranger, age, jitter, closing, retired } = admitted;
     channel.set_source(&address);
     let stranger = stranger.map(|stranger| (stranger, channel.clone()));
     let (connection, closer) = Connection::new(stream, slot, stranger);
     let age = age_max(age, &channel).map(|age| age.mul_f64(jitter));
-    let dispatcher = Dispatcher { routes, calls: closer.calls.clone(), channel };
-    let shutdown = closer.wait(age, closing);
+    let (calls, needs_primary) = (closer.calls.clone(), closer.needs_primary.clone());
+    let dispatcher = Dispatcher { routes, calls, needs_primary, channel };
+    let shutdown = closer.wait(age, closing, retired);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
     let result = Server::builder()
         .max_concurrent_streams(PIPELINE_IN_FLIGHT_MAX as u32)
@@ -247,6 +254,7 @@ async fn serve(
 struct Dispatcher {
     routes: SharedRoutes,
     calls: CallCounter,
+    needs_primary: Arc<AtomicBool>,
     channel: Channel,
 }
 
@@ -261,6 +269,9 @@ impl Service<Request<tonic::body::Body>> for Dispatcher {
 
     fn call(&mut self, mut request: Request<tonic::body::Body>) -> Self::Future {
         request.extensions_mut().insert(self.channel.clone());
+        if !request.headers().contains_key(ANY_ROLE) {
+            self.needs_primary.store(true, Ordering::Relaxed);
+        }
         let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
         let guard = (!is_long_lived).then(|| self.calls.begin());
         let serving = self.routes.load().serve(request);

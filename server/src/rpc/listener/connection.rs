@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use coracle_server_base::net::Stream;
 use coracle_server_base::net::strangers::Stranger;
 use coracle_server_security::tls::Channel;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 
@@ -23,6 +23,10 @@ use crate::rpc::close_signal::CloseSignal;
 /// How long a closing connection waits for a moment without calls. Short, because shutdown waits
 /// for it.
 pub(crate) const GOAWAY_WAIT: Duration = Duration::from_secs(1);
+
+/// Time for which a retired cluster keeps a client's connection. A load balancer leads only a new
+/// one to the new primary, and a lock must be renewed there before it expires.
+const RETIRED_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// A client connection, which holds its slot until it is closed.
 pub(super) struct Connection {
@@ -42,6 +46,9 @@ pub(super) struct Closer {
     close_signal: CloseSignal,
     closed: CancellationToken,
     pub(super) calls: CallCounter,
+    /// Whether a call has come that accepts only a primary. Other connections are those of
+    /// commands that work on this cluster, such as the switchover itself.
+    pub(super) needs_primary: Arc<AtomicBool>,
 }
 
 /// Number of calls in flight on a connection, excluding streams that last as long as it does.
@@ -87,6 +94,7 @@ impl Connection {
             close_signal: close_signal.clone(),
             closed: closed.clone(),
             calls: CallCounter::default(),
+            needs_primary: Arc::default(),
         };
         let (ping_delay, _closed) = (PingDelay::new(close_signal.0.clone()), closed.drop_guard());
         let (has_flushed, _slot) = (false, slot);
@@ -112,10 +120,26 @@ impl Closer {
     ///
     /// Prefers a moment without calls, for up to [`GOAWAY_WAIT`]: hyper's client, which tonic uses,
     /// cancels the next call if GOAWAY arrives while others are in flight.
-    pub(super) async fn wait(self, age: Option<Duration>, closing: CancellationToken) {
+    pub(super) async fn wait(
+        self,
+        age: Option<Duration>,
+        closing: CancellationToken,
+        mut retired: watch::Receiver<bool>,
+    ) {
+        let misdirected = async {
+            loop {
+                sleep(RETIRED_AGE_MAX).await;
+                if retired.wait_for(|is_retired| *is_retired).await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+                if self.needs_primary.load(Ordering::Relaxed) {
+                    return;
+                }
+            }
+        };
         let aged_out = async {
             match age {
-                Some(age) => tokio::time::sleep(age).await,
+                Some(age) => sleep(age).await,
                 None => std::future::pending().await,
             }
         };
@@ -123,6 +147,7 @@ impl Closer {
             tokio::select! {
                 () = closing.cancelled() => {}
                 () = aged_out => {}
+                () = misdirected => {}
             }
             // The connection may never be idle.
             let _ = timeout(GOAWAY_WAIT, self.calls.wait_idle()).await;

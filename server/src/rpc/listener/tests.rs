@@ -27,6 +27,7 @@ struct Server {
     address: String,
     handle: ClientListener,
     closing: CancellationToken,
+    retired: watch::Sender<bool>,
     /// Number of calls received.
     calls: Arc<AtomicUsize>,
 }
@@ -48,12 +49,20 @@ async fn server(connections: usize, age: Option<Duration>, delay: Duration) -> S
     let listener = RealNet.listen("127.0.0.1:0").await.unwrap();
     let (address, closing) = (listener.local_address(), CancellationToken::new());
     let limiter = ConnectionLimiter::new(connections, Arc::new(RealFs));
-    let settings = Settings { limiter, age, seed: 7, tls: None, closing: closing.clone() };
+    let retired = watch::Sender::new(false);
+    let settings = Settings {
+        limiter,
+        age,
+        seed: 7,
+        tls: None,
+        closing: closing.clone(),
+        retired: retired.subscribe(),
+    };
     let exec = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 1));
     let (handle, accept) =
         ClientListener::new(listener, settings, exec, Routes::from(routes).into());
     tokio::spawn(accept);
-    Server { address, handle, closing, calls }
+    Server { address, handle, closing, retired, calls }
 }
 
 impl Server {
@@ -78,6 +87,27 @@ async fn connection_over_the_limit_is_closed_immediately() {
     while client.check(HealthCheckRequest::default()).await.is_err() {
         assert!(Instant::now() < deadline, "a slot becomes free");
     }
+}
+
+#[tokio::test]
+async fn retired_cluster_disconnects_clients_but_not_commands() {
+    let (of_client, of_command) =
+        (server(8, None, Duration::ZERO).await, server(8, None, Duration::ZERO).await);
+    let mut command = HealthClient::new(of_command.channel());
+    let mut request = tonic::Request::new(HealthCheckRequest::default());
+    request.metadata_mut().insert(ANY_ROLE, "1".parse().unwrap());
+    command.check(request).await.unwrap();
+    of_command.retired.send_replace(true);
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let mut client = HealthClient::new(of_client.channel());
+    client.check(HealthCheckRequest::default()).await.unwrap();
+    of_client.retired.send_replace(true);
+    let deadline = Instant::now() + LONG;
+    while !of_client.handle.is_empty() {
+        assert!(Instant::now() < deadline, "the client gets GOAWAY");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(!of_command.handle.is_empty());
 }
 
 #[tokio::test]
