@@ -17,6 +17,25 @@ const RESTART_MS: u64 = 5 * 60_000;
 const STORAGE_PROBLEMS: [Problem; 3] =
     [Problem::DiskSlow, Problem::DiskFull, Problem::ReplicaStalled];
 
+/// Peers whose failed dials one finding quotes.
+const DIAL_ERRORS_MAX: usize = 3;
+
+/// Quotes why the dials that `selects` accepts have failed, once for each node dialled. The result
+/// continues the evidence, and names a name server, a packet size or the address behind a name.
+fn dial_errors(view: &View<'_>, selects: impl Fn(u64, u64) -> bool) -> String {
+    let mut quotes = BTreeMap::new();
+    for (from, status) in view.reports() {
+        let failed = status.peers.iter().filter(|peer| !peer.dial_error.is_empty());
+        for peer in
+            failed.filter(|it| view.members.contains_key(&it.node) && selects(from, it.node))
+        {
+            let quote = || format!("; n{from} dials n{}: {}", peer.node, peer.dial_error);
+            quotes.entry(peer.node).or_insert_with(quote);
+        }
+    }
+    quotes.into_values().take(DIAL_ERRORS_MAX).collect()
+}
+
 /// Returns the only finding of an observer that belongs to no cluster or hears no majority. What
 /// such a node believes about the others is worthless.
 pub(super) fn blind_observer(view: &View<'_>) -> Option<Draft> {
@@ -40,6 +59,7 @@ pub(super) fn blind_observer(view: &View<'_>) -> Option<Draft> {
     } else {
         format!("reaches {heard} of {} nodes, and not {}", hosts.len(), node_list(&silent))
     };
+    let evidence = evidence + &dial_errors(view, |from, _| from == node);
     Some(match view.reported(node, Problem::OldCopy) {
         Some(copy) => remedy::for_node(view, Problem::OldCopy, node, &copy.detail),
         None if is_majority(heard) => remedy::for_node(view, Problem::Isolated, node, &evidence),
@@ -111,7 +131,8 @@ fn undialable(view: &View<'_>, findings: &mut Findings) {
     for ((node, address), others) in witnesses {
         if view.members.contains_key(&node) && !view.contact(node).is_connected {
             let others = node_list(&others);
-            let evidence = format!("advertises {address}, which {others} cannot dial");
+            let why = dial_errors(view, |_, to| to == node);
+            let evidence = format!("advertises {address}, which {others} cannot dial{why}");
             findings.add(remedy::for_node(view, Problem::AddressUnreachable, node, &evidence));
         }
     }
@@ -135,7 +156,9 @@ fn down(view: &View<'_>, node: u64, can_replace: bool) -> Draft {
     };
     let successor = successor(view, node);
     let replaced = successor.map(|new| format!("; the new node n{new} has its address"));
-    let draft = Draft::new(Problem::NodeDown, node, evidence + &replaced.unwrap_or_default())
+    let why = replaced
+        .unwrap_or_else(|| dial_errors(view, |_, to| to == node && !contact.announced_stop));
+    let draft = Draft::new(Problem::NodeDown, node, evidence + &why)
         .shards(view.shards_on(node))
         .quiet_if(silent_ms < if contact.announced_stop { RESTART_MS } else { DOWN_MS });
     let start = format!("start n{node} with its data directory, or repair its network");
@@ -166,7 +189,8 @@ pub(super) const REFUSES_CLIENTS: &str =
 pub(super) fn refusing_clients_advice(node: u64) -> String {
     format!(
         "wait if n{node} is starting; if its log says that it rejects client connections, raise \
-         ulimit -Hn or limits.connections and restart it"
+         ulimit -Hn or limits.connections and restart it; otherwise check the name server, \
+         firewall and MTU between this machine and n{node}"
     )
 }
 
@@ -240,6 +264,7 @@ fn isolated(view: &View<'_>, findings: &mut Findings) {
             (None, Some(others)) => format!("is cut off from {}", node_list(others)),
             (None, None) => continue,
         };
+        let evidence = evidence + &dial_errors(view, |from, _| from == node);
         let draft = remedy::for_node(view, Problem::Isolated, node, &evidence);
         findings.add(draft.suspect(suspects.iter().copied()));
     }
@@ -273,8 +298,11 @@ fn broken_links(view: &View<'_>, findings: &mut Findings) {
         let others: Vec<u64> =
             others.iter().copied().filter(|it| rank(*it) < rank(*node)).collect();
         if !others.is_empty() {
+            let why = dial_errors(view, |from, to| {
+                from == *node && others.contains(&to) || to == *node && others.contains(&from)
+            });
             let others = node_list(&others);
-            let evidence = format!("has no contact with {others}, although they run");
+            let evidence = format!("has no contact with {others}, although they run{why}");
             let advice = format!("repair the network between n{node} and {others}");
             let draft = Draft::new(Problem::NetworkSlow, *node, evidence).advice(advice);
             findings.add(draft.not_caused_by(&STORAGE_PROBLEMS));

@@ -35,6 +35,30 @@ fn a_node_that_can_dial_nobody_blames_no_address() {
 }
 
 #[test]
+fn findings_about_the_network_quote_the_failed_dials() {
+    let explain = |snapshot: &mut Snapshot, from: u64| {
+        let failed = status(snapshot, from).peers.iter_mut().filter(|peer| !peer.connected);
+        failed.for_each(|peer| peer.dial_error = "why".to_owned());
+    };
+    let mut snapshot = cluster(3);
+    fail_dial(&mut snapshot, 3, 1);
+    fail_dial(&mut snapshot, 3, 2);
+    explain(&mut snapshot, 3);
+    let expected = "is cut off from n1, n2; n3 dials n1: why; n3 dials n2: why";
+    assert_eq!(first(&snapshot).evidence, expected);
+
+    let mut snapshot = cluster(3);
+    kill(&mut snapshot, 3, 20_000);
+    explain(&mut snapshot, 1);
+    explain(&mut snapshot, 2);
+    assert!(
+        first(&snapshot).evidence.ends_with(" ago; n1 dials n3: why"),
+        "{:?}",
+        first(&snapshot)
+    );
+}
+
+#[test]
 fn a_replaced_node_names_its_successor() {
     let mut snapshot = cluster(4);
     kill(&mut snapshot, 3, 20_000);

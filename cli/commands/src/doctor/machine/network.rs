@@ -124,7 +124,9 @@ async fn check_seed(seed: &Address, config: &Config) -> Check {
         Ok(addresses) => addresses.collect(),
         Err(error) => {
             return Check::new("seed", Verdict::Warning, format!("cannot resolve {seed}: {error}"))
-                .advice("correct cluster.join, or the name's DNS record");
+                .advice(
+                    "correct cluster.join or the name's DNS record, or repair the name server",
+                );
         }
     };
     let own = config.listen.peer;
