@@ -90,7 +90,7 @@ pub(crate) struct CallHeaders {
 
 /// Opens connections.
 pub(crate) struct Dialer {
-    net: Arc<dyn Net>,
+    pub(crate) net: Arc<dyn Net>,
     name: String,
     connect_timeout: Duration,
     /// Limit up to which that timeout doubles.
@@ -493,6 +493,11 @@ impl Connection {
     /// Returns whether the node has sent no response since `since`.
     pub(crate) fn is_silent_since(&self, since: Instant) -> bool {
         self.health.lock().last_response.is_none_or(|at| at < since)
+    }
+
+    /// Returns whether the node has ever responded.
+    pub(crate) fn has_responded(&self) -> bool {
+        self.health.lock().last_response.is_some()
     }
 
     /// Completes when the node is next marked down.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{Pipeline, Tasks};
 use crate::cluster_header::Era;
-use crate::connection::Dialer;
+use crate::connection::{Connection, Dialer};
 use crate::node_limiter::NodeLimiter;
 use crate::stats::Counters;
 
@@ -74,6 +74,13 @@ impl Pool {
     /// Returns whether the node at `address` is believed to be reachable.
     pub(crate) fn is_usable(&self, address: &str) -> bool {
         self.by_address.lock().get(address).is_none_or(|pipeline| pipeline.connection().is_usable())
+    }
+
+    /// Returns the sorted addresses whose connection `selects` accepts.
+    pub(crate) fn addresses(&self, selects: impl Fn(&Connection) -> bool) -> Vec<String> {
+        let by_address = self.by_address.lock();
+        let selected = by_address.iter().filter(|(_, pipeline)| selects(pipeline.connection()));
+        selected.map(|(address, _)| address.clone()).collect()
     }
 
     /// Drops the pipelines whose address `keep` rejects. Calls in flight still finish.
