@@ -24,9 +24,6 @@ import (
 // headStart is how long a silent way holds up the next one, as in RFC 8305.
 const headStart = 250 * time.Millisecond
 
-// lookupHost resolves a name. Tests replace it.
-var lookupHost = net.DefaultResolver.LookupHost
-
 // way is one way to reach a node.
 type way func(context.Context) (net.Conn, error)
 
@@ -71,7 +68,7 @@ func dialDirect(ctx context.Context, address string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	hosts, err := lookupHost(ctx, cmp.Or(host, "localhost"))
+	hosts, err := resolve(ctx, cmp.Or(host, "localhost"))
 	if err != nil {
 		return nil, err
 	}

@@ -4,11 +4,13 @@ package coracle_test
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -121,4 +123,45 @@ func TestTheClientRemembersThatItsProxyRefuses(t *testing.T) {
 		must(kv.Put(ctx, "k", nil))
 		return asked.Load() == before
 	})
+}
+
+func TestKnownAddressesServeWhileTheNameServerIsLate(t *testing.T) {
+	t.Parallel()
+	name, answers := fmt.Sprint("late-", time.Now().UnixNano(), ".test"), make(chan any)
+	defer close(answers)
+	coracle.Hosts.Store(name, func() ([]string, error) {
+		answer := <-answers
+		if err, ok := answer.(error); ok {
+			return nil, err
+		}
+		return []string{fmt.Sprint(answer)}, nil
+	})
+	finds := func(wanted string) {
+		t.Helper()
+		eventually(t, wanted, func() bool {
+			brief, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+			defer cancel()
+			return strings.Contains(fmt.Sprint(coracle.Resolve(brief, name)), wanted)
+		})
+	}
+	// answer ends a lookup, which it begins if none is under way.
+	answer := func(with any) {
+		for {
+			go coracle.Resolve(ctx, name)
+			select {
+			case answers <- with:
+				return
+			case <-time.After(100 * time.Millisecond):
+			}
+		}
+	}
+	finds("the name server has not answered")
+	answers <- "127.0.0.1"
+	finds("127.0.0.1")
+	answer(&net.DNSError{IsTimeout: true})
+	finds("127.0.0.1")
+	answer("127.0.0.2")
+	finds("127.0.0.2")
+	answer(&net.DNSError{IsNotFound: true})
+	finds("[] ")
 }

@@ -8,18 +8,24 @@ import (
 	"time"
 )
 
-// Hosts has the addresses of made-up names, as a []string.
+// Hosts has the addresses of made-up names, as a []string or as a func() ([]string, error).
 var Hosts sync.Map
 
 func init() {
 	system := lookupHost
 	lookupHost = func(ctx context.Context, name string) ([]string, error) {
 		if hosts, ok := Hosts.Load(name); ok {
+			if answer, ok := hosts.(func() ([]string, error)); ok {
+				return answer()
+			}
 			return hosts.([]string), nil
 		}
 		return system(ctx, name)
 	}
 }
+
+// Resolve returns the addresses that a dial would try.
+var Resolve = resolve
 
 // Spent returns how many tokens the retry budget lacked after its last charged retry.
 func (c *Client) Spent() float64 {

@@ -19,6 +19,9 @@ use crate::net::{Connecting, Net, Stream};
 use crate::renewal::Renewal;
 use crate::tls::{HandshakeError, Tls};
 
+/// The error of a connection that has waited for the lookup of its name.
+pub(crate) const NAME_SERVER_IS_LATE: &str = "the name server has not answered yet";
+
 /// Adapter from `Net` to tonic's connector. Ignores tonic's `Uri`, which repeats the address.
 #[derive(Clone)]
 pub(crate) struct Connector {
@@ -91,6 +94,12 @@ impl Service<Uri> for Connector {
                 }
             }),
         };
+        let (net, address) = (self.net.clone(), self.address.clone());
+        let opening: Self::Future =
+            Box::pin(opening.map_err(move |error| match net.awaits_lookup(&address) {
+                true => io::Error::new(io::ErrorKind::TimedOut, NAME_SERVER_IS_LATE).into(),
+                false => error,
+            }));
         let Some(liveness) = self.liveness.clone() else { return opening };
         liveness.untrack();
         Box::pin(opening.map_ok(move |stream| TokioIo::new(liveness.track(stream.into_inner()))))

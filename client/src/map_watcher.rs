@@ -23,6 +23,7 @@ use tonic::Status;
 
 use crate::cluster_header::{Era, any_cluster, is_switchover};
 use crate::connection::{refusal_of, rejection_of};
+use crate::connector::NAME_SERVER_IS_LATE;
 use crate::distance::Distance;
 use crate::idleness::Idleness;
 use crate::pipeline::{Pipeline, Pool};
@@ -44,6 +45,10 @@ const EMPTY_NODE_WAIT: Duration = Duration::from_millis(250);
 /// Nodes whose maps must lack a keyspace before the client reports it missing. One is not enough:
 /// a node that is cut off from its peers keeps serving its old map.
 const KEYSPACE_SOURCES: usize = 2;
+
+/// Nodes that must be down without ever having responded before the client suspects a firewall. Each
+/// further node that it tried could then cost a connect timeout.
+const FIREWALL_NODES: usize = 2;
 
 /// What a client knew of its cluster, so that a later client can take its place. See
 /// [`Builder::rejoin`](crate::Builder::rejoin).
@@ -68,8 +73,6 @@ pub(crate) struct MapWatcher {
     /// Write-locked while routes, connections and session switch to another cluster.
     era: RwLock<Era>,
     seeds: Vec<String>,
-    /// The last seed that delivered a map in which it is missing: a tunnel or a load balancer.
-    gateway: Mutex<Option<String>>,
     /// The cluster of an earlier client. It matters only until the first map.
     earlier: Option<KnownCluster>,
     attempt_timeout: Duration,
@@ -112,7 +115,6 @@ impl MapWatcher {
             session,
             era: RwLock::default(),
             seeds,
-            gateway: Mutex::default(),
             earlier: None,
             attempt_timeout,
             distance: Distance::default(),
@@ -158,7 +160,8 @@ impl MapWatcher {
     }
 
     /// Returns all addresses to try, starting at a random one. Those of other regions come later,
-    /// then nodes that are down, and last seeds that are missing from the map or have left.
+    /// then nodes that are down, and last the seeds that are missing from the map, unless they have
+    /// responded. Behind a firewall, addresses that have responded come first.
     pub(crate) fn candidates(&self) -> Vec<String> {
         let table = self.routes.table();
         let in_map = table.addresses();
@@ -176,7 +179,14 @@ impl MapWatcher {
         }
         let region = self.distance.region.as_deref();
         let is_abroad = |address: &str| region.is_some() && table.region_at(address) != region;
-        candidates.sort_by_key(|address| (!self.is_healthy(&table, address), is_abroad(address)));
+        let proven = self.proven();
+        let unreached = self.pool.addresses(|it| !it.is_usable() && !it.has_responded());
+        let has_firewall = unreached.len() >= FIREWALL_NODES;
+        candidates.sort_by_cached_key(|address| {
+            let is_proven = proven.binary_search(address).is_ok();
+            let is_healthy = is_proven || self.is_healthy(&table, address);
+            (!is_healthy, has_firewall && !is_proven, is_abroad(address))
+        });
         candidates
     }
 
@@ -190,25 +200,25 @@ impl MapWatcher {
         (!table.is_ready() || table.has_address(address)) && self.pool.is_usable(address)
     }
 
-    /// Returns the pipeline to the node at `address`. While that node is unreachable, returns the
-    /// gateway's instead, if there is one: any node forwards a request.
+    /// Returns the sorted addresses that have responded and are not down. A seed among them may be a
+    /// tunnel or a load balancer.
+    pub(crate) fn proven(&self) -> Vec<String> {
+        self.pool.addresses(|it| it.is_usable() && it.has_responded())
+    }
+
+    /// Returns the pipeline to the node at `address`. While that node is unreachable, returns
+    /// another, if possible one that has responded: any node forwards a request.
     pub(crate) fn pipeline_towards(&self, address: &str) -> Option<Arc<Pipeline>> {
         let direct = self.pool.get(address)?;
         if direct.connection().is_usable() {
             return Some(direct);
         }
-        let gateway = self.gateway.lock().clone();
-        let gateway = gateway.and_then(|seed| self.pool.get(&seed));
-        Some(gateway.filter(|it| it.connection().is_usable()).unwrap_or(direct))
-    }
-
-    /// Records `address`, which has delivered the map, as the gateway if it is a seed that the map
-    /// lacks.
-    fn observe_source(&self, address: &str) {
-        let is_seed = self.seeds.iter().any(|seed| seed == address);
-        if is_seed && !self.routes.table().has_address(address) {
-            *self.gateway.lock() = Some(address.to_owned());
-        }
+        let proven = self.proven();
+        let other = match proven.get((self.random() * proven.len() as f64) as usize) {
+            Some(other) => Some(other.clone()),
+            None => self.candidates().into_iter().find(|other| self.pool.is_usable(other)),
+        };
+        other.and_then(|other| self.pool.get(&other)).or(Some(direct))
     }
 
     pub(crate) fn seeds(&self) -> &[String] {
@@ -220,9 +230,15 @@ impl MapWatcher {
         self.last_failure.lock().clone()
     }
 
-    /// Returns the last watch error that came with a retry delay.
+    /// Returns why it is worth waiting longer for a map: the last watch error that came with a retry
+    /// delay, or the lookup of a seed's name.
     pub(crate) fn deferral(&self) -> Option<Fault> {
-        self.deferral.lock().clone()
+        let deferral = self.deferral.lock().clone();
+        deferral.or_else(|| {
+            let seed = self.seeds.iter().find(|seed| self.pool.dialer().net.awaits_lookup(seed))?;
+            let fault = Fault::new(Reason::Unreachable, format!("{seed}: {NAME_SERVER_IS_LATE}"));
+            Some(fault.with_retry_after(BACKOFF_MAX))
+        })
     }
 
     /// Runs `observe`, which records a response in routes or session, unless the client has left
@@ -409,9 +425,6 @@ impl MapWatcher {
                     if let Err(status) = self.install(map) {
                         return status;
                     }
-                    if is_initialized {
-                        self.observe_source(pipeline.connection().address());
-                    }
                     *got_map = true;
                     self.rejection.send_if_modified(|rejection| rejection.take().is_some());
                 }
@@ -444,7 +457,8 @@ impl MapWatcher {
         if self.routes.table().maps_received() > maps_seen {
             return;
         }
-        let preferred = preferred.map(str::to_owned);
+        // Another node may have answered in its place.
+        let preferred = preferred.filter(|it| self.pool.is_usable(it)).map(str::to_owned);
         let others =
             self.candidates().into_iter().filter(|address| Some(address) != preferred.as_ref());
         for address in preferred.clone().into_iter().chain(others) {

@@ -7,10 +7,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryFutureExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
+
+mod names;
+
+use names::Names;
 
 /// How long a silent address of a name holds up the next one. Five addresses get their chance
 /// within the shortest default connect timeout.
@@ -29,9 +33,16 @@ pub trait Net: Send + Sync + 'static {
     /// Connects to `address`, a `host:port`. Resolves the name on every call, because a node may
     /// come back at another IP address. The caller applies the connect timeout.
     fn connect(&self, address: &str) -> Connecting;
+
+    /// Returns whether connections to `address` wait for a name server, which errors then say.
+    fn awaits_lookup(&self, _address: &str) -> bool {
+        false
+    }
 }
 
 /// The real network: TCP without Nagle's delay, to the address of a name that answers first.
+///
+/// While the name server is late or fails, it dials the addresses that this process last got.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealNet;
 
@@ -39,7 +50,8 @@ impl Net for RealNet {
     fn connect(&self, address: &str) -> Connecting {
         let address = address.to_owned();
         Box::pin(async move {
-            let addresses: Vec<_> = lookup_host(address).await?.collect();
+            let lookup = lookup_host(address.clone()).map_ok(Iterator::collect);
+            let addresses = Names::of_process().resolve(&address, lookup).await?;
             let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).collect();
             let stream = first_to_open(attempts).await?;
             // A batch is already one write: waiting for more would only add latency.
@@ -49,6 +61,10 @@ impl Net for RealNet {
             let _ = socket2::SockRef::from(&stream).set_tcp_thin_linear_timeouts(true);
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
+    }
+
+    fn awaits_lookup(&self, address: &str) -> bool {
+        Names::of_process().is_awaited(address)
     }
 }
 
@@ -108,6 +124,10 @@ impl Net for MappedNet {
             Some(mapped) => self.net.connect(&mapped),
             None => self.net.connect(address),
         }
+    }
+
+    fn awaits_lookup(&self, address: &str) -> bool {
+        self.net.awaits_lookup(self.map.dial_instead(address).as_deref().unwrap_or(address))
     }
 }
 

@@ -285,9 +285,10 @@ pub(crate) fn choose_node(
     let leader = leader.filter(|address| watcher.pool.is_usable(address));
     let mut candidates: Vec<String> = leader.into_iter().collect();
     candidates.extend(watcher.candidates());
+    let proven = watcher.proven();
     candidates.sort_by_key(|address| {
         let rank = failed_nodes.iter().position(|failed| failed == address);
-        (!watcher.is_healthy(&table, address), rank)
+        (!(watcher.is_healthy(&table, address) || proven.contains(address)), rank)
     });
     candidates.iter().find_map(|address| watcher.pool.get(address)).ok_or_else(|| {
         let fault = Fault::new(Reason::Unreachable, "no node is known");

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use coracle_client::net::{Connecting, Net};
 use coracle_client::testing::FakeCluster;
@@ -95,6 +96,53 @@ async fn calls_go_through_a_seed_while_the_advertised_addresses_are_unreachable(
         let entry = kv.with_consistency(consistency).get("n").await.expect("a get");
         assert_eq!(&entry.expect("present").value[..], b"3");
     }
+}
+
+/// A network that drops the packets for all addresses but one, which leads to node 1.
+struct Firewall(FakeCluster, &'static str);
+
+impl Net for Firewall {
+    fn connect(&self, address: &str) -> Connecting {
+        if address == self.1 { self.0.connect("n1:7400") } else { Box::pin(std::future::pending()) }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_reachable_node_serves_every_key() {
+    for seed in ["n1:7400", "balancer:1"] {
+        let cluster = FakeCluster::shape().nodes(60).voters(3).shards(20).start();
+        let builder = cluster.client_builder().net(Arc::new(Firewall(cluster.clone(), seed)));
+        let kv = builder.seeds([seed]).connect().await.expect("a client");
+        for key in 0..10 {
+            kv.put(format!("k{key}"), "v").await.expect(seed);
+            let began = tokio::time::Instant::now();
+            let entries: Vec<_> = kv.scan(..).stream().try_collect().await.expect(seed);
+            assert_eq!(entries.len(), key + 1);
+            assert!(began.elapsed() < Duration::from_secs(2), "{seed}: {:?}", began.elapsed());
+        }
+    }
+}
+
+/// A network whose name server never answers.
+struct Unnamed;
+
+impl Net for Unnamed {
+    fn connect(&self, _: &str) -> Connecting {
+        Box::pin(std::future::pending())
+    }
+
+    fn awaits_lookup(&self, _: &str) -> bool {
+        true
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_waits_for_the_name_server_says_so() {
+    let builder = Client::builder().seeds(["n1:7400"]).net(Arc::new(Unnamed));
+    let error = builder.connect().await.err().expect("no connection");
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    assert!(error.to_string().contains("n1:7400: the name server has not"), "{error}");
+    assert!(error.retry_after().is_some(), "commands then wait for their whole timeout");
 }
 
 #[tokio::test(start_paused = true)]
