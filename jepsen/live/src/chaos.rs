@@ -13,6 +13,7 @@ mod shell;
 mod tools;
 mod guard;
 mod net;
+mod names;
 mod disk;
 mod clock;
 mod testbed;

@@ -67,6 +67,11 @@ impl TestNet {
         self.filter(at, others, Direction::Both, &some)
     }
 
+    /// Drops the packets of over `bytes` from `others` to a node, as a wrong MTU does.
+    pub(super) fn lose_large(&self, at: usize, others: &[usize], bytes: u32) -> Result<(), String> {
+        self.filter(at, others, Direction::In, &format!("-m length ! --length 0:{bytes}"))
+    }
+
     fn filter(
         &self,
         at: usize,

@@ -243,6 +243,22 @@ impl Drill {
         Ok(())
     }
 
+    /// Checks that the evidence of the first finding comes to contain `words`.
+    pub(super) async fn check_evidence(&mut self, words: &str) -> Result<(), String> {
+        let ((problem, subject), deadline) = (self.expected.cause, Instant::now() + DIAGNOSIS_MAX);
+        while !self.finding.evidence.contains(words) {
+            if Instant::now() >= deadline {
+                return Err(format!("the evidence does not say {words:?}: {:?}", self.finding));
+            }
+            sleep(POLL).await;
+            if let Some(first) = Verdict::ask(&self.testbed.operator).await?.first(problem, subject)
+            {
+                self.finding = first.clone();
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the advice contains `words`. The case then does what they ask of a person.
     pub(super) fn follow_advice(&mut self, words: &str) {
         let advice = &self.finding.advice;

@@ -12,6 +12,7 @@ use super::slow_disk::{self, Backing};
 use super::verdict::Verdict;
 use crate::chaos::clock::FakeClock;
 use crate::chaos::disk::Disk;
+use crate::chaos::names::{self, NameServers};
 use crate::chaos::net::{self, TestNet};
 use crate::cluster::operator::Operator;
 use crate::cluster::process::{NodeEnv, Setup};
@@ -42,6 +43,8 @@ pub(super) enum Equipment {
     Plain,
     /// A network namespace each.
     Network,
+    /// A network namespace each, and a name that two name servers know.
+    Names,
     /// A small disk each.
     Disks,
     /// A disk for n3 that can be made slow.
@@ -85,6 +88,7 @@ pub(super) struct Machines {
     pub(super) dir: PathBuf,
     equipment: Equipment,
     net: Option<TestNet>,
+    name_servers: Option<NameServers>,
     pub(super) clocks: Vec<FakeClock>,
     pub(super) disks: Vec<Disk>,
     // Declared after `disks`, because it holds the image of one.
@@ -94,10 +98,20 @@ pub(super) struct Machines {
 /// Starts and bootstraps a cluster. Writes only under `dir`.
 pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<Testbed, String> {
     let Layout { nodes, equipment, .. } = layout;
-    let net = (equipment == Equipment::Network).then(|| TestNet::build(nodes)).transpose()?;
+    let has_net = matches!(equipment, Equipment::Network | Equipment::Names);
+    let net = has_net.then(|| TestNet::build(nodes)).transpose()?;
+    let named = net.filter(|_| equipment == Equipment::Names);
+    let name_servers = named.map(|net| NameServers::start(net, dir)).transpose()?;
     let (clocks, disks) = (Vec::new(), Vec::new());
-    let mut machines =
-        Machines { dir: dir.to_owned(), equipment, net, clocks, disks, backing: None };
+    let mut machines = Machines {
+        dir: dir.to_owned(),
+        equipment,
+        net,
+        name_servers,
+        clocks,
+        disks,
+        backing: None,
+    };
     let envs = (0..nodes).map(|at| machines.prepare(at)).collect::<Result<_, _>>()?;
     machines.set_clocks(layout.clocks_s)?;
     let mut settings: Vec<String> =
@@ -117,6 +131,11 @@ pub(super) async fn start(program: &Path, dir: &Path, layout: Layout) -> Result<
             machines.install(at, &operator.file("node.pem"))?;
             flags.push(vec![machines.credentials_flag(at)]);
         }
+    }
+    if named.is_some() {
+        flags.extend(
+            (0..nodes).map(|at| vec![format!("--peer-advertise={}:7500", names::name(at))]),
+        );
     }
     if layout.is_old {
         flags.resize(nodes, Vec::new());
@@ -172,7 +191,7 @@ impl Machines {
             wrapper: Vec::new(),
         };
         match self.equipment {
-            Equipment::Network => {
+            Equipment::Network | Equipment::Names => {
                 (node_env.address, node_env.wrapper) = (net::address(at), self.net()?.wrapper(at));
             }
             Equipment::Disks => node_env.dir = self.add_disk(&self.dir.clone(), &name)?,
@@ -203,6 +222,12 @@ impl Machines {
     /// Returns the network between the nodes' namespaces.
     pub(super) fn net(&self) -> Result<TestNet, String> {
         self.net.ok_or_else(|| "the case's layout has no network".to_owned())
+    }
+
+    /// Silences the first `servers` of the two name servers, and lets the others answer.
+    pub(super) fn silence_name_servers(&self, servers: usize) -> Result<(), String> {
+        self.name_servers.as_ref().ok_or("the case's layout has no names")?.silence(servers);
+        Ok(())
     }
 
     /// Sets the offset of all clocks, which lets hours or days pass at once.

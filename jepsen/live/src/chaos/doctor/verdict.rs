@@ -17,6 +17,7 @@ pub(super) struct Finding {
     /// The node, such as `n3`; empty for the cluster.
     pub(super) subject: String,
     pub(super) shards: Vec<u64>,
+    pub(super) evidence: String,
     /// The printed command; empty if there is none.
     pub(super) command: String,
     /// What only a person can do; empty if there is nothing.

@@ -1,4 +1,5 @@
-//! Tests a partition, a cut link, and a link that is too slow for the writes.
+//! Tests a partition, a cut link, a link that is too slow for the writes or drops large packets,
+//! and name servers that are down.
 
 use coracle_server_diagnosis::Problem;
 
@@ -45,6 +46,26 @@ pub(super) const CASES: &[Case] = &[
         needs: Needs::Nothing,
         steps: |drill| Box::pin(thin_link(drill)),
     },
+    Case {
+        name: "large-packets",
+        about: "packets of over 1,400 bytes vanish on their way to the leader",
+        layout: LAYOUT,
+        expected: Expected {
+            consequences: &[Problem::UnderReplicated],
+            alert: (Problem::Isolated, "n3"),
+            ..Expected::of(Problem::NodeDown, "n3")
+        },
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(large_packets(drill)),
+    },
+    Case {
+        name: "name-servers",
+        about: "a node restarts while one of two name servers is down, and then while both are",
+        layout: Layout::of(3, Equipment::Names),
+        expected: Expected { moves_leaders: false, ..Expected::of(Problem::Isolated, "n3") },
+        needs: Needs::Nothing,
+        steps: |drill| Box::pin(name_servers(drill)),
+    },
 ];
 
 async fn partitioned(drill: &mut Drill) -> Result<(), String> {
@@ -79,4 +100,31 @@ async fn thin_link(drill: &mut Drill) -> Result<(), String> {
     drill.follow_advice("check its load, disk and network");
     net.slow_inbound(N3, None)?;
     drill.check_mended().await
+}
+
+async fn large_packets(drill: &mut Drill) -> Result<(), String> {
+    let net = drill.testbed.extras.net()?;
+    drill.testbed.cluster.lead_all(N3).await?;
+    drill.begin().await?;
+    net.lose_large(N3, &drill.testbed.others(N3), 1_400)?;
+    drill.observe().await?;
+    drill.check_evidence("check the MTU").await?;
+    let put = drill.testbed.cluster.client().put("large", vec![0_u8; 4_000]).await;
+    put.map_err(|error| format!("the other nodes take no large write: {error}"))?;
+    drill.follow_advice("repair its network");
+    net.heal(N3)
+}
+
+async fn name_servers(drill: &mut Drill) -> Result<(), String> {
+    drill.testbed.extras.silence_name_servers(1)?;
+    drill.testbed.restart(N3).await?;
+    drill.begin().await?;
+    drill.testbed.extras.silence_name_servers(2)?;
+    drill.testbed.cluster.terminate(N3).await?;
+    drill.testbed.cluster.restart(N3)?;
+    drill.restart_clock();
+    drill.observe().await?;
+    drill.check_evidence("the name server does not answer").await?;
+    drill.follow_advice("repair the network");
+    drill.testbed.extras.silence_name_servers(0)
 }
