@@ -98,19 +98,23 @@ async fn calls_go_through_a_seed_while_the_advertised_addresses_are_unreachable(
     }
 }
 
-/// A network that drops the packets for all addresses but one, which leads to node 1.
+/// A network that drops the packets for all addresses but one, which leads to node 60.
 struct Firewall(FakeCluster, &'static str);
 
 impl Net for Firewall {
     fn connect(&self, address: &str) -> Connecting {
-        if address == self.1 { self.0.connect("n1:7400") } else { Box::pin(std::future::pending()) }
+        if address == self.1 {
+            self.0.connect("n60:7400")
+        } else {
+            Box::pin(std::future::pending())
+        }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_reachable_node_serves_every_key() {
-    for seed in ["n1:7400", "balancer:1"] {
-        let cluster = FakeCluster::shape().nodes(60).voters(3).shards(20).start();
+    for seed in ["n60:7400", "balancer:1"] {
+        let cluster = FakeCluster::shape().nodes(60).spares(57).start();
         let builder = cluster.client_builder().net(Arc::new(Firewall(cluster.clone(), seed)));
         let kv = builder.seeds([seed]).connect().await.expect("a client");
         for key in 0..10 {

@@ -84,6 +84,9 @@ pub(super) async fn record(hub: &Hub, peer: &Peer, failed: &DialError) {
         if is_blocked { outage.blocked_handshakes.saturating_add(1) } else { 0 };
     if outage.blocked_handshakes >= BLOCKED_HANDSHAKES {
         outage.error += ", although small packets pass: large ones may vanish, so check the MTU";
+    }
+    // Only once, or it would interrupt the handshakes from which the peer learns the same.
+    if outage.blocked_handshakes == BLOCKED_HANDSHAKES {
         drop(guard);
         hub.gates.close(peer.node, u64::MAX);
         peer.redial();

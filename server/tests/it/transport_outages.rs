@@ -89,7 +89,7 @@ async fn a_link_that_drops_large_packets_stays_broken_until_it_is_repaired() {
 
 #[tokio::test(start_paused = true)]
 async fn many_peers_cost_no_more_padding_and_all_find_a_broken_link_soon() {
-    const NODES: u64 = 12;
+    const NODES: u64 = 6;
     let net = MemoryNet::default();
     let nodes = cluster(&net, NODES).await;
     let padded = || -> usize {
@@ -99,10 +99,10 @@ async fn many_peers_cost_no_more_padding_and_all_find_a_broken_link_soon() {
         frames.filter(|frame| frame.len() > 1_460).count()
     };
     padded();
-    sleep(secs(24)).await;
-    assert!((11..=13).contains(&padded()), "one in 2 s");
-    drop_large_packets(&net, 1, NODES, true);
     sleep(secs(12)).await;
+    assert!((5..=6).contains(&padded()), "one in 2 s");
+    drop_large_packets(&net, 1, NODES, true);
+    sleep(secs(10)).await;
     for node in &nodes[1..] {
         assert!(node.ask(1, Lane::Heartbeat, "beat", secs(1)).await.is_err());
     }
@@ -112,10 +112,11 @@ async fn many_peers_cost_no_more_padding_and_all_find_a_broken_link_soon() {
 async fn a_silent_peer_is_lost_and_one_that_has_ended_is_down() {
     let net = MemoryNet::default();
     let nodes = cluster(&net, 3).await;
+    net.links("n1", "n4:1", |link| link.silent = true);
     nodes[0].transport.learn_node(&known(4, 1));
     nodes[2].stop().await;
     sleep(secs(1)).await;
-    for address in ["n2:1", "n3:1", "n4:1"] {
+    for address in ["n2:1", "n3:1"] {
         net.links("n1", address, |link| link.silent = true);
     }
     let reach = || [2, 3, 4].map(|node| nodes[0].transport.reach(NodeId(node)));

@@ -185,7 +185,8 @@ async fn a_small_response_takes_one_write_and_a_large_one_two() {
     let stream = Box::new(tokio::io::join(reader, Recorded(writer, writes.clone())));
     let slot = ConnectionLimiter::new(1, Arc::new(RealFs)).try_acquire().unwrap();
     let (address, stranger, age, closing) = Default::default();
-    let admitted = Admitted { address, slot, stranger, age, jitter: 1.0, closing };
+    let (_, retired) = watch::channel(false);
+    let admitted = Admitted { address, slot, stranger, age, jitter: 1.0, closing, retired };
     let routes = Arc::new(ArcSwap::from_pointee(handler));
     tokio::spawn(serve(stream, Channel::plain(), admitted, routes));
     let opened = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client));
