@@ -25,8 +25,11 @@ pub trait Bucket: Send + Sync + 'static {
     fn url(&self) -> &BucketUrl;
 
     /// Writes a whole object, which is durable when the call returns. Readers never see a part of
-    /// it. Callers write a name again only with the same bytes, except for a manifest or delta:
-    /// a repetition, as after a change of controller, may write other bytes that are equally valid.
+    /// it.
+    ///
+    /// A bucket may refuse to replace an object, so no caller relies on that. Repeating a put whose
+    /// answer was lost succeeds if the object can be read back. Otherwise it may be
+    /// [`Error::Denied`] for ever, and the caller takes another name.
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>>;
 
     /// Reads a whole object. One that is larger than `bytes_max` is [`Error::Damaged`].
@@ -78,6 +81,25 @@ pub(crate) async fn within<T>(
         let why = format!("no answer within {} s", timeout.as_secs());
         Err(Error::Unavailable { object: object.to_owned(), why })
     })
+}
+
+/// Turns a refused put into a success if the bucket already has exactly these bytes. The refusal
+/// itself does not tell: clouds answer in the same way to a caller who may write nothing.
+pub(crate) async fn accept_repetition(
+    bucket: &dyn Bucket,
+    name: &str,
+    bytes: &Bytes,
+    put: Result<(), Error>,
+) -> Result<(), Error> {
+    match put {
+        Err(Error::Denied { .. }) if holds(bucket, name, bytes).await => Ok(()),
+        put => put,
+    }
+}
+
+/// Returns whether an object can be read, and has these bytes.
+pub(crate) async fn holds(bucket: &dyn Bucket, name: &str, bytes: &Bytes) -> bool {
+    bucket.get(name, bytes.len() as u64).await.is_ok_and(|stored| stored == *bytes)
 }
 
 /// Refuses an object that is larger than its reader expects.

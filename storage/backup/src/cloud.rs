@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use self::errors::classify;
 use self::settings::Variables;
 use crate::bucket::{
-    Bucket, CALL_TIMEOUT, LIST_TIMEOUT, Listing, check_size, folder_name, transfer_timeout, within,
+    Bucket, CALL_TIMEOUT, LIST_TIMEOUT, Listing, accept_repetition, check_size, folder_name,
+    transfer_timeout, within,
 };
 use crate::error::Error;
 use crate::url::BucketUrl;
@@ -105,6 +106,27 @@ impl Cloud {
         result.map_err(|error| classify(object, &error, &self.variables))
     }
 
+    /// Puts an object, with a checksum if the server needs one.
+    async fn send(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
+        if let Some(store) = self.checksummed.get() {
+            return self.put_with(Arc::clone(store), name, bytes).await;
+        }
+        let refusal = match self.put_with(Arc::clone(&self.store), name, bytes.clone()).await {
+            Err(error) if errors::is_bad_request(&error) => error,
+            result => return result,
+        };
+        // Object Lock needs a checksum, and each server words that differently.
+        let Some(store) = self.build_checksummed() else { return Err(refusal) };
+        match self.put_with(Arc::clone(&store), name, bytes).await {
+            Ok(()) => {
+                self.checksummed.get_or_init(|| store);
+                Ok(())
+            }
+            Err(Error::Denied { .. }) => Err(refusal),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn put_with(
         &self,
         store: Arc<dyn ObjectStore>,
@@ -136,23 +158,9 @@ impl Bucket for Cloud {
 
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            if let Some(store) = self.checksummed.get() {
-                return self.put_with(Arc::clone(store), name, bytes).await;
-            }
-            let refusal = match self.put_with(Arc::clone(&self.store), name, bytes.clone()).await {
-                Err(error) if errors::is_bad_request(&error) => error,
-                result => return result,
-            };
-            // Object Lock needs a checksum, and each server words that differently.
-            let Some(store) = self.build_checksummed() else { return Err(refusal) };
-            match self.put_with(Arc::clone(&store), name, bytes).await {
-                Ok(()) => {
-                    self.checksummed.get_or_init(|| store);
-                    Ok(())
-                }
-                Err(Error::Denied { .. }) => Err(refusal),
-                Err(error) => Err(error),
-            }
+            // `object_store` repeats a put by itself, so even a first call may meet its own object.
+            let put = self.send(name, bytes.clone()).await;
+            accept_repetition(self, name, &bytes, put).await
         })
     }
 

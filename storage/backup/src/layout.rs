@@ -2,7 +2,7 @@
 //!
 //! A *series* is the folder of one backup of one cluster, from its creation or a recovery on. A
 //! `tag` is random for each uploading process, so that two processes never write different bytes
-//! under one name.
+//! under one name. A process takes a new one for an object that the bucket has refused.
 
 use coracle_proto::utc::{day_start_ms, timestamp};
 

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::bucket::{Bucket, Buckets, Listing, check_size, folder_name, transfer_timeout, within};
+use crate::bucket::{
+    Bucket, Buckets, Listing, accept_repetition, check_size, folder_name, transfer_timeout, within,
+};
 use crate::error::Error;
 use crate::url::BucketUrl;
 
@@ -30,6 +32,8 @@ struct State {
     calls_left: Option<u64>,
     put_answers_to_lose: u64,
     denied: BTreeSet<Right>,
+    /// Folders that are listed although their objects are gone, by URL with a trailing slash.
+    kept_folders: Option<BTreeSet<String>>,
     calls: u64,
 }
 
@@ -62,6 +66,11 @@ impl MemoryBuckets {
         self.state.lock().put_answers_to_lose = count;
     }
 
+    /// Keeps the folders of later puts when they become empty, as a hierarchical namespace does.
+    pub fn keep_folders(&self) {
+        self.state.lock().kept_folders.get_or_insert_default();
+    }
+
     /// Denies or allows gets and listings.
     pub fn deny_reads(&self, denied: bool) {
         self.deny(Right::Read, denied);
@@ -72,7 +81,7 @@ impl MemoryBuckets {
         self.deny(Right::Write, denied);
     }
 
-    /// Denies or allows puts of objects that exist.
+    /// Denies or allows puts of objects that exist, as a write-once bucket does.
     pub fn deny_replacing(&self, denied: bool) {
         self.deny(Right::Replace, denied);
     }
@@ -175,18 +184,21 @@ impl Bucket for MemoryBucket {
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             self.url.check_name(name)?;
-            self.call(Right::Write, name, bytes.len() as u64, |state, object| {
+            let put = self.call(Right::Write, name, bytes.len() as u64, |state, object| {
                 if state.denied.contains(&Right::Replace) && state.objects.contains_key(&object) {
                     return Err(Error::Denied { object, why: "it exists".into() });
                 }
-                state.objects.insert(object.clone(), bytes);
+                state.objects.insert(object.clone(), bytes.clone());
+                if let (Some(kept), Some(slash)) = (&mut state.kept_folders, object.rfind('/')) {
+                    kept.insert(object[..=slash].to_owned());
+                }
                 if state.put_answers_to_lose == 0 {
                     return Ok(());
                 }
                 state.put_answers_to_lose -= 1;
                 Err(Error::Unavailable { object, why: "injected loss of the answer".into() })
-            })
-            .await
+            });
+            accept_repetition(self, name, &bytes, put.await).await
         })
     }
 
@@ -207,7 +219,7 @@ impl Bucket for MemoryBucket {
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Listing, Error>> {
         Box::pin(async move {
             let folder = folder_name(&self.url, folder)?;
-            self.call(Right::Read, folder, 0, |state, url| Ok(children(&state.objects, &url))).await
+            self.call(Right::Read, folder, 0, |state, url| Ok(children(state, &url))).await
         })
     }
 
@@ -223,16 +235,20 @@ impl Bucket for MemoryBucket {
     }
 }
 
-fn children(all: &BTreeMap<String, Bytes>, folder: &str) -> Listing {
+fn children(state: &State, folder: &str) -> Listing {
     let prefix = format!("{}/", folder.trim_end_matches('/'));
     let (mut folders, mut objects) = (BTreeSet::new(), Vec::new());
-    for (url, bytes) in all.range(prefix.clone()..) {
+    for (url, bytes) in state.objects.range(prefix.clone()..) {
         let Some(name) = url.strip_prefix(&prefix) else { break };
         if let Some((folder, _)) = name.split_once('/') {
             folders.insert(folder.to_owned());
         } else {
             objects.push((name.to_owned(), bytes.len() as u64));
         }
+    }
+    for url in state.kept_folders.iter().flat_map(|kept| kept.range(prefix.clone()..)) {
+        let Some(name) = url.strip_prefix(&prefix) else { break };
+        folders.extend(name.split_once('/').map(|(folder, _)| folder.to_owned()));
     }
     Listing { folders: folders.into_iter().collect(), objects }
 }

@@ -186,6 +186,26 @@ pub(crate) fn seal(kind: Kind, name: &str, keys: &Keys, salt: [u8; 32], content:
     writer.finish(last)
 }
 
+/// Returns a data file or file list with the same blocks under another name, which is part of its
+/// header and of its key. `salt` must be random.
+pub fn rename(
+    stored: Bytes,
+    name: &str,
+    new_name: &str,
+    keys: &Keys,
+    salt: [u8; 32],
+) -> Result<Bytes, Error> {
+    let is_list = Header::parse(&stored, FORMAT_VERSION, name)?.kind == Kind::FileList as u8;
+    let kind = if is_list { Kind::FileList } else { Kind::Data };
+    let mut reader = Reader::open(stored, kind, name, keys, name)?;
+    let mut writer = Writer::new(kind, new_name, keys, salt);
+    let mut last = reader.next_block()?.unwrap_or_default();
+    while let Some(next) = reader.next_block()? {
+        writer.push(&std::mem::replace(&mut last, next));
+    }
+    Ok(writer.finish(&last))
+}
+
 /// The fields of a header whose checksum and format version are valid.
 struct Header<'a> {
     /// The whole header.

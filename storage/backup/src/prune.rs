@@ -153,8 +153,17 @@ pub async fn prune(
         {
             continue;
         }
-        remove_objects(&*bucket, &base).await?;
-        removed.push(base);
+        match remove_objects(&*bucket, &base).await {
+            Ok(()) => removed.push(base),
+            // An immutable bucket may lock objects for the whole period. Only a failed attempt
+            // expires before its end, and must not keep the older deltas from going.
+            Err(error @ Error::Denied { .. })
+                if !base.complete && now_ms.saturating_sub(base.time_ms()) < retention.keep_ms =>
+            {
+                tracing::warn!(%error, "cannot remove the files of a failed base yet");
+            }
+            Err(error) => return Err(error),
+        }
     }
     bases.retain(|base| !removed.contains(base));
     remove_deltas(&bucket, &bases, retention, (writer, restores), now_ms).await?;

@@ -93,8 +93,8 @@ impl Successor {
         read_json(&mut Reader::open(stored, Kind::Successor, &name, keys, &object)?).map(Some)
     }
 
-    /// Puts the marker, which is durable when it returns. It replaces any other, so read first. The
-    /// first key encrypts it, and `salt` must be random.
+    /// Puts the marker, which is durable when it returns. It replaces any other unless the bucket
+    /// refuses that, so read first. The first key encrypts it, and `salt` must be random.
     pub async fn put(
         &self,
         bucket: &dyn Bucket,
@@ -104,7 +104,14 @@ impl Successor {
     ) -> Result<(), Error> {
         let name = format!("{series}/{NAME}");
         let stored = seal(Kind::Successor, &name, keys, salt, &to_json(self));
-        bucket.put(&name, stored).await
+        let put = bucket.put(&name, stored).await;
+        // An earlier call, whose answer was lost, had another salt.
+        if matches!(put, Err(Error::Denied { .. }))
+            && Successor::read(bucket, series, keys).await.is_ok_and(|it| it.as_ref() == Some(self))
+        {
+            return Ok(());
+        }
+        put
     }
 }
 
@@ -128,6 +135,19 @@ mod tests {
             r#"{"series":"19700101T000001Z-c","kept_upto":"5","lost_before":"9","lost":[2]}"#;
         let json = format!(r#"[{{"cluster_id":"c","recovery":{recovery}}},{{"cluster_id":"w"}}]"#);
         assert_eq!(serde_json::to_string(&markers).unwrap(), json);
+    }
+
+    #[tokio::test]
+    async fn a_write_once_bucket_takes_a_marker_again_but_no_other() {
+        let (store, keys) = (MemoryBuckets::default(), Keys::default());
+        let bucket = store.open(&BucketUrl::parse("s3://b/main").unwrap()).unwrap();
+        let [west, east] = ["west", "east"].map(Successor::standby);
+        store.deny_replacing(true);
+        store.lose_put_answers(1);
+        assert!(west.put(&*bucket, "a", &keys, [1; 32]).await.is_err());
+        assert_eq!(west.put(&*bucket, "a", &keys, [2; 32]).await, Ok(()));
+        let refused = east.put(&*bucket, "a", &keys, [1; 32]).await;
+        assert!(matches!(refused, Err(Error::Denied { .. })), "{refused:?}");
     }
 
     #[tokio::test]

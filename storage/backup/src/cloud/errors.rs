@@ -14,6 +14,19 @@ const CAUSE_CHARS_MAX: usize = 240;
 pub(super) const NO_BUCKET: &str =
     "the bucket does not exist: create it, or check its name and the endpoint";
 
+const ARCHIVED: &str = "(it is archived: bring it back to an online storage class first)";
+
+/// Codes of refusals that a retry may overcome. The last three come with status 409, which Azure
+/// also gives for what lasts: archived and immutable objects.
+const TRANSIENT_CODES: [&str; 6] = [
+    "RequestTimeout",
+    "IncompleteBody",
+    "BadDigest",
+    "OperationAborted",
+    "ConditionalRequestConflict",
+    "Conflict",
+];
+
 /// Parts of the addresses at which the three clouds' instances get their credentials.
 const METADATA_PATHS: [&str; 3] = ["/latest/api/token", "/computeMetadata/", "/metadata/identity/"];
 
@@ -48,11 +61,16 @@ pub(super) fn classify(
         return Error::Unavailable { object, why: shorten(&variables.redact(&root_cause(error))) };
     };
     // The body's other elements can repeat the request's credentials.
-    let details = [code, element(&text, "Message")].into_iter().flatten();
+    let message = element(&text, "Message").or_else(|| batch_reason(&text));
+    let details = [code, message].into_iter().flatten();
     let why = shorten(&details.fold(format!("HTTP {status}"), |why, more| why + ": " + more));
     let why = if status == 403 { format!("{why}{hint}") } else { why };
-    let is_transient = matches!(status, 408 | 409 | 429 | 500 | 502..)
-        || matches!(code, Some("RequestTimeout" | "IncompleteBody" | "BadDigest"));
+    let why = match code {
+        Some("BlobArchived" | "InvalidObjectState") => format!("{why} {ARCHIVED}"),
+        _ => why,
+    };
+    let is_transient = matches!(status, 408 | 429 | 500 | 502..)
+        || code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
     if is_transient { Error::Unavailable { object, why } } else { Error::Denied { object, why } }
 }
 
@@ -65,6 +83,12 @@ pub(super) fn is_bad_request(error: &Error) -> bool {
 fn status(text: &str) -> Option<u16> {
     let (_, rest) = text.split_once("status code: ").or_else(|| text.split_once("(code: "))?;
     rest.get(..3)?.parse().ok()
+}
+
+/// Finds the reason for which a part of an Azure batch failed.
+fn batch_reason(text: &str) -> Option<&str> {
+    let (before, _) = text.split_once(" (code: ")?;
+    Some(before.rsplit_once(": ")?.1)
 }
 
 /// Returns the first line of an XML element's text.

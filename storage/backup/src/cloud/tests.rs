@@ -236,16 +236,60 @@ async fn an_endpoint_gets_checksums_once_it_needs_them() {
     };
     mock.refuse(400, "InvalidArgument");
     mock.refuse(400, "NotImplemented");
+    mock.refuse(404, "NoSuchKey");
     let message = bucket.put("a", Bytes::new()).await.unwrap_err().to_string();
     assert!(message.contains("InvalidArgument"), "{message}");
     bucket.put("a", Bytes::new()).await.unwrap();
-    assert_eq!(checksums(), [false, true, false]);
+    assert_eq!(checksums(), [false, true, false, false], "the third is a get");
 
     // The answer of a bucket with Object Lock.
     mock.refuse(400, "InvalidRequest");
     bucket.put("a", Bytes::new()).await.unwrap();
     bucket.put("b", Bytes::new()).await.unwrap();
     assert_eq!(checksums(), [false, true, true]);
+}
+
+#[tokio::test]
+async fn a_write_once_bucket_may_refuse_the_repetition_of_a_stored_put() {
+    let mock = Mock::start().await;
+    for (url, status, code) in
+        [("gs://bk", 403, "AccessDenied"), ("az://bk", 409, "BlobImmutableDueToPolicy")]
+    {
+        for (read, stored, is_accepted) in
+            [(200, "data", true), (200, "date", false), (403, "", false)]
+        {
+            mock.refuse(500, "InternalError");
+            mock.refuse(status, code);
+            mock.answer(read, stored);
+            match mock.open(url).put("a", Bytes::from_static(b"data")).await {
+                Ok(()) => assert!(is_accepted, "{url} has {stored:?}"),
+                Err(Error::Denied { why, .. }) => {
+                    assert!(!is_accepted && why.contains(code), "{why}")
+                }
+                Err(error) => panic!("{error}"),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_conflict_is_judged_by_its_code() {
+    let mock = Mock::start().await;
+    let (azure, s3) = (mock.open("az://bk"), mock.open("s3://bk"));
+    let is_denied = |error: &Error, cause: &str| {
+        matches!(error, Error::Denied { .. }) && error.to_string().contains(cause)
+    };
+    for (bucket, status, code) in [(&azure, 409, "BlobArchived"), (&s3, 403, "InvalidObjectState")]
+    {
+        mock.refuse(status, code);
+        let error = bucket.get("a", 9).await.unwrap_err();
+        assert!(is_denied(&error, "bring it back"), "{error}");
+    }
+    mock.answer_batch("409 The blob is immutable due to a policy.");
+    let error = azure.delete("a").await.unwrap_err();
+    assert!(is_denied(&error, "HTTP 409: The blob is immutable"), "{error}");
+    mock.refuse(409, "OperationAborted");
+    assert!(matches!(s3.put("a", Bytes::new()).await, Err(Error::Unavailable { .. })));
 }
 
 #[test]
@@ -277,7 +321,8 @@ async fn a_missing_bucket_is_not_a_missing_object() {
         assert_eq!(bucket.size("a").await, Ok(None));
 
         let denied = Some(Error::Denied { object, why: errors::NO_BUCKET.to_owned() });
-        (0..4).for_each(|_| mock.refuse(404, no_bucket));
+        // A refused put is followed by a get.
+        (0..5).for_each(|_| mock.refuse(404, no_bucket));
         assert_eq!(bucket.get("a", 9).await.err(), denied);
         assert_eq!(bucket.put("a", Bytes::new()).await.err(), denied);
         assert_eq!(bucket.list("a").await.err(), denied);

@@ -10,6 +10,10 @@ use crate::layout;
 /// Folders that are listed at once. A day has 1,440 small ones, so latency dominates.
 const LISTINGS_MAX: usize = 20;
 
+/// Hours that are listed without asking first whether they were pruned. A standby's polls cover no
+/// more, and so make no extra call.
+const UNCHECKED_HOURS_MAX: usize = 2;
+
 /// How far a listing looks beyond its range for a delta that covers a hole: an hour, as versions.
 /// Writers cut a backlog into far shorter deltas. Beyond it, the hole counts as one.
 const LOOKAHEAD: u64 = 3_600_000 << COUNTER_BITS;
@@ -49,11 +53,23 @@ impl Series {
 
     /// Returns the newest delta, whose state has the newest erasures and policy.
     pub async fn newest(&self) -> Result<Option<DeltaName>, Error> {
-        for hour in self.hours().await?.into_iter().rev() {
-            for minute in self.subfolders(&hour).await?.into_iter().rev() {
-                if let Some(name) = self.names_in(&minute).await?.into_iter().max() {
-                    return Ok(Some(name));
-                }
+        let mut hours = self.hours().await?;
+        let Some(last) = hours.pop() else { return Ok(None) };
+        if let Some(name) = self.newest_in(&last).await? {
+            return Ok(Some(name));
+        }
+        for hour in self.without_pruned(hours).await?.into_iter().rev() {
+            if let Some(name) = self.newest_in(&hour).await? {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn newest_in(&self, hour: &str) -> Result<Option<DeltaName>, Error> {
+        for minute in self.subfolders(hour).await?.into_iter().rev() {
+            if let Some(name) = self.names_in(&minute).await?.into_iter().max() {
+                return Ok(Some(name));
             }
         }
         Ok(None)
@@ -63,11 +79,9 @@ impl Series {
     /// their beginnings and their ends ascend: one that lies within another is left out, unless
     /// `up_to` can be reached without the other. So no later delta changes what a version holds.
     pub(super) async fn list(&self, after: u64, up_to: u64) -> Result<Vec<DeltaName>, Error> {
-        let first_hour = layout::delta_hour(&self.folder, after);
         let first_minute = layout::delta_minute(&self.folder, after);
-        let (mut hours, mut links) = (self.hours().await?, Vec::new());
-        hours.retain(|hour| *hour >= first_hour);
-        for hour in hours {
+        let mut links = Vec::new();
+        for hour in self.hours_of(after, u64::MAX).await? {
             let mut minutes = self.subfolders(&hour).await?;
             minutes.retain(|minute| *minute >= first_minute);
             for some in minutes.chunks(LISTINGS_MAX) {
@@ -110,6 +124,47 @@ impl Series {
     /// Lists the folders of hours, oldest first.
     pub(super) async fn hours(&self) -> Result<Vec<String>, Error> {
         self.subfolders(&layout::deltas(&self.folder)).await
+    }
+
+    /// Lists the folders of the hours from that of `first` to that of `last`, oldest first, without
+    /// most of those that pruning has emptied.
+    pub(super) async fn hours_of(&self, first: u64, last: u64) -> Result<Vec<String>, Error> {
+        let wanted =
+            layout::delta_hour(&self.folder, first)..=layout::delta_hour(&self.folder, last);
+        let mut hours = self.hours().await?;
+        hours.retain(|hour| wanted.contains(hour));
+        self.without_pruned(hours).await
+    }
+
+    /// Leaves out the emptied folders that a hierarchical namespace keeps: half a million a year.
+    /// Pruning goes from old to new, so this goes back only until a whole batch of hours is empty.
+    async fn without_pruned(&self, hours: Vec<String>) -> Result<Vec<String>, Error> {
+        if hours.len() <= UNCHECKED_HOURS_MAX || !self.is_pruned(&hours[0]).await? {
+            return Ok(hours);
+        }
+        let mut kept = Vec::new();
+        for some in hours.rchunks(LISTINGS_MAX) {
+            let checks: Vec<_> = some.iter().map(|hour| self.is_pruned(hour)).collect();
+            let are_pruned = try_join_all(checks).await?;
+            if !are_pruned.contains(&false) {
+                break;
+            }
+            let others = some.iter().zip(are_pruned).filter(|(_, is_pruned)| !is_pruned);
+            kept.extend(others.map(|(hour, _)| hour.clone()));
+        }
+        kept.sort_unstable();
+        Ok(kept)
+    }
+
+    /// Returns whether an hour lacks what pruning deletes last: its states and its last minute.
+    async fn is_pruned(&self, hour: &str) -> Result<bool, Error> {
+        let listing = self.bucket.list(hour).await?;
+        match listing.folders.last() {
+            Some(minute) if listing.objects.is_empty() => {
+                Ok(self.bucket.list(&format!("{hour}/{minute}")).await?.objects.is_empty())
+            }
+            _ => Ok(listing.objects.is_empty()),
+        }
     }
 
     pub(super) async fn subfolders(&self, folder: &str) -> Result<Vec<String>, Error> {

@@ -284,3 +284,74 @@ async fn a_delta_that_readers_would_refuse_is_not_written() {
     }
     assert_eq!(backup.series.newest().await, Ok(None));
 }
+
+#[tokio::test]
+async fn no_name_is_put_twice_and_only_nodes_that_cannot_read_add_states() {
+    for (may_read, states) in [(true, 1), (false, 4)] {
+        let mut backup = Fixture::new(Keys::default());
+        backup.store.deny_replacing(true);
+        backup.store.deny_reads(!may_read);
+        backup.state.logged[0].since = at(5);
+        for from in (0..180).step_by(30) {
+            backup.write(from, from + 30).await;
+        }
+        backup.store.deny_reads(false);
+        let objects = backup.store.objects();
+        assert_eq!(objects.keys().filter(|url| url.contains("/state-")).count(), states);
+        assert_eq!(backup.read(10, 180).await.unwrap(), expected(10, 180));
+        backup.base(2);
+        let timeline = backup.series.timeline(&backup.bases().await).await.unwrap();
+        assert_eq!(timeline.gaps, [Gap { from: at(2), to: None, keyspace: Some("users".into()) }]);
+    }
+}
+
+#[tokio::test]
+async fn a_lost_or_damaged_state_spoils_no_later_minute() {
+    for is_lost in [true, false] {
+        let mut backup = Fixture::new(Keys::default());
+        backup.store.deny_replacing(true);
+        backup.write(0, 30).await;
+        let url = backup.store.objects().into_keys().find(|url| url.contains("/state-")).unwrap();
+        let stored = backup.store.remove(&url).unwrap();
+        if !is_lost {
+            backup.store.insert(&url, vec![0; stored.len()]);
+        }
+        backup.write(30, 60).await;
+        assert_eq!(backup.read(30, 60).await.unwrap(), expected(30, 60));
+    }
+}
+
+#[tokio::test]
+async fn emptied_folders_cost_no_more_calls_as_they_accumulate() {
+    const HOUR: u64 = 3_600;
+    let mut calls = Vec::new();
+    for pruned in [60 * HOUR, 120 * HOUR] {
+        let mut backup = Fixture::new(Keys::default());
+        backup.store.keep_folders();
+        let (kept, end) = (pruned + 30 * HOUR, pruned + 33 * HOUR);
+        for from in (0..end).step_by(1_200) {
+            let name = DeltaName { from: at(from), to: at(from + 1_200) };
+            let delta = NewDelta { name, state: backup.state.clone(), ..NewDelta::default() };
+            backup.writer.put(&delta, [2; 32]).await.unwrap();
+        }
+        backup.base(kept);
+        let (series, store, bases) = (&backup.series, &backup.store, backup.bases().await);
+        series.remove_up_to(at(pruned)).await.unwrap();
+        // One hour amid the others is empty too, and must not hide those before it.
+        let emptied = layout::delta_hour(&series.folder, at(pruned + 25 * HOUR));
+        for url in store.objects().keys().filter(|url| url.contains(&emptied)) {
+            store.remove(url);
+        }
+
+        let before = store.calls();
+        series.remove_up_to(at(kept)).await.unwrap();
+        let left = store.objects().into_keys().filter(|url| url.contains("/delta/")).count();
+        assert_eq!(left, 9 + 4, "the deltas of three hours, and their states");
+        let spans = series.timeline(&bases).await.unwrap().spans;
+        assert_eq!(spans, [Span { from: at(kept), to: at(end) }]);
+        series.remove_up_to(u64::MAX).await.unwrap();
+        assert_eq!(series.newest().await, Ok(None));
+        calls.push(store.calls() - before);
+    }
+    assert_eq!(calls[0], calls[1]);
+}

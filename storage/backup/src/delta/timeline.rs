@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
+
 use super::{DeltaName, Series, State};
-use crate::catalog::BaseName;
+use crate::catalog::{BaseName, CALLS_MAX};
 use crate::error::Error;
 use crate::layout;
 use crate::manifest::{JSON_BYTES_MAX, read_json};
@@ -51,13 +53,21 @@ impl Series {
         let mut timeline = spans(&self.list(0, u64::MAX).await?, &bases);
         let Some(start) = timeline.spans.first().map(|span| span.from) else { return Ok(timeline) };
         let mut seen = BTreeSet::new();
-        for hour in self.hours().await? {
-            for (last, _) in self.bucket.list(&hour).await?.objects {
-                let Some(from) = layout::parse_delta_state(&last) else { continue };
-                match self.read_state(&format!("{hour}/{last}")).await {
-                    Ok(state) => timeline.add(&state, from.max(start), &bases, &mut seen),
-                    Err(error @ Error::Unavailable { .. }) => return Err(error),
-                    Err(error) => timeline.unread = Some(error),
+        for hour in self.hours_of(0, u64::MAX).await? {
+            let objects = self.bucket.list(&hour).await?.objects.into_iter();
+            let states = objects.filter_map(|(last, _)| {
+                Some((layout::parse_delta_state(&last)?, format!("{hour}/{last}")))
+            });
+            let states: Vec<(u64, String)> = states.collect();
+            // Nodes that may not read put a state each minute.
+            for some in states.chunks(CALLS_MAX) {
+                let reads: Vec<_> = some.iter().map(|(_, name)| self.read_state(name)).collect();
+                for ((from, _), read) in some.iter().zip(join_all(reads).await) {
+                    match read {
+                        Ok(state) => timeline.add(&state, start.max(*from), &bases, &mut seen),
+                        Err(error @ Error::Unavailable { .. }) => return Err(error),
+                        Err(error) => timeline.unread = Some(error),
+                    }
                 }
             }
         }

@@ -91,9 +91,7 @@ impl Series {
     pub async fn remove_up_to(&self, version: u64) -> Result<(), Error> {
         let last_hour = layout::delta_hour(&self.folder, version);
         let last_minute = layout::delta_minute(&self.folder, version);
-        let mut hours = self.hours().await?;
-        hours.retain(|hour| *hour <= last_hour);
-        for hour in hours {
+        for hour in self.hours_of(0, version).await? {
             let mut minutes = self.subfolders(&hour).await?;
             minutes.retain(|minute| *minute <= last_minute);
             for minute in minutes {

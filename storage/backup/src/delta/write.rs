@@ -3,6 +3,7 @@
 use bytes::{BufMut, Bytes};
 
 use super::{ChangeFile, DELTA_BYTES_MAX, DeltaName, Head, Series, State, change};
+use crate::bucket::holds;
 use crate::error::Error;
 use crate::layout;
 use crate::manifest::{ObjectRef, to_json};
@@ -35,7 +36,7 @@ struct StoredState {
     state: State,
     object: ObjectRef,
     bytes: Bytes,
-    /// The folder of the delta for which it was put.
+    /// The folder of the delta for which it was last put or read back.
     minute: String,
 }
 
@@ -46,7 +47,8 @@ impl DeltaWriter {
     }
 
     /// Puts a delta, after its state if that is new. Both are durable when it returns. `salt` must
-    /// be random. It may be cancelled and repeated, also with other versions.
+    /// be random. It may be cancelled and repeated. After [`Error::Denied`] the names may be taken,
+    /// so repeat it with another salt and another end.
     ///
     /// Returns the stored size of the delta and its files. A delta that readers would refuse is
     /// [`Error::Invalid`].
@@ -76,28 +78,27 @@ impl DeltaWriter {
     }
 
     /// Returns the object with the delta's state. Each hour has its own, so that pruning needs to
-    /// read nothing. It is put again each minute, so that losing it spoils few later deltas.
+    /// read nothing. Each minute it is read back. If that fails, a new one takes its place, so that
+    /// losing it spoils few later deltas.
     async fn put_state(&mut self, delta: &NewDelta, salt: [u8; 32]) -> Result<ObjectRef, Error> {
         let Series { bucket, folder, keys } = &self.series;
         let DeltaName { from, to } = delta.name;
         let (hour, minute) = (layout::delta_hour(folder, to), layout::delta_minute(folder, to));
-        let known = self.stored.as_ref();
-        let known =
-            known.filter(|it| it.state == delta.state && layout::is_inside(&hour, &it.object.name));
-        let (object, bytes) = match known {
-            Some(known) if known.minute == minute => return Ok(known.object.clone()),
-            Some(known) => (known.object.clone(), known.bytes.clone()),
-            None => {
-                let json = to_json(&delta.state);
-                let hash = sha256(&[&salt[..], &json[..]].concat());
-                let tag = u64::from_le_bytes(std::array::from_fn(|at| hash[at]));
-                let name = layout::delta_state(folder, from, to, tag);
-                let bytes = seal(Kind::State, &name, keys, salt, &json);
-                (ObjectRef::new(name, &bytes), bytes)
-            }
-        };
-        bucket.put(&object.name, bytes.clone()).await?;
-        let state = delta.state.clone();
+        if let Some(known) = &mut self.stored
+            && known.state == delta.state
+            && layout::is_inside(&hour, &known.object.name)
+            && (known.minute == minute || holds(&**bucket, &known.object.name, &known.bytes).await)
+        {
+            known.minute = minute;
+            return Ok(known.object.clone());
+        }
+        let json = to_json(&delta.state);
+        let hash = sha256(&[&salt[..], &json[..]].concat());
+        let tag = u64::from_le_bytes(std::array::from_fn(|at| hash[at]));
+        let name = layout::delta_state(folder, from, to, tag);
+        let bytes = seal(Kind::State, &name, keys, salt, &json);
+        bucket.put(&name, bytes.clone()).await?;
+        let (state, object) = (delta.state.clone(), ObjectRef::new(name, &bytes));
         self.stored = Some(StoredState { state, object: object.clone(), bytes, minute });
         Ok(object)
     }

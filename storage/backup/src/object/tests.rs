@@ -264,3 +264,19 @@ proptest! {
         assert!(read(&stored, &Keys::default()).is_err());
     }
 }
+
+#[test]
+fn a_renamed_object_is_what_a_writer_of_that_name_would_have_made() {
+    for (keys, kind) in both().into_iter().zip([Kind::FileList, Kind::Data]) {
+        let write = |name: &str, salt: u8| {
+            let mut writer = Writer::new(kind, name, &keys, [salt; 32]);
+            writer.push(b"one");
+            writer.push(b"two");
+            writer.finish(b"")
+        };
+        assert_eq!(
+            rename(write(NAME, 1), NAME, "f/b.crb", &keys, [2; 32]),
+            Ok(write("f/b.crb", 2))
+        );
+    }
+}

@@ -78,3 +78,16 @@ async fn memory_injects_faults() {
     assert!(matches!(bucket.put("c", Bytes::new()).await, Err(Error::Unavailable { .. })));
     assert_eq!(store.calls(), 5);
 }
+
+#[tokio::test]
+async fn a_write_once_bucket_takes_a_put_again_only_if_it_shows_the_same_bytes() {
+    let Backup { store, bucket } = Backup::new();
+    let put = |bytes: &'static str| bucket.put("a", bytes.into());
+    store.deny_replacing(true);
+    store.lose_put_answers(1);
+    assert!(matches!(put("one").await, Err(Error::Unavailable { .. })));
+    assert_eq!(put("one").await, Ok(()));
+    assert!(matches!(put("two").await, Err(Error::Denied { .. })));
+    store.deny_reads(true);
+    assert!(matches!(put("one").await, Err(Error::Denied { .. })));
+}

@@ -140,3 +140,19 @@ async fn removing_every_base_leaves_nothing() {
     }
     assert!(backup.store.objects().is_empty());
 }
+
+#[tokio::test]
+async fn a_failed_attempt_may_be_locked_until_the_period_ends() {
+    let backup = Backup::new();
+    backup.write_incomplete("a", 1);
+    backup.write("a", 2);
+    backup.store.deny_deletes(true);
+    let keys = Keys::default();
+    let run = |keep_ms| {
+        let (bucket, retention) =
+            (Arc::clone(&backup.bucket), Retention { keep_ms, keep_monthly: 0 });
+        prune::prune(bucket, &keys, retention, None, None, NOW_MS, false)
+    };
+    assert_eq!(run(NOW_MS).await, Ok(Vec::new()));
+    assert!(matches!(run(NOW_MS / 2).await, Err(Error::Denied { .. })));
+}
