@@ -102,6 +102,26 @@ async fn upload_outlasts_an_outage_and_the_end_of_its_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upload_outlasts_lost_answers_of_a_write_once_bucket() {
+    let bed = Testbed::new().await;
+    bed.put("a", "1").await;
+    bed.buckets.deny_replacing(true);
+    // Without reading, the node stores the data file under three names.
+    for (start, may_read, added) in [(1, true, 2), (2, false, 4)] {
+        let (upload, process) = (bed.fix().await, bed.start(start, key(1)));
+        let objects = bed.buckets.objects().len();
+        bed.buckets.deny_reads(!may_read);
+        bed.buckets.lose_put_answers(2);
+        let done = process.until(&upload, is(UploadState::Done)).await;
+        assert_eq!(bed.buckets.objects().len() - objects, added);
+        bed.buckets.deny_reads(false);
+        assert_eq!(pairs(&bed.read(&process, &upload, &done).await), ["a=1"]);
+        process.stop().await;
+    }
+    bed.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_and_incomplete_uploads_leave_no_files() {
     let bed = Testbed::new().await;
     bed.put("a", "1").await;

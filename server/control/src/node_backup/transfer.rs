@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_backup::data::FileWriter;
-use coracle_backup::manifest::{ArcEntry, FileEntry, FileList};
-use coracle_backup::{Bucket, Error, layout};
+use coracle_backup::manifest::{ArcEntry, FileEntry, FileList, ObjectRef};
+use coracle_backup::{Bucket, Error, layout, object};
 use coracle_proto::peer::{UploadState, UploadStatus};
 use coracle_raft::arc_reader::{ArcReader, ResumeKey};
 use coracle_raft::clock::HybridTime;
@@ -29,6 +29,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// A data file that is not yet in the bucket.
 struct SealedFile {
+    number: u32,
     bytes: Bytes,
     step: Step,
 }
@@ -117,12 +118,14 @@ impl Transfer<'_> {
         let (bytes, file) = env.background(move || Ok(writer.finish())).await?;
         let next = source.next.clone().map(|next| (next.keyspace, next.key));
         let step = Step { key_id: self.key_id.clone(), file, next };
-        Ok((source, Some(SealedFile { bytes, step })))
+        Ok((source, Some(SealedFile { number, bytes, step })))
     }
 
     /// Puts a data file, and only then records it.
-    async fn store(&self, SealedFile { bytes, step }: SealedFile) -> Result<FileEntry, String> {
-        self.put(&step.file.object.name, bytes).await?;
+    async fn store(&self, file: SealedFile) -> Result<FileEntry, String> {
+        let (SealedFile { number, bytes, mut step }, request) = (file, &self.upload.record.request);
+        let name = |tag| layout::data_file(&request.folder, request.shard, tag, number);
+        step.file.object = self.put(step.file.object, bytes, name).await?;
         let record = self.upload.with_dir(move |dir| dir.append_step(&step).map(|()| step.file));
         let file = record.await?;
         self.count(&file);
@@ -139,15 +142,15 @@ impl Transfer<'_> {
     async fn finish(&self, source: Source, files: FileList) -> Result<UploadStatus, String> {
         let (env, request) = (&self.upload.env, &self.upload.record.request);
         let (shard, start, end) = (request.shard, request.start, request.end);
-        let name = layout::file_list(&request.folder, shard, self.tag);
-        let (keys, salt) = (env.parts.keys.clone(), env.salt());
+        let name = |tag| layout::file_list(&request.folder, shard, tag);
+        let (first_name, keys, salt) = (name(self.tag), env.parts.keys.clone(), env.salt());
         let seal = move || {
             drop(source);
-            let (bytes, list) = files.seal(&name, &keys, salt);
-            Ok((bytes, ArcEntry::new(shard, start, end, list, &files)))
+            let (bytes, list) = files.seal(&first_name, &keys, salt);
+            Ok((bytes, list, files))
         };
-        let (bytes, arc) = env.background(seal).await?;
-        self.put(&arc.list.name, bytes).await?;
+        let (bytes, list, files) = env.background(seal).await?;
+        let arc = ArcEntry::new(shard, start, end, self.put(list, bytes, name).await?, &files);
         let progress = self.upload.status.lock().clone();
         Ok(UploadStatus {
             state: UploadState::Done.into(),
@@ -157,27 +160,51 @@ impl Transfer<'_> {
         })
     }
 
-    /// Puts an object, retrying without end. Refused credentials are retried too: the checkpoint
-    /// stays usable while an operator corrects them.
-    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), String> {
-        let (status, metrics) = (&self.upload.status, &self.upload.env.parts.metrics);
+    /// Puts an object, retrying without end, and returns it as it was stored. Refused credentials
+    /// are retried too: the checkpoint stays usable while an operator corrects them.
+    ///
+    /// A refusal may also mean that a write-once bucket has the object from a put whose answer was
+    /// lost. A node that may not read cannot tell, so it goes on with the `name` of a new tag.
+    async fn put(
+        &self,
+        mut object: ObjectRef,
+        mut bytes: Bytes,
+        name: impl Fn(u64) -> String,
+    ) -> Result<ObjectRef, String> {
+        let (status, env) = (&self.upload.status, &self.upload.env);
         let mut backoff = BACKOFF_MIN;
-        loop {
-            match self.bucket.put(name, bytes.clone()).await {
-                Ok(()) => break,
-                Err(Error::Invalid(why)) => return Err(why),
-                Err(error) => {
-                    tracing::warn!(%error, retry_in = ?backoff, "failed to upload a backup's file");
-                    metrics.backup_upload_failures.inc();
-                    status.lock().message = error.to_string();
-                }
+        while let Err(error) = self.bucket.put(&object.name, bytes.clone()).await {
+            if let Error::Invalid(why) = error {
+                return Err(why);
             }
+            tracing::warn!(%error, retry_in = ?backoff, "failed to upload a backup's file");
+            env.parts.metrics.backup_upload_failures.inc();
+            status.lock().message = error.to_string();
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
+            if matches!(error, Error::Denied { .. }) {
+                (object, bytes) = self.rename(object.name, bytes, name(env.tag())).await?;
+            }
         }
-        metrics.backup_uploaded_bytes.inc_by(bytes.len() as u64);
+        env.parts.metrics.backup_uploaded_bytes.inc_by(bytes.len() as u64);
         status.lock().message.clear();
-        Ok(())
+        Ok(object)
+    }
+
+    async fn rename(
+        &self,
+        name: String,
+        bytes: Bytes,
+        new_name: String,
+    ) -> Result<(ObjectRef, Bytes), String> {
+        let env = &self.upload.env;
+        let (keys, salt) = (env.parts.keys.clone(), env.salt());
+        let job = move || {
+            let renamed = object::rename(bytes, &name, &new_name, &keys, salt);
+            let renamed = renamed.map_err(|error| error.to_string())?;
+            Ok((ObjectRef::new(new_name, &renamed), renamed))
+        };
+        env.background(job).await
     }
 }
 
