@@ -145,7 +145,7 @@ impl BackupControl {
         sealed: Bytes,
     ) -> Result<(), String> {
         let (bucket, name) = (self.open_bucket(entry)?, layout::manifest(folder));
-        let (began, mut pause) = (Instant::now(), PUT_PAUSE_MIN);
+        let (began, mut pause, mut takes_others) = (Instant::now(), PUT_PAUSE_MIN, false);
         loop {
             let put = match check_shared(&*bucket, lists).await {
                 Ok(()) => bucket.put(&name, sealed.clone()).await,
@@ -167,9 +167,15 @@ impl BackupControl {
             if Base::open(bucket.clone(), folder, self.uploader.keys()).await.is_ok() {
                 return Ok(());
             }
-            if began.elapsed() >= BLOCKED_MAX {
+            // Without reading, only the next attempt helps if the name is taken. That is likely if
+            // the bucket takes a probe between two refusals.
+            let is_refused = matches!(error, Error::Denied { .. }) && !bucket.url().is_folder();
+            if (is_refused && takes_others) || began.elapsed() >= BLOCKED_MAX {
                 return Err(message);
             }
+            let series = folder.split_once('/').map_or(folder, |(series, _)| series);
+            let probe = layout::probe(series, self.records.now_ms(), 0);
+            takes_others = is_refused && bucket.put(&probe, Bytes::new()).await.is_ok();
             sleep(pause).await;
             pause = (pause * 2).min(PUT_PAUSE_MAX);
         }

@@ -20,6 +20,9 @@ pub(super) const BYTES_MAX: usize = 32 << 20;
 const CHANGE_BYTES: usize = 128;
 /// Pages of at most 1 MiB that are read at a time; further ones wait.
 const READS_MAX: usize = 16;
+/// Number of ends that a shortened piece may have. The requested end, which differs in each round,
+/// chooses one. Otherwise the rounds would repeat a name that a write-once bucket may have taken.
+const END_SPREAD: u64 = 251;
 
 /// The changes of a ring up to a version.
 #[derive(Debug, Default)]
@@ -68,6 +71,9 @@ impl Piece {
                 Err(fault) => return Err(fault),
             }
         }
+        if piece.to < to {
+            piece.end_earlier(to % END_SPREAD);
+        }
         piece.changes.retain(|(keyspace, _)| !piece.gone.contains(keyspace));
         Ok(piece)
     }
@@ -102,6 +108,13 @@ impl Piece {
         Ok(vec![next, FeedPlace { arc: KeyspaceArc { start: page.end, ..place.arc }, ..place }])
     }
 
+    /// Ends up to `versions` earlier, but keeps the oldest change.
+    fn end_earlier(&mut self, versions: u64) {
+        let oldest = self.changes.iter().map(|(_, it)| it.version).min();
+        self.to = self.to.saturating_sub(versions).max(oldest.unwrap_or(self.to));
+        self.changes.retain(|(_, change)| change.version <= self.to);
+    }
+
     /// Drops the newest quarter of the changes until the rest fits, or has only one version.
     fn shorten(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max {
@@ -134,6 +147,18 @@ mod tests {
         let mut piece = Piece { to: 99, bytes: each * changes.len(), changes, ..Piece::default() };
         piece.shorten(each * room);
         (piece.to, piece.changes.len())
+    }
+
+    #[test]
+    fn an_earlier_end_drops_later_changes_but_never_all() {
+        let ended = |by: u64| {
+            let change = |version| (1, v1::Change { version, ..Default::default() });
+            let mut piece =
+                Piece { to: 29, changes: [20, 10].map(change).into(), ..Piece::default() };
+            piece.end_earlier(by);
+            (piece.to, piece.changes.len())
+        };
+        assert_eq!([0, 9, 10, 250].map(ended), [(29, 2), (20, 2), (19, 1), (10, 1)]);
     }
 
     #[test]

@@ -118,6 +118,16 @@ async fn a_bucket_that_is_away_only_blocks_the_manifest() {
 }
 
 #[tokio::test]
+async fn a_taken_manifest_that_cannot_be_read_ends_the_attempt_at_once() {
+    let (controller, nodes) = start().await;
+    create(&controller, single()).await.unwrap();
+    nodes.buckets.deny_replacing(true);
+    nodes.buckets.deny_reads(true);
+    nodes.buckets.lose_put_answers(1);
+    assert_eq!(complete(&controller).await.attempts, 2);
+}
+
+#[tokio::test]
 async fn a_cancelled_base_leaves_the_nodes() {
     let (controller, nodes) = start().await;
     nodes.stuck_shard.store(2, SeqCst);
