@@ -3,8 +3,11 @@
 
 use coracle_backup::BucketUrl;
 use coracle_client::admin::{Backup, BackupSettings, Job};
+use coracle_proto::v1;
+use coracle_server_diagnosis::Problem;
 use serde::Serialize;
 
+use crate::admin::cluster_state::ClusterState;
 use crate::admin::operation::{OperationView, job_view};
 use crate::admin::progress::now_ms;
 use crate::admin::{client, job};
@@ -56,6 +59,15 @@ pub(super) async fn run(
     if let Some(note) = before.and_then(|it| change_note(&it, &backup.settings)) {
         output.note(&note);
     }
+    if to.is_some()
+        && let Ok(cluster) = ClusterState::fetch(&client).await
+        && cluster.snapshot.nodes.values().any(writes_plain_backups)
+    {
+        output.note(&format!(
+            "warning: the cluster encrypts its data, but backup {name} holds it in plain text: \
+             restart every node with backup.keys, and then: coracle backup now {name}"
+        ));
+    }
     let Some(started) = backup.latest.clone() else {
         let failure = Failure::failed(format!("backup {name} is recorded, but no base started"));
         return Err(failure.next("coracle backup status"));
@@ -78,6 +90,12 @@ pub(super) async fn run(
     // Only the record says whether the base is encrypted.
     let after = find().await.ok().flatten();
     output.item("Backup", &view(&base), || done_text(after.as_ref().unwrap_or(&backup), &base))
+}
+
+/// Returns whether a node reports that its data directory is encrypted, and its backups are not.
+fn writes_plain_backups(node: &v1::NodeStatusResponse) -> bool {
+    let name = Problem::NotEncrypted.to_string();
+    node.warnings.iter().any(|it| it.name == name && it.detail.contains("backups"))
 }
 
 /// Applies the flags to the settings of the existing backup, or else to those of a single base.

@@ -125,7 +125,8 @@ async fn marked_data_is_found_only_on_the_plain_node() {
     let (left, right) = pair.unwrap();
     site.expect(&format!("shard merge {} {} --wait --timeout 50s", left["id"], right["id"]), 0)
         .await;
-    site.back_up("").await;
+    let (_, notes) = site.expect(&format!("backup create main --to {}", site.bucket), 0).await;
+    assert!(notes.contains("backup main holds it in plain text"), "{notes}");
     assert!(site.backed_up(&format!("-k {keyspace}")).await == written);
 
     let (table, _) = site.expect("node ls", 0).await;
