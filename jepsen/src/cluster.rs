@@ -111,7 +111,7 @@ pub struct SimCluster {
     pub failpoints: Failpoints,
     /// The observer of all connections, logs and stores. It is idle until it is started.
     pub observer: Observer,
-    /// The object storage that all nodes share.
+    /// The object storage that all nodes share. With an odd seed, it refuses to replace objects.
     pub buckets: Arc<MemoryBuckets>,
     /// Time of each machine's last power loss.
     power_losses: RefCell<BTreeMap<usize, Instant>>,
@@ -160,7 +160,8 @@ impl SimCluster {
             (0..settings.nodes).map(|at| RefCell::new(MachineState::new(at, &settings, &mut rng)));
         let machines = machines.collect();
         let (failpoints, power_losses) = (Failpoints::default(), RefCell::default());
-        let (buckets, mixes_timeouts) = (Arc::default(), Cell::new(false));
+        let (buckets, mixes_timeouts) = (Arc::<MemoryBuckets>::default(), Cell::new(false));
+        buckets.deny_replacing(seed % 2 == 1);
         SimCluster {
             settings,
             net,
