@@ -92,12 +92,6 @@ pub(super) async fn run(
     output.item("Backup", &view(&base), || done_text(after.as_ref().unwrap_or(&backup), &base))
 }
 
-/// Returns whether a node reports that its data directory is encrypted, and its backups are not.
-fn writes_plain_backups(node: &v1::NodeStatusResponse) -> bool {
-    let name = Problem::NotEncrypted.to_string();
-    node.warnings.iter().any(|it| it.name == name && it.detail.contains("backups"))
-}
-
 /// Applies the flags to the settings of the existing backup, or else to those of a single base.
 fn settings(
     args: &CreateBackup,
@@ -128,6 +122,12 @@ fn settings(
 fn change_note(before: &BackupSettings, after: &BackupSettings) -> Option<String> {
     let (name, before, after) = (&after.name, schedule_text(before), schedule_text(after));
     (before != after).then(|| format!("backup {name} was \"{before}\" and is now \"{after}\""))
+}
+
+/// Returns whether a node reports that its data directory is encrypted, and its backups are not.
+fn writes_plain_backups(node: &v1::NodeStatusResponse) -> bool {
+    let name = Problem::NotEncrypted.to_string();
+    node.warnings.iter().any(|it| it.name == name && it.detail.contains("backups"))
 }
 
 fn done_text(backup: &Backup, base: &Job) -> String {
