@@ -247,7 +247,7 @@ fn frames(parts: &mut Runner, _: &Path, workload: &Workload) -> Result<(), Failu
     let requests = (0..BATCH as u64).map(|id| put_request(&mut choices, id)).collect();
     let requests = v1::PipelineRequests { requests };
     let responses = (0..BATCH as u64).map(|id| get_response(&mut choices, id)).collect();
-    let responses = v1::PipelineResponses { responses };
+    let responses = v1::PipelineResponses { responses, window: 0 };
     frame(
         parts,
         ["frame of puts, encoded, per item", "frame of puts, decoded, per item"],

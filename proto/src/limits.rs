@@ -148,6 +148,17 @@ pub const HISTORY_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// client's memory on a node. At the limit, the client waits and the node stops reading the stream.
 pub const PIPELINE_IN_FLIGHT_MAX: usize = 1_024;
 
+/// Header with which the caller of a pipeline promises to keep to the window in the responses, and
+/// accepts messages without a response.
+pub const PIPELINE_WINDOW_HEADER: &str = "coracle-window";
+
+/// Bytes from which one read of a socket shows that a large message is arriving. They fit one
+/// packet, and exceed pings, probes and their responses.
+pub const PIPELINE_PROGRESS_BYTES: usize = KIB;
+
+/// Pause between a node's reports that a message is arriving: a quarter of a client's attempt.
+pub const PIPELINE_PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Size at which a pipeline message takes no more items. Batching amortizes overhead, but a large
 /// message delays its first item.
 pub const PIPELINE_FRAME_BYTES: usize = 256 * KIB;

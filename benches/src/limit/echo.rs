@@ -103,7 +103,7 @@ impl KvService for EchoService {
         let service = *self;
         let echo = move |batch: v1::PipelineRequests| {
             let responses = batch.requests.into_iter().map(|it| service.answer(it)).collect();
-            v1::PipelineResponses { responses }
+            v1::PipelineResponses { responses, window: 0 }
         };
         let answers = request.into_inner().map(move |batch| batch.map(echo));
         Ok(Response::new(answers.boxed()))

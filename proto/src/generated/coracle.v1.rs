@@ -657,9 +657,15 @@ pub struct PipelineRequests {
 /// Responses sent in one message, in any order.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineResponses {
-    /// See PipelineRequests.
+    /// See PipelineRequests. Empty only for a caller that has sent the header "coracle-window": the
+    /// node then reports four times a second that a message of requests is still arriving.
     #[prost(message, repeated, tag = "1")]
     pub responses: ::prost::alloc::vec::Vec<PipelineResponse>,
+    /// The operations that the caller should keep in flight at most, until the next message; 0 means
+    /// no limit. A caller promises that with the header "coracle-window". An overloaded node may
+    /// refuse the excess of other callers with OVERLOADED.
+    #[prost(uint32, tag = "2")]
+    pub window: u32,
 }
 /// One operation on a pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]

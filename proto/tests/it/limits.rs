@@ -192,7 +192,7 @@ fn assert_response_fits(name: &str, result: v1::pipeline_response::Result) {
     let before = v1::pipeline_response::Result::Get(before);
     let response = |result| v1::PipelineResponse { id: MOST, result: Some(result) };
     let responses = vec![response(before), response(result)];
-    assert_fits(name, &v1::PipelineResponses { responses });
+    assert_fits(name, &v1::PipelineResponses { responses, window: u32::MAX });
 }
 
 fn served() -> Option<v1::Served> {

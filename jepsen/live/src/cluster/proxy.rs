@@ -459,7 +459,7 @@ mod tests {
         ];
         let answers = results.into_iter().zip(1..);
         let answers = answers.map(|(result, id)| v1::PipelineResponse { id, result: Some(result) });
-        let message = v1::PipelineResponses { responses: answers.collect() };
+        let message = v1::PipelineResponses { responses: answers.collect(), window: 0 };
         let message = Bytes::from(message.encode_to_vec());
         let none = shared(FaultRates::default());
         assert_eq!(none.drop_responses(message.clone()), Some(message.clone()));
@@ -473,6 +473,7 @@ mod tests {
                 id: 1,
                 result: Some(Answer::Write(write(true))),
             }],
+            window: 0,
         };
         assert_eq!(all.drop_responses(applied.encode_to_vec().into()), None, "nothing is left");
     }
