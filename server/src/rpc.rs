@@ -12,6 +12,7 @@
 //! [`Router::serve_client`]: coracle_server_request::router::Router::serve_client
 
 pub mod http;
+mod arrivals;
 mod close_signal;
 pub mod handler;
 pub(crate) mod listener;

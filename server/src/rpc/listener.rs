@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
 use tonic::transport::Server;
 
+use super::arrivals::Arrivals;
 use super::handler::{Handler, Serving};
 
 /// Backoff after an accept error, such as running out of file descriptors.
@@ -228,10 +229,11 @@ async fn serve(
     let Admitted { address, slot, stranger, age, jitter, closing, retired } = admitted;
     channel.set_source(&address);
     let stranger = stranger.map(|stranger| (stranger, channel.clone()));
-    let (connection, closer) = Connection::new(stream, slot, stranger);
+    let arrivals = Arrivals::default();
+    let (connection, closer) = Connection::new(arrivals.watch(stream), slot, stranger);
     let age = age_max(age, &channel).map(|age| age.mul_f64(jitter));
     let (calls, needs_primary) = (closer.calls.clone(), closer.needs_primary.clone());
-    let dispatcher = Dispatcher { routes, calls, needs_primary, channel };
+    let dispatcher = Dispatcher { routes, calls, needs_primary, channel, arrivals };
     let shutdown = closer.wait(age, closing, retired);
     let incoming = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
     let result = Server::builder()
@@ -256,6 +258,7 @@ struct Dispatcher {
     calls: CallCounter,
     needs_primary: Arc<AtomicBool>,
     channel: Channel,
+    arrivals: Arrivals,
 }
 
 impl Service<Request<tonic::body::Body>> for Dispatcher {
@@ -271,6 +274,9 @@ impl Service<Request<tonic::body::Body>> for Dispatcher {
         request.extensions_mut().insert(self.channel.clone());
         if !request.headers().contains_key(ANY_ROLE) {
             self.needs_primary.store(true, Ordering::Relaxed);
+        }
+        if request.uri().path().ends_with("/Pipeline") {
+            request.extensions_mut().insert(self.arrivals.clone());
         }
         let is_long_lived = LONG_LIVED.iter().any(|call| request.uri().path().ends_with(call));
         let guard = (!is_long_lived).then(|| self.calls.begin());
