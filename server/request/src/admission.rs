@@ -2,20 +2,33 @@
 //! node returns `OVERLOADED` immediately and relies on the caller's backoff.
 //!
 //! Requests share the runtime with Raft. When they delay its timers, the node admits fewer of them,
-//! so that heartbeats and votes stay in time.
+//! so that heartbeats and votes stay in time. Long before that, it shrinks the `window` of its
+//! pipelines, so that their callers send nothing that it would have to refuse.
+
+mod window;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use coracle_proto::limits::SCAN_PAGE_BYTES;
+use coracle_proto::limits::{PIPELINE_IN_FLIGHT_MAX, SCAN_PAGE_BYTES};
 use coracle_proto::reason::{Fault, Reason};
+use coracle_raft::lease::Timing;
+use coracle_server_base::lateness::TICK;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use window::{LATENCY_TARGET, Load, Window};
 
 use super::context::Origin;
 
 /// Retry delay sent with `OVERLOADED`: longer than most requests take, shorter than any timeout.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The delay for operations beyond a window. A refusal costs a fifth of a put, so a call with the
+/// default timeout should come back at most twice.
+const EXCESS_RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Window below which the node refuses the excess of callers that ignore it. Clients up to 0.4
+/// lower their own limit this far, and no further.
+const ENFORCED_WINDOW_MAX: usize = 16;
 /// Maximum number of active scans per node. Further scans get `OVERLOADED`.
 const SCANS_ACTIVE_MAX: usize = 256;
 /// Memory held by a scan whose reader has just stalled: one page in the connection's buffer and the
@@ -43,6 +56,13 @@ pub struct Admission {
     requests_paced: AtomicUsize,
     /// Whether the previous timer was late.
     was_late: AtomicBool,
+    window: Mutex<Window>,
+    /// The size of `window`, readable without the lock.
+    window_size: AtomicUsize,
+    /// Requests that have ended since the last tick.
+    finished: AtomicUsize,
+    /// Pipelines that have an operation in flight.
+    pipelines: AtomicUsize,
     bytes_max: u64,
     scans_max: usize,
     requests: AtomicUsize,
@@ -62,6 +82,10 @@ impl Admission {
             requests_max,
             requests_paced: AtomicUsize::new(requests_max),
             was_late: AtomicBool::new(false),
+            window: Mutex::new(Window::new(PIPELINE_IN_FLIGHT_MAX)),
+            window_size: AtomicUsize::new(PIPELINE_IN_FLIGHT_MAX),
+            finished: AtomicUsize::new(0),
+            pipelines: AtomicUsize::new(0),
             bytes_max,
             scans_max: affordable.clamp(1, SCANS_ACTIVE_MAX),
             requests: AtomicUsize::new(0),
@@ -101,6 +125,25 @@ impl Admission {
         self.requests_paced.store(next.min(self.requests_max), Ordering::Relaxed);
     }
 
+    /// Adapts the window of pipelines to the load, at a timer that fired `late`.
+    pub fn follow_load(&self, late: Duration, timing: Timing) {
+        let size = self.window.lock().follow(Load {
+            elapsed: TICK + late,
+            late,
+            // A forwarded write takes three round trips.
+            target: timing.stretch(LATENCY_TARGET, 3),
+            finished: self.finished.swap(0, Ordering::Relaxed),
+            in_flight: self.in_flight().0,
+            pipelines: self.pipelines.load(Ordering::Relaxed),
+        });
+        self.window_size.store(size, Ordering::Relaxed);
+    }
+
+    /// Returns the operations that each pipeline may have in flight, if the load limits them.
+    pub fn window(&self) -> Option<usize> {
+        Some(self.window_size.load(Ordering::Relaxed)).filter(|size| *size < PIPELINE_IN_FLIGHT_MAX)
+    }
+
     /// Admits a request of `bytes` until the permit is dropped. Also succeeds during shutdown: a
     /// late request has nowhere else to go and is forwarded to the new leader.
     pub fn admit(self: &Arc<Self>, bytes: u64) -> Result<Permit, Fault> {
@@ -119,12 +162,19 @@ impl Admission {
 
     /// Like [`admit`](Self::admit), for several requests that are served as one batch.
     pub fn admit_all(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
-        // A batch may exceed this limit, since its requests would cost more one by one.
+        // A batch may exceed the paced limit, since its requests would cost more one by one.
+        self.check_pace()?;
+        self.take_permit(requests, bytes)
+    }
+
+    /// Fails if the node lacks the processor time for another request. A caller may check this
+    /// before it spends any on the request.
+    pub fn check_pace(&self) -> Result<(), Fault> {
         let paced = self.requests_paced.load(Ordering::Relaxed);
         if paced < self.requests_max && self.requests.load(Ordering::Acquire) >= paced {
             return Err(overloaded(&format!("{paced} requests while it lacks processor time")));
         }
-        self.take_permit(requests, bytes)
+        Ok(())
     }
 
     fn take_permit(self: &Arc<Self>, requests: usize, bytes: u64) -> Result<Permit, Fault> {
@@ -231,6 +281,51 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.charge.admission.requests.fetch_sub(self.requests, Ordering::AcqRel);
+        self.charge.admission.finished.fetch_add(self.requests, Ordering::Relaxed);
+    }
+}
+
+/// The operations that one pipeline has in flight. While it has any, it shares the node.
+pub struct Share {
+    admission: Arc<Admission>,
+    operations: AtomicUsize,
+}
+
+/// Operations of a [`Share`], which end on drop.
+pub struct Running<'a> {
+    share: &'a Share,
+    operations: usize,
+}
+
+impl Share {
+    /// Creates the share of a new pipeline.
+    pub fn new(admission: Arc<Admission>) -> Share {
+        Share { admission, operations: AtomicUsize::new(0) }
+    }
+
+    /// Counts at least one operation as in flight.
+    pub fn begin(&self, operations: usize) -> Running<'_> {
+        if self.operations.fetch_add(operations, Ordering::Relaxed) == 0 {
+            self.admission.pipelines.fetch_add(1, Ordering::Relaxed);
+        }
+        Running { share: self, operations }
+    }
+
+    /// Returns how many more operations to accept from a caller that ignores the window, and the
+    /// error for the rest. `None` while such callers limit themselves well enough.
+    pub fn room(&self) -> Option<(usize, Fault)> {
+        let window = self.admission.window().filter(|size| *size < ENFORCED_WINDOW_MAX)?;
+        let fault = overloaded(&format!("{window} operations of each pipeline"));
+        let room = window.saturating_sub(self.operations.load(Ordering::Relaxed));
+        Some((room, fault.with_retry_after(EXCESS_RETRY_AFTER)))
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        if self.share.operations.fetch_sub(self.operations, Ordering::Relaxed) == self.operations {
+            self.share.admission.pipelines.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -346,6 +441,22 @@ mod tests {
         assert_eq!(admitted_after(&admission, 4_000, &[99; 5]), 4_000);
         assert_eq!(admitted_after(&admission, 4_000, &[60_000, 70, 60_000, 70]), 4_000);
         assert_eq!(admitted_after(&admission, REQUESTS_MIN, &[900; 5]), 4_000);
+    }
+
+    #[test]
+    fn busy_pipelines_share_a_saturated_node() {
+        let admission = Admission::new(4_000, 100, CancellationToken::new());
+        let shares: Vec<Share> = (0..100).map(|_| Share::new(admission.clone())).collect();
+        let running: Vec<_> =
+            shares[..40].iter().flat_map(|it| [it.begin(1), it.begin(1)]).collect();
+        let _permit = admission.admit_all(1_000, 0).unwrap();
+        assert!(admission.window().is_none() && shares[0].room().is_none());
+        admission.follow_load(Duration::from_millis(20), Timing::default());
+        assert_eq!(admission.window(), Some(3), "idle pipelines get no part");
+        let (room, refusal) = shares[0].room().unwrap();
+        assert_eq!((room, refusal.reason, refusal.retry_after_ms), (1, Reason::Overloaded, 2_000));
+        drop(running);
+        assert_eq!(admission.pipelines.load(Ordering::Relaxed), 0);
     }
 
     #[test]

@@ -12,6 +12,7 @@ impl NodeContext {
                 let late = self.lateness.tick().await;
                 if let Some(member) = self.member() {
                     member.router.admission().follow_delay(late);
+                    member.router.admission().follow_load(late, member.router.timing());
                 }
             }
         };

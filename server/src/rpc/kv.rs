@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 
+use coracle_proto::limits::PIPELINE_WINDOW_HEADER;
 use coracle_proto::reason::{Fault, Outcome};
 use coracle_proto::v1;
 use coracle_proto::v1::kv_service_server::KvService;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::{Consistency, Method};
+use coracle_server_request::admission::Share;
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::delete_range::{self, DeleteRange, DeleteStream};
 use coracle_server_request::error::mismatched;
@@ -20,6 +22,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::arrivals::Arrivals;
 use super::close_signal::CloseSignal;
 use super::kv_metrics::{KvMetrics, RequestTimer, consistency_of, read_consistency};
 use super::pipeline::{self, Pipeline};
@@ -159,9 +162,15 @@ impl KvService for Kv {
         let ctx = RequestContext::from_metadata(request.metadata())?;
         let closing = CloseSignal::of(&request, self.router.admission().shutdown());
         let caller = Caller::of(&request)?.clone();
+        let pipeline = Pipeline {
+            caller,
+            router: self.router.clone(),
+            metrics: self.metrics.clone(),
+            share: Share::new(self.router.admission().clone()),
+            keeps_window: request.metadata().contains_key(PIPELINE_WINDOW_HEADER),
+            arrivals: request.extensions().get::<Arrivals>().cloned().unwrap_or_default(),
+        };
         let requests = request.into_inner();
-        let pipeline =
-            Pipeline { caller, router: self.router.clone(), metrics: self.metrics.clone() };
         let responses = pipeline::open(pipeline, &*self.exec, requests, ctx, closing);
         Ok(Response::new(responses))
     }
@@ -194,6 +203,7 @@ impl Kv {
         let operation = operation(request.into_inner());
         let timer = RequestTimer::begin(method, consistency_of(&operation), 1);
         let served = async {
+            self.router.admission().check_pace()?;
             let (response, _permit) =
                 self.router.serve_client(&rights, size, Some(operation), &ctx?).await?;
             extract(response).ok_or_else(mismatched)

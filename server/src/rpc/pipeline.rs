@@ -13,6 +13,9 @@
 //!
 //! Gets in one message for the same local shard run as one batch, and so do puts. Responses that
 //! are ready together are sent in one message.
+//!
+//! Each message carries the node's window. A caller that has promised to keep to it also gets empty
+//! messages while its requests are still arriving. Of other callers, the node refuses the excess.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,13 +23,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use coracle_proto::limits::{DEADLINE_MAX, PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
+use coracle_proto::limits::{
+    DEADLINE_MAX, PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX, PIPELINE_PROGRESS_INTERVAL,
+};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_server_base::metrics::Stage;
-use coracle_server_request::admission::{Permit, Reservation};
+use coracle_server_request::admission::{Admission, Permit, Reservation, Share};
 use coracle_server_request::context::RequestContext;
 use coracle_server_request::get_batch::GetBatch;
 use coracle_server_request::put_batch::{PutBatch, PutResult, group_puts};
@@ -34,6 +39,7 @@ use coracle_server_request::response::{payload_bytes, to_pipeline, value_bytes};
 use coracle_server_request::router::Router;
 use coracle_server_security::access::{Caller, Rights};
 use coracle_storage_env::Exec;
+use futures_util::FutureExt;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -42,6 +48,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
+use super::arrivals::Arrivals;
 use super::kv_metrics::{KvMetrics, RequestTimer};
 
 /// How long responses may stay unread; all their deadlines have passed by then. The stream then
@@ -58,11 +65,19 @@ const IDLE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Interval for polling for that moment.
 const IDLE_POLL: Duration = Duration::from_millis(1);
 
+/// How long the refusals of excess operations wait for a response with which to share a write to
+/// the socket. That write is most of their cost.
+const REFUSAL_WAIT_MAX: Duration = Duration::from_millis(200);
+
 /// What a pipeline's operations use.
 pub(super) struct Pipeline {
     pub(super) caller: Caller,
     pub(super) router: Arc<Router>,
     pub(super) metrics: Arc<KvMetrics>,
+    pub(super) share: Share,
+    /// Whether the caller has sent the header `coracle-window`.
+    pub(super) keeps_window: bool,
+    pub(super) arrivals: Arrivals,
 }
 
 /// Returns the response stream for `requests`. It ends once all accepted operations are answered
@@ -76,11 +91,12 @@ pub(super) fn open(
 ) -> BoxStream<'static, Result<v1::PipelineResponses, Status>> {
     let (unread, stop) = (Arc::new(Mutex::new(ResponseQueue::default())), CancellationToken::new());
     let (queue, stopped) = (unread.clone(), stop.clone());
+    let admission = pipeline.router.admission().clone();
     let drive = async move {
         stopped.run_until_cancelled(drive(pipeline, requests, (ctx, closing), queue)).await;
     };
     exec.spawn("pipeline", Box::pin(drive));
-    ResponseStream { unread, _stop: stop.drop_guard() }.boxed()
+    ResponseStream { unread, admission, _stop: stop.drop_guard() }.boxed()
 }
 
 /// Serves operations until the input ends or the caller stops reading.
@@ -116,8 +132,11 @@ async fn drive(
         })
         .map(|(job, arrived, slots)| {
             stages.observe(Stage::Admission, arrived.elapsed());
+            // Counted before the next message is admitted.
+            let is_refused = matches!(job, Job::Excess(_));
+            let running = (!is_refused).then(|| pipeline.share.begin(job.operations() as usize));
             // Boxed, because the combinators move each future three times.
-            Box::pin(run_job(pipeline, job, slots, ctx, &queue))
+            Box::pin(run_job(pipeline, job, slots, ctx, &queue)).map(move |()| drop(running))
         })
         .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
         .for_each(std::future::ready);
@@ -128,13 +147,30 @@ async fn drive(
         wait_until_read(&queue).await;
     };
     tokio::select! {
+        biased;
         () = served => {}
+        () = report_progress(&pipeline.arrivals, &queue), if pipeline.keeps_window => {}
         () = reader_stalled(&queue) => {
             let message = format!("the pipeline's responses were not read for {UNREAD_TIMEOUT:?}");
             queue.lock().abort(Fault::new(Reason::OutcomeUnknown, message));
         }
     }
     drop(closing);
+}
+
+/// Sends an empty message after each interval in which requests arrived and no response left. Never
+/// returns.
+async fn report_progress(arrivals: &Arrivals, queue: &Mutex<ResponseQueue>) {
+    loop {
+        arrivals.next().await;
+        let taken = queue.lock().taken;
+        tokio::time::sleep(PIPELINE_PROGRESS_INTERVAL).await;
+        let mut queue = queue.lock();
+        if queue.taken == taken {
+            queue.owes_report = true;
+            queue.wake();
+        }
+    }
 }
 
 /// Waits up to [`IDLE_WAIT_MAX`] until all slots are free, that is, every response has been read.
@@ -164,6 +200,8 @@ enum Job {
     Gets(GetBatch, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
     /// Likewise, the puts of one shard.
     Puts(ShardId, Vec<v1::PipelineRequest>, Reservation, Arc<Rights>),
+    /// The refusals of operations beyond the window; at least one.
+    Excess(Vec<v1::PipelineResponse>),
 }
 
 impl Job {
@@ -171,6 +209,7 @@ impl Job {
         match self {
             Job::One(_) => 1,
             Job::Gets(_, requests, ..) | Job::Puts(_, requests, ..) => requests.len() as u32,
+            Job::Excess(refusals) => refusals.len() as u32,
         }
     }
 }
@@ -181,8 +220,8 @@ struct QueuedRequest {
     operation: Result<(v1::PipelineRequest, Reservation, Arc<Rights>), Fault>,
 }
 
-/// Admits the operations of a message as far as the byte budget allows.
-fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
+/// Admits the operations of a message as far as the window and the byte budget allow.
+fn admit_message(pipeline: &Pipeline, mut batch: v1::PipelineRequests) -> Vec<Job> {
     // The stream outlasts changes of the policy, and perhaps its credential.
     let rights = match pipeline.caller.rights() {
         Ok(rights) => rights,
@@ -191,6 +230,7 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
             return batch.requests.iter().map(refuse).collect();
         }
     };
+    let mut jobs = Vec::from_iter(refuse_excess(pipeline, &mut batch.requests));
     let single = |request| Job::One(enqueue(pipeline, &rights, request));
     let batches = pipeline.router.batch_gets(&batch.requests, &rights);
     let puts = group_puts(pipeline.router.map().current().as_deref(), &batch.requests);
@@ -204,7 +244,6 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
         batched.extend(indexes.iter().filter_map(|index| requests[*index].take()));
         Some((batched, reserved))
     };
-    let mut jobs = Vec::new();
     for gets in batches {
         if let Some((batched, reserved)) = take(&gets.indexes) {
             jobs.push(Job::Gets(gets, batched, reserved, rights.clone()));
@@ -217,6 +256,20 @@ fn admit_message(pipeline: &Pipeline, batch: v1::PipelineRequests) -> Vec<Job> {
     }
     jobs.extend(requests.into_iter().flatten().map(single));
     jobs
+}
+
+/// Removes the requests beyond the window of a caller that ignores it, and refuses them.
+fn refuse_excess(pipeline: &Pipeline, requests: &mut Vec<v1::PipelineRequest>) -> Option<Job> {
+    if pipeline.keeps_window {
+        return None;
+    }
+    let (room, fault) = pipeline.share.room().filter(|(room, _)| *room < requests.len())?;
+    let refuse = |request: v1::PipelineRequest| {
+        // Only the metrics need its result.
+        drop(reject(pipeline, &request, fault.clone()));
+        to_pipeline(request.id, Err(fault.clone()))
+    };
+    Some(Job::Excess(requests.drain(room..).map(refuse).collect()))
 }
 
 fn enqueue(
@@ -264,6 +317,7 @@ async fn run_job(
             drop(reservation);
             return run_puts(pipeline, &rights, shard, requests, slots, ctx, queue).await;
         }
+        Job::Excess(refusals) => return send_refusals(refusals, slots, queue).await,
         Job::Gets(gets, requests, reservation, rights) => (gets, requests, reservation, rights),
     };
     let began = Instant::now();
@@ -299,6 +353,18 @@ async fn run_job(
         ReadyResponse { response, _slot, _reservation }
     });
     queue.lock().push(ready);
+}
+
+/// Queues refusals, which leave with the next response or after [`REFUSAL_WAIT_MAX`].
+async fn send_refusals(
+    refusals: Vec<v1::PipelineResponse>,
+    mut slots: OwnedSemaphorePermit,
+    queue: &Mutex<ResponseQueue>,
+) {
+    let ready = |response| ReadyResponse { response, _slot: slots.split(1), _reservation: None };
+    queue.lock().ready.extend(refusals.into_iter().map(ready));
+    tokio::time::sleep(REFUSAL_WAIT_MAX).await;
+    queue.lock().wake();
 }
 
 /// The id, timer and slot of a put in a batch.
@@ -459,6 +525,8 @@ struct ResponseQueue {
     ready: VecDeque<ReadyResponse>,
     /// Number of responses read so far.
     taken: u64,
+    /// Whether the next message is due even without a response.
+    owes_report: bool,
     /// Whether the last response has been queued.
     ended: bool,
     /// Error that aborts the stream and discards unread responses.
@@ -546,6 +614,7 @@ impl Drop for EndGuard {
 /// The response stream. Dropping it cancels the pipeline's task.
 struct ResponseStream {
     unread: Arc<Mutex<ResponseQueue>>,
+    admission: Arc<Admission>,
     _stop: DropGuard,
 }
 
@@ -558,8 +627,9 @@ impl Stream for ResponseStream {
             return Poll::Ready(Some(Err(fault.to_status())));
         }
         let responses = unread.take();
-        if !responses.is_empty() {
-            return Poll::Ready(Some(Ok(v1::PipelineResponses { responses })));
+        if std::mem::take(&mut unread.owes_report) || !responses.is_empty() {
+            let window = self.admission.window().unwrap_or(0) as u32;
+            return Poll::Ready(Some(Ok(v1::PipelineResponses { responses, window })));
         }
         if unread.ended {
             let input_error = unread.input_error.take();
@@ -573,9 +643,44 @@ impl Stream for ResponseStream {
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "tokio::test expands to Runtime::block_on")]
 mod tests {
-    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
+
+    fn reader(unread: &Arc<Mutex<ResponseQueue>>, stop: &CancellationToken) -> ResponseStream {
+        let admission = Admission::new(1, 1, CancellationToken::new());
+        ResponseStream { unread: unread.clone(), admission, _stop: stop.clone().drop_guard() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn progress_is_reported_only_while_a_large_message_arrives() {
+        let (unread, arrivals) = (Arc::default(), Arrivals::default());
+        let mut caller = reader(&unread, &CancellationToken::new());
+        let (mut client, node) = duplex(4_096);
+        let mut node = arrivals.watch(Box::new(node));
+        // Two seconds of packets, and two of pings.
+        let link = async {
+            for bytes in [1_400; 20].into_iter().chain([17; 20]) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                client.write_all(&vec![0; bytes]).await.expect("open");
+                node.read_exact(&mut vec![0; bytes]).await.expect("open");
+            }
+        };
+        let (began, mut reports_ms) = (Instant::now(), Vec::new());
+        let read = async {
+            while let Some(Ok(message)) = caller.next().await {
+                assert!(message.responses.is_empty());
+                reports_ms.push(began.elapsed().as_millis());
+            }
+        };
+        tokio::select! {
+            biased;
+            () = report_progress(&arrivals, &unread) => {}
+            () = read => {}
+            () = link => {}
+        }
+        assert_eq!(reports_ms, [350, 650, 950, 1_250, 1_550, 1_850, 2_150]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stalled_reader_is_aborted() {
@@ -590,8 +695,7 @@ mod tests {
         };
         let unread = Arc::new(Mutex::new(ResponseQueue::default()));
         let stop = CancellationToken::new();
-        let mut caller =
-            ResponseStream { unread: unread.clone(), _stop: stop.clone().drop_guard() };
+        let mut caller = reader(&unread, &stop);
         let mut stalled = std::pin::pin!(reader_stalled(&unread));
         for _ in 0..5 {
             unread.lock().push([ready()]);

@@ -1,0 +1,177 @@
+//! Shares a saturated node among its pipelines, so that excess load waits in the clients.
+//!
+//! All pipelines get the same window, which is the number of operations that each may have in
+//! flight. It shrinks when the node holds more requests than it finishes in [`LATENCY_TARGET`]. That
+//! alone could also mean a stalled shard or a slow disk, which no window helps. So it shrinks only
+//! while timers show that the processor is busy. Pure: measurements are inputs.
+
+use std::time::Duration;
+
+/// Time in which a saturated node should finish what it holds: under half of a client's attempt.
+pub(super) const LATENCY_TARGET: Duration = Duration::from_millis(400);
+/// Requests in flight that no window prevents. Fewer would share too few syncs of the log.
+const REQUESTS_MIN: usize = 128;
+/// Lateness of a timer that shows a busy processor. An idle node stays within 2 ms.
+const DELAY_BUSY: Duration = Duration::from_millis(5);
+/// Ticks for which the processor counts as busy after such a timer.
+const BUSY_TICKS: u32 = 5;
+/// Weight of the latest tick in the rate. Whole entries finish at once, so one tick says little.
+const RATE_WEIGHT: f64 = 0.25;
+
+/// What a node has measured at one tick of its timer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Load {
+    /// Time since the previous tick.
+    pub(super) elapsed: Duration,
+    /// Lateness of this tick.
+    pub(super) late: Duration,
+    /// [`LATENCY_TARGET`], lengthened by the distance between the nodes.
+    pub(super) target: Duration,
+    /// Requests that have ended since the previous tick.
+    pub(super) finished: usize,
+    pub(super) in_flight: usize,
+    /// Pipelines that have an operation in flight.
+    pub(super) pipelines: usize,
+}
+
+/// The window of a node's pipelines.
+///
+/// Invariant: `1 <= size <= size_max`.
+#[derive(Debug)]
+pub(super) struct Window {
+    size: usize,
+    size_max: usize,
+    finished_per_second: f64,
+    busy_ticks: u32,
+}
+
+impl Window {
+    pub(super) fn new(size_max: usize) -> Window {
+        Window { size: size_max, size_max, finished_per_second: 0.0, busy_ticks: 0 }
+    }
+
+    /// Adapts the window to one tick, and returns it.
+    pub(super) fn follow(&mut self, load: Load) -> usize {
+        let rate = load.finished as f64 / load.elapsed.as_secs_f64();
+        self.finished_per_second += (rate - self.finished_per_second) * RATE_WEIGHT;
+        let is_late = load.late >= DELAY_BUSY;
+        self.busy_ticks = if is_late { BUSY_TICKS } else { self.busy_ticks.saturating_sub(1) };
+        let capacity = (self.finished_per_second * load.target.as_secs_f64()) as usize;
+        let capacity = capacity.max(REQUESTS_MIN);
+        // Growth hands the room that quiet pipelines leave to the others.
+        let grown = (self.size + self.size / 4 + 1).min(self.size_max);
+        if self.busy_ticks == 0 || load.in_flight * grown <= capacity * self.size {
+            self.size = grown;
+        } else if load.in_flight > capacity {
+            self.size = (capacity / load.pipelines.max(1)).clamp(1, self.size);
+        }
+        self.size
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(100);
+    const TICKS_PER_SECOND: usize = 10;
+    const SIZE_MAX: usize = 1_024;
+
+    fn load(late_ms: u64, finished: usize, in_flight: usize, pipelines: usize) -> Load {
+        let (late, target) = (Duration::from_millis(late_ms), LATENCY_TARGET);
+        Load { elapsed: TICK, late, target, finished, in_flight, pipelines }
+    }
+
+    /// A client, which learns the window only from a response.
+    #[derive(Clone)]
+    struct Client {
+        window: usize,
+        in_flight: usize,
+        /// The tick at which each waiting call began.
+        waiting: VecDeque<usize>,
+    }
+
+    /// A node that serves `per_tick` requests in their order, even those that are late.
+    struct Model {
+        window: Window,
+        per_tick: usize,
+        clients: Vec<Client>,
+        /// The client of each request, and the tick of its arrival.
+        queue: VecDeque<(usize, usize)>,
+        now: usize,
+        calls: usize,
+    }
+
+    impl Model {
+        fn new(clients: usize, per_tick: usize) -> Model {
+            let client = Client { window: SIZE_MAX, in_flight: 0, waiting: VecDeque::new() };
+            let (window, clients) = (Window::new(SIZE_MAX), vec![client; clients]);
+            Model { window, per_tick, clients, queue: VecDeque::new(), now: 0, calls: 0 }
+        }
+
+        /// Offers `per_tick` calls, and returns the percentage of the node's capacity that went
+        /// into responses within an attempt's second.
+        fn goodput(&mut self, per_tick: usize, seconds: usize) -> usize {
+            let ticks = seconds * TICKS_PER_SECOND;
+            let timely: usize = (0..ticks).map(|_| self.tick(per_tick)).sum();
+            timely * 100 / (ticks * self.per_tick)
+        }
+
+        fn tick(&mut self, offered: usize) -> usize {
+            self.now += 1;
+            let (now, count) = (self.now, self.clients.len());
+            for _ in 0..offered {
+                self.calls += 1;
+                self.clients[self.calls % count].waiting.push_back(now);
+            }
+            for (at, client) in self.clients.iter_mut().enumerate() {
+                client.waiting.retain(|began| now - began < 4 * TICKS_PER_SECOND);
+                while client.in_flight < client.window && client.waiting.pop_front().is_some() {
+                    client.in_flight += 1;
+                    self.queue.push_back((at, now));
+                }
+            }
+            let pipelines = self.clients.iter().filter(|client| client.in_flight > 0).count();
+            let finished = self.per_tick.min(self.queue.len());
+            let late_ms = if finished == self.per_tick { 20 } else { 0 };
+            let window = self.window.follow(load(late_ms, finished, self.queue.len(), pipelines));
+            let mut timely = 0;
+            for (at, arrived) in self.queue.drain(..finished) {
+                self.clients[at].in_flight -= 1;
+                self.clients[at].window = window;
+                timely += usize::from(now - arrived < TICKS_PER_SECOND);
+            }
+            timely
+        }
+    }
+
+    #[test]
+    fn many_clients_keep_the_goodput_and_get_their_windows_back() {
+        for (clients, peak, times) in [(100, 44, 2), (100, 44, 5), (100, 900, 2), (1_000, 900, 3)] {
+            let mut model = Model::new(clients, peak);
+            assert_eq!(model.goodput(peak, 5), 100);
+            model.goodput(peak * times, 6);
+            let during = model.goodput(peak * times, 8);
+            assert!(during >= 95, "{during} % for {clients} clients at {times} times {peak}");
+            model.goodput(peak / 2, 10);
+            assert_eq!(model.window.size, SIZE_MAX);
+            assert_eq!(model.goodput(peak, 5), 100);
+        }
+    }
+
+    #[test]
+    fn a_stall_or_a_fast_saturated_node_leaves_the_window() {
+        for load in [load(1, 0, 4_000, 100), load(50, 5_000, 4_000, 4), load(900, 0, 128, 100)] {
+            let mut window = Window::new(SIZE_MAX);
+            assert!((0..100).all(|_| window.follow(load) == SIZE_MAX), "{load:?}");
+        }
+    }
+
+    #[test]
+    fn a_lone_pipeline_can_always_fill_batches() {
+        let mut window = Window::new(SIZE_MAX);
+        assert!((0..100).all(|_| window.follow(load(900, 0, 1_024, 1)) == REQUESTS_MIN));
+    }
+}
