@@ -8,6 +8,8 @@
 //! trip. Reads and writes each have their own, because a commit may wait for a distant region. It
 //! shrinks proportionally when even the 25th percentile is late, so that one stuck shard does not
 //! throttle its node. Only operations sent after the last change count.
+//!
+//! One client cannot see how many others there are, so a node's window lowers the limit further.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +35,12 @@ pub(crate) struct AdaptiveLimit {
     state: Mutex<LimitState>,
 }
 
-/// Invariant: available and outstanding permits total `size + excess`.
+/// Invariant: available and outstanding permits total `size.min(window) + excess`.
 struct LimitState {
     size: usize,
-    /// Outstanding permits above `size`, discarded on release.
+    /// The limit that the node has named.
+    window: usize,
+    /// Outstanding permits above the limit, discarded on release.
     excess: usize,
     /// Time of the last change of `size`.
     resized_at: Instant,
@@ -69,7 +73,8 @@ pub(crate) struct Permit {
 impl AdaptiveLimit {
     pub(crate) fn new(size_max: usize) -> Arc<AdaptiveLimit> {
         let (resized_at, latency_min, latencies) = (Instant::now(), [None; 2], Vec::new());
-        let state = LimitState { size: size_max, excess: 0, resized_at, latency_min, latencies };
+        let (size, window) = (size_max, usize::MAX);
+        let state = LimitState { size, window, excess: 0, resized_at, latency_min, latencies };
         let permits = Semaphore::new(size_max);
         Arc::new(AdaptiveLimit { permits, size_max, state: Mutex::new(state) })
     }
@@ -90,6 +95,28 @@ impl AdaptiveLimit {
         self.permits.available_permits() == 0
     }
 
+    /// Returns whether the node's window is what limits the operations.
+    pub(crate) fn is_shared(&self) -> bool {
+        let state = self.state.lock();
+        state.window < state.size
+    }
+
+    /// Keeps to the window of a node's latest message; 0 means none.
+    pub(crate) fn follow_window(&self, window: u32) {
+        let mut state = self.state.lock();
+        let (size, window) = (state.size, if window == 0 { usize::MAX } else { window as usize });
+        self.resize(&mut state, size, window);
+    }
+
+    /// Records a refusal for overload. However quick it was, it counts as a late response.
+    pub(crate) fn record_overload(&self, access: Access, sent_at: Instant, now: Instant) {
+        let mut state = self.state.lock();
+        if sent_at >= state.resized_at {
+            let latency = now.saturating_duration_since(sent_at) + LATE_AFTER * 2;
+            self.add_sample(&mut state, (access, latency), now);
+        }
+    }
+
     /// Records that an operation sent at `sent_at` was answered or abandoned.
     pub(crate) fn record(&self, access: Access, sent_at: Instant, now: Instant, answered: bool) {
         let latency = now.saturating_duration_since(sent_at);
@@ -102,7 +129,11 @@ impl AdaptiveLimit {
         if sent_at < state.resized_at || !answered && latency < LATE_AFTER {
             return;
         }
-        state.latencies.push((access, latency));
+        self.add_sample(&mut state, (access, latency), now);
+    }
+
+    fn add_sample(&self, state: &mut LimitState, sample: (Access, Duration), now: Instant) {
+        state.latencies.push(sample);
         if state.latencies.len() < SAMPLES_PER_ROUND.min(state.size / 2) {
             return;
         }
@@ -114,21 +145,21 @@ impl AdaptiveLimit {
         let size = next_size(state.size, *p25, self.size_max);
         if size != state.size {
             state.resized_at = now;
-            self.resize(&mut state, size);
+            self.resize(state, size, state.window);
         }
     }
 
-    fn resize(&self, state: &mut LimitState, size: usize) {
-        if size < state.size {
-            let decrease = state.size - size;
-            state.excess += decrease - self.permits.forget_permits(decrease);
+    fn resize(&self, state: &mut LimitState, size: usize, window: usize) {
+        let (old, new) = (state.size.min(state.window), size.min(window));
+        if new < old {
+            state.excess += old - new - self.permits.forget_permits(old - new);
         } else {
             // Cancel pending discards before adding permits.
-            let reinstated = state.excess.min(size - state.size);
+            let reinstated = state.excess.min(new - old);
             state.excess -= reinstated;
-            self.permits.add_permits(size - state.size - reinstated);
+            self.permits.add_permits(new - old - reinstated);
         }
-        state.size = size;
+        (state.size, state.window) = (size, window);
     }
 }
 
@@ -201,6 +232,18 @@ mod tests {
         (0..100)
             .for_each(|_| limit.record(Access::Read, sent_at - MS, sent_at + LATE_AFTER * 4, true));
         assert_eq!(limit.state.lock().size, 63);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn quick_refusals_and_the_window_lower_the_limit() {
+        let (limit, now) = (AdaptiveLimit::new(1_024), Instant::now());
+        limit.record(Access::Write, now, now, true);
+        (1..SAMPLES_PER_ROUND).for_each(|_| limit.record_overload(Access::Write, now, now));
+        assert_eq!(limit.permits.available_permits(), 512);
+        for (window, permits) in [(1, 1), (600, 512), (7, 7), (0, 512)] {
+            limit.follow_window(window);
+            assert_eq!(limit.permits.available_permits(), permits);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -421,6 +421,16 @@ impl Connection {
         self.liveness.record_request();
     }
 
+    /// Returns when part of a large response to the pipeline last arrived.
+    pub(crate) fn progress_at(&self) -> Option<Instant> {
+        self.liveness.progress_at()
+    }
+
+    /// Returns when part of a scan's page last arrived.
+    pub(crate) fn scan_progress_at(&self) -> Option<Instant> {
+        self.scan_liveness.progress_at()
+    }
+
     /// Records a response from the node, including an error response.
     pub(crate) fn record_response(&self) {
         let mut health = self.health.lock();
@@ -482,7 +492,7 @@ impl Connection {
     }
 
     /// Returns whether the node answers a request that needs no work.
-    pub(crate) async fn probe_once(&self) -> bool {
+    async fn probe_once(&self) -> bool {
         let result = timeout(PING_TIMEOUT, self.cluster().watch_map(PROBE)).await;
         if let Ok(Err(status)) = &result {
             self.observe_error(status);

@@ -3,6 +3,9 @@
 //! HTTP/2 pings have one interval for the life of a connection, and hyper cannot tell a call from
 //! the streams that even an idle client keeps open. So those pings are rare, and a channel probes
 //! its node only while it expects a response.
+//!
+//! It also tells when the socket last brought part of a large response, which gRPC shows only once
+//! that is whole.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
+use coracle_proto::limits::{PIPELINE_IN_FLIGHT_MAX, PIPELINE_PROGRESS_BYTES};
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -38,6 +41,9 @@ pub(crate) const IDLE_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The methods whose streams stay open while nothing waits.
 const STANDING_STREAMS: [&str; 2] = ["/Pipeline", "/WatchMap"];
 
+/// The methods whose callers wait for as long as large responses arrive.
+const BULK_STREAMS: [&str; 2] = ["/Pipeline", "/Scan"];
+
 /// Calls up to which a node has a stream left for a probe. Beyond them only the pings remain.
 const PROBED_CALLS_MAX: usize = PIPELINE_IN_FLIGHT_MAX - 24;
 
@@ -49,6 +55,9 @@ pub(crate) struct Liveness {
     /// Each call in flight holds one reference, except on the [`STANDING_STREAMS`].
     calls: Arc<()>,
     requested: Notify,
+    /// Time of the last large read on any of the channel's sockets. `None` if the bytes have turned
+    /// out to be for none of the [`BULK_STREAMS`].
+    progress_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// A channel that reports its calls to a [`Liveness`].
@@ -62,6 +71,7 @@ pub(crate) struct TrackedChannel {
 struct TrackedSocket {
     stream: Box<dyn Stream>,
     state: Arc<Mutex<SocketState>>,
+    progress_at: Arc<Mutex<Option<Instant>>>,
 }
 
 struct SocketState {
@@ -88,7 +98,12 @@ impl Liveness {
         let state = Arc::new(Mutex::new(state));
         *self.socket.lock() = Arc::downgrade(&state);
         self.requested.notify_one();
-        Box::new(TrackedSocket { stream, state })
+        Box::new(TrackedSocket { stream, state, progress_at: self.progress_at.clone() })
+    }
+
+    /// Returns when part of a large response last arrived.
+    pub(crate) fn progress_at(&self) -> Option<Instant> {
+        *self.progress_at.lock()
     }
 
     /// Records that a request is about to be sent.
@@ -154,18 +169,23 @@ impl Service<Request<Body>> for TrackedChannel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let is_standing = STANDING_STREAMS.iter().any(|it| request.uri().path().ends_with(*it));
-        let call = (!is_standing).then(|| self.liveness.calls.clone());
+        let is_among =
+            |methods: [&str; 2]| methods.iter().any(|it| request.uri().path().ends_with(it));
+        let call = (!is_among(STANDING_STREAMS)).then(|| self.liveness.calls.clone());
+        let progress_at = (!is_among(BULK_STREAMS)).then(|| self.liveness.progress_at.clone());
         self.liveness.record_request();
+        // A call lasts as long as the body of its response, which owns this closure.
+        let observe = move |frame| {
+            let _call = &call;
+            // Behind a proxy, another stream's bytes say nothing about the node of a pipeline.
+            if let Some(progress_at) = &progress_at {
+                *progress_at.lock() = None;
+            }
+            frame
+        };
         let responding = self.channel.call(request);
-        let Some(call) = call else { return Box::pin(responding) };
         Box::pin(async move {
-            // A call lasts as long as the body of its response, which owns this closure.
-            let keep_call = move |status: tonic::Status| {
-                let _call = &call;
-                status
-            };
-            responding.await.map(|response| response.map(|body| Body::new(body.map_err(keep_call))))
+            responding.await.map(|response| response.map(|body| Body::new(body.map_frame(observe))))
         })
     }
 }
@@ -188,10 +208,14 @@ impl AsyncRead for TrackedSocket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let filled = buffer.filled().len();
         let read = self.open(context)?.poll_read(context, buffer);
         if read.is_ready() {
             let mut state = self.state.lock();
             (state.read_at, state.is_unanswered) = (Instant::now(), false);
+            if buffer.filled().len() - filled >= PIPELINE_PROGRESS_BYTES {
+                *self.progress_at.lock() = Some(state.read_at);
+            }
         }
         read
     }

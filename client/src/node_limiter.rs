@@ -5,7 +5,8 @@
 //! slot until it times out. These calls would soon starve the node's healthy shards. So a shard
 //! counts as unresponsive when a call fails late and no other call to it succeeded meanwhile. Two
 //! calls at a time then probe it, and the rest wait without a slot. Calls admitted before the shard
-//! was marked, or after the mark expired, still hold slots.
+//! was marked, or after the mark expired, still hold slots. A node's window may be a single
+//! slot, so while it is the limit, two probes go beside it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ const SHARDS_MAX: usize = 4_096;
 /// The in-flight slots of one node.
 pub(crate) struct NodeLimiter {
     limit: Arc<AdaptiveLimit>,
+    /// The slots of probes beside the node's window. Further probes use the window.
+    beside_window: Arc<Semaphore>,
     activity: Mutex<NodeActivity>,
 }
 
@@ -43,6 +46,8 @@ struct NodeActivity {
 struct ShardActivity {
     last_success: Option<Instant>,
     unresponsive: Option<Unresponsive>,
+    /// See [`NodeLimiter::is_busy`].
+    is_busy: bool,
 }
 
 /// State of an unresponsive shard. Dropping it releases all waiters.
@@ -61,15 +66,25 @@ pub(crate) struct Slot {
     shard: Option<ShardId>,
     /// Set when the operation is sent.
     pub(crate) access: Access,
-    _permit: Permit,
-    _probe: Option<OwnedSemaphorePermit>,
+    /// `None` for a probe beside the window.
+    _permit: Option<Permit>,
+    /// Boxed, because every get's future holds a slot.
+    _probe: Option<Box<Probe>>,
+}
+
+/// The right to probe an unresponsive shard.
+struct Probe {
+    _of_shard: OwnedSemaphorePermit,
+    beside_window: Option<OwnedSemaphorePermit>,
 }
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum SlotOutcome {
     Served,
-    /// The node returned an error.
+    /// The node returned `OVERLOADED`.
+    Overloaded,
+    /// The node returned another error.
     Refused,
     /// No response arrived.
     NoResponse,
@@ -77,7 +92,17 @@ pub(crate) enum SlotOutcome {
 
 impl NodeLimiter {
     pub(crate) fn new(size_max: usize) -> NodeLimiter {
-        NodeLimiter { limit: AdaptiveLimit::new(size_max), activity: Mutex::default() }
+        let beside_window = Arc::new(Semaphore::new(PROBES_MAX));
+        NodeLimiter {
+            limit: AdaptiveLimit::new(size_max),
+            beside_window,
+            activity: Mutex::default(),
+        }
+    }
+
+    /// See [`AdaptiveLimit::follow_window`].
+    pub(crate) fn follow_window(&self, window: u32) {
+        self.limit.follow_window(window);
     }
 
     /// Acquires a slot in FIFO order. `shard` is the shard whose quorum the operation needs.
@@ -86,13 +111,16 @@ impl NodeLimiter {
         loop {
             let probe = match self.probes(shard) {
                 Some(probes) => match probes.acquire_owned().await {
-                    Ok(probe) => Some(probe),
+                    Ok(permit) => Some(self.probe(permit)),
                     // The shard has recovered.
                     Err(_) => continue,
                 },
                 None => None,
             };
-            let permit = self.limit.acquire().await;
+            let permit = match &probe {
+                Some(probe) if probe.beside_window.is_some() => None,
+                _ => Some(self.limit.acquire().await),
+            };
             // If the shard became unresponsive during the wait, release the permit and start over.
             if probe.is_some() || self.probes(shard).is_none() {
                 return Slot {
@@ -118,11 +146,20 @@ impl NodeLimiter {
         queued_at: Instant,
     ) -> Option<Slot> {
         let probe = match self.probes(shard) {
-            Some(probes) => Some(probes.try_acquire_owned().ok()?),
+            Some(probes) => Some(self.probe(probes.try_acquire_owned().ok()?)),
             None => None,
         };
-        let permit = self.limit.try_acquire()?;
+        let permit = match &probe {
+            Some(probe) if probe.beside_window.is_some() => None,
+            _ => Some(self.limit.try_acquire()?),
+        };
         Some(Slot { queued_at, shard, access: Access::Read, _permit: permit, _probe: probe })
+    }
+
+    fn probe(&self, of_shard: OwnedSemaphorePermit) -> Box<Probe> {
+        let beside = || self.beside_window.clone().try_acquire_owned().ok();
+        let beside_window = self.limit.is_shared().then(beside).flatten();
+        Box::new(Probe { _of_shard: of_shard, beside_window })
     }
 
     /// Returns whether all of the node's slots are in use.
@@ -132,6 +169,12 @@ impl NodeLimiter {
 
     pub(crate) fn is_unresponsive(&self, shard: ShardId) -> bool {
         self.probes(Some(shard)).is_some()
+    }
+
+    /// Returns whether the shard's latest failure was late only because of the load: the shard served
+    /// other calls meanwhile.
+    pub(crate) fn is_busy(&self, shard: ShardId) -> bool {
+        self.activity.lock().shards.get(&shard).is_some_and(|shard| shard.is_busy)
     }
 
     /// Returns the probe semaphore of a shard while it is unresponsive.
@@ -156,8 +199,10 @@ impl NodeLimiter {
             is_unresponsive && activity.last_success.is_some_and(|last| last > sent_at)
         };
         // An unresponsive shard must not lower the limit of a node that serves other shards.
-        if !is_shard_failure {
-            self.limit.record(slot.access, sent_at, now, outcome != SlotOutcome::NoResponse);
+        match outcome {
+            _ if is_shard_failure => {}
+            SlotOutcome::Overloaded => self.limit.record_overload(slot.access, sent_at, now),
+            _ => self.limit.record(slot.access, sent_at, now, outcome != SlotOutcome::NoResponse),
         }
     }
 }
@@ -181,10 +226,10 @@ impl NodeActivity {
                 shard.last_success = Some(now);
                 shard.unresponsive = None;
             }
-            SlotOutcome::Refused | SlotOutcome::NoResponse => {
-                if latency >= LATE_AFTER
-                    && shard.last_success.is_none_or(|success| success <= sent_at)
-                {
+            SlotOutcome::Overloaded | SlotOutcome::Refused | SlotOutcome::NoResponse => {
+                let has_served = shard.last_success.is_some_and(|success| success > sent_at);
+                shard.is_busy = latency >= LATE_AFTER && has_served;
+                if latency >= LATE_AFTER && !has_served {
                     // Twice the time that the next probe may take.
                     let until = now + latency * 2;
                     let new =

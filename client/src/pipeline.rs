@@ -3,7 +3,8 @@
 //!
 //! When the connection can take more data, all queued operations go out as one batch. Responses
 //! arrive in any order and are matched by id. If the stream breaks, all operations in flight fail
-//! immediately, and the next operation opens a new stream.
+//! immediately, and the next operation opens a new stream. So does the next operation after a
+//! silence, because a proxy keeps the connection alive while the node behind one stream hangs.
 //!
 //! A pipeline keeps the credentials that it was created with. After a renewal the pool creates
 //! another, and the old one ends with the last call that uses it.
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX};
+use coracle_proto::limits::{PIPELINE_FRAME_BYTES, PIPELINE_IN_FLIGHT_MAX, PIPELINE_WINDOW_HEADER};
 use coracle_proto::reason::{Outcome, Reason};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_request::Operation;
@@ -24,10 +25,11 @@ use futures_util::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
-use tonic::Status;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 
 use crate::adaptive_limit::Access;
 use crate::connection::{Connection, fault_of, refusal_of};
@@ -39,6 +41,9 @@ mod pool;
 
 use by_id::ById;
 pub(crate) use pool::Pool;
+
+/// Times that a late operation looks at its stream within the limit of its attempt.
+pub(crate) const CHECKS_PER_LIMIT: u32 = 4;
 
 /// Behaviour of a call when a node's pipeline is full.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -67,42 +72,58 @@ pub(crate) struct Tasks {
     pub(crate) stop: CancellationToken,
 }
 
-/// The pipeline to one node. Dropping it ends its stream.
+/// The pipeline to one node. Dropping it ends its streams.
 pub(crate) struct Pipeline {
     inner: Arc<PipelineInner>,
-    /// Shared with the pipelines that this one replaced.
-    limiter: Arc<NodeLimiter>,
     tracker: TaskTracker,
     stop: DropGuard,
 }
 
 struct PipelineInner {
     connection: Connection,
+    /// Shared with the pipelines that this one replaced.
+    limiter: Arc<NodeLimiter>,
     counters: Arc<Counters>,
-    state: Mutex<StreamState>,
-    /// Held during a probe, so that calls share it.
-    probing: tokio::sync::Mutex<()>,
+    streams: Mutex<Streams>,
+}
+
+#[derive(Default)]
+struct Streams {
+    /// The stream for new operations.
+    current: Option<Arc<OpenStream>>,
+    /// The last stream that fell silent. It stays open, because a late response on it shows that the
+    /// node is merely slow.
+    silent: Option<Arc<OpenStream>>,
+    /// Time of the last response whose caller had given up.
+    late_response_at: Option<Instant>,
+}
+
+/// One stream, which the pipeline and its operations keep open.
+struct OpenStream {
+    state: Arc<Mutex<StreamState>>,
+    _stop: DropGuard,
 }
 
 /// Invariants:
 /// - an operation stays in `waiting` until it is answered, the stream breaks or the caller gives
 ///   up; it is also in `queued` until it is sent;
-/// - `queued` is empty while no stream is open.
+/// - both are empty once the stream is closed.
 #[derive(Default)]
 struct StreamState {
-    next_id: u64,
-    /// Number of the open stream.
-    stream: Option<u64>,
-    /// The node rejected the whole stream.
-    rejected: bool,
-    streams_opened: u64,
+    /// The id of the newest operation.
+    last_id: u64,
+    /// The highest id that the node has answered.
+    answered_id: u64,
+    /// Time since which the node owes a message and has sent none.
+    owed_since: Option<Instant>,
+    is_closed: bool,
+    /// The node rejected the whole stream, so its operations count as unsent.
+    is_rejected: bool,
     queued: ById<Queued>,
     /// Each sender takes the completion and its time.
     waiting: ById<oneshot::Sender<(Completion, Instant)>>,
-    /// Waker of the open stream, set when it finds `queued` empty.
+    /// Waker of the stream's requests, set when they find `queued` empty.
     waker: Option<Waker>,
-    /// Time of the last response whose caller had given up.
-    late_response_at: Option<Instant>,
 }
 
 /// A request that has not been sent yet.
@@ -119,14 +140,18 @@ impl Pipeline {
         counters: Arc<Counters>,
     ) -> Pipeline {
         let (tracker, stop) = (tasks.tracker.clone(), tasks.stop.child_token());
-        let (state, probing) = Default::default();
-        let inner = Arc::new(PipelineInner { connection, counters, state, probing });
+        let streams = Mutex::default();
+        let inner = Arc::new(PipelineInner { connection, limiter, counters, streams });
         let (probed, stopped) = (inner.clone(), stop.clone());
         tracker.spawn(async move {
-            let is_waiting = || !probed.state.lock().waiting.is_empty();
+            let has_waiting = |it: &Arc<OpenStream>| !it.state.lock().waiting.is_empty();
+            let is_waiting = || {
+                let streams = probed.streams.lock();
+                streams.current.iter().chain(&streams.silent).any(has_waiting)
+            };
             stopped.run_until_cancelled(probed.connection.probe(is_waiting)).await;
         });
-        Pipeline { inner, limiter, tracker, stop: stop.drop_guard() }
+        Pipeline { inner, tracker, stop: stop.drop_guard() }
     }
 
     pub(crate) fn connection(&self) -> &Connection {
@@ -135,21 +160,12 @@ impl Pipeline {
 
     /// Returns the node's concurrency limiter.
     pub(crate) fn limiter(&self) -> &NodeLimiter {
-        &self.limiter
+        &self.inner.limiter
     }
 
     /// Returns whether a response has come too late for its caller since `since`.
     pub(crate) fn was_late_since(&self, since: Instant) -> bool {
-        self.inner.state.lock().late_response_at.is_some_and(|at| at >= since)
-    }
-
-    /// Returns whether the node has responded since `since`, if necessary to a probe.
-    pub(crate) async fn shows_life_since(&self, since: Instant) -> bool {
-        let (connection, _probing) = (self.connection(), self.inner.probing.lock().await);
-        if connection.is_silent_since(since) && connection.probe_once().await {
-            connection.record_response();
-        }
-        !connection.is_silent_since(since)
+        self.inner.streams.lock().late_response_at.is_some_and(|at| at >= since)
     }
 
     /// Queues an operation, for which the node has `timeout` from `now`.
@@ -171,9 +187,12 @@ impl Pipeline {
         ) {
             slot.access = Access::Write;
         }
-        let mut state = self.inner.state.lock();
-        state.next_id += 1;
-        let id = state.next_id;
+        // The stream cannot close meanwhile: closing takes this lock too.
+        let mut streams = self.inner.streams.lock();
+        let stream = streams.current.get_or_insert_with(|| self.open_stream()).clone();
+        let mut state = stream.state.lock();
+        state.last_id += 1;
+        let id = state.last_id;
         // Rounded up: 0 would mean the server's maximum.
         let timeout_ms = timeout.as_millis() as u64 + 1;
         let request = PipelineRequest {
@@ -186,25 +205,15 @@ impl Pipeline {
         };
         state.queued.push(id, Queued { queued_at: slot.queued_at, request });
         state.waiting.push(id, sender);
-        match state.stream {
-            Some(_) => {
-                let waker = state.waker.take();
-                drop(state);
-                if let Some(waker) = waker {
-                    waker.wake();
-                }
-            }
-            None => {
-                state.streams_opened += 1;
-                let stream = state.streams_opened;
-                state.stream = Some(stream);
-                drop(state);
-                let stop = self.stop.token().clone();
-                self.tracker.spawn(run(self.inner.clone(), stream, stop));
-            }
+        state.owed_since.get_or_insert(now);
+        let waker = state.waker.take();
+        drop((state, streams));
+        if let Some(waker) = waker {
+            waker.wake();
         }
         InFlight {
             pipeline: self,
+            stream,
             id,
             answer,
             kept: None,
@@ -215,16 +224,17 @@ impl Pipeline {
         }
     }
 
-    #[cfg(test)]
-    fn counts(&self) -> (usize, usize) {
-        let state = self.inner.state.lock();
-        (state.queued.len(), state.waiting.len())
+    fn open_stream(&self) -> Arc<OpenStream> {
+        let (state, stop) = (Arc::<Mutex<StreamState>>::default(), self.stop.token().child_token());
+        self.tracker.spawn(run(self.inner.clone(), state.clone(), stop.clone()));
+        Arc::new(OpenStream { state, _stop: stop.drop_guard() })
     }
 }
 
 /// An operation in flight. Dropping it abandons the operation; a late response is ignored.
 pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
+    stream: Arc<OpenStream>,
     id: u64,
     answer: oneshot::Receiver<(Completion, Instant)>,
     /// A completion that [`InFlight::got`] has left for [`InFlight::answer`].
@@ -269,9 +279,12 @@ impl InFlight {
         self.completed_at = Some(at);
         self.outcome = match &completion {
             Completion::Answer(pipeline_response::Result::Error(error)) => {
-                // These refusals come late on purpose, and say nothing about the node's load.
-                let waits = [Reason::RateLimited.as_str(), Reason::KeyLocked.as_str()];
-                (!waits.contains(&error.reason.as_str())).then_some(SlotOutcome::Refused)
+                match Reason::parse(&error.reason) {
+                    // These refusals come late on purpose, and say nothing about the node's load.
+                    Some(Reason::RateLimited | Reason::KeyLocked) => None,
+                    Some(Reason::Overloaded) => Some(SlotOutcome::Overloaded),
+                    _ => Some(SlotOutcome::Refused),
+                }
             }
             Completion::Answer(_) => Some(SlotOutcome::Served),
             Completion::Broken { .. } => Some(SlotOutcome::NoResponse),
@@ -279,9 +292,54 @@ impl InFlight {
         completion
     }
 
+    /// Completes when no response will come to the operation, for which the node has `limit` from
+    /// its arrival. On a narrow link, both may take any time. So this needs one of two proofs:
+    ///
+    /// - The stream has been silent for `limit`.
+    /// - The response was skipped. The node has answered a later operation, so this one had arrived;
+    ///   `limit` has passed since; and it has answered an operation that was sent even after that.
+    pub(crate) fn lost(&self, limit: Duration) -> impl Future<Output = ()> + use<> {
+        let (pipeline, state) = (self.pipeline.clone(), self.stream.state.clone());
+        let (mut moved_at, mut passed_id) = (self.sent_at, self.id);
+        async move {
+            let (mut arrived_by, mut is_due) = (None, false);
+            loop {
+                let now = Instant::now();
+                {
+                    let state = state.lock();
+                    let seen_at = state.owed_since.max(pipeline.connection().progress_at());
+                    moved_at = seen_at.map_or(moved_at, |at| at.max(moved_at));
+                    let is_passed = state.answered_id > passed_id;
+                    if now >= moved_at + limit || (is_due && is_passed) {
+                        return;
+                    }
+                    if !is_due && is_passed && now >= *arrived_by.get_or_insert(now) + limit {
+                        (is_due, passed_id) = (true, state.last_id);
+                    }
+                }
+                sleep_until((moved_at + limit).min(now + limit / CHECKS_PER_LIMIT)).await;
+            }
+        }
+    }
+
+    /// Makes later operations use a new stream if this one has been silent for `span`. Returns
+    /// whether it has.
+    pub(crate) fn leave_if_silent(&self, span: Duration) -> bool {
+        let inner = &self.pipeline.inner;
+        let owed_since = self.stream.state.lock().owed_since;
+        let moved_at = owed_since.max(inner.connection.progress_at());
+        let is_silent = moved_at.is_some_and(|since| since.elapsed() >= span);
+        let mut streams = inner.streams.lock();
+        if let Some(left) = streams.current.take_if(|it| is_silent && Arc::ptr_eq(it, &self.stream))
+        {
+            streams.silent = Some(left);
+        }
+        is_silent
+    }
+
     /// Abandons the operation. Returns whether it was sent; if not, it never will be.
     pub(crate) fn withdraw(self) -> bool {
-        let mut state = self.pipeline.inner.state.lock();
+        let mut state = self.stream.state.lock();
         state.waiting.remove(self.id);
         state.queued.remove(self.id).is_none()
     }
@@ -291,85 +349,86 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         if let Some(outcome) = self.outcome {
             let ended_at = self.completed_at.unwrap_or_else(Instant::now);
-            self.pipeline.limiter.record(&self.slot, self.sent_at, ended_at, outcome);
+            self.pipeline.limiter().record(&self.slot, self.sent_at, ended_at, outcome);
         }
         if self.completed_at.is_some() {
             return;
         }
-        let mut state = self.pipeline.inner.state.lock();
+        let mut state = self.stream.state.lock();
         state.waiting.remove(self.id);
         state.queued.remove(self.id);
     }
 }
 
 /// Runs one stream to its end.
-async fn run(inner: Arc<PipelineInner>, stream: u64, stop: CancellationToken) {
+async fn run(inner: Arc<PipelineInner>, state: Arc<Mutex<StreamState>>, stop: CancellationToken) {
     let ended = tokio::select! {
         biased;
         () = stop.cancelled() => Err(Status::cancelled("the client was closed")),
-        ended = run_stream(&inner, stream) => {
+        ended = run_stream(&inner, &state) => {
             tracing::debug!(node = inner.connection.address(), ?ended, "pipeline ended");
             ended
         }
     };
-    inner.close_stream(stream, ended);
+    inner.close_stream(&state, ended);
 }
 
 /// Sends requests and delivers responses. Returns `Ok` if the node closes the stream gracefully.
-async fn run_stream(inner: &Arc<PipelineInner>, stream: u64) -> Result<(), Status> {
-    let outgoing = Outgoing { inner: inner.clone(), stream };
-    let mut responses = match inner.connection.kv().pipeline(batched(outgoing)).await {
+async fn run_stream(
+    inner: &Arc<PipelineInner>,
+    state: &Arc<Mutex<StreamState>>,
+) -> Result<(), Status> {
+    let mut request =
+        Request::new(batched(Outgoing { inner: inner.clone(), state: state.clone() }));
+    request.metadata_mut().insert(PIPELINE_WINDOW_HEADER, MetadataValue::from_static("1"));
+    let mut responses = match inner.connection.kv().pipeline(request).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
             let fault = fault_of(&status, inner.connection.address());
-            if fault.outcome == Outcome::NotApplied {
-                inner.mark_rejected(stream);
-            }
+            state.lock().is_rejected = fault.outcome == Outcome::NotApplied;
             return Err(status);
         }
     };
     while let Some(batch) = responses.message().await? {
         inner.connection.record_response();
-        let now = Instant::now();
-        batch.responses.into_iter().for_each(|answer| inner.deliver(answer, now));
+        inner.limiter.follow_window(batch.window);
+        inner.deliver(state, batch.responses);
     }
     Ok(())
 }
 
 impl PipelineInner {
-    fn deliver(&self, response: PipelineResponse, now: Instant) {
-        let waiting = self.state.lock().waiting.remove(response.id);
-        match (waiting, response.result) {
-            // The caller may have timed out.
-            (Some(waiting), Some(result)) => drop(waiting.send((Completion::Answer(result), now))),
-            // Dropping the sender reports the operation as sent, with an unknown outcome.
-            (Some(waiting), None) => drop(waiting),
-            (None, _) => {
-                self.state.lock().late_response_at = Some(now);
-                tracing::trace!(id = response.id, "ignoring a late response");
+    /// Completes the operations that one message answers.
+    fn deliver(&self, state: &Mutex<StreamState>, responses: Vec<PipelineResponse>) {
+        let (now, mut answered_id) = (Instant::now(), 0);
+        for response in responses {
+            answered_id = answered_id.max(response.id);
+            let waiting = state.lock().waiting.remove(response.id);
+            match (waiting, response.result) {
+                // The caller may have timed out.
+                (Some(waiting), Some(result)) => {
+                    drop(waiting.send((Completion::Answer(result), now)))
+                }
+                // Dropping the sender reports the operation as sent, with an unknown outcome.
+                (Some(waiting), None) => drop(waiting),
+                (None, _) => {
+                    self.streams.lock().late_response_at = Some(now);
+                    tracing::trace!(id = response.id, "ignoring a late response");
+                }
             }
         }
+        let mut state = state.lock();
+        state.answered_id = state.answered_id.max(answered_id);
+        state.owed_since = (!state.waiting.is_empty()).then_some(now);
     }
 
-    /// Records that the node rejected the stream, so that its operations count as unsent.
-    fn mark_rejected(&self, stream: u64) {
-        let mut state = self.state.lock();
-        if state.stream == Some(stream) {
-            state.rejected = true;
-        }
-    }
-
-    /// Fails all operations in flight.
-    fn close_stream(&self, stream: u64, result: Result<(), Status>) {
-        let (mut waiting, queued, rejected, waker) = {
-            let mut state = self.state.lock();
-            if state.stream != Some(stream) {
-                return;
-            }
-            state.stream = None;
-            let waiting = std::mem::take(&mut state.waiting);
-            let rejected = std::mem::take(&mut state.rejected);
-            (waiting, std::mem::take(&mut state.queued), rejected, state.waker.take())
+    /// Fails all operations in flight on a stream.
+    fn close_stream(&self, state: &Arc<Mutex<StreamState>>, result: Result<(), Status>) {
+        let StreamState { mut waiting, queued, is_rejected, waker, .. } = {
+            let mut streams = self.streams.lock();
+            streams.current.take_if(|it| Arc::ptr_eq(&it.state, state));
+            let closed = StreamState { is_closed: true, ..StreamState::default() };
+            std::mem::replace(&mut *state.lock(), closed)
         };
         // Only a break with operations in flight marks the node down. After a graceful close, the
         // next connection shows whether the node still serves.
@@ -382,7 +441,7 @@ impl PipelineInner {
             result.err().unwrap_or_else(|| Status::unavailable("the node ended the pipeline"));
         let (why, now) = (Arc::new(why), Instant::now());
         while let Some((id, sender)) = waiting.pop_first() {
-            let was_sent = !rejected && !queued.contains(id);
+            let was_sent = !is_rejected && !queued.contains(id);
             drop(sender.send((Completion::Broken { was_sent, why: why.clone() }, now)));
         }
         if let Some(waker) = waker {
@@ -394,7 +453,7 @@ impl PipelineInner {
 /// The requests of one stream.
 struct Outgoing {
     inner: Arc<PipelineInner>,
-    stream: u64,
+    state: Arc<Mutex<StreamState>>,
 }
 
 /// Yields once before each batch, so that callers woken by the same response can join it.
@@ -410,8 +469,8 @@ impl Outgoing {
     /// Waits until something is queued, or the stream is over.
     async fn wait_for_requests(&self) {
         let poll_queue = |context: &mut Context<'_>| {
-            let mut state = self.inner.state.lock();
-            if state.stream != Some(self.stream) || !state.queued.is_empty() {
+            let mut state = self.state.lock();
+            if state.is_closed || !state.queued.is_empty() {
                 return Poll::Ready(());
             }
             state.waker = Some(context.waker().clone());
@@ -428,8 +487,8 @@ impl Stream for Outgoing {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<PipelineRequests>> {
-        let mut state = self.inner.state.lock();
-        if state.stream != Some(self.stream) {
+        let mut state = self.state.lock();
+        if state.is_closed {
             return Poll::Ready(None);
         }
         let count = state.queued.len().min(PIPELINE_IN_FLIGHT_MAX);
@@ -468,8 +527,19 @@ mod tests {
         let limiter = Arc::new(NodeLimiter::new(slots));
         let pipeline = Arc::new(Pipeline::new(connection, limiter, &tasks, Arc::default()));
         // A stream that the test itself polls.
-        pipeline.inner.state.lock().stream = Some(1);
+        let stream = OpenStream { state: Arc::default(), _stop: tasks.stop.drop_guard() };
+        pipeline.inner.streams.lock().current = Some(Arc::new(stream));
         pipeline
+    }
+
+    fn requests_of(pipeline: &Pipeline) -> Outgoing {
+        let state = pipeline.inner.streams.lock().current.as_ref().expect("open").state.clone();
+        Outgoing { inner: pipeline.inner.clone(), state }
+    }
+
+    fn counts(outgoing: &Outgoing) -> (usize, usize) {
+        let state = outgoing.state.lock();
+        (state.queued.len(), state.waiting.len())
     }
 
     async fn submit(pipeline: &Arc<Pipeline>) -> InFlight {
@@ -489,7 +559,7 @@ mod tests {
     #[tokio::test]
     async fn queued_operations_are_batched_up_to_the_size_limit() {
         let pipeline = pipeline(3);
-        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
+        let mut outgoing = requests_of(&pipeline);
         let put = |bytes: usize| {
             let value = vec![0; bytes].into();
             Operation::Put(PutRequest { value, ..Default::default() })
@@ -507,14 +577,14 @@ mod tests {
     async fn broken_stream_reports_which_operations_were_sent() {
         let pipeline = pipeline(2);
         let mut first = submit(&pipeline).await;
-        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
+        let mut outgoing = requests_of(&pipeline);
         assert_eq!(next_ids(&mut outgoing).await, [first.id]);
         let mut second = submit(&pipeline).await;
-        pipeline.inner.close_stream(1, Err(Status::unavailable("cut")));
+        pipeline.inner.close_stream(&outgoing.state, Err(Status::unavailable("cut")));
         assert!(matches!(first.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(matches!(second.answer().await, Completion::Broken { was_sent: false, .. }));
         assert!(outgoing.next().await.is_none(), "the broken stream has ended");
-        assert_eq!(pipeline.counts(), (0, 0));
+        assert_eq!(counts(&outgoing), (0, 0));
         assert!(!pipeline.connection().is_usable());
     }
 
@@ -522,9 +592,9 @@ mod tests {
     async fn graceful_close_keeps_the_node_usable() {
         let pipeline = pipeline(1);
         let mut unread = submit(&pipeline).await;
-        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
+        let mut outgoing = requests_of(&pipeline);
         assert_eq!(next_ids(&mut outgoing).await, [unread.id]);
-        pipeline.inner.close_stream(1, Ok(()));
+        pipeline.inner.close_stream(&outgoing.state, Ok(()));
         assert!(matches!(unread.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(pipeline.connection().is_usable());
     }
@@ -533,10 +603,10 @@ mod tests {
     async fn refusal_in_midstream_keeps_the_node_usable_and_the_outcome_open() {
         let pipeline = pipeline(1);
         let mut sent = submit(&pipeline).await;
-        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
+        let mut outgoing = requests_of(&pipeline);
         assert_eq!(next_ids(&mut outgoing).await, [sent.id]);
         let refusal = Fault::new(Reason::Unauthenticated, "the token has expired");
-        pipeline.inner.close_stream(1, Err(refusal.to_status()));
+        pipeline.inner.close_stream(&outgoing.state, Err(refusal.to_status()));
         assert!(matches!(sent.answer().await, Completion::Broken { was_sent: true, .. }));
         assert!(pipeline.connection().is_usable());
     }
@@ -550,9 +620,8 @@ mod tests {
             let mut sent = pipeline.clone().submit(slot, get, one_second(), None);
             tokio::time::advance(Duration::from_millis(500)).await;
             let error = pipeline_response::Result::Error(Fault::new(reason, "").to_pipeline());
-            pipeline
-                .inner
-                .deliver(PipelineResponse { id: sent.id, result: Some(error) }, Instant::now());
+            let response = PipelineResponse { id: sent.id, result: Some(error) };
+            pipeline.inner.deliver(&sent.stream.state, vec![response]);
             assert!(matches!(sent.answer().await, Completion::Answer(_)));
             drop(sent);
             assert_eq!(pipeline.limiter().is_unresponsive(shard), is_evidence, "{reason}");
@@ -565,10 +634,10 @@ mod tests {
         let first = submit(&pipeline).await;
         let second = submit(&pipeline).await;
         assert!(!first.withdraw());
-        let mut outgoing = Outgoing { inner: pipeline.inner.clone(), stream: 1 };
+        let mut outgoing = requests_of(&pipeline);
         assert_eq!(next_ids(&mut outgoing).await, [second.id]);
         assert!(second.withdraw());
-        assert_eq!(pipeline.counts(), (0, 0), "abandoned calls leave no state");
+        assert_eq!(counts(&outgoing), (0, 0), "abandoned calls leave no state");
     }
 
     #[tokio::test]

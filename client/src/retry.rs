@@ -170,7 +170,7 @@ impl RetryStep {
 ///
 /// - Never retries past the deadline.
 /// - Only retries that worsen an overload cost a token. An empty budget never stops an unresolved
-///   write, which must learn its outcome.
+///   write, which must learn its outcome, but gives it the longest backoff.
 /// - After `RetryWindowPassed` the shard may have evicted the result, so an unresolved write cannot
 ///   learn its outcome. Any other write was not applied and restarts under a new id.
 pub(crate) fn decide(info: &AttemptInfo) -> RetryStep {
@@ -231,10 +231,12 @@ fn back_off(info: &AttemptInfo, decision: Decision) -> RetryStep {
 }
 
 fn charge_budget(info: &AttemptInfo, step: RetryStep) -> RetryStep {
-    if step.decision == Decision::Stop || info.has_token || info.unresolved {
-        return RetryStep { costs_token: step.decision != Decision::Stop, ..step };
-    }
-    RetryStep::STOP
+    let step = match (info.has_token, info.unresolved) {
+        (true, _) => step,
+        (false, true) => back_off(&AttemptInfo { backoffs: u32::MAX, ..*info }, step.decision),
+        (false, false) => RetryStep::STOP,
+    };
+    RetryStep { costs_token: step.decision != Decision::Stop, ..step }
 }
 
 #[cfg(test)]
@@ -382,6 +384,7 @@ mod tests {
             assert_eq!(decide(&no_tokens), RetryStep::STOP, "{failure:?}");
             let unresolved = AttemptInfo { unresolved: true, ..no_tokens };
             assert_ne!(decide(&unresolved).decision, Decision::Stop, "{failure:?}");
+            assert_eq!(decide(&unresolved).wait, BACKOFF_MAX / 2, "{failure:?}");
         }
         // Retries that do not worsen an overload are free.
         for failure in [

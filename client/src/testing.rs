@@ -370,6 +370,12 @@ impl FakeCluster {
         state.model.changes.wake();
     }
 
+    /// Asks each client to keep at most `operations` in flight to a node, as overloaded nodes do.
+    /// 0 lifts the limit. A client learns of it from its next response.
+    pub fn set_window(&self, operations: u32) {
+        self.state.lock().faults.window = operations;
+    }
+
     /// Delays every `nth` request, counted across all nodes.
     ///
     /// # Panics

@@ -158,9 +158,10 @@ impl Builder {
         self
     }
 
-    /// Sets how long to wait for one node before trying another. Default 1 s, plus six times the
-    /// nodes' `--round-trip`. If a node is slow but responds, the call's later attempts last up to
-    /// eight times as long.
+    /// Sets how long a node may work on an attempt, or be silent, before the client tries another.
+    /// The transfer of request and response does not count. Default 1 s, plus six times the nodes'
+    /// `--round-trip`. If a node is slow but responds, the call's later attempts last up to eight
+    /// times as long.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Builder {
         self.distance.attempt_round_trips = 0;
         self.settings.attempt_timeout = timeout.min(TIMEOUT_MAX);

@@ -1,8 +1,9 @@
 //! Sends one operation to a node: acquires an in-flight slot, waits for the response and, if none
 //! arrives, reports whether the operation may have been applied.
 //!
-//! An attempt that a live node could not finish in time doubles the limit of the next. A longer
-//! attempt still ends one attempt timeout after its node stops responding.
+//! The node has a limit for each attempt, and answers within it. The client does not time that: it
+//! waits while the stream moves (see [`InFlight::lost`]), because a retry would only queue behind
+//! the same bytes. An attempt that a live node could not finish doubles the limit of the next.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +11,13 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use super::{RetryLoop, UNREACHABLE_AFTER};
 use crate::connection::{refusal_of, unreachable_message};
 use crate::node_limiter::Slot;
-use crate::pipeline::{Completion, InFlight, Pipeline, WhenFull};
+use crate::pipeline::{CHECKS_PER_LIMIT, Completion, InFlight, Pipeline, WhenFull};
 use crate::retry::Failure;
 use crate::route::Route;
 use crate::stats::Counters;
@@ -144,8 +145,8 @@ impl RetryLoop<'_> {
         self.await_answer(route, node, pipeline, in_flight, started)
     }
 
-    /// Waits for an operation's response or the attempt timeout. With a `route`, also stops when
-    /// another node becomes leader, since the old leader may never respond.
+    /// Waits for an operation's response until it is lost or the call's deadline passes. With a
+    /// `route`, also stops when another node becomes leader, since the old one may never respond.
     pub(super) async fn await_answer(
         &self,
         route: Option<&Route>,
@@ -154,7 +155,6 @@ impl RetryLoop<'_> {
         mut in_flight: InFlight,
         started: Instant,
     ) -> Result<Answer, (Failure, Fault)> {
-        let until = self.deadline.min(started + self.attempt_limit());
         let routes = &self.driver.watcher.routes;
         let leader_changed = async {
             match route {
@@ -164,12 +164,11 @@ impl RetryLoop<'_> {
                 None => std::future::pending().await,
             }
         };
+        let lost = in_flight.lost(self.attempt_limit());
         let timed_out = async {
-            match self.doublings {
-                0 => sleep_until(until).await,
-                // Boxed to keep the future small.
-                _ => Box::pin(timeout_at(until, self.falls_silent(pipeline))).await.unwrap_or(()),
-            }
+            // Nearly all responses come sooner. The rest is boxed to keep the future small.
+            sleep_until(self.deadline.min(started + self.attempt_limit() / CHECKS_PER_LIMIT)).await;
+            let _ = Box::pin(timeout_at(self.deadline, lost)).await;
         };
         tokio::select! {
             biased;
@@ -185,10 +184,7 @@ impl RetryLoop<'_> {
                     .with_outcome(outcome_of(was_sent));
                 Err((Failure::LeaderChanged, fault))
             }
-            () = timed_out => {
-                let was_sent = in_flight.withdraw();
-                Err((Failure::TimedOut, self.timeout_fault(pipeline, started, was_sent)))
-            }
+            () = timed_out => Err((Failure::TimedOut, self.time_out(in_flight, started))),
         }
     }
 
@@ -212,30 +208,22 @@ impl RetryLoop<'_> {
         self.driver.watcher.attempt_timeout() * (1u32 << self.doublings)
     }
 
-    /// Completes when the node has shown no life for an attempt timeout.
-    async fn falls_silent(&self, pipeline: &Pipeline) {
-        let half = self.driver.watcher.attempt_timeout() / 2;
-        loop {
-            let since = Instant::now();
-            sleep(half).await;
-            if timeout(half, pipeline.shows_life_since(since)).await != Ok(true) {
-                return;
-            }
-        }
-    }
-
-    /// Builds the error of a timed-out attempt. Marks the node down if it sent nothing in that
-    /// time, so that other calls avoid it.
-    fn timeout_fault(&self, pipeline: &Pipeline, started: Instant, was_sent: bool) -> Fault {
-        let connection = pipeline.connection();
+    /// Ends an attempt without a response, and returns its error. If the stream was silent, later
+    /// calls get a new one, and avoid the node.
+    fn time_out(&self, in_flight: InFlight, started: Instant) -> Fault {
+        let (watcher, connection) = (&self.driver.watcher, in_flight.pipeline().connection());
         // A short caller deadline is no evidence against the node.
-        let waited_enough =
-            started.elapsed() >= UNREACHABLE_AFTER.min(self.driver.watcher.attempt_timeout());
-        if waited_enough && connection.is_silent_since(started) {
+        let span = UNREACHABLE_AFTER.min(watcher.attempt_timeout());
+        if in_flight.leave_if_silent(span)
+            && started.elapsed() >= span
+            && connection.is_silent_since(Instant::now() - span)
+            // At any other address there may be a proxy, whose next stream reaches another node.
+            && watcher.routes.table().has_address(connection.address())
+        {
             connection.mark_down();
         }
         let message = format!("no answer from {} in time", connection.address());
-        match was_sent {
+        match in_flight.withdraw() {
             true => Fault::new(Reason::OutcomeUnknown, message),
             false => Fault::new(Reason::DeadlineNotApplied, message),
         }

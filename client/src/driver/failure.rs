@@ -37,8 +37,10 @@ impl RetryLoop<'_> {
         }
         let now = Instant::now();
         let retry_after_ms = failed.fault.retry_after_ms;
-        let mut step = decide(&AttemptInfo {
-            failure: failed.failure,
+        let stays_with_leader = self.stays_with_leader(route, &failed);
+        let step = decide(&AttemptInfo {
+            // Such a retry adds to the leader's load, and so pays like one after a refusal.
+            failure: if stays_with_leader { Failure::Overloaded } else { failed.failure },
             backoffs: self.backoffs,
             fast_retries: self.fast_retries,
             unresolved: self.unresolved,
@@ -47,9 +49,6 @@ impl RetryLoop<'_> {
             remaining: self.deadline.saturating_duration_since(now),
             jitter: self.driver.watcher.random(),
         });
-        if step.decision == Decision::OtherReplica && self.stays_with_leader(route, &failed) {
-            step.decision = Decision::KnownLeader;
-        }
         tracing::debug!(
             shard = route.shard.0,
             node = failed.node.map(|node| node.0),
@@ -74,16 +73,21 @@ impl RetryLoop<'_> {
         Ok(())
     }
 
-    /// Returns whether a large write has merely outlasted an attempt on the leader. Another replica
-    /// would forward all of it again, over the links that the first attempt is waiting for. A
-    /// leader that has fallen silent is avoided anyway.
+    /// Returns whether a write has merely outlasted an attempt on the leader, because it is large or
+    /// the leader is busy with other calls to its shard. Another replica would only forward it
+    /// there again, outside this client's window. A leader that has fallen silent is avoided anyway.
     fn stays_with_leader(&self, route: &Route, failed: &AttemptError) -> bool {
         let is_late =
             failed.failure == Failure::TimedOut || failed.fault.reason == Reason::OutcomeUnknown;
+        let is_serving = || {
+            let (watcher, table) = (&self.driver.watcher, self.driver.watcher.routes.table());
+            let pipeline = failed.node.and_then(|node| watcher.pool.get(table.address(node)?));
+            pipeline.is_some_and(|it| it.limiter().is_busy(route.shard))
+        };
         is_late
             && failed.node == route.leader.node
             && self.is_write
-            && self.call.operation.encoded_len() > DETOUR_BYTES_MAX
+            && (self.call.operation.encoded_len() > DETOUR_BYTES_MAX || is_serving())
     }
 
     /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That

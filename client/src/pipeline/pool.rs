@@ -48,7 +48,7 @@ impl Pool {
             connection.mark_down();
         }
         let limiter = match old {
-            Some(old) => old.limiter.clone(),
+            Some(old) => old.inner.limiter.clone(),
             None => Arc::new(NodeLimiter::new(self.in_flight_max)),
         };
         let counters = self.counters.clone();

@@ -112,6 +112,8 @@ pub(super) struct Faults {
     /// The error for every new watch.
     pub(super) watch_refusal: Option<Refusal>,
     pub(super) silent_shards: BTreeSet<ShardId>,
+    /// The window of pipelines; 0 means none.
+    pub(super) window: u32,
     pub(super) delay: Duration,
     pub(super) node_delays: BTreeMap<NodeId, Duration>,
     /// Period and length of a periodic delay.

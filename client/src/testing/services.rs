@@ -1,9 +1,12 @@
 //! Implements a fake node's gRPC services by delegating to the cluster model.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_proto::limits::PIPELINE_IN_FLIGHT_MAX;
+use coracle_proto::limits::{
+    PIPELINE_IN_FLIGHT_MAX, PIPELINE_PROGRESS_INTERVAL, PIPELINE_WINDOW_HEADER,
+};
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1;
 use coracle_proto::v1::admin_service_server::AdminService;
@@ -12,6 +15,7 @@ use coracle_proto::v1::kv_service_server::KvService;
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use futures_util::{Stream, StreamExt, stream};
+use tokio::sync::Notify;
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
@@ -27,6 +31,8 @@ use crate::topology::NodeId;
 pub(super) struct FakeNode {
     pub(super) id: NodeId,
     pub(super) cluster: FakeCluster,
+    /// Notified at each large read from the connection.
+    pub(super) arrivals: Arc<Notify>,
 }
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -283,7 +289,14 @@ impl KvService for FakeNode {
         &self,
         request: Request<Streaming<v1::PipelineRequests>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
-        let node = self.clone();
+        let (node, cluster) = (self.clone(), self.cluster.clone());
+        let arrivals =
+            request.metadata().contains_key(PIPELINE_WINDOW_HEADER).then(|| self.arrivals.clone());
+        let reports = stream::unfold(arrivals, |arrivals| async move {
+            arrivals.as_ref()?.notified().await;
+            tokio::time::sleep(PIPELINE_PROGRESS_INTERVAL).await;
+            Some((Vec::new(), arrivals))
+        });
         let answers = request
             .into_inner()
             .take_while(|request| std::future::ready(request.is_ok()))
@@ -292,8 +305,11 @@ impl KvService for FakeNode {
             .map(move |request| node.clone().pipelined(request))
             .buffer_unordered(PIPELINE_IN_FLIGHT_MAX)
             .filter_map(std::future::ready)
-            .map(|response| Ok(v1::PipelineResponses { responses: vec![response] }));
-        Ok(Response::new(Box::pin(answers)))
+            .map(|response| vec![response]);
+        let messages = stream::select(answers, reports).map(move |responses| {
+            Ok(v1::PipelineResponses { responses, window: cluster.state.lock().faults.window })
+        });
+        Ok(Response::new(Box::pin(messages)))
     }
 }
 

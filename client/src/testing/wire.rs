@@ -1,15 +1,18 @@
 //! Connects clients to a fake cluster's gRPC servers over in-memory pipes.
 
 use std::io;
+use std::sync::Arc;
 
 use coracle_proto::cluster::{HEADER, check};
-use coracle_proto::limits::MESSAGE_BYTES_MAX;
+use coracle_proto::limits::{MESSAGE_BYTES_MAX, PIPELINE_PROGRESS_BYTES};
 use coracle_proto::v1::admin_service_server::AdminServiceServer;
 use coracle_proto::v1::cluster_service_server::ClusterServiceServer;
 use coracle_proto::v1::feed_service_server::FeedServiceServer;
 use coracle_proto::v1::kv_service_server::KvServiceServer;
 use tokio::io::{copy_bidirectional, duplex};
+use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
+use tokio_util::io::InspectReader;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::InterceptorLayer;
 use tonic::transport::Server;
@@ -37,7 +40,14 @@ impl Net for FakeCluster {
             if !link.is_up {
                 return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
             }
-            let (client, mut client_side) = duplex(BUFFER_BYTES);
+            let (client, client_side) = duplex(BUFFER_BYTES);
+            let arrivals = Arc::new(Notify::new());
+            let arrived = arrivals.clone();
+            let mut client_side = InspectReader::new(client_side, move |bytes: &[u8]| {
+                if bytes.len() >= PIPELINE_PROGRESS_BYTES {
+                    arrived.notify_waiters();
+                }
+            });
             let (mut server_side, server) = duplex(BUFFER_BYTES);
             let mut is_frozen = link.is_frozen.subscribe();
             let relay = tokio::spawn(async move {
@@ -60,7 +70,7 @@ impl Net for FakeCluster {
                 check(header.map(AsciiMetadataValue::as_encoded_bytes), &cluster_id)?;
                 Ok::<_, Status>(request)
             };
-            let node = FakeNode { id: node, cluster: cluster.clone() };
+            let node = FakeNode { id: node, cluster: cluster.clone(), arrivals };
             let kv = KvServiceServer::new(node.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);

@@ -1,5 +1,6 @@
 //! Lists the client's integration tests, which run against the fake cluster on a paused clock.
 
+mod attempts;
 mod calls;
 mod another_cluster;
 mod conformance;
