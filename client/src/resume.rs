@@ -1,11 +1,13 @@
 //! Retries streaming calls. After a failure, it picks a node and reopens the stream with the resume
 //! token of the last part.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::{trace_context, v1};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
@@ -139,18 +141,19 @@ impl<R: Resumable> ResumingCall<R> {
             // A healthy node accepts a call immediately, however long its first part takes.
             let accept_by = Instant::now() + UNREACHABLE_AFTER.max(time_limit / 2);
             let until = deadline.min(Instant::now() + time_limit);
-            let (failure, fault) = match self.attempt(until.min(accept_by), until, span).await {
-                Ok(part) => return Ok(Some(part)),
-                Err(fault) => {
-                    let keyspace = self.request.range().keyspace;
-                    if fault.reason == Reason::UnknownKeyspace {
-                        // Without an answer, the cached map decides.
-                        drop(driver.watcher.look_up_keyspace(&keyspace, deadline).await);
+            let (failure, fault) =
+                match self.attempt([until.min(accept_by), until, deadline], span).await {
+                    Ok(part) => return Ok(Some(part)),
+                    Err(fault) => {
+                        let keyspace = self.request.range().keyspace;
+                        if fault.reason == Reason::UnknownKeyspace {
+                            // Without an answer, the cached map decides.
+                            drop(driver.watcher.look_up_keyspace(&keyspace, deadline).await);
+                        }
+                        let failure = driver.failure_of(&fault, &keyspace, None);
+                        (failure, driver.watcher.routes.table().closed_if_awaited(fault))
                     }
-                    let failure = driver.failure_of(&fault, &keyspace, None);
-                    (failure, driver.watcher.routes.table().closed_if_awaited(fault))
-                }
-            };
+                };
             self.stream = None;
             self.outcome_unknown |= fault.outcome == Outcome::Unknown;
             if failure == Failure::Unauthenticated {
@@ -200,10 +203,10 @@ impl<R: Resumable> ResumingCall<R> {
     }
 
     /// Waits for one part. Opens a stream if needed, which the node must accept by `accept_by`.
+    /// While pages arrive, only the `deadline` ends either wait.
     async fn attempt(
         &mut self,
-        accept_by: Instant,
-        until: Instant,
+        [accept_by, until, deadline]: [Instant; 3],
         span: Option<&CallSpan>,
     ) -> Result<R::Part, Fault> {
         let started = Instant::now();
@@ -232,7 +235,7 @@ impl<R: Resumable> ResumingCall<R> {
                 request.metadata_mut().insert(READS_TO_END, MetadataValue::from_static("1"));
             }
             let opening = R::open(request, pipeline.connection());
-            let answer = match timeout_at(accept_by, opening).await {
+            let answer = match while_moving(&pipeline, (accept_by, deadline), opening).await {
                 Ok(answer) => answer.map_err(|status| {
                     let fault = status_fault(&pipeline, &status);
                     if matches!(fault.reason, Reason::Unreachable | Reason::WrongCluster) {
@@ -246,7 +249,7 @@ impl<R: Resumable> ResumingCall<R> {
             self.streams_opened += 1;
         }
         let (pipeline, stream) = self.stream.as_mut().expect("the stream was opened above");
-        let part = match timeout_at(until, stream.message()).await {
+        let part = match while_moving(pipeline, (until, deadline), stream.message()).await {
             Ok(Ok(Some(part))) => part,
             Ok(Ok(None)) => {
                 let message = format!("the node ended the {} midway", R::NAMES.0);
@@ -294,6 +297,25 @@ pub(crate) fn choose_node(
         let fault = Fault::new(Reason::Unreachable, "no node is known");
         fault.with_outcome(Outcome::NotApplied)
     })
+}
+
+/// Waits for `future` until `until`, and then for as long as pages arrive from the node, up to the
+/// `deadline`. On a narrow link, a page that is asked for again would queue behind them.
+async fn while_moving<T>(
+    pipeline: &Pipeline,
+    (mut until, deadline): (Instant, Instant),
+    future: impl Future<Output = T>,
+) -> Result<T, Elapsed> {
+    let (mut future, patience) = (pin!(future), until.saturating_duration_since(Instant::now()));
+    loop {
+        let result = timeout_at(until, &mut future).await;
+        let extended =
+            pipeline.connection().scan_progress_at().map(|at| deadline.min(at + patience));
+        match extended.filter(|extended| result.is_err() && *extended > until) {
+            Some(extended) => until = extended,
+            None => return result,
+        }
+    }
 }
 
 /// Returns an attempt's timeout, chosen so that several attempts fit. Later attempts wait longer,
