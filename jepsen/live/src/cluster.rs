@@ -2,7 +2,7 @@
 //! `relay` slows traffic to a node, `slow_syncs` its disk, `quota` limits CPU, and `proxy` sits
 //! between nodes and clients. `operator` runs `coracle` commands against it.
 
-mod relay;
+pub(crate) mod relay;
 mod node_process;
 pub mod process;
 pub mod operator;

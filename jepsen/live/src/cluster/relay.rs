@@ -1,4 +1,4 @@
-//! Relays TCP traffic to one node's peer listener with an adjustable delay and bandwidth, in order
+//! Relays TCP traffic to one listener with an adjustable delay and bandwidth, in order
 //! and without loss.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,6 +25,8 @@ const SEGMENT_BYTES: usize = 2 << 10;
 pub(crate) struct Relay {
     address: SocketAddr,
     link: Arc<Mutex<Link>>,
+    /// The direction from the target.
+    replies: Arc<Mutex<Link>>,
     _tasks: JoinSet<()>,
 }
 
@@ -54,10 +56,10 @@ impl Relay {
     pub(crate) async fn start(target: SocketAddr) -> std::io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let link: Arc<Mutex<Link>> = Arc::default();
+        let [link, replies]: [Arc<Mutex<Link>>; 2] = Default::default();
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(listener, target, link.clone()));
-        Ok(Relay { address, link, _tasks: tasks })
+        tasks.spawn(accept(listener, target, [link.clone(), replies.clone()]));
+        Ok(Relay { address, link, replies, _tasks: tasks })
     }
 
     /// Returns the relay's listen address.
@@ -69,24 +71,28 @@ impl Relay {
     pub(crate) fn limit(&self, delay: Duration, bytes_per_second: Option<u64>) {
         *self.link.lock() = Link { delay, bytes_per_second, free_at: None };
     }
+
+    /// Sets the bandwidth for what the target sends from now on.
+    pub(crate) fn limit_replies(&self, bytes_per_second: u64) {
+        self.replies.lock().bytes_per_second = Some(bytes_per_second);
+    }
 }
 
-async fn accept(listener: TcpListener, target: SocketAddr, link: Arc<Mutex<Link>>) {
+async fn accept(listener: TcpListener, target: SocketAddr, links: [Arc<Mutex<Link>>; 2]) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let Ok((near, _)) = listener.accept().await else { continue };
-        let link = link.clone();
+        let [link, replies] = links.clone();
         connections.spawn(async move {
             // If the target is down, the dialler sees its connection close immediately.
             let Ok(far) = TcpStream::connect(target).await else { return };
             let _ = (near.set_nodelay(true), far.set_nodelay(true));
             let (near_read, near_write) = near.into_split();
             let (far_read, far_write) = far.into_split();
-            let unlimited = Mutex::default();
             tokio::select! {
                 () = forward(near_read, far_write, &link) => {}
-                () = forward(far_read, near_write, &unlimited) => {}
+                () = forward(far_read, near_write, &replies) => {}
             }
         });
     }

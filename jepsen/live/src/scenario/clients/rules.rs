@@ -12,6 +12,7 @@ mod relay;
 mod case;
 mod credentials;
 mod retries;
+mod attempts;
 mod streams;
 mod transactions;
 mod connections;
@@ -112,6 +113,11 @@ const RULES: &[Rule] = &[
     rule!(retries::distance, Long),
     rule!(retries::last_cause),
     rule!(transactions::room_to_commit),
+    rule!(attempts::moving_work, Long),
+    rule!(attempts::silent_stream),
+    rule!(attempts::skipped_answer),
+    rule!(attempts::node_window),
+    rule!(attempts::stalled_shard),
     rule!(streams::stream_room, Heavy),
     rule!(streams::scan_resumes),
     rule!(streams::watch_opens),

@@ -98,6 +98,16 @@ impl Case {
         format!("{}-{name}", self.prefix)
     }
 
+    /// Returns two keys of this run that lie on different shards.
+    pub(super) async fn keys_of_two_shards(&self) -> Checked<(String, String)> {
+        let (near, mut far) = (self.key("near"), self.key("far"));
+        let shard = self.direct.get(near.clone()).read().await?.served.shard;
+        while self.direct.get(far.clone()).read().await?.served.shard == shard {
+            far.push('r');
+        }
+        Ok((near, far))
+    }
+
     /// Opens a client with the default settings.
     pub(super) async fn open(&self) -> Result<Client, Failure> {
         self.open_with(json!({})).await

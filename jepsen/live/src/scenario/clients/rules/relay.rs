@@ -49,7 +49,8 @@ const ROUND_TRIP_MS: u32 = 400;
 /// Bytes that wait between a connection and its server. Beyond it, the writer waits.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The encoded messages that answer a call, and its error. An operation takes only the first.
+/// The encoded messages that answer a call, and its error. An operation takes them up to its
+/// response.
 pub(super) type Answers = BoxStream<'static, Result<Bytes, Status>>;
 
 type Script = Box<dyn FnMut(&Call) -> Answers + Send>;
@@ -72,6 +73,8 @@ struct State {
     map_edit: MapEdit,
     /// The number of watches of the map, without probes.
     map_watches: usize,
+    /// The number of pipelines so far.
+    pipelines: usize,
     /// The cluster that the relay claims to be, if that is not the nodes' own.
     cluster_id: Option<String>,
     tls: Option<TlsAcceptor>,
@@ -87,6 +90,8 @@ pub(super) struct Call {
     pub(super) node: usize,
     /// The client's end of the connection.
     pub(super) connection: SocketAddr,
+    /// The number of an operation's pipeline, from 1.
+    pub(super) stream: usize,
     /// Whether the client has shown a certificate.
     pub(super) has_certificate: bool,
     path: PathAndQuery,
@@ -105,6 +110,7 @@ impl Relay {
             calls: Vec::new(),
             map_edit: Box::new(|_, _| {}),
             map_watches: 0,
+            pipelines: 0,
             cluster_id: None,
             tls: None,
         }));
@@ -277,7 +283,8 @@ pub(super) fn after(delay: Duration, answers: Answers) -> Answers {
 }
 
 fn response(id: u64, answer: Answer) -> v1::PipelineResponses {
-    v1::PipelineResponses { responses: vec![v1::PipelineResponse { id, result: Some(answer) }] }
+    let responses = vec![v1::PipelineResponse { id, result: Some(answer) }];
+    v1::PipelineResponses { responses, window: 0 }
 }
 
 async fn accept(
@@ -294,6 +301,7 @@ async fn accept(
             at: Instant::now(),
             node,
             connection,
+            stream: 0,
             has_certificate: false,
             path: PathAndQuery::from_static("/"),
             headers: MetadataMap::new(),
@@ -352,6 +360,11 @@ impl Handler {
         }
         self.call.headers = headers;
         if self.call.is("Pipeline") {
+            self.call.stream = {
+                let mut state = self.state.lock();
+                state.pipelines += 1;
+                state.pipelines
+            };
             let messages = messages.filter_map(|message| ready(message.ok()));
             let operations = messages.flat_map(|message| {
                 stream::iter(v1::PipelineRequests::decode(message).unwrap_or_default().requests)
@@ -375,7 +388,15 @@ impl Handler {
             let error = Answer::Error(Fault::from_status(&status).to_pipeline());
             ready(Ok(response(id, error).encode_to_vec().into()))
         };
-        self.run_script(call).take(1).or_else(as_message).boxed()
+        let answers: Answers = self.run_script(call).or_else(as_message).boxed();
+        let up_to_response = |answers: Option<Answers>| async move {
+            let mut answers = answers?;
+            let message = answers.next().await?.ok()?;
+            let decoded = v1::PipelineResponses::decode(message.clone());
+            let is_report = decoded.is_ok_and(|it| it.responses.is_empty());
+            Some((Ok(message), is_report.then_some(answers)))
+        };
+        stream::unfold(Some(answers), up_to_response).boxed()
     }
 
     fn run_script(&self, call: Call) -> Answers {

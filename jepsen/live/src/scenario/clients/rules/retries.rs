@@ -44,12 +44,7 @@ pub(super) async fn one_id(case: &Case) -> Checked {
 }
 
 pub(super) async fn id_per_shard(case: &Case) -> Checked {
-    let (client, near) = (case.open().await?, case.key("near"));
-    let shard = case.direct.get(near.clone()).read().await?.served.shard;
-    let mut far = case.key("far");
-    while case.direct.get(far.clone()).read().await?.served.shard == shard {
-        far.push('r');
-    }
+    let (client, (near, far)) = (case.open().await?, case.keys_of_two_shards().await?);
     case.relay.script(|call| if call.mentions("is stuck") { ignore() } else { call.pass() });
     let others = async {
         case.await_calls(1, |_| true).await;
