@@ -11,7 +11,7 @@
 //! the change `feed`, and `holds` makes the shards keep the changes until then.
 //!
 //! A recovery moves each backup to a new `series`. `successor` marks the old one, and stops the
-//! backups of a cluster that finds a marker in its own.
+//! backups of a cluster that finds a marker in its own. `rival` stops those of a copy.
 //!
 //! `settings`, `jobs`, `series`, `plan`, `attempt`, `chain` and `health` decide in pure functions.
 //! Every write names its attempt and has no effect once that has ended, so the next controller
@@ -36,6 +36,7 @@ mod departure;
 mod holds;
 mod begin;
 mod finish;
+mod rival;
 mod deltas;
 mod successor;
 mod promotion;

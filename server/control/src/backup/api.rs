@@ -40,9 +40,10 @@ impl BackupControl {
         let mut added = valid.settings.without.clone();
         added.retain(|name| existing.is_none_or(|entry| !entry.settings.without.contains(name)));
         settings::check_without(&added, &keyspaces)?;
-        let created_ms = existing.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
+        let kept = existing.filter(|entry| entry.settings.continuous || !valid.settings.continuous);
+        let created_ms = kept.map_or_else(|| self.records.now_ms(), |entry| entry.created_ms);
         let mut created_ms = self.check_bucket_on_nodes(&valid.url, request, created_ms).await?;
-        if existing.is_none() {
+        if kept.is_none() {
             created_ms = self.next_series_ms(&valid.url.to_string(), created_ms).await?;
         }
         let id = self.records.next_operation_id().await?;

@@ -4,6 +4,7 @@
 //! While the bucket is away, the controller keeps one delta in memory and reads nothing more. The
 //! shards hold the rest. A deposed controller's delta is true too, and readers skip the overlap.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,13 +23,15 @@ use coracle_server_security::access::change::drop_deleted;
 use coracle_storage_env::Mutant;
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::chain;
+use super::feed::{ChangeFeed, KeyspaceArc};
 use super::jobs::{same_backup, shortened};
 use super::piece::Piece;
 use super::plan::{self, Selection};
 use super::record::{Backups, Entry};
+use super::rival::{self, Cursors, LOOK_WAIT};
 use super::settings::holds_user_data;
 use super::state::BackupControl;
 use crate::nodes::members;
@@ -42,8 +45,13 @@ const SHARD_INTERVAL: Duration = Duration::from_millis(40);
 const IDLE_MAX: Duration = Duration::from_secs(20);
 /// Pause after a failed round or put.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Longest time that one delta covers. A backlog is cut into several.
+/// Longest time that a delta with changes covers. A backlog is cut into several.
 const SPAN_MS_MAX: u64 = 60_000;
+/// Interval between looks at what others have done to the series. Each costs four calls.
+const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which a new writer waits to see whether another continues a delta that the record
+/// lacks: two rounds.
+const SEQUEL_WAIT: Duration = Duration::from_secs(4);
 
 /// Where the deltas of one backup go.
 struct Destination {
@@ -52,6 +60,9 @@ struct Destination {
     writer: DeltaWriter,
     /// The state of the last delta that this task has put.
     state: Option<State>,
+    cursors: Cursors,
+    /// When the series last showed no other writer; `None` at first, and while it shows one.
+    looked_at: Option<Instant>,
 }
 
 /// How a round ended.
@@ -78,7 +89,8 @@ impl BackupControl {
         let bucket = bucket.map_err(|why| Fault::new(Reason::BucketUnusable, why))?;
         let series = entry.series(map.cluster_id());
         let writer = DeltaWriter::new(Series::new(bucket.clone(), &series, self.uploader.keys()));
-        let mut to = Destination { bucket, series, writer, state: None };
+        let cursors = Cursors::default();
+        let mut to = Destination { bucket, series, writer, state: None, cursors, looked_at: None };
         let mut idle_until = Instant::now();
         loop {
             let began = Instant::now();
@@ -87,14 +99,16 @@ impl BackupControl {
                 Err(fault) => {
                     self.note_delta_error(entry, &fault.message);
                     idle_until = began;
-                    sleep(RETRY_PAUSE).await;
+                    let has_rival = fault.reason == Reason::Conflict;
+                    sleep(if has_rival { LOOK_INTERVAL } else { RETRY_PAUSE }).await;
                     continue;
                 }
             };
             match round {
                 Round::Skipped => {}
-                Round::Empty => idle_until = began + IDLE_MAX,
-                Round::Written | Round::Backlog => idle_until = began,
+                // Only a second delta shows a copy of these disks that this cluster has gone on.
+                Round::Empty if to.cursors.have_moved() => idle_until = began + IDLE_MAX,
+                Round::Empty | Round::Written | Round::Backlog => idle_until = began,
             }
             if self.delta_errors.lock().remove(&entry.settings.name).is_some() {
                 tracing::info!(backup = entry.settings.name, "deltas are written again");
@@ -119,20 +133,20 @@ impl BackupControl {
         let Some(entry) = entry.filter(|it| it.chain.began == started.chain.began) else {
             return Ok(Round::Skipped);
         };
+        to.cursors.add(entry.chain.cursor);
         if !self.owes_last_delta(entry).await?
             && (entry.is_superseded() || (may_skip && self.is_unchanged(entry, to).await?))
         {
             return Ok(Round::Skipped);
         }
         self.check_destination(entry, to).await?;
+        self.look_at_series(entry, to).await?;
         let (from, feed) = (entry.chain.cursor, self.started_feed()?);
         let fixed = self.started_data_plane()?.fix_version(Vec::new(), from + 1).await?.version;
         let (mut next, selection, all) = self.follow_keyspaces(entry, fixed).await?;
         let after = chain::read_after(&next);
         let arcs = feed.changed(after.keys().copied().collect(), from).await?;
-        // The end is random, so that a repeated round rarely writes a name a second time.
-        let span = HybridTime::at_ms(SPAN_MS_MAX).0 - u64::from(self.uploader.salt()[0]);
-        let piece = Piece::read(&**feed, arcs, &after, fixed.min(from + span)).await?;
+        let piece = read_piece(&**feed, arcs, &after, (from, fixed), self.uploader.salt()).await?;
         // Only now, since a recovery may have replaced a shard while it was read.
         if !Mutant::RecoveryKeepsSeries.enabled() && self.leave_series_after_loss(entry).await? {
             return Ok(Round::Skipped);
@@ -167,6 +181,46 @@ impl BackupControl {
         };
         self.change_backups(record).await?;
         Ok(round)
+    }
+
+    /// Refuses a series that another cluster writes, and replaces a base that is gone.
+    ///
+    /// The first look must have an answer, since a copy could otherwise slip in when the bucket
+    /// returns. Later ones delay no delta for long. A bucket that may not be listed passes.
+    async fn look_at_series(&self, entry: &Entry, to: &mut Destination) -> Result<(), Fault> {
+        if to.looked_at.is_some_and(|at| at.elapsed() < LOOK_INTERVAL) {
+            return Ok(());
+        }
+        let series = Series::new(to.bucket.clone(), &to.series, self.uploader.keys());
+        let newest = match to.looked_at {
+            Some(_) => timeout(LOOK_WAIT, series.newest()).await.unwrap_or(Ok(None)).or(Ok(None)),
+            None => match series.newest().await {
+                Ok(Some(delta)) if delta.from == entry.chain.cursor => {
+                    sleep(SEQUEL_WAIT).await;
+                    series.newest().await
+                }
+                newest => newest,
+            },
+        };
+        match newest {
+            Ok(Some(delta)) if to.cursors.is_foreign(delta) => {
+                to.looked_at = None;
+                // A recovery of release 0.3.0 has left an older cursor in the same series.
+                self.leave_series_after_loss(entry).await?;
+                return Err(Fault::new(Reason::Conflict, rival::message(entry)));
+            }
+            Err(error @ Error::Unavailable { .. }) => {
+                let why = format!("the controller cannot write a delta: {error}");
+                return Err(Fault::new(Reason::BucketUnusable, why));
+            }
+            _ => {}
+        }
+        if self.replace_lost_base(entry).await? {
+            // The state that the writer has put may be gone too.
+            to.writer = DeltaWriter::new(series);
+        }
+        to.looked_at = Some(Instant::now());
+        Ok(())
     }
 
     /// Returns whether no key, keyspace, erasure or grant has changed since the cursor.
@@ -323,6 +377,29 @@ impl BackupControl {
             tracing::warn!(backup = name, why, "failed to write a delta; trying again");
         }
     }
+}
+
+/// Reads the changes of the delta that begins at `from`. One without changes goes on up to the next
+/// change, or to the `fixed` version, however long the cluster was idle or asleep.
+async fn read_piece(
+    feed: &dyn ChangeFeed,
+    arcs: Vec<KeyspaceArc>,
+    after: &BTreeMap<u32, u64>,
+    (from, fixed): (u64, u64),
+    salt: [u8; 32],
+) -> Result<Piece, Fault> {
+    // The end is random, so that a repeated round rarely writes a name a second time.
+    let early = u64::from(salt[0]);
+    let end = from + HybridTime::at_ms(SPAN_MS_MAX).0 - early;
+    let mut piece = Piece::read(feed, arcs.clone(), after, fixed.min(end)).await?;
+    if piece.to == end && piece.changes.is_empty() && piece.gone.is_empty() {
+        let rest = Piece::read(feed, arcs, after, fixed).await?;
+        if rest.gone.is_empty() {
+            let next = rest.changes.iter().map(|(_, change)| change.version).min();
+            piece.to = end.max(next.map_or(rest.to, |version| version - 1 - early));
+        }
+    }
+    Ok(piece)
 }
 
 /// Returns the interval between rounds in a cluster of this size.

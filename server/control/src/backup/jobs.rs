@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
-use coracle_raft::clock::HybridTime;
 use v1::OperationState;
 
 use super::record::{AttemptId, Backups, Entry};
@@ -35,6 +34,8 @@ pub(super) const BACKOFF_MS_MAX: u64 = 5 * 60 * 1_000;
 const AVOIDED_MAX: usize = 8;
 /// Maximum size of a recorded message. Beyond: truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
+/// Resolution of the time in the name of a series.
+pub(super) const NAME_STEP_MS: u64 = 1_000;
 
 /// Why an attempt cannot be completed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub(super) struct Creation<'a> {
     pub(super) valid: &'a ValidSettings,
     /// The request's id; 0 means none.
     pub(super) request: u64,
-    /// The creation time, if the backup is new.
+    /// The creation time, if the backup is new or becomes continuous.
     pub(super) created_ms: u64,
 }
 
@@ -131,12 +132,12 @@ pub(super) fn create(
     if let Some(retried) = admit(backups, &valid.settings, request)? {
         return Ok(retried);
     }
+    let is_new = !backups.entries.contains_key(&valid.settings.name);
     let entry = backups.entries.entry(valid.settings.name.clone());
     let entry = entry.or_insert_with(|| Entry { created_ms, ..Entry::default() });
-    // A single base from before a recovery lies in another series than the deltas will.
-    if valid.settings.continuous && !entry.settings.continuous {
-        let created_ms = entry.created_ms;
-        entry.complete.take_if(|job| HybridTime(job.version).ms() < created_ms);
+    // The series may have the marker of a drill, which would now retire the cluster.
+    if !is_new && valid.settings.continuous && !entry.settings.continuous {
+        leave_series(entry, created_ms);
     }
     entry.settings = valid.settings.clone();
     entry.job.url = valid.url.to_string();
@@ -153,6 +154,13 @@ pub(super) fn create(
     }
     start(entry, id, now_ms);
     Ok(entry.to_backup())
+}
+
+/// Moves a backup to an empty series that begins at `created_ms`, or else just after its own.
+pub(super) fn leave_series(entry: &mut Entry, created_ms: u64) {
+    entry.created_ms = created_ms.max(entry.created_ms + NAME_STEP_MS);
+    (entry.complete, entry.chain) = (None, peer::DeltaChain::default());
+    entry.prune_due = false;
 }
 
 /// Starts the next base as job `id`, unless job `after` is no longer the backup's latest.

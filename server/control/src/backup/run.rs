@@ -51,6 +51,8 @@ impl BackupControl {
             self.unreadable.lock().clear();
             self.delta_errors.lock().clear();
             self.restores.lock().clear();
+            // Another controller may reopen the cluster.
+            *self.met_successor.lock() = None;
             self.clear_job_gauges();
         }
     }

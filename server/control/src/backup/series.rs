@@ -11,13 +11,11 @@ use coracle_proto::{peer, v1};
 use coracle_raft::clock::HybridTime;
 use coracle_storage_env::Mutant;
 
-use super::jobs;
+use super::jobs::{self, NAME_STEP_MS};
 use super::record::{Backups, Entry};
 
 /// Stands for the cluster in a marker that cannot be read.
 pub(super) const UNKNOWN: &str = "unknown";
-/// Resolution of the time in the name of a series.
-pub(super) const NAME_STEP_MS: u64 = 1_000;
 /// Series that wait for one marker. Each takes a recovery while the bucket is away. Beyond: a
 /// further one gets the marker only if the bucket lists it.
 const UNMARKED_MAX: usize = 8;
@@ -107,6 +105,22 @@ pub(super) fn supersede(backups: &mut Backups, cluster_id: &str, successor: &str
         entry.marker = is_standby.then(|| also_mark_own(entry, cluster_id));
         (entry.superseded_by, entry.next_ms) = (successor.to_owned(), 0);
         entry.prune_error.clear();
+    }
+}
+
+/// Takes back [`supersede`], and starts a base as job `id`. The new series sorts after the `listed`
+/// ones, or readers would prefer that of the recovery which has superseded this one.
+pub(super) fn resume(entry: &mut Entry, listed: &[String], (id, now_ms): (u64, u64)) {
+    if !entry.is_superseded() {
+        return;
+    }
+    entry.superseded_by.clear();
+    // A recovery's marker is still owed, but not the copy of a standby's.
+    entry.marker.take_if(|due| due.lost_before == 0);
+    if entry.writes() {
+        let newest_ms = listed.iter().filter_map(|series| layout::begun_ms(series)).max();
+        jobs::leave_series(entry, now_ms.max(newest_ms.map_or(0, |ms| ms + NAME_STEP_MS)));
+        jobs::start(entry, id, now_ms);
     }
 }
 

@@ -41,7 +41,7 @@ pub struct BackupControl {
     /// Why the latest delta or the due marker failed, by the backup's name.
     pub(super) delta_errors: Mutex<BTreeMap<String, String>>,
     /// The cluster that has taken over, once a backup's work has met its marker.
-    pub(super) met_successor: OnceLock<String>,
+    pub(super) met_successor: Mutex<Option<String>>,
     /// The newest record that this controller has read.
     pub(super) record: watch::Sender<Arc<Backups>>,
     /// Held while the record changes, so that this node's changes do not conflict with each other.
@@ -76,7 +76,7 @@ impl BackupControl {
             data_plane: OnceLock::new(),
             feed: OnceLock::new(),
             delta_errors: Mutex::default(),
-            met_successor: OnceLock::new(),
+            met_successor: Mutex::default(),
             record: watch::Sender::new(Arc::default()),
             writing: tokio::sync::Mutex::new(()),
             progress: Mutex::default(),

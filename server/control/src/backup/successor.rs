@@ -13,6 +13,7 @@ use coracle_proto::v1::ClusterRole;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::StreamExt;
+use futures_util::future::{join, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
@@ -46,8 +47,9 @@ impl BackupControl {
     /// Returns the cluster that a marker in any continuous backup names, or that another backup's
     /// work has met. Without a continuous backup it reads nothing.
     pub(crate) async fn find_successor(&self, backups: &Backups) -> Result<Option<String>, Fault> {
-        if let Some(successor) = self.met_successor.get() {
-            return Ok(Some(successor.clone()));
+        let met = self.met_successor.lock().clone();
+        if met.is_some() {
+            return Ok(met);
         }
         let watched: Vec<&Entry> =
             backups.entries.values().filter(|it| it.settings.continuous).collect();
@@ -83,18 +85,21 @@ impl BackupControl {
     }
 
     /// Refuses to change a backup whose series has ended, and makes the controller retire the
-    /// cluster. It may not have noticed yet, and watches only continuous backups.
+    /// cluster. It may not have noticed yet, and watches only continuous backups. Also refuses a
+    /// series that another cluster writes.
     pub(super) async fn check_series(&self, entry: &Entry) -> Result<(), String> {
-        match timeout(MARKER_WAIT, self.search(entry)).await {
-            Ok(Ok(found)) => self.check_found(entry, found),
-            _ => Ok(()),
+        let search = timeout(MARKER_WAIT, self.search(entry));
+        let (found, sole) = join(search, timeout(MARKER_WAIT, self.check_sole_writer(entry))).await;
+        if let Ok(Ok(found)) = found {
+            self.check_found(entry, found)?;
         }
+        sole.unwrap_or(Ok(()))
     }
 
     fn check_found(&self, entry: &Entry, found: Found) -> Result<(), String> {
         match found {
             Found::Successor(successor) => {
-                self.met_successor.get_or_init(|| successor);
+                self.met_successor.lock().get_or_insert(successor);
                 Err(entry.superseded_message())
             }
             Found::Obstacle(why) => Err(why),
@@ -298,6 +303,54 @@ impl BackupControl {
     pub(crate) async fn supersede(&self, cluster_id: &str, successor: &str) -> Result<(), Fault> {
         let now_ms = self.records.now_ms();
         self.change_backups(|it| series::supersede(it, cluster_id, successor, now_ms)).await
+    }
+
+    /// Lets the backups of a cluster that was superseded by mistake go on, each in a new series.
+    /// Refuses while one of them still has a marker.
+    pub(crate) async fn resume(&self, cluster_id: &str) -> Result<(), Fault> {
+        let backups = self.load_backups().await?;
+        let checks: Vec<_> =
+            backups.entries.values().map(|it| self.check_unmarked(it, cluster_id)).collect();
+        let listed = timeout(MARKER_WAIT, try_join_all(checks)).await.map_err(|_| {
+            Fault::new(Reason::NoQuorum, "a backup's bucket has not answered yet: try again")
+        })??;
+        *self.met_successor.lock() = None;
+        for (entry, listed) in backups.entries.values().zip(listed) {
+            let job = (self.records.next_operation_id().await?, self.records.now_ms());
+            let resume = |backups: &mut Backups| {
+                if let Some(same) = same_backup(backups, entry) {
+                    series::resume(same, &listed, job);
+                }
+            };
+            self.change_backups(resume).await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a backup with a marker that would retire the cluster again. Returns the cluster's
+    /// series there.
+    async fn check_unmarked(&self, entry: &Entry, cluster_id: &str) -> Result<Vec<String>, Fault> {
+        let (name, url) = (&entry.settings.name, &entry.job.url);
+        let unusable = |why: String| {
+            let message = format!(
+                "cannot look for successor.crb, because {why}: repair that, or: coracle backup end \
+                 {name}"
+            );
+            Fault::new(Reason::BucketUnusable, message)
+        };
+        if let Found::Successor(successor) = self.search(entry).await.map_err(unusable)? {
+            let message = format!(
+                "{url}/{}/successor.crb says that cluster {successor} has taken over: if that was \
+                 a mistake, stop that cluster and delete the object",
+                entry.series(cluster_id)
+            );
+            return Err(Fault::new(Reason::Conflict, message));
+        }
+        let bucket = self.open_bucket(entry).map_err(unusable)?;
+        match catalog::series_of(&*bucket, cluster_id).await {
+            Err(error @ Error::Unavailable { .. }) => Err(unusable(error.to_string())),
+            listed => Ok(listed.unwrap_or_default()),
+        }
     }
 
     /// Returns whether the cluster is retired, and the deltas have not reached its final version.

@@ -44,7 +44,7 @@ enum Work {
         /// Whether a base waits for it.
         is_urgent: bool,
     },
-    /// Looks for a marker in the series of a backup that has only scheduled bases.
+    /// Looks for a marker and for the latest base of a backup that has only scheduled bases.
     Look,
     /// Continues the chain of deltas that began at this version.
     WriteDeltas {
@@ -183,7 +183,8 @@ impl BackupControl {
             Work::Prune { .. } => self.prune_bases(entry).await,
             Work::Mark { .. } => self.put_due_marker(entry).await,
             Work::Look => {
-                self.check_series(entry).await.map_err(|why| Fault::new(Reason::Conflict, why))
+                self.check_series(entry).await.map_err(|why| Fault::new(Reason::Conflict, why))?;
+                self.replace_lost_base(entry).await.map(drop)
             }
             Work::FollowVerifications => self.follow_verifications(entry).await,
         }

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod continuous;
+mod rivals;
 mod series;
 
 use std::sync::atomic::Ordering::SeqCst;

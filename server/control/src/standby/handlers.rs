@@ -56,6 +56,7 @@ impl Controller {
                 self.records.change_standby(|all, it| roles::abort(&all.map, it, attempt)).await?
             }
             Step::Retire(step) => self.retire_primary(&step, before).await?,
+            Step::Reopen(0) if roles::is_superseded(&before.1) => self.reinstate().await?,
             Step::Reopen(attempt) => {
                 let changing =
                     self.records.change_standby(|all, it| roles::reopen(&mut all.map, it, attempt));

@@ -140,7 +140,7 @@ pub(super) fn retire(
     Ok(())
 }
 
-/// Retires a primary for good, because the bucket names its successor.
+/// Retires a primary, because the bucket names its successor.
 pub(super) fn supersede(map: &mut v1::ShardMap, record: &mut StandbyRecord, successor: &str) {
     map.set_role(ClusterRole::Retired);
     let retirement = record.retirement.get_or_insert_default();
@@ -182,12 +182,25 @@ pub(super) fn reopen(
     Ok(())
 }
 
+/// Returns whether the cluster has retired because the bucket named a successor.
+pub(super) fn is_superseded(record: &StandbyRecord) -> bool {
+    record.retirement.as_ref().is_some_and(|it| it.superseded)
+}
+
+/// Lets a superseded cluster serve again. The caller has found that its markers are gone.
+pub(super) fn reinstate(map: &mut v1::ShardMap, record: &mut StandbyRecord) {
+    if let Some(retirement) = record.retirement.take_if(|it| it.superseded) {
+        map.set_role(ClusterRole::Primary);
+        spend(record, retirement.attempt);
+    }
+}
+
 fn retired_otherwise(retirement: &Retirement) -> Fault {
     let successor = &retirement.successor;
     conflict(match retirement.superseded {
         true => format!(
             "cluster {successor} has taken over for good: to go back, wipe this cluster and run \
-             coracle init --standby-of URL"
+             coracle init --standby-of URL; if that was a mistake, see docs/standby.md"
         ),
         false => format!(
             "another promotion of cluster {successor} has retired the primary: finish it, or: \

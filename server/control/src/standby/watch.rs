@@ -35,6 +35,8 @@ pub(crate) struct StandbyWatch {
     /// When this node, as the controller, last found no successor or had waited long enough for the
     /// bucket. `None` once it has found one.
     cleared_at: Mutex<Option<Instant>>,
+    /// Held while a superseded cluster's retirement is completed or taken back.
+    retiring: tokio::sync::Mutex<()>,
     /// Starts the next round early.
     asked: Notify,
     /// Whether the gate has missed a majority of the meta group, and not yet acted on its return.
@@ -45,7 +47,8 @@ impl StandbyWatch {
     pub(crate) fn new(metrics: Arc<Metrics>) -> StandbyWatch {
         let (cleared_at, asked) = (Mutex::default(), Notify::new());
         let lacked_majority = AtomicBool::new(false);
-        StandbyWatch { metrics, warning: Mutex::default(), cleared_at, asked, lacked_majority }
+        let (warning, retiring) = (Mutex::default(), tokio::sync::Mutex::new(()));
+        StandbyWatch { metrics, warning, cleared_at, retiring, asked, lacked_majority }
     }
 
     /// Returns whether nodes may serve. If that is not known, it starts a round.
@@ -69,7 +72,8 @@ impl StandbyWatch {
 }
 
 impl Controller {
-    /// Returns the warning about a standby that is behind, if this node is its controller.
+    /// Returns the warning about a standby that is behind, or about a cluster that has retired
+    /// without a switchover, if this node is its controller.
     pub fn standby_warning(&self) -> Option<v1::NodeProblem> {
         self.standby.warning.lock().clone()
     }
@@ -97,8 +101,12 @@ impl Controller {
     }
 
     async fn report_standby(&self) {
-        let is_standby = self.cached_role() == Some(ClusterRole::Standby);
-        let loaded = if is_standby { self.records.load_standby().await.ok() } else { None };
+        let has_record = self.cached_role().is_some_and(|it| it != ClusterRole::Primary);
+        let loaded = if has_record { self.records.load_standby().await.ok() } else { None };
+        if let Some(warning) = loaded.as_ref().and_then(|(_, record)| replaced(record)) {
+            *self.standby.warning.lock() = Some(warning);
+            return;
+        }
         let loaded = loaded.filter(|(map, _)| map.role() == ClusterRole::Standby);
         let standby = loaded.as_ref().map(|(map, record)| (map.standby_of.as_str(), record));
         self.standby.report(standby, self.records.now_ms());
@@ -109,15 +117,16 @@ impl Controller {
             return Ok(());
         }
         let backups = self.backup.record_has_deltas().await?;
+        let retiring = self.standby.retiring.lock().await;
         let recorded = match self.cached_role() {
             Some(ClusterRole::Retired) => self.records.load_standby().await?.1.retirement,
             _ => None,
         };
-        let successor = match recorded.filter(|it| it.superseded) {
-            Some(retirement) => Some(retirement.successor),
-            None => self.search_buckets(&backups).await?,
-        };
-        match successor {
+        if let Some(retirement) = recorded.filter(|it| it.superseded) {
+            return self.retire_for_good(&retirement.successor).await;
+        }
+        drop(retiring);
+        match self.search_buckets(&backups).await? {
             Some(successor) => self.retire_for_good(&successor).await,
             None => Ok(()),
         }
@@ -155,6 +164,33 @@ impl Controller {
         let responsive = self.restore.require_backup_support().await?;
         self.confirm_retirement(&map, retirement.attempt, &responsive).await.map(drop)
     }
+
+    /// Reopens a superseded cluster whose markers are gone. If it stops after the backups, the next
+    /// round stops those again.
+    pub(super) async fn reinstate(&self) -> Result<(v1::ShardMap, StandbyRecord), Fault> {
+        let _retiring = self.standby.retiring.lock().await;
+        self.backup.resume(&self.records.load().await?.map.cluster_id).await?;
+        let changing = self.records.change_standby(|all, record| {
+            roles::reinstate(&mut all.map, record);
+            Ok(())
+        });
+        let changed = changing.await?;
+        tracing::warn!("the cluster was superseded, and serves again");
+        self.publisher.publish(&changed.0).await;
+        Ok(changed)
+    }
+}
+
+/// Returns the warning about a cluster that a failover or a recovery has retired. Nobody has asked
+/// these nodes, so it may be a mistake.
+fn replaced(record: &StandbyRecord) -> Option<v1::NodeProblem> {
+    record.retirement.as_ref().filter(|it| it.superseded && it.attempt == 0)?;
+    Some(v1::NodeProblem {
+        name: "writes_refused".to_owned(),
+        detail: "the cluster has retired, because a failover or a recovery took it for lost".into(),
+        next: "coracle standby status".to_owned(),
+        shards: Vec::new(),
+    })
 }
 
 /// Returns the warning about a standby that is outdated, or lacks more than the last minute.

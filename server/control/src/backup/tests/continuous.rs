@@ -1,6 +1,6 @@
 //! Tests continuous backups against a scripted change feed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -129,7 +129,7 @@ async fn series(nodes: &Nodes) -> Series {
 
 /// Checks that the bucket has exactly the feed's changes up to the cursor. Returns how many deltas
 /// hold them.
-async fn check_chain(controller: &Controller, nodes: &Nodes, feed: &Feed) -> usize {
+pub(super) async fn check_chain(controller: &Controller, nodes: &Nodes, feed: &Feed) -> usize {
     let (recorded, series) = (chain(controller).await, series(nodes).await);
     let chain = series.chain(recorded.began, recorded.cursor).await.unwrap();
     assert_eq!((chain.end, &chain.hole), (recorded.cursor, &None));
@@ -206,11 +206,35 @@ async fn a_backlog_is_cut_into_minutes_and_idle_rounds_fix_no_version() {
 }
 
 #[tokio::test]
+async fn one_delta_covers_a_long_sleep() {
+    let (controller, nodes, feed) = backed_up().await;
+    nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
+        nodes.buckets.remove(name);
+    });
+    let now = soon(&nodes);
+    let began = now - HybridTime::at_ms(10 * 3_600_000).0;
+    let rewind = |backups: &mut Backups| {
+        let chain = &mut backups.entries.get_mut("main").unwrap().chain;
+        (chain.began, chain.cursor) = (began, began);
+        chain.keyspaces.iter_mut().for_each(|keyspace| keyspace.since = began);
+    };
+    controller.backup.change_backups(rewind).await.unwrap();
+    feed.write(began + 1, Some("before".into()));
+    feed.write(now - HybridTime::at_ms(1_000).0, Some("after".into()));
+    run_until(&controller, async || chain(&controller).await.cursor >= now).await;
+    let deltas = check_chain(&controller, &nodes, &feed).await;
+    assert!(deltas <= 4, "{deltas} deltas");
+}
+
+#[tokio::test]
 async fn a_change_of_the_state_alone_ends_the_idle_time() {
     let (controller, nodes, _feed) = backed_up().await;
-    let (first, changed) = (chain(&controller).await.cursor, Mutex::new(None));
+    let (cursors, changed) = (Mutex::new(BTreeSet::new()), Mutex::new(None));
     let is_written = async || {
-        if chain(&controller).await.cursor == first {
+        let cursor = chain(&controller).await.cursor;
+        cursors.lock().insert(cursor);
+        // The idle time begins after the second delta.
+        if cursors.lock().len() < 3 {
             return false;
         }
         let changed_at: Option<Instant> = *changed.lock();

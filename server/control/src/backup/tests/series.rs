@@ -9,27 +9,28 @@ use bytes::Bytes;
 use coracle_backup::successor::{Recovery, Successor};
 use coracle_backup::{Bucket, BucketUrl, Buckets, Keys, catalog, layout};
 use coracle_proto::reason::Reason;
+use coracle_proto::v1::change_standby_request::Step;
 use coracle_proto::v1::{self, ClusterRole};
 use coracle_raft::clock::{Clock, HybridTime};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::{ALLOWED, Nodes, next_controller, start};
-use super::continuous::{backed_up, chain, continuous, finalize, soon};
+use super::continuous::{Feed, backed_up, chain, continuous, finalize, soon};
 use super::{backup, complete, create, latest, run_until, single};
 use crate::backup::record::{Backups, Entry};
 use crate::controller::Controller;
 use crate::recovery::Plan;
 
-fn bucket(nodes: &Nodes, name: &str) -> Arc<dyn Bucket> {
+pub(super) fn bucket(nodes: &Nodes, name: &str) -> Arc<dyn Bucket> {
     nodes.buckets.open(&BucketUrl::parse(ALLOWED).unwrap().join(name)).unwrap()
 }
 
-async fn entry(controller: &Controller, name: &str) -> Entry {
+pub(super) async fn entry(controller: &Controller, name: &str) -> Entry {
     controller.backup.load_backups().await.unwrap().entries[name].clone()
 }
 
-async fn series_of(controller: &Controller, name: &str) -> String {
+pub(super) async fn series_of(controller: &Controller, name: &str) -> String {
     entry(controller, name).await.series(controller.map.current().unwrap().cluster_id())
 }
 
@@ -42,7 +43,7 @@ async fn put_marker(nodes: &Nodes, series: &str, marker: &Successor) {
 }
 
 /// Returns the bases and deltas of a series.
-fn contents(nodes: &Nodes, series: &str) -> BTreeMap<String, Bytes> {
+pub(super) fn contents(nodes: &Nodes, series: &str) -> BTreeMap<String, Bytes> {
     let mut objects = nodes.buckets.objects();
     objects.retain(|url, _| url.contains(series) && !url.ends_with("successor.crb"));
     objects
@@ -66,7 +67,7 @@ async fn end(controller: &Controller) {
     controller.backup.end_backup(v1::EndBackupRequest { name: "main".to_owned() }).await.unwrap();
 }
 
-fn scheduled() -> v1::BackupSettings {
+pub(super) fn scheduled() -> v1::BackupSettings {
     v1::BackupSettings { every_ms: 3_600_000, keep_ms: 86_400_000, ..single() }
 }
 
@@ -342,4 +343,44 @@ async fn only_a_continuous_backup_holds_requests_and_a_bucket_that_hangs_only_br
     watch_until(&controller, async || !controller.map.current().unwrap().has_deltas()).await;
     controller.hold_requests();
     assert!(serves().await);
+}
+
+#[tokio::test]
+async fn the_marker_of_a_drill_stays_behind_when_a_backup_becomes_continuous() {
+    let (controller, nodes) = start().await;
+    controller.backup.set_change_feed(Arc::new(Feed::default()));
+    finalize(&controller).await;
+    create(&controller, scheduled()).await.unwrap();
+    complete(&controller).await;
+    put_marker(&nodes, &series_of(&controller, "main").await, &Successor::standby("drill")).await;
+    create(&controller, continuous("main")).await.unwrap();
+    assert_eq!(successor(&controller).await, None);
+    complete(&controller).await;
+}
+
+#[tokio::test]
+async fn a_cluster_that_was_retired_by_mistake_warns_and_reopens_once_the_marker_is_gone() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let old = series_of(&controller, "main").await;
+    let drill = recover_elsewhere(&controller, &nodes).await;
+    bucket(&nodes, "main").put(&layout::probe(&drill, 1, 1), Bytes::new()).await.unwrap();
+    watch_until(&controller, async || controller.standby_warning().is_some()).await;
+    let reopen = async || {
+        let request = v1::ChangeStandbyRequest { fence: 0, step: Some(Step::Reopen(0)) };
+        controller.change_standby(request).await
+    };
+    let (marker, refusal) = (format!("{old}/successor.crb"), reopen().await.unwrap_err());
+    assert!(refusal.message.contains(&marker), "{refusal}");
+    bucket(&nodes, "main").delete(&marker).await.unwrap();
+    nodes.buckets.set_unavailable(true);
+    assert_eq!(reopen().await.unwrap_err().reason, Reason::BucketUnusable);
+    nodes.buckets.set_unavailable(false);
+    reopen().await.unwrap();
+
+    let is_whole = async || {
+        controller.standby_warning().is_none() && backup(&controller).await.complete.is_some()
+    };
+    watch_until(&controller, is_whole).await;
+    assert_eq!((role(&controller), successor(&controller).await), (ClusterRole::Primary, None));
+    assert!(series_of(&controller, "main").await > drill);
 }
