@@ -4,6 +4,7 @@
 mod markers;
 pub mod source;
 pub(crate) mod erasures;
+pub(crate) mod alive;
 pub(crate) mod moment;
 pub(crate) mod scratch;
 pub(crate) mod last_changes;

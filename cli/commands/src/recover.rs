@@ -45,6 +45,10 @@ pub async fn run(args: RecoverArgs, global: &Global, output: &Output) -> Result<
     }
     phases::complete(&admin, &survey, &shown, RecoveryPhase::Check, output).await?;
     let mut urls = survey.backups();
+    // Once a recovery has begun, the remaining nodes may be the ones that write.
+    if view.state == State::Planned && shown.generation == 0 && !args.accept_alive {
+        compare::check_lost(&view.cluster_id, &urls, &args, output).await?;
+    }
     if view.may_lose_keys() {
         // Nodes of release 0.3.0 name none in the survey.
         if urls.is_empty() && shown.survivors.iter().all(|survivor| survivor.shard != 0) {

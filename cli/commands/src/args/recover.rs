@@ -23,6 +23,9 @@ pub struct RecoverArgs {
     /// Let shards without any remaining replica begin empty; a backup can fill them afterwards
     #[arg(long)]
     pub empty: bool,
+    /// Recover even if the lost nodes still write to a backup, and retire them
+    #[arg(long)]
+    pub accept_alive: bool,
     /// Compare the survivors with this backup, besides those that the cluster names; repeatable
     #[arg(long = "backup", value_name = "URL")]
     pub backups: Vec<String>,

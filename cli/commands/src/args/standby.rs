@@ -24,10 +24,10 @@ pub enum Standby {
         --from, the primary retires first, and no write is lost. With --lost, the writes that \
         the\nbackup lacks are lost. If it stops, the same command continues. See docs/standby.md")]
     Promote(PromoteArgs),
-    /// End an unfinished switchover, and let the primary serve again
+    /// End an unfinished switchover, or reopen a cluster that was retired by mistake
     #[command(after_help = "Examples:\n  \
         coracle standby abort --from prod\n  \
-        coracle standby abort --from prod --force       if the standby is lost")]
+        coracle standby abort --from prod --force       if the standby is lost, or after a mistake")]
     Abort(AbortArgs),
 }
 
@@ -69,6 +69,9 @@ pub struct PromoteArgs {
     /// Fail over even if another standby or a recovery has taken over, and lose their writes
     #[arg(long, conflicts_with = "from")]
     pub accept_outdated: bool,
+    /// Fail over even if the primary still writes to the backup, and retire it
+    #[arg(long, conflicts_with = "from")]
+    pub accept_alive: bool,
     /// Accept that this keyspace loses its keys; can be repeated
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
     pub without: Vec<String>,

@@ -1,7 +1,7 @@
 //! Implements `coracle backup create` and `coracle backup now`: records the backup, and waits for
 //! the base that this starts.
 
-use coracle_backup::BucketUrl;
+use coracle_backup::{BucketUrl, Keys};
 use coracle_client::admin::{Backup, BackupSettings, Job};
 use coracle_proto::v1;
 use coracle_server_diagnosis::Problem;
@@ -16,6 +16,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, bytes};
 use crate::quote::{printable, shell_word};
 
+use super::alive;
 use super::source::parse_url;
 use super::status::{SettingsView, schedule_text};
 
@@ -45,6 +46,9 @@ pub(super) async fn run(
     let before = find().await.map_err(|error| Failure::call("list the backups", &error))?;
     let before = before.map(|backup| backup.settings);
     let settings = settings(&args, to.as_ref(), before.as_ref())?;
+    if before.as_ref().is_none_or(|it| settings.continuous && !it.continuous) {
+        check_unused(&settings, output).await?;
+    }
     let backup = backups.create(&settings).await.map_err(|error| {
         let failure = Failure::change(format!("create backup {name:?}"), &error);
         match failure.exit {
@@ -90,6 +94,17 @@ pub(super) async fn run(
     // Only the record says whether the base is encrypted.
     let after = find().await.ok().flatten();
     output.item("Backup", &view(&base), || done_text(after.as_ref().unwrap_or(&backup), &base))
+}
+
+/// Refuses to begin a series beside one that a cluster still writes, since restores would take the
+/// new one. Only the nodes need access to the bucket, so this passes if the command has none.
+async fn check_unused(settings: &BackupSettings, output: &Output) -> Result<(), Failure> {
+    let url =
+        BucketUrl::parse(&format!("{}/{}", settings.url.trim_end_matches('/'), settings.name));
+    let Ok(bucket) = url.and_then(|url| crate::world::open_bucket(&url)) else { return Ok(()) };
+    let next = "give this cluster's backup another --to or another name; if it replaces that \
+                cluster, stop that one first";
+    alive::check_silent((&bucket, &Keys::default()), None, next, output).await.unwrap_or(Ok(()))
 }
 
 /// Applies the flags to the settings of the existing backup, or else to those of a single base.

@@ -1,6 +1,7 @@
 //! Opens a backup in a bucket without a cluster: reads its keys, lists its bases and selects one.
 //! Also turns the errors of buckets into command errors.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,6 +35,8 @@ pub struct Location {
     pub bases: Vec<BaseName>,
     /// Which series are superseded.
     pub markers: Markers,
+    /// Where the deltas of each series without a marker end, if several clusters have bases.
+    ends: BTreeMap<String, u64>,
 }
 
 /// A backup in a bucket, and its selected base.
@@ -62,6 +65,12 @@ pub async fn open(args: &SourceArgs, output: &Output) -> Result<Source, Failure>
 /// Parses a URL from the command line. A relative folder becomes absolute.
 pub fn parse_url(text: &str) -> Result<BucketUrl, Failure> {
     BucketUrl::parse_or_relative(text).map_err(|error| failure("use the URL", &error))
+}
+
+/// Reads the keys that the arguments or the environment name.
+pub fn keys(args: &LocationArgs) -> Result<Keys, Failure> {
+    let keys = read_keys(&key_files(args, std::env::var_os(KEYS_VARIABLE)))?;
+    Ok(if args.allow_unencrypted { keys.allowing_unencrypted() } else { keys })
 }
 
 /// Creates the error for a failed access to a backup. `what` completes "cannot …".
@@ -93,10 +102,7 @@ pub fn words(url: &BucketUrl, key_files: &[PathBuf]) -> String {
 impl Location {
     /// Reads the keys and lists the bases. Fails if there is no base.
     pub async fn open(args: &LocationArgs) -> Result<Location, Failure> {
-        let url = parse_url(&args.url)?;
-        let keys = read_keys(&key_files(args, std::env::var_os(KEYS_VARIABLE)))?;
-        let keys = if args.allow_unencrypted { keys.allowing_unencrypted() } else { keys };
-        Location::list(&url, keys).await
+        Location::list(&parse_url(&args.url)?, keys(args)?).await
     }
 
     /// Lists the bases at a URL. Fails if there is none.
@@ -118,7 +124,18 @@ impl Location {
     pub async fn read(bucket: Arc<dyn Bucket>, keys: Keys) -> Result<Location, Error> {
         let bases = catalog::list(&*bucket).await?;
         let markers = Markers::read(&*bucket, &keys, &bases).await?;
-        Ok(Location { bucket, keys, bases, markers })
+        let mut ends = BTreeMap::new();
+        if bases.iter().any(|base| base.cluster_id != bases[0].cluster_id) {
+            let all: BTreeSet<&String> = bases.iter().map(|base| &base.series).collect();
+            for folder in all.into_iter().filter(|it| markers.of(it).is_none()) {
+                match Series::new(bucket.clone(), folder, keys.clone()).newest().await {
+                    Ok(newest) => ends.extend(newest.map(|it| (folder.clone(), it.to))),
+                    Err(error @ Error::Unavailable { .. }) => return Err(error),
+                    Err(_) => {}
+                }
+            }
+        }
+        Ok(Location { bucket, keys, bases, markers, ends })
     }
 
     /// Returns whether a base was written by nodes that had been replaced by then. Only `--base`
@@ -280,18 +297,25 @@ impl Location {
     /// Refuses a base that was selected by its time if another cluster wrote bases while its own
     /// existed, unless it continues that one, or a standby has taken over from that one. A lost
     /// cluster that returns resumes its schedule, so the newest bases hold stale data. The cluster
-    /// that was restored in its place is not taken instead: that may have been a drill.
+    /// that was restored in its place is not taken instead: that may have been a drill. For the same
+    /// reason, continuing a cluster does not count if that one's deltas pass the base.
     fn check_current(&self, base: &Base, args: &SourceArgs) -> Result<(), Failure> {
         let manifest = base.manifest();
         let own = self.bases.iter().filter(|name| name.cluster_id == manifest.cluster_id);
         let Some(first_series) = own.map(|name| &name.series).min() else { return Ok(()) };
+        let has_gone_on = |name: &BaseName| {
+            self.ends.get(&name.series).is_some_and(|end| *end > manifest.version)
+        };
+        // The names of series sort by time.
+        let has_overlapped = |name: &BaseName| {
+            name.cluster_id != manifest.continues
+                && layout::series(name.time_ms(), "") > *first_series
+        };
         let is_rival = |name: &&BaseName| {
             name.version < manifest.version
                 && name.cluster_id != manifest.cluster_id
-                && name.cluster_id != manifest.continues
                 && self.markers.standby_of(&name.series).is_none()
-                // The names of series sort by time.
-                && layout::series(name.time_ms(), "") > *first_series
+                && (has_gone_on(name) || has_overlapped(name))
         };
         let Some(rival) = self.usable().rfind(is_rival).filter(|_| args.base.is_none()) else {
             return Ok(());

@@ -89,8 +89,10 @@ impl Fixture {
             entity_rule: Some(EntityRule::Whole.into()),
             ..v1::Keyspace::default()
         };
+        let cluster_id = layout::parse_series(&self.series).unwrap();
         let manifest = Manifest {
-            cluster_id: CLUSTER.to_owned(),
+            cluster_id: cluster_id.to_owned(),
+            continues: if cluster_id == CLUSTER { "" } else { CLUSTER }.to_owned(),
             version: version(day),
             taken_at_ms: START_MS + day * DAY_MS,
             replicas: 3,
@@ -345,6 +347,26 @@ async fn ls_and_changes_cover_both_sides_of_a_recovery() {
     assert_eq!(Timelines::read(&location).await.unwrap().lines(), lines);
     backup.run("verify @main --all").await.unwrap();
     assert!(backup.object(&layout::verifications(&backup.series)).exists());
+}
+
+#[tokio::test]
+async fn a_drill_does_not_hide_the_cluster_that_it_claims_to_continue() {
+    let mut backup = Fixture::new(&[1]);
+    backup.add_delta(2).await;
+    let drill = layout::series(START_MS + 3 * DAY_MS, "drill");
+    let production = std::mem::replace(&mut backup.series, drill);
+    backup.add_base(3, Vec::new());
+    backup.add_base(4, Vec::new());
+    assert_eq!(backup.export("--prefix a").await, "a/1\tday4\n", "the first cluster is lost");
+
+    backup.series = production;
+    for day in 3..=5 {
+        backup.add_delta(day).await;
+    }
+    let refusal = backup.run("export @main -k users @out.tsv").await.unwrap_err();
+    assert!(refusal.exit == Exit::Precondition && refusal.what.contains("two clusters"));
+    let flags = format!("--prefix day5 --base {} --at latest", version(1));
+    assert_eq!(backup.export(&flags).await, "day5\tv\n");
 }
 
 #[test]

@@ -10,17 +10,18 @@ use coracle_backup::manifest::Manifest;
 use coracle_client::{Admin, EntityRule};
 use coracle_proto::limits::CLOCK_BOUND;
 use coracle_proto::{ring, v1};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::survey::Survey;
 use crate::args::{Global, LocationArgs, RecoverArgs};
+use crate::backup::alive;
 use crate::backup::erasures::{Erased, Erasures, version_ms};
 use crate::backup::source::{self, Location, parse_url, words};
 use crate::context::{EnvVars, resolve};
 use crate::failure::Failure;
-use crate::output::timestamp;
+use crate::output::{Output, timestamp};
 
 /// Time for listing a backup, and again for counting its writes, while shards are out of service.
 /// Beyond: it is reported as not compared, or its writes as not counted.
@@ -141,6 +142,32 @@ impl Kept {
 pub(super) async fn recorded_backups(admin: &Admin) -> Vec<String> {
     let backups = admin.backups().list().await.unwrap_or_default();
     backups.iter().map(|backup| backup.url()).collect()
+}
+
+/// Refuses while the cluster still writes to a backup of `args`, or to one at `urls`. A delta needs
+/// a majority of every group, so the remaining nodes cannot be its writers.
+pub(super) async fn check_lost(
+    cluster_id: &str,
+    urls: &[String],
+    args: &RecoverArgs,
+    output: &Output,
+) -> Result<(), Failure> {
+    let location = LocationArgs { key_files: args.key_files.clone(), ..LocationArgs::default() };
+    // A key only shortens the wait.
+    let keys = &source::keys(&location).unwrap_or_default();
+    let urls: BTreeSet<&String> = urls.iter().chain(&args.backups).collect();
+    let checks = urls.into_iter().map(|url| async move {
+        let checked = async {
+            let parsed = parse_url(url).map_err(|failure| failure.what)?;
+            let bucket = crate::world::open_bucket(&parsed).map_err(|error| error.to_string())?;
+            alive::check_silent((&bucket, keys), Some(cluster_id), alive::IF_NOT_LOST, output).await
+        };
+        checked.await.unwrap_or_else(|why| {
+            output.note(&alive::unknown_warning(url, &why));
+            Ok(())
+        })
+    });
+    try_join_all(checks).await.map(drop)
 }
 
 impl Comparison {

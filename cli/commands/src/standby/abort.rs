@@ -52,7 +52,8 @@ pub(super) async fn run(args: &AbortArgs, global: &Global, output: &Output) -> R
         return output.item("StandbyAbort", &view, || view.text());
     }
     if let Some((state, _, target)) = primary.as_ref().filter(|_| args.force) {
-        let what = "if the standby was promoted or returns, both clusters may accept writes";
+        let what =
+            "if a promoted standby or a recovered cluster runs or returns, both accept writes";
         let confirmed = args.yes_i_mean.as_deref();
         prompt::confirm_cluster(target, &state.cluster_id, what, confirmed, output).await?;
     }
@@ -63,7 +64,7 @@ pub(super) async fn run(args: &AbortArgs, global: &Global, output: &Output) -> R
     }
     if let Some((state, client, _)) = &primary {
         // A retired primary refuses other attempts until its own has reopened it.
-        let own = record_of(state).retirement.map(|it| it.attempt);
+        let own = record_of(state).retirement.filter(|it| !it.superseded).map(|it| it.attempt);
         let others = attempts.iter().copied().filter(|it| Some(*it) != own);
         for attempt in own.into_iter().chain(others) {
             change(client, "reopen the primary", 0, Step::Reopen(attempt)).await?;

@@ -10,6 +10,7 @@ use coracle_proto::v1::change_standby_request::Step;
 use coracle_proto::v1::{self, ClusterRole};
 
 use crate::args::PromoteArgs;
+use crate::backup::alive;
 use crate::failure::{Exit, Failure};
 use crate::output::Output;
 use crate::quote::printable;
@@ -61,7 +62,21 @@ impl Checks<'_> {
             }
             false => failure,
         })?;
+        if primary.is_none() && !self.args.accept_alive && self.origin.gone.is_none() {
+            self.check_lost().await?;
+        }
         Ok(is_retired)
+    }
+
+    /// Refuses a failover while the primary still writes deltas.
+    async fn check_lost(&self) -> Result<(), Failure> {
+        let (Origin { bucket, keys, cluster_id, .. }, output) = (self.origin, self.output);
+        let only = Some(cluster_id.as_str());
+        let checked = alive::check_silent((bucket, keys), only, alive::IF_NOT_LOST, output).await;
+        checked.unwrap_or_else(|why| {
+            output.note(&alive::unknown_warning(&bucket.url().to_string(), &why));
+            Ok(())
+        })
     }
 
     /// Returns the settings of the primary's backup that the standby follows.

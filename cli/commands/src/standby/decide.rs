@@ -315,17 +315,23 @@ pub(super) fn check_attempt(
     Err(Failure::new(Exit::Precondition, what).next("first: coracle standby abort --from PRIMARY"))
 }
 
-/// Returns the attempts that an abort ends on both clusters.
+/// Returns the attempts that an abort ends on both clusters. Without a standby, that is 0 for a
+/// superseded primary, which itself checks that its markers are gone.
 pub(super) fn attempts(
     standby: Option<&v1::StandbyState>,
     primary: Option<&v1::StandbyState>,
 ) -> Result<BTreeSet<u64>, Failure> {
     let record = standby.map(record_of).unwrap_or_default();
     let retirement = primary.and_then(|it| record_of(it).retirement).unwrap_or_default();
+    if retirement.superseded && standby.is_none() {
+        return Ok(BTreeSet::from([0]));
+    }
     if record.decided_ms != 0 || retirement.superseded {
         let what = "the promotion is decided, so it cannot be aborted";
-        return Err(Failure::new(Exit::Precondition, what)
-            .next("if it is unfinished, run coracle standby promote again"));
+        return Err(Failure::new(Exit::Precondition, what).next(
+            "if it is unfinished, run coracle standby promote again; if it was a mistake, see \
+                   Reopen a retired cluster in docs/standby.md",
+        ));
     }
     Ok([record.attempt, retirement.attempt].into_iter().filter(|it| *it != 0).collect())
 }

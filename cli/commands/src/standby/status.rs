@@ -96,8 +96,12 @@ impl StandbyView {
             "outdated" => {
                 Some("it gets no more writes: see An outdated standby in docs/standby.md")
             }
-            "superseded" if self.successor.as_ref() == Some(&self.cluster_id) => {
-                Some("a recovery has replaced these nodes: keep them stopped, and wipe them")
+            "superseded" if self.successor.as_ref() == Some(&self.cluster_id) => Some(
+                "a recovery has replaced these nodes: keep them stopped, and wipe them; if \
+                      it was a mistake, see Reopen a retired cluster in docs/standby.md",
+            ),
+            "superseded" => {
+                Some("if that was a mistake, see Reopen a retired cluster in docs/standby.md")
             }
             "decided" => Some("repeat coracle standby promote"),
             _ => None,

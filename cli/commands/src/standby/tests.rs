@@ -135,7 +135,8 @@ fn an_abort_ends_the_attempts_of_its_own_pair_until_the_decision() {
 
     let both = decide::attempts(Some(&standby), Some(&retired("west", 5, false)));
     assert_eq!(both, Ok(BTreeSet::from([5, 7])));
-    assert!(decide::attempts(None, Some(&retired("west", 5, true))).is_err());
+    assert!(decide::attempts(Some(&standby), Some(&retired("west", 5, true))).is_err());
+    assert_eq!(decide::attempts(None, Some(&retired("west", 5, true))), Ok(BTreeSet::from([0])));
     let decided = v1::StandbyRecord { decided_ms: 1, ..record };
     assert!(decide::attempts(Some(&cluster("west", ClusterRole::Standby, decided)), None).is_err());
 }

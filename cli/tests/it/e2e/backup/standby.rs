@@ -120,7 +120,8 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
 
     let to = format!("{}/west", site.bucket);
     let promote = format!("standby promote {url} --lost --to {to} --yes-i-mean {id}");
-    succeeded("promote", run_on(&site, &west, &promote).await);
+    assert_fails(run_on(&site, &west, &promote).await, 8, "still writes");
+    succeeded("promote", run_on(&site, &west, &format!("{promote} --accept-alive")).await);
     let exported = succeeded("export", run_on(&site, &west, "export -k users").await);
     Records::parse(&exported).assert_equals(&users);
     assert_eq!(site.json("standby status").await["state"], "superseded");
@@ -130,7 +131,22 @@ async fn the_next_base_leads_past_a_missing_delta_and_a_failover_retires_a_runni
     let exported = succeeded("export", run_on(&site, &north, "export -k users").await);
     Records::parse(&exported).assert_equals(&first_users);
     second.stop().await;
+    reopen_the_old_primary(&site).await;
+    site.live("users").await.assert_equals(&users);
     site.bench.stop().await;
+}
+
+/// Takes back a failover, whose backup [`open_an_outdated_standby`] has moved away.
+async fn reopen_the_old_primary(site: &Site) {
+    fs::rename(format!("{}.away", site.url), &site.url).unwrap();
+    let (east, status) = (site.bench.endpoints(), site.json("standby status").await);
+    let id = status["clusterId"].as_str().unwrap();
+    let abort = format!("standby abort --from {east} --force --yes-i-mean {id}");
+    assert_fails(run_on(site, &east, &abort).await, 8, "successor.crb");
+    for series in fs::read_dir(&site.url).unwrap() {
+        fs::remove_file(series.unwrap().path().join("successor.crb")).unwrap();
+    }
+    succeeded("reopen", run_on(site, &east, &abort).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
