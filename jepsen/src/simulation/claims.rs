@@ -153,7 +153,7 @@ impl Story<'_> {
             }
         };
         made.map_err(|error| format!("bootstrap failed: {error}"))?;
-        eventually("balancing can be set", async || self.write_records(&self.client).await).await?;
+        eventually("balancing can be set", async || self.write_records().await).await?;
         self.mend().await
     }
 
@@ -179,7 +179,9 @@ impl Story<'_> {
         let mut worker = self.run.worker(number)?;
         let writes = async {
             write_to_all(self.run, &mut worker, number).await;
-            self.write_records_through_any_node().await;
+            while !matches!(timeout(CHANGE_TIMEOUT, self.write_records()).await, Ok(Ok(()))) {
+                sleep(SAMPLE_INTERVAL).await;
+            }
         };
         let written = timeout(WRITE_TIMEOUT, writes).await;
         worker.client().clone().close().await;
@@ -317,25 +319,12 @@ impl Story<'_> {
         .await
     }
 
-    /// Writes to the meta group. A client sends an operator's change to one node only, which may be
-    /// cut off from the controller, so the later attempts name each node in turn as their seed.
-    async fn write_records_through_any_node(&self) {
-        let (cluster, mut client) = (&self.run.cluster, self.client.clone());
-        for at in (0..MACHINES).cycle().filter(|at| cluster.node(*at).is_some()) {
-            if let Ok(Ok(())) = timeout(CHANGE_TIMEOUT, self.write_records(&client)).await {
-                return;
-            }
-            sleep(SAMPLE_INTERVAL).await;
-            let builder = cluster.client("admin").seeds([cluster.client_address(at)]);
-            client = builder.connect_lazy().expect("the first client had such a seed");
-        }
-    }
-
-    async fn write_records(&self, client: &Client) -> Result<(), String> {
+    /// Writes to the meta group.
+    async fn write_records(&self) -> Result<(), String> {
         // A write that changes nothing could be skipped.
         let down_after = Some(DOWN_AFTER + Duration::from_millis(self.below(1_000)));
         let change = BalancingChange { down_after, ..Default::default() };
-        client.admin().set_balancing(change).await.map(drop).map_err(text)
+        self.client.admin().set_balancing(change).await.map(drop).map_err(text)
     }
 
     fn crash(&self, at: usize) {
