@@ -2,13 +2,15 @@
 //! commands of `coracle`. The run's machines form several clusters, which share the buckets.
 //!
 //! `story` holds the state and the checks that follow every step. `recovery` and `promotion` have
-//! the large steps. `writes`, `moments` and `standby` keep what the checks compare. The rules are:
+//! the large steps, and `drills` the last. `writes`, `moments` and `standby` keep what the checks
+//! compare. The rules are:
 //!
 //! - A moment that was restorable stays restorable, with the same content, until it is pruned.
 //! - Two clusters never both acknowledge writes once the old one could know.
 //! - A promotion whose dry run has passed succeeds, and one that is refused changes nothing.
 //! - The plan of a recovery says so if the backup has writes that the survivor lacks.
 //! - A follower deletes no acknowledged write.
+//! - A copy or a drill leaves the primary and its backup as they are.
 
 mod sites;
 mod writes;
@@ -16,6 +18,7 @@ mod moments;
 mod standby;
 mod story;
 mod recovery;
+mod drills;
 mod promotion;
 
 use std::collections::BTreeMap;
@@ -31,7 +34,7 @@ use story::Story;
 pub(crate) const MAIN_EVENTS: [&str; 3] = ["recovery", "return", "moment checked"];
 
 /// The further counts that a large sweep must reach.
-pub(crate) const RARE_EVENTS: [&str; 18] = [
+pub(crate) const RARE_EVENTS: [&str; 21] = [
     "recovery that loses writes",
     "loss announced",
     "second recovery",
@@ -50,6 +53,9 @@ pub(crate) const RARE_EVENTS: [&str; 18] = [
     "damaged marker",
     "moment from an older base",
     "moment pruned",
+    "copy that serves",
+    "recovery drill refused",
+    "failover drill refused",
 ];
 
 /// The fewest and the most steps of a seed.
@@ -112,13 +118,13 @@ pub(crate) async fn run(cluster: &SimCluster, seed: u64, trace: &Trace) -> Outco
             Ok(story) => story,
             Err(why) => return Outcome { violation: Some(why), ..Outcome::default() },
         };
-        let violation = tell(&mut story).await.err();
+        let violation = tell(&mut story, seed).await.err();
         Outcome { violation, counts: story.counts.take(), acknowledged: story.writes.count() }
     };
     LocalSet::new().run_until(Box::pin(steps)).await
 }
 
-async fn tell(story: &mut Story<'_>) -> Result<(), String> {
+async fn tell(story: &mut Story<'_>, seed: u64) -> Result<(), String> {
     for _ in 0..story.rng.below(STANDBYS_MAX as u64 + 1) {
         story.add_standby().await?;
     }
@@ -133,7 +139,7 @@ async fn tell(story: &mut Story<'_>) -> Result<(), String> {
         story.check(settles).await?;
         story.stop_some_former();
     }
-    Ok(())
+    Box::pin(story.drill(seed)).await
 }
 
 /// Draws one of the steps that are possible now. Those that need an earlier one weigh more.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_proto::v1::ClusterRole;
 use tokio::time::{Instant, sleep};
 
+use super::drills::ALIVE;
 use super::moments::MARKER;
 use super::sites::Site;
 use super::story::{BACKUP, BUCKET, Story};
@@ -71,7 +72,7 @@ impl Story<'_> {
         };
         let how = match kind {
             Promotion::Switchover => format!("--from {}", self.sites.endpoints(&self.primary)),
-            Promotion::Failover => "--lost".to_owned(),
+            Promotion::Failover => "--lost --accept-alive".to_owned(),
         };
         let (url, endpoints) = (&site.url, self.sites.endpoints(&site));
         let line = format!("standby promote {url} {how} --to {to} --endpoints {endpoints}");
@@ -80,6 +81,7 @@ impl Story<'_> {
             && !self.moments.has_damage();
         if kind == Promotion::Failover && !self.rng.one_in(3) {
             self.sites.crash(&self.primary.machines);
+            self.expect_lost(&line).await?;
         }
         self.write_to(&site)?;
         let other = self.standbys.iter().find(|it| !it.is_stale && it.site.name != site.name);
@@ -110,6 +112,14 @@ impl Story<'_> {
         self.sites.boot(&self.primary.machines).await
     }
 
+    /// Checks that a failover from a primary that is down needs no `--accept-alive`.
+    async fn expect_lost(&self, line: &str) -> Result<(), String> {
+        match self.operator.run(&line.replace("--accept-alive", "--dry-run")).await {
+            Err(why) if why.contains(ALIVE) => Err(format!("a lost cluster is not alive: {why}")),
+            _ => Ok(()),
+        }
+    }
+
     /// Tries to fail over to a standby whose primary another has replaced, and then wipes it.
     pub(super) async fn promote_stale(&mut self) -> Result<(), String> {
         let at = self.draw_standby(true);
@@ -127,7 +137,8 @@ impl Story<'_> {
         self.write_to(site)?;
         let (Site { name, url, id, .. }, endpoints) = (site, self.sites.endpoints(site));
         let line = format!("standby promote {url} --lost --to {BUCKET}/{name} --yes-i-mean {id}");
-        let ended = self.operator.run(&format!("{line} --endpoints {endpoints}")).await;
+        let line = format!("{line} --accept-alive --endpoints {endpoints}");
+        let ended = self.operator.run(&line).await;
         if ended.is_err() {
             self.writers.remove(name);
         }

@@ -113,7 +113,7 @@ impl Story<'_> {
         .await
     }
 
-    fn node_id(&self, at: usize) -> u64 {
+    pub(super) fn node_id(&self, at: usize) -> u64 {
         let node = self.sites.cluster.node(at).and_then(|node| node.status().node);
         node.expect("the primary's nodes run between steps").id
     }

@@ -65,6 +65,19 @@ impl<'a> Sites<'a> {
         Ok(())
     }
 
+    /// Returns a site whose new machines have copies of the disks of `machines`. They do not run yet.
+    pub(super) fn copy(&self, site: &Site, machines: &[usize]) -> Site {
+        let first = self.taken.replace(self.taken.get() + machines.len());
+        let copies = first..self.taken.get();
+        let join: Vec<_> = copies.clone().map(|at| self.cluster.peer_address(at)).collect();
+        for (at, original) in copies.clone().zip(machines) {
+            self.cluster.replace_files(at, self.cluster.files(*original).fork());
+            self.cluster.set(at, "cluster.join", join.join(","));
+            self.cluster.set(at, "node.zone", format!("z{original}"));
+        }
+        self.part(site, copies.collect())
+    }
+
     /// Returns a new site with some of the machines of another.
     pub(super) fn part(&self, site: &Site, machines: Vec<usize>) -> Site {
         Site { name: self.name(), machines, ..site.clone() }

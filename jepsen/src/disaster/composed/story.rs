@@ -264,7 +264,7 @@ impl<'a> Story<'a> {
 
     /// Waits until the backup has the primary's `keys` at `version`, and each follower has them
     /// too or has stopped.
-    async fn settle(&mut self, version: u64, keys: &Keys) -> Result<(), String> {
+    pub(super) async fn settle(&mut self, version: u64, keys: &Keys) -> Result<(), String> {
         let (url, deadline) = (self.primary.url.clone(), Instant::now() + SETTLE_TIMEOUT);
         let failed = |why| format!("the backup equals the primary: at {version}, {why}");
         let exact = loop {
