@@ -121,6 +121,7 @@ impl RunKind {
                 RunKind { disaster: Some(Disaster::Backup), ..ordinary }
             }
             Mutant::RecoveryKeepsSeries
+            | Mutant::CopyWritesBackup
             | Mutant::ServesBeforeLooking
             | Mutant::PromotesUnchecked => {
                 RunKind { disaster: Some(Disaster::Composed), ..ordinary }

@@ -166,6 +166,7 @@ fn composed_disasters_find_a_mutant_of_each_mechanism() {
     for (mutant, seed, rule) in [
         ("recovery-keeps-series", "10", "two clusters never both acknowledge writes"),
         ("serves-before-looking", "1", "two clusters never both acknowledge writes"),
+        ("copy-writes-backup", "10", "a copy or a drill leaves the primary and its backup"),
         ("promotes-unchecked", "215", "a promotion whose dry run has passed succeeds"),
     ] {
         let output = composed(seed, &["--mutant", mutant]);

@@ -235,6 +235,8 @@ mutants! {
     RecordsCursorEarly = "records-cursor-early",
     /// A recovered cluster goes on in the series of its backup that holds the lost writes.
     RecoveryKeepsSeries = "recovery-keeps-series",
+    /// A cluster on copied disks goes on in the original's series.
+    CopyWritesBackup = "copy-writes-backup",
     /// A primary that starts serves before it has looked for a successor.
     ServesBeforeLooking = "serves-before-looking",
     /// The checks before a promotion always pass.

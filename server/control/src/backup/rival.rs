@@ -16,6 +16,7 @@ use coracle_backup::delta::{DeltaName, Series};
 use coracle_backup::{Bucket, Error, layout};
 use coracle_proto::reason::Fault;
 use coracle_server_planner::record_set::RecordsError;
+use coracle_storage_env::Mutant;
 use tokio::time::timeout;
 
 use super::jobs::{self, Failure, same_backup};
@@ -50,7 +51,9 @@ impl Cursors {
 
     /// Returns whether a delta begins at a cursor that this cluster has never recorded.
     pub(super) fn is_foreign(&self, delta: DeltaName) -> bool {
-        self.0.first().is_some_and(|first| delta.from > *first) && !self.0.contains(&delta.from)
+        !Mutant::CopyWritesBackup.enabled()
+            && self.0.first().is_some_and(|first| delta.from > *first)
+            && !self.0.contains(&delta.from)
     }
 }
 
