@@ -141,9 +141,17 @@ pub(super) fn find_by_shard(view: &View<'_>, findings: &mut Findings) {
     }
 }
 
-/// Adds the finding about a retired cluster. Retiring is deliberate, so it raises no alert.
+/// Adds the finding about a retired cluster. A switchover is deliberate, so it raises no alert. The
+/// controller warns of any other cause.
 pub(super) fn find_retired(view: &View<'_>, findings: &mut Findings) {
     if view.snapshot.map.as_ref().is_some_and(|map| map.role() == ClusterRole::Retired) {
+        let mut warnings = view.reports().flat_map(|(_, status)| &status.warnings);
+        if let Some(warning) = warnings.find(|it| it.name == Problem::WritesRefused.name()) {
+            let advice = "stop these nodes, or reopen them after a mistake: coracle standby status";
+            findings
+                .add(Draft::new(Problem::WritesRefused, CLUSTER, &warning.detail).advice(advice));
+            return;
+        }
         let evidence = "the cluster is retired, and serves neither writes nor reads";
         let draft = Draft::new(Problem::WritesRefused, CLUSTER, evidence)
             .severity(Severity::Warning)

@@ -254,7 +254,7 @@ fn gone_nodes_that_intact_shards_still_list_isolate_nobody() {
 }
 
 #[test]
-fn a_retired_cluster_is_not_healthy_but_raises_no_alert() {
+fn a_retired_cluster_is_not_healthy_and_raises_an_alert_unless_it_was_switched_over() {
     let mut snapshot = cluster(3);
     map(&mut snapshot).set_role(v1::ClusterRole::Standby);
     assert_eq!(found(&snapshot), NOTHING);
@@ -262,6 +262,10 @@ fn a_retired_cluster_is_not_healthy_but_raises_no_alert() {
     assert_eq!(found(&snapshot), ["writes_refused"]);
     assert_eq!(first(&snapshot).severity(), Severity::Warning);
     assert_eq!(alerts(&snapshot), NOTHING);
+    let warning = v1::NodeProblem { name: "writes_refused".to_owned(), ..Default::default() };
+    status(&mut snapshot, 1).warnings.push(warning);
+    assert_eq!(found(&snapshot), ["writes_refused"]);
+    assert_eq!(alerts(&snapshot).len(), 1);
 }
 
 #[test]
