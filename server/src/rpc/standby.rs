@@ -3,6 +3,7 @@
 
 use coracle_proto::peer::BackupCall;
 use coracle_proto::peer::backup_call::Kind;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::v1::change_standby_request::Step;
 use coracle_proto::v1::standby_service_server::StandbyService;
 use coracle_proto::v1::{self, Role};
@@ -32,6 +33,7 @@ impl StandbyService for StandbyApi {
         let (caller, args) = (Caller::of(&request)?, request.get_ref());
         let (rights, action) = (caller.rights()?, caller.action());
         rights.authorize(action, &Need::cluster(Role::Admin))?;
+        check_admitted(caller, args.step.as_ref())?;
         let act = self.0.call(Kind::ChangeStandby, args, BackupCall::default());
         let result = match audit_detail(args.step.as_ref()) {
             Some(detail) => rights.audited(action, detail, act).await,
@@ -39,6 +41,22 @@ impl StandbyService for StandbyApi {
         };
         Ok(Response::new(result?))
     }
+}
+
+/// Refuses a promotion whose caller could not go on under the policy that the standby will adopt.
+/// Only the node that the request has entered knows the credential.
+fn check_admitted(caller: &Caller, step: Option<&Step>) -> Result<(), Fault> {
+    if let Some(Step::CheckOpen(v1::CheckOpenStep {
+        policy: Some(policy), needs_caller: true, ..
+    })) = step
+        && !caller.passes_under(policy.clone(), &Need::cluster(Role::Admin))
+    {
+        let message = "it will adopt the primary's access policy, which does not admit you as an \
+                       administrator, so no backup could be started: use a credential that both \
+                       clusters accept, such as --credentials node.pem, or pass --no-backup";
+        return Err(Fault::new(Reason::Conflict, message));
+    }
+    Ok(())
 }
 
 /// Describes a step without its URL, position or policy, which may hold secrets or keys. Returns

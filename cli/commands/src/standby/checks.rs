@@ -166,6 +166,8 @@ pub(super) async fn check_state(
     state: &State,
 ) -> Result<bool, Stop> {
     decide::check_without(&decide::lossy(state), &args.without)?;
-    let step = v1::CheckOpenStep { policy: decide::policy_of(state)?, version };
+    // The command starts the backup under the primary's policy.
+    let needs_caller = args.to.is_some();
+    let step = v1::CheckOpenStep { policy: decide::policy_of(state)?, version, needs_caller };
     check(client, "promote the standby", Step::CheckOpen(step)).await
 }

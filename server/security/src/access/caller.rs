@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason};
-use coracle_proto::v1::Role;
+use coracle_proto::v1::{Policy, Role};
 use parking_lot::Mutex;
 use tonic::Request;
 
@@ -70,6 +70,11 @@ impl Caller {
     /// Returns whether an earlier result of [`Caller::rights`] still holds.
     pub fn is_current(&self, rights: &Rights) -> bool {
         self.0.access.is_current(rights, &self.0.channel)
+    }
+
+    /// Returns whether the caller would meet `need` if `policy` were in force.
+    pub fn passes_under(&self, policy: Policy, need: &Need<'_>) -> bool {
+        self.0.access.passes_under(policy, (&self.0.channel, self.0.header.as_deref()), need)
     }
 
     /// Authorizes and runs an administrative call. Audits it with its `request`, which must hold no

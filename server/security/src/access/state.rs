@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::file;
-use super::grant::Grants;
+use super::grant::{Grants, Need};
 use super::prepared::{PreparedPolicy, Protection, Rejection};
 use super::principal::{self, ANYONE};
 use super::refusals::{Refusals, Subject};
@@ -323,6 +323,28 @@ impl Access {
         let rights = Arc::new(self.new_rights(&current, credential, channel));
         current.cache.lock().insert(key, rights.clone());
         Ok(rights)
+    }
+
+    /// Returns whether a credential would meet `need` if `policy` were in force.
+    pub(super) fn passes_under(
+        &self,
+        policy: v1::Policy,
+        (channel, header): (&Channel, Option<&[u8]>),
+        need: &Need<'_>,
+    ) -> bool {
+        let other = Current {
+            generation: 0,
+            prepared: Arc::new(PreparedPolicy::new(policy)),
+            is_received: true,
+            serves_only_nodes: false,
+            nodes: 1,
+            cache: Mutex::default(),
+        };
+        match self.identify(&other, channel, header) {
+            Ok(credential) => self.new_rights(&other, credential, channel).passes(need),
+            // An issuer's key may only not have been fetched yet.
+            Err(fault) => fault.reason != Reason::Unauthenticated,
+        }
     }
 
     fn identify(

@@ -349,3 +349,18 @@ async fn only_a_grant_to_scan_reveals_keys() {
     assert!(!may_scan("lister", 2, "user/1") && !may_scan("lister", 3, "order/1"));
     assert!(!may_scan("app", 2, "order/1"), "reading needs the key already");
 }
+
+#[tokio::test]
+async fn a_caller_learns_whether_another_policy_would_admit_it() {
+    let access = with_policy(SECURE, with_token(1, 0));
+    let passes = |name: &str, header, other: v1::Policy| {
+        let caller = call(&access, presenting(name), header).unwrap();
+        caller.passes_under(other, &Need::cluster(Role::Admin))
+    };
+    let mut other = policy(1, AccessMode::Enforced);
+    other.grants.iter_mut().for_each(|grant| grant.set_role(Role::Admin));
+    assert!(passes("app", None, other.clone()) && passes("node", None, other.clone()));
+    assert!(!passes("west", None, other.clone()));
+    assert!(!passes("app", BEARER, other), "it does not know the token");
+    assert!(passes("west", None, policy(1, AccessMode::Open)));
+}

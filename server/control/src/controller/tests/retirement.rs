@@ -74,8 +74,9 @@ async fn a_standby_adopts_no_revocation_of_its_own_nodes() {
         let revoked = vec![v1::RevokedKey { key_hash: key.into(), ..Default::default() }];
         v1::Policy { revoked, ..Default::default() }
     };
-    let check =
-        |key| Step::CheckOpen(v1::CheckOpenStep { policy: Some(revoking(key)), version: 0 });
+    let check = |key| {
+        Step::CheckOpen(v1::CheckOpenStep { policy: Some(revoking(key)), ..Default::default() })
+    };
     perform(&controller, check("other")).await.unwrap();
     let refusal = perform(&controller, check("own")).await.unwrap_err();
     assert!(refusal.message.contains("n2 still uses this certificate"), "{refusal}");
