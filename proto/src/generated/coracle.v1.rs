@@ -10525,6 +10525,9 @@ pub struct CheckOpenStep {
     /// The version that `applied` will have.
     #[prost(uint64, tag = "2")]
     pub version: u64,
+    /// Whether to fail too if the policy does not give the caller ADMIN. Nodes of 0.4.0 ignore it.
+    #[prost(bool, tag = "3")]
+    pub needs_caller: bool,
 }
 /// Fails if the nodes could not start a continuous backup. Passes if the cluster has one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
