@@ -27,7 +27,7 @@ pub enum Standby {
     /// End an unfinished switchover, or reopen a cluster that was retired by mistake
     #[command(after_help = "Examples:\n  \
         coracle standby abort --from prod\n  \
-        coracle standby abort --from prod --force       if the standby is lost, or after a mistake")]
+        coracle standby abort --from prod --force       if the standby is lost or stopped")]
     Abort(AbortArgs),
 }
 

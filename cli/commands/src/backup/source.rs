@@ -297,8 +297,8 @@ impl Location {
     /// Refuses a base that was selected by its time if another cluster wrote bases while its own
     /// existed, unless it continues that one, or a standby has taken over from that one. A lost
     /// cluster that returns resumes its schedule, so the newest bases hold stale data. The cluster
-    /// that was restored in its place is not taken instead: that may have been a drill. For the same
-    /// reason, continuing a cluster does not count if that one's deltas pass the base.
+    /// that was restored in its place is not taken instead: that may have been a drill. For the
+    /// same reason, continuing a cluster does not count if that one's deltas pass the base.
     fn check_current(&self, base: &Base, args: &SourceArgs) -> Result<(), Failure> {
         let manifest = base.manifest();
         let own = self.bases.iter().filter(|name| name.cluster_id == manifest.cluster_id);

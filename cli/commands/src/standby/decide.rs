@@ -330,7 +330,7 @@ pub(super) fn attempts(
         let what = "the promotion is decided, so it cannot be aborted";
         return Err(Failure::new(Exit::Precondition, what).next(
             "if it is unfinished, run coracle standby promote again; if it was a mistake, see \
-                   Reopen a retired cluster in docs/standby.md",
+             Reopen a retired cluster in docs/standby.md",
         ));
     }
     Ok([record.attempt, retirement.attempt].into_iter().filter(|it| *it != 0).collect())

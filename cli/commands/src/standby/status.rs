@@ -98,7 +98,7 @@ impl StandbyView {
             }
             "superseded" if self.successor.as_ref() == Some(&self.cluster_id) => Some(
                 "a recovery has replaced these nodes: keep them stopped, and wipe them; if \
-                      it was a mistake, see Reopen a retired cluster in docs/standby.md",
+                 it was a mistake, see Reopen a retired cluster in docs/standby.md",
             ),
             "superseded" => {
                 Some("if that was a mistake, see Reopen a retired cluster in docs/standby.md")

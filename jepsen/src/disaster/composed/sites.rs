@@ -65,7 +65,7 @@ impl<'a> Sites<'a> {
         Ok(())
     }
 
-    /// Returns a site whose new machines have copies of the disks of `machines`. They do not run yet.
+    /// Returns a site whose new machines have copies of the disks of `machines`. None runs yet.
     pub(super) fn copy(&self, site: &Site, machines: &[usize]) -> Site {
         let first = self.taken.replace(self.taken.get() + machines.len());
         let copies = first..self.taken.get();

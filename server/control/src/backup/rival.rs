@@ -51,7 +51,7 @@ impl Cursors {
 
     /// Returns whether a delta begins at a cursor that this cluster has never recorded.
     pub(super) fn is_foreign(&self, delta: DeltaName) -> bool {
-        !Mutant::CopyWritesBackup.enabled()
+        !is_blind()
             && self.0.first().is_some_and(|first| delta.from > *first)
             && !self.0.contains(&delta.from)
     }
@@ -89,7 +89,11 @@ impl BackupControl {
         let recorded =
             now.map_or(0, |it| if is_continuous { it.chain.cursor } else { it.last_version });
         // A backup that is created again within a second finds the objects of the ended one.
-        if recorded != 0 && written > recorded { Err(message(entry)) } else { Ok(()) }
+        if recorded != 0 && written > recorded && !is_blind() {
+            Err(message(entry))
+        } else {
+            Ok(())
+        }
     }
 
     /// Starts a base if a cloud bucket has lost the latest one, and returns whether it has. In a
@@ -124,6 +128,11 @@ impl BackupControl {
         };
         self.change_backups(forget).await.map(|()| true)
     }
+}
+
+/// Returns whether a mutant turns the checks off. They would hide a recovery that keeps its series.
+fn is_blind() -> bool {
+    Mutant::CopyWritesBackup.enabled() || Mutant::RecoveryKeepsSeries.enabled()
 }
 
 async fn has_base(bucket: &dyn Bucket, series: &str, version: u64) -> Result<bool, Error> {
