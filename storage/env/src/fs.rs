@@ -4,7 +4,7 @@ pub mod faulty;
 
 use std::fs as real;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -77,6 +77,10 @@ pub trait File: Send + Sync {
     /// Zero-extends the file to at least `len` and preallocates the space, so that later writes do
     /// not hit a full disk. A failed call uses no space and keeps the length.
     fn allocate(&self, len: u64) -> io::Result<()>;
+    /// Returns whether this file is known to be unlinked, with another one at `path`.
+    fn is_replaced(&self, _path: &Path) -> bool {
+        false
+    }
 }
 
 /// Returns whether the error is a full disk or an exceeded quota.
@@ -282,6 +286,14 @@ impl File for RealFile {
             self.0.set_len(old_len)?;
         }
         reserved
+    }
+
+    /// Needs both signs, because some network file systems report one of them for an intact file.
+    #[allow(clippy::disallowed_methods, reason = "this implements the env")]
+    fn is_replaced(&self, path: &Path) -> bool {
+        self.0.metadata().is_ok_and(|own| {
+            own.nlink() == 0 && path.metadata().is_ok_and(|other| other.ino() != own.ino())
+        })
     }
 }
 

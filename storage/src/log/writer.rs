@@ -130,7 +130,8 @@ impl Writer {
 
     fn run_once(&mut self) -> Progress {
         if let Some(Unsynced { pending, write, unreadable, written_at }) = self.unsynced.take() {
-            return match self.sync_written(&write, written_at) {
+            let synced = self.sync_written(&write, written_at);
+            return match synced.and_then(|()| self.check_path(&pending)) {
                 Ok(()) => {
                     self.finish(pending, write, unreadable);
                     Progress::Done
@@ -395,6 +396,20 @@ impl Writer {
         }
         (self.shared.options.on_sync)(elapsed);
         self.failpoint(Failpoint::LogSynced)
+    }
+
+    /// Fails a probe if the next start would not find the active segment. Writes to a removed file
+    /// succeed. Any other error of the lookup proves nothing.
+    fn check_path(&self, pending: &PendingBatch) -> Result<(), Error> {
+        let Segment { path, file, .. } = &self.active;
+        let has_probe = pending.ops.iter().any(|op| matches!(op.change, Change::Probe));
+        let is_missing = || matches!(self.shared.fs.try_exists(path), Ok(false));
+        if has_probe && (is_missing() || file.is_replaced(path)) {
+            let why = "the file was removed, moved or replaced while the node was writing to it. \
+                       Move the data directory back, or start this node in an empty one";
+            return Err(self.io_error(io::Error::new(io::ErrorKind::NotFound, why)));
+        }
+        Ok(())
     }
 
     fn io_error(&self, source: io::Error) -> Error {

@@ -429,3 +429,23 @@ fn writer_panic_fails_queued_operations() {
     assert!(matches!(*outcomes.error(), Error::Stopped { .. }), "queued operations fail");
     assert!(matches!(harness.log.state(A), Err(Error::Stopped { .. })));
 }
+
+#[test]
+fn probe_stops_a_log_whose_directory_is_removed_or_moved() {
+    for is_moved in [false, true] {
+        let harness = LogHarness::new(LogOptions::test_min()).with(&[A]);
+        harness.log.probe(expect_ok());
+        harness.exec.run();
+        match is_moved {
+            true => harness.fs.rename(Path::new(DIR), Path::new("/elsewhere")).unwrap(),
+            false => harness.fs.remove_dir_all(Path::new(DIR)).unwrap(),
+        }
+        let outcomes = Outcomes::default();
+        harness.log.probe(outcomes.done(1));
+        harness.exec.run();
+        assert!(outcomes.error().to_string().contains("removed, moved or replaced"));
+        assert_eq!(harness.fatal.load(Ordering::SeqCst), 1);
+        harness.log.append(A, entries(1..2, 10), outcomes.done(2));
+        assert!(matches!(*outcomes.error(), Error::Stopped { .. }));
+    }
+}

@@ -65,3 +65,14 @@ fn lookup_error_is_not_reported_as_missing() {
     assert!(!RealFs.try_exists(&dir.path().join("f")).expect("the lookup succeeds"));
     RealFs.try_exists(&dir.path().join("f".repeat(300))).expect_err("the name is too long");
 }
+
+#[test]
+fn open_file_notices_its_replacement() {
+    let temporary = tempfile::tempdir().expect("a temporary directory");
+    let path = temporary.path().join("file");
+    let file = RealFs.open(&path, OpenMode::CreateNew).expect("a new file");
+    assert!(!file.is_replaced(&path));
+    RealFs.remove_file(&path).expect("it exists");
+    let other = RealFs.open(&path, OpenMode::CreateNew).expect("a new file");
+    assert!(file.is_replaced(&path) && !other.is_replaced(&path));
+}
