@@ -65,7 +65,7 @@ impl Encryption {
         let (found, name) = (read_envelope(fs, dir)?, dir.display());
         let secret = match &found {
             Some(sealed) => envelope::open(&dir.join(ENCRYPTION), sealed, keys)?,
-            None if looks_encrypted(fs, dir) => {
+            None if is_noise(fs, dir, |stored| stored) => {
                 return Err(format!(
                     "{name} seems to be encrypted, but its file {ENCRYPTION} is missing. Restore \
                      that file, or start this node empty in a new directory"
@@ -86,6 +86,13 @@ impl Encryption {
         let current = found.clone().filter(|sealed| envelope::is_sealed_by(sealed, first));
         let wanted = current.unwrap_or_else(|| envelope::seal(&secret, first, &entropy));
         let (dir, data_key) = (dir.to_owned(), DataKey::new(secret, entropy));
+        if is_noise(fs, &dir, |stored| data_key.decrypt_file(&stored)) {
+            return Err(format!(
+                "the file {ENCRYPTION} in {name} belongs to another directory: each has its own, \
+                 even under one key. Restore it from a copy of this directory, or start this node \
+                 empty in a new directory"
+            ));
+        }
         Ok(Encryption(Some(Unlocked { dir, data_key, key_id: first.id(), found, wanted })))
     }
 
@@ -145,8 +152,8 @@ fn is_new(fs: &dyn Fs, dir: &Path) -> Result<bool, String> {
     Ok(fs.read_dir(dir).map_err(failed)?.iter().all(|name| LEFTOVERS.contains(&name.as_str())))
 }
 
-/// Tells a lost [`ENCRYPTION`] from damage, which seldom turns several files into noise.
-fn looks_encrypted(fs: &dyn Fs, dir: &Path) -> bool {
+/// Tells a lost or foreign [`ENCRYPTION`] from damage, which seldom turns several files into noise.
+fn is_noise(fs: &dyn Fs, dir: &Path, decrypt: impl Fn(Vec<u8>) -> Vec<u8>) -> bool {
     let is_noise = |bytes: Vec<u8>| !bytes.starts_with(b"# ") && str::from_utf8(&bytes).is_err();
-    TEXT_FILES.iter().all(|name| read_file(fs, &dir.join(name)).is_ok_and(is_noise))
+    TEXT_FILES.iter().all(|name| read_file(fs, &dir.join(name)).map(&decrypt).is_ok_and(is_noise))
 }

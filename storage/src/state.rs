@@ -33,6 +33,7 @@ mod encrypted_env;
 mod rocks_options;
 mod garbage;
 mod rocks_view;
+mod rocks_manifest;
 mod rocks_checkpoint;
 mod rocks_filter;
 mod disk_space;

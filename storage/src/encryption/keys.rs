@@ -83,6 +83,14 @@ impl DataKey {
         Some(plain.into())
     }
 
+    /// Returns the content of a whole stored file.
+    pub(crate) fn decrypt_file(&self, stored: &[u8]) -> Vec<u8> {
+        let Some((salt, content)) = stored.split_at_checked(SALT_BYTES) else { return Vec::new() };
+        let mut content = content.to_vec();
+        self.file_key(salt).apply(SALT_BYTES as u64, &mut content);
+        content
+    }
+
     pub(crate) fn new_salt(&self) -> [u8; SALT_BYTES] {
         self.entropy.draw()
     }

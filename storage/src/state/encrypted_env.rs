@@ -15,7 +15,7 @@ use crate::encryption::{DataKey, FileKey, SALT_BYTES};
 
 /// A RocksDB env that encrypts every file.
 #[derive(Clone)]
-pub struct EncryptedEnv(pub(super) Env);
+pub struct EncryptedEnv(pub(super) Env, Arc<DataKey>);
 
 impl EncryptedEnv {
     /// Encrypts the operating system's files.
@@ -29,10 +29,15 @@ impl EncryptedEnv {
     /// # Safety
     /// `base` is null for the default env, or a C++ `rocksdb::Env` that outlives all stores.
     pub unsafe fn above(base: *mut c_void, key: Arc<DataKey>) -> EncryptedEnv {
-        let key = Box::into_raw(Box::new(key)).cast();
+        let boxed = Box::into_raw(Box::new(key.clone())).cast();
         let callbacks = ptr::from_ref(&CALLBACKS).cast();
         // SAFETY: the callbacks are static and take this type of key. Nothing else owns the new env.
-        EncryptedEnv(unsafe { Env::from_raw(coracle_encrypted_env(base, callbacks, key).cast()) })
+        let env = unsafe { Env::from_raw(coracle_encrypted_env(base, callbacks, boxed).cast()) };
+        EncryptedEnv(env, key)
+    }
+
+    pub(super) fn key(&self) -> &DataKey {
+        &self.1
     }
 
     /// Makes a database use this env.

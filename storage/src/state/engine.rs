@@ -168,6 +168,11 @@ pub trait Engine: Send + Sync + 'static {
     /// although other reads may still succeed.
     fn health(&self) -> Result<(), Error>;
 
+    /// Returns the error that [`Engine::health`] would, but never waits for the file system.
+    fn known_failure(&self) -> Result<(), Error> {
+        self.health()
+    }
+
     /// Verifies the checksums of all files; a mismatch is [`Error::Corruption`]. Blocks until done.
     fn verify(&self) -> Result<(), Error> {
         self.health()

@@ -35,6 +35,7 @@ use crate::state::key::{self, MetaName};
 use crate::state::map_engine::image_view;
 use crate::state::rocks_checkpoint::CheckpointView;
 use crate::state::rocks_filter::FilterFactory;
+use crate::state::rocks_manifest;
 use crate::state::rocks_options::{
     PROTECTION_BYTES, RocksResources, SharedCounter, StateOptions, WriteBuffer,
 };
@@ -204,6 +205,7 @@ impl RocksEngines {
     fn open_on_disk(&self, dir: &Path, options: OpenState) -> Result<RocksEngine, Error> {
         let io = |error| Error::io(dir, error);
         if self.fs.try_exists(&dir.join("CURRENT")).map_err(io)? {
+            rocks_manifest::repair(dir, self.encrypted.as_ref())?;
             return self.open_db(dir, false);
         }
         if !options.create {
@@ -669,6 +671,10 @@ impl Engine for RocksEngine {
         let l0_files = self.property(&properties::num_files_at_level(0));
         let pending_bytes = self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES);
         self.write_buffer.throttle.set_backlog(l0_files, pending_bytes);
+        self.known_failure()
+    }
+
+    fn known_failure(&self) -> Result<(), Error> {
         self.db.damage().map_or_else(|| self.check(), Err)
     }
 
@@ -683,6 +689,7 @@ impl Engine for RocksEngine {
         if self.in_memory {
             return image::verify(&*self.fs, dir);
         }
+        rocks_manifest::check(dir, self.encrypted.as_ref())?;
         // Disable the cache, so that the files themselves are read.
         let mut table = BlockBasedOptions::default();
         table.disable_cache();

@@ -11,6 +11,7 @@ use crate::error::Error;
 use crate::state::encrypted_env::EncryptedEnv;
 use crate::state::engine::{Cursor, View};
 use crate::state::key::{self, MetaName};
+use crate::state::rocks_manifest;
 use crate::state::rocks_view::{self, OpenDb, map_error};
 
 /// Size of the checkpoint's own block cache. It holds the current block of each level, which the
@@ -28,6 +29,7 @@ impl CheckpointView {
         dir: &Path,
         encrypted: Option<&EncryptedEnv>,
     ) -> Result<CheckpointView, Error> {
+        rocks_manifest::check(dir, encrypted)?;
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&Cache::new_lru_cache(CACHE_BYTES));
         let mut options = Options::default();

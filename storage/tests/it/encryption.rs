@@ -200,3 +200,16 @@ fn golden_directory_stays_readable() {
     let store = engines.unwrap().open(&dir.join("store"), OpenState { create: false }).unwrap();
     assert_eq!(dump(&*store), [(b"golden key".to_vec(), b"stored value".to_vec())]);
 }
+
+#[test]
+fn data_key_of_another_directory_is_named_as_such() {
+    let (disk, other) = (used_disk(1), used_disk(2));
+    let fs = start(&disk, &[1]).unwrap();
+    for name in ["/data/IDENTITY", "/data/VERSION"] {
+        write_file_atomic(&*fs, name.as_ref(), "# text\n".repeat(20).as_bytes()).unwrap();
+    }
+    assert!(read(&disk, &[1]).is_ok());
+    let foreign = read_file(&other, ENVELOPE.as_ref()).unwrap();
+    write_file_atomic(&disk, ENVELOPE.as_ref(), &foreign).unwrap();
+    assert!(read(&disk, &[1]).is_err_and(|why| why.contains("belongs to another directory")));
+}

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::ffi::c_void;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_storage::Error;
 use coracle_storage::encryption::DataKey;
 use coracle_storage::state::{
     Batch, EncryptedEnv, Engine, Engines, OpenState, RocksEngines, StateOptions,
 };
 use coracle_storage_env::fs::faulty::SeededRng;
+use coracle_storage_env::fs::{Fs, OpenMode, RealFs, read_file};
 
 use crate::state_harness::{dump, new_encryption};
 
@@ -80,7 +82,7 @@ impl Drop for Power {
 }
 
 /// The cipher refuses a write that could reuse a keystream. That must not pass for a power cut.
-fn assert_no_reuse(error: &coracle_storage::Error) {
+fn assert_no_reuse(error: &Error) {
     assert!(!error.to_string().contains("no offset is encrypted twice"), "{error}");
 }
 
@@ -155,12 +157,30 @@ fn run_power_cuts(seed: u64, key: Option<Arc<DataKey>>) -> u64 {
             }
         }
         drop(engines);
-        power.lose(rng.below(3) as u32);
+        let loss = rng.below(3) as u32;
+        power.lose(loss);
+        // After a part of a record, zeros are damage even to a plain store.
+        if loss == 0 {
+            append_zeros(&dir, 1 + seed * 1_000);
+        }
     }
     let engines = power.engines();
     let engine = engines.open(&dir, OpenState { create: !exists }).expect("the power is back");
     found(&*engine, &possible, seed);
     in_the_middle
+}
+
+fn manifests(dir: &Path) -> Vec<PathBuf> {
+    let names = RealFs.read_dir(dir).unwrap_or_default().into_iter();
+    names.filter(|name| name.starts_with("MANIFEST-")).map(|name| dir.join(name)).collect()
+}
+
+/// Leaves what an append leaves if the file's length has reached the disk, but not its data.
+fn append_zeros(dir: &Path, bytes: u64) {
+    for path in manifests(dir) {
+        let file = RealFs.open(&path, OpenMode::ReadWrite).expect("it is listed");
+        file.set_len(file.len().expect("a healthy disk") + bytes).expect("a healthy disk");
+    }
 }
 
 /// Returns the store's state, which must be in `possible`.
@@ -204,4 +224,50 @@ fn only_flushed_data_survives_power_loss() {
     let engines = power.engines();
     let engine = open(&engines, false).expect("the power is back");
     assert_eq!(dump(&*engine), [(b"k".to_vec(), b"flushed".to_vec())]);
+}
+
+/// A header's type is the seventh byte. Under CTR, a stored bit flips the same plain bit.
+#[test]
+fn no_record_type_in_a_manifest_hangs_an_open() {
+    for key in [None, new_encryption(Path::new("/data")).data_key()] {
+        let temporary = tempfile::tempdir().expect("a temporary directory");
+        let (dir, salt_bytes) = (temporary.path().join("1"), if key.is_some() { 32 } else { 0 });
+        let power = Power::new(key);
+        let engines = power.engines();
+        drop(engines.open(&dir, OpenState { create: true }).expect("a new store"));
+        let path = manifests(&dir).pop().expect("a manifest");
+        let stored = read_file(&RealFs, &path).expect("a healthy disk");
+        let file = RealFs.open(&path, OpenMode::ReadWrite).expect("it is listed");
+        for kind in [5, 6, 7, 8, 11, 131] {
+            let at = salt_bytes + 6;
+            file.write_at(&[stored[at] ^ 1 ^ kind], at as u64).expect("a healthy disk");
+            let opened = engines.open(&dir, OpenState { create: false }).map(drop);
+            for refused in [opened, engines.open_checkpoint(&dir).map(drop)] {
+                let error = refused.expect_err("it is damaged");
+                assert!(matches!(error, Error::Corruption { .. }), "{error}");
+                assert!(error.to_string().contains(&format!("type {kind},")), "{error}");
+            }
+            assert_eq!(file.len().expect("a healthy disk"), stored.len() as u64, "nothing is cut");
+        }
+    }
+}
+
+/// Each start draws a new salt, and so new noise. Of 256 starts, 6 would hang without the cut.
+#[test]
+fn zeros_after_an_encrypted_manifest_lose_no_flush() {
+    let temporary = tempfile::tempdir().expect("a temporary directory");
+    let dir = temporary.path().join("1");
+    let power = Power::new(new_encryption(Path::new("/data")).data_key());
+    let (mut rng, mut flushed) = (SeededRng::new(1), State::new());
+    for start in 0..200 {
+        let engines = power.engines();
+        let engine = engines.open(&dir, OpenState { create: start == 0 }).expect("only zeros");
+        assert_eq!(state(&*engine), flushed);
+        let (batch, after) = next(&flushed, &mut rng);
+        engine.write(batch).and_then(|()| engine.flush()).expect("a healthy disk");
+        flushed = after;
+        drop((engine, engines));
+        power.lose(0);
+        append_zeros(&dir, [3, 7, 64, 4_096, 70_000][start % 5]);
+    }
 }
