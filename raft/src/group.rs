@@ -252,9 +252,9 @@ impl Group {
         self.state.apply_time()
     }
 
-    /// Checks for corruption found by background work or reads.
+    /// Checks for corruption found by background work or reads. Blocks.
     pub(crate) fn check_store(&self) {
-        let damage = self.damage();
+        let damage = corruption(self.state.check_store());
         let was_damaged = self.damaged.swap(damage.is_some(), Ordering::AcqRel);
         if let Some(error) = damage.filter(|_| !was_damaged) {
             tracing::error!(shard = %self.shard, %error, "this replica's state is damaged");
@@ -263,11 +263,7 @@ impl Group {
 
     /// Returns the corruption found in the store's files, if any.
     pub(crate) fn damage(&self) -> Option<Error> {
-        match self.state.check_store() {
-            Err(error @ Error::Corruption { .. }) => Some(error),
-            // Either healthy, or the engine factory's error handler stops the node.
-            _ => None,
-        }
+        corruption(self.state.known_failure())
     }
 
     /// Returns whether the store's files are corrupt, or an operator has asked for a rebuild. The
@@ -708,6 +704,11 @@ impl Group {
         };
         tokio::select! { () = self.stop.cancelled() => {}, _ = all => {} }
     }
+}
+
+/// Keeps only corruption. After any other error, the engine factory's handler stops the node.
+fn corruption(checked: Result<(), Error>) -> Option<Error> {
+    checked.err().filter(|error| matches!(error, Error::Corruption { .. }))
 }
 
 fn failed(why: String) -> ResponseFuture {

@@ -62,7 +62,7 @@ impl Host {
         let bytes = group.unflushed_bytes();
         // A flush frees no segment while a follower needs entries that are flushed already.
         let is_due = bytes >= UNFLUSHED_BYTES_MAX || (is_old && !group.has_flushed_entries());
-        let flushes = is_due && self.has_space(bytes);
+        let flushes = is_due && self.has_space(bytes).await;
         // A follower that is away would need a snapshot, for which its disk may have no room.
         let status = group.status();
         let matched = status.members.values().map(|it| it.matched.map_or(0, |at| at.index));

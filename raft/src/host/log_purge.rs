@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::log_budget::LogPressure;
 use super::{Host, PURGE_INTERVAL, ReplicaCondition};
 use crate::group::{Group, Keep, Purge, WaitsFor};
+use crate::job::blocking;
 
 /// Space that must stay free after a flush that releases log segments: the stores' own margin. With
 /// a larger one, a nearly full node could not free its log.
@@ -48,6 +49,7 @@ impl Host {
                 () = self.context.stop.cancelled() => return,
                 () = tokio::time::sleep(PURGE_INTERVAL) => {}
             }
+            let mut space = self.space().await;
             let groups = self.groups();
             for group in &groups {
                 group.expire_idle_transfer();
@@ -56,11 +58,12 @@ impl Host {
             self.free_dead_entries();
             let retained = self.log_budget.retained_entries(groups.len());
             for _ in 0..flushes_per_round(groups.len()) {
-                if !self.purge_oldest(&groups, retained, &mut flushed).await {
+                if !self.purge_oldest(&groups, retained, space, &mut flushed).await {
                     break;
                 }
+                space = self.space().await;
             }
-            self.flush_due(&groups, retained, &mut flushed).await;
+            self.flush_due(&groups, retained, space, &mut flushed).await;
             let running: BTreeSet<ReplicaId> = groups.iter().map(|group| group.replica()).collect();
             // Keep recent entries of stopped replicas to rate-limit the error about them.
             flushed.retain(|replica, (at, ..)| {
@@ -75,10 +78,11 @@ impl Host {
         &self,
         groups: &[Arc<Group>],
         retained: u64,
+        space: Option<Space>,
         flushed: &mut LastFlushes,
     ) -> bool {
         let ample_space =
-            self.space().is_some_and(|it| it.free_bytes >= it.total_bytes / AMPLE_SPACE_DIVISOR);
+            space.is_some_and(|it| it.free_bytes >= it.total_bytes / AMPLE_SPACE_DIVISOR);
         let pressure = || self.log_budget.pressure(&self.context.log.stats(), ample_space);
         let is_far_over = pressure() >= LogPressure::FarOver;
         self.context.snapshot_slots.unthrottled.store(is_far_over, Ordering::Relaxed);
@@ -133,7 +137,7 @@ impl Host {
             };
             // A flush that runs out of space would stop the node.
             let needed = group.unflushed_bytes() + FLUSH_MARGIN;
-            let flushes = self.space().is_some_and(|space| space.free_bytes >= needed);
+            let flushes = space.is_some_and(|space| space.free_bytes >= needed);
             purge_log(group, Purge { keep, flushes, waits_for }).await;
             return true;
         }
@@ -147,8 +151,13 @@ impl Host {
     }
 
     /// Flushes replicas whose periodic flush is due.
-    async fn flush_due(&self, groups: &[Arc<Group>], retained: u64, flushed: &mut LastFlushes) {
-        let space = self.space();
+    async fn flush_due(
+        &self,
+        groups: &[Arc<Group>],
+        retained: u64,
+        space: Option<Space>,
+        flushed: &mut LastFlushes,
+    ) {
         let may_flush = |group: &&Arc<Group>| {
             let bytes = group.unflushed_bytes();
             bytes > 0 && !group.is_busy() && has_space(space, bytes)
@@ -164,12 +173,14 @@ impl Host {
     }
 
     /// Returns whether the disk has space for `bytes` plus a store's overhead.
-    pub(super) fn has_space(&self, bytes: u64) -> bool {
-        has_space(self.space(), bytes)
+    pub(super) async fn has_space(&self, bytes: u64) -> bool {
+        has_space(self.space().await, bytes)
     }
 
-    fn space(&self) -> Option<Space> {
-        self.context.engines.fs().space(&self.shards_dir).ok()
+    /// Reads the free space off the async threads, because a hung file system never answers.
+    async fn space(&self) -> Option<Space> {
+        let (fs, dir) = (self.context.engines.fs(), self.shards_dir.clone());
+        blocking(&*self.context.exec, move || fs.space(&dir).ok()).await.ok()?
     }
 }
 

@@ -96,7 +96,7 @@ impl Host {
                 continue;
             }
             remaining += 1;
-            if group.is_busy() || !self.has_space(group.unflushed_bytes()) {
+            if !self.has_space(group.unflushed_bytes()).await || group.is_busy() {
                 continue;
             }
             let purge = Purge { keep: Keep::After(index), flushes: true, waits_for: WaitsFor::All };

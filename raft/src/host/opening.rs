@@ -92,7 +92,7 @@ impl Host {
             let _turn = memory.acquire_many(log_bytes.unwrap_or(0).min(REPLAY_BYTES) as u32).await;
             // The node serves its other replicas.
             if let Err(error) = self.open(replica).await {
-                self.on_open_error(replica, &error);
+                self.on_open_error(replica, &error).await;
             }
         });
         futures_util::future::join_all(opened).await;
@@ -100,8 +100,8 @@ impl Host {
 
     /// Handles a failed open. On a full disk the replica may be intact, so it is retried once space
     /// is free.
-    fn on_open_error(&self, replica: ReplicaId, error: &Error) {
-        if matches!(error, Error::Full { .. }) || !self.has_space(0) {
+    async fn on_open_error(&self, replica: ReplicaId, error: &Error) {
+        if matches!(error, Error::Full { .. }) || !self.has_space(0).await {
             tracing::error!(replica = replica.0, %error, "replica needs free disk space to open");
             self.awaiting_space.lock().insert(replica);
         } else {
@@ -115,14 +115,14 @@ impl Host {
         for replica in waiting {
             let _guard = self.locks.lock(LockKey::Replica(replica)).await;
             // The disk is still full, or the replica was destroyed meanwhile.
-            if !self.has_space(0) || !self.awaiting_space.lock().remove(&replica) {
+            if !self.has_space(0).await || !self.awaiting_space.lock().remove(&replica) {
                 continue;
             }
             match self.open(replica).await {
                 Ok(()) => {
                     tracing::info!(replica = replica.0, "replica opened after disk space was freed")
                 }
-                Err(error) => self.on_open_error(replica, &error),
+                Err(error) => self.on_open_error(replica, &error).await,
             }
         }
     }

@@ -319,6 +319,11 @@ impl AppliedState {
         self.engine().map_or(Ok(()), |engine| engine.health())
     }
 
+    /// Returns the error that [`Self::check_store`] would, but never waits for the file system.
+    pub(crate) fn known_failure(&self) -> Result<(), coracle_storage::Error> {
+        self.engine().map_or(Ok(()), |engine| engine.known_failure())
+    }
+
     /// Estimates the store's size, including out-of-range keys.
     pub(crate) fn store_bytes(&self) -> u64 {
         self.engine().map_or(0, |engine| engine.approximate_bytes())
