@@ -167,6 +167,8 @@ metrics! {
             "Always 1; the labels describe the build";
         node_info: Family<Gauge, 2>, "coracle_node_info", ["node", "zone"],
             "Always 1; the labels identify the node";
+        storage_key_info: Family<Gauge, 1>, "coracle_storage_key_info", ["key_id"],
+            "Always 1 on an encrypted node; the label is the id of the key that its directory needs";
         uptime_seconds: GaugeF64, "coracle_uptime_seconds", [],
             "Time since the node was started";
         open_handles: Gauge, "process_open_fds", [],
