@@ -124,6 +124,8 @@ problems! {
         "Nodes run different versions."
     SettingsDiffer "settings_differ" Warning 10
         "Nodes have different values of a setting that must be the same on all."
+    RestartBlocked "restart_blocked" Critical 10
+        "A node runs, but its settings, keys or data directory would not let it start again."
     NotInitialized "not_initialized" Warning 10
         "A node runs, but belongs to no cluster."
     CredentialExpiring "credential_expiring" Warning 10

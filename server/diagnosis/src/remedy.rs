@@ -100,6 +100,7 @@ pub(super) fn for_node(view: &View<'_>, problem: Problem, node: u64, evidence: &
         Problem::NotEncrypted => {
             format!("add a new node with storage.keys, then decommission n{node} and wipe its disk")
         }
+        Problem::RestartBlocked => format!("keep n{node} running, and restore that file"),
         Problem::KeyBesideData => {
             format!("restart n{node} with storage.keys=NEW,OLD; keep the new key off this disk")
         }

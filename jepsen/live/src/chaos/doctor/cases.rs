@@ -34,6 +34,7 @@ pub(super) const UNPROVOKED: &[(Problem, &str)] = &[
     (Problem::NodeUnused, "its only remedy is to stop the node"),
     (Problem::CpuStarved, "./x jepsen slow provokes it, in the case starved"),
     (Problem::SettingsDiffer, "./x jepsen slow provokes it, in the case mixed-timeouts"),
+    (Problem::RestartBlocked, "the end-to-end test of encryption at rest provokes it"),
     (Problem::NotEncrypted, "the end-to-end test of encryption at rest provokes it"),
     (Problem::KeyBesideData, "the end-to-end test of encryption at rest provokes it"),
     (Problem::IssuerUnreachable, "the testbed has no JWT issuer"),
