@@ -3,8 +3,10 @@
 //! keyspaces and shards is stored in Raft instead.
 
 mod outside;
+mod key_file;
 mod problem;
 mod value;
+mod doubt;
 mod key;
 mod suggest;
 mod source;
@@ -17,7 +19,8 @@ mod pace;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_backup::BucketUrl;
@@ -25,6 +28,7 @@ use coracle_storage_env::Fs;
 
 pub use cpu::{CpuWaits, cpu_limit_millicores, cpu_time, cpu_waits};
 pub use fd_usage::{FdUsage, read_fd_usage};
+pub use key_file::read_storage_key;
 pub use memory::{machine_memory_bytes, memory_bytes, resident_bytes};
 pub use outside::{check_outside, real_path};
 pub use pace::Pace;
@@ -60,7 +64,7 @@ pub struct Config {
     /// `[test]`
     pub test: Test,
     settings: BTreeMap<&'static str, Setting>,
-    memory_bytes: Option<u64>,
+    sources: Arc<Sources>,
 }
 
 /// This node.
@@ -170,7 +174,8 @@ pub struct Storage {
     pub forget_after: Duration,
     /// Key files of the data directory. Any of them opens it, and the first then replaces that one.
     pub keys: Vec<PathBuf>,
-    /// Whether a node with keys may start on an older, plain directory.
+    /// Whether a node with keys may start on an older, plain directory, and whether a plain node
+    /// may join an encrypted cluster.
     pub allow_unencrypted: bool,
 }
 
@@ -316,8 +321,26 @@ impl Config {
                 version: Release::parse(&values.text("test.version")),
             },
             settings,
-            memory_bytes: sources.memory_bytes,
+            sources: Arc::new(sources.own()),
         })
+    }
+
+    /// Returns the path of the file of settings, if there is one.
+    pub fn file(&self) -> Option<&Path> {
+        self.sources.file.as_ref().map(|file| Path::new(&file.path))
+    }
+
+    /// Loads the same sources again, with `text` as the content of the file.
+    pub fn reload(&self, text: String) -> Result<Config, Vec<Problem>> {
+        let mut sources = Sources::clone(&self.sources);
+        sources.file = sources.file.map(|file| SourceFile { text, ..file });
+        Config::load(&sources)
+    }
+
+    /// Lists the values that are hardly what their author meant, such as `~/data`. They are errors
+    /// for a node without data. One that has joined a cluster with them starts, and warns.
+    pub fn doubts(&self) -> impl Iterator<Item = &Problem> {
+        self.settings.values().filter_map(|setting| setting.doubt.as_ref())
     }
 
     /// Returns the software version that the node reports, records and checks.
@@ -355,7 +378,7 @@ impl Config {
     /// Renders the settings as a loadable file. `origin` appends each value's source;
     /// `diff_default` omits default values.
     pub fn show(&self, origin: bool, diff_default: bool) -> String {
-        show::show(|name| &self.settings[name], self.memory_bytes, origin, diff_default)
+        show::show(|name| &self.settings[name], self.sources.memory_bytes, origin, diff_default)
     }
 
     /// Describes one key, or suggests a similar one.

@@ -382,8 +382,9 @@ pub(super) const KEYS: &[Key] = &[
         name: "storage.allow_unencrypted",
         kind: Kind::Bool,
         default_value: DefaultValue::Fixed("false"),
-        doc: "Lets a node with storage.keys start on a directory that was created without a key. \
-             That directory stays unencrypted. Set it only while you replace the nodes.",
+        doc: "Lets a node with storage.keys start on a directory that was created without a key, \
+             which stays unencrypted. Also lets a plain node join a cluster whose nodes are all \
+             encrypted. Set it only while you replace the nodes.",
     },
     Key {
         name: "backup.allow",

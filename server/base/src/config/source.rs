@@ -7,6 +7,7 @@ use std::ops::Range;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::doubt;
 use super::key::{self, KEYS, Key, SECTIONS};
 use super::problem::{Code, Excerpt, Origin, Problem, ValueError};
 use super::suggest;
@@ -29,6 +30,15 @@ pub struct Sources {
     pub flags: Vec<Flag>,
     /// Memory that the process may use; see [`super::memory_bytes`]. `None`: not known.
     pub memory_bytes: Option<u64>,
+}
+
+impl Sources {
+    /// Returns a copy without the variables of other programs, which may hold secrets.
+    pub(super) fn own(&self) -> Sources {
+        let mut own = self.clone();
+        own.env.retain(|name, _| name.starts_with(ENV_PREFIX));
+        own
+    }
 }
 
 /// A configuration file.
@@ -56,6 +66,8 @@ pub struct Flag {
 pub(super) struct Setting {
     pub(super) value: Value,
     pub(super) origin: Origin,
+    /// Why the value is hardly what its author meant.
+    pub(super) doubt: Option<Problem>,
 }
 
 /// The settings while they are being read.
@@ -73,7 +85,8 @@ impl Layers {
             Layers { settings: BTreeMap::new(), invalid: BTreeSet::new(), problems: Vec::new() };
         for key in KEYS {
             let value = key.default(sources.memory_bytes);
-            layers.settings.insert(key.name, Setting { value, origin: Origin::Default });
+            let setting = Setting { value, origin: Origin::Default, doubt: None };
+            layers.settings.insert(key.name, setting);
         }
         if let Some(file) = &sources.file {
             layers.read_file(file);
@@ -105,17 +118,24 @@ impl Layers {
     }
 
     fn put(&mut self, key: &Key, raw: &RawValue<'_>, origin: Origin, excerpt: Option<Excerpt>) {
+        let describe = |ValueError { code, message, fix }| Problem {
+            code,
+            message: format!("{}: {message}", key.name),
+            origin: origin.clone(),
+            // The line may have a private key.
+            excerpt: excerpt.filter(|_| code != Code::Credentials),
+            allowed: key.kind.allowed(),
+            fix,
+        };
         match key.kind.parse(raw) {
             Ok(value) => {
-                self.settings.insert(key.name, Setting { value, origin });
+                let hidden = &self.settings[key.name].value;
+                let doubt = doubt::find(key.kind, &value, &origin, hidden).map(describe);
+                self.settings.insert(key.name, Setting { value, origin, doubt });
             }
-            Err(ValueError { code, message, fix }) => {
+            Err(error) => {
                 self.invalid.insert(key.name);
-                let message = format!("{}: {message}", key.name);
-                let allowed = key.kind.allowed();
-                // The line may have a private key.
-                let excerpt = excerpt.filter(|_| code != Code::Credentials);
-                self.problems.push(Problem { code, message, origin, excerpt, allowed, fix });
+                self.problems.push(describe(error));
             }
         }
     }
@@ -128,7 +148,8 @@ impl Layers {
             let origin = Origin::Env { name: name.clone() };
             match KEYS.iter().find(|key| key.env_name() == *name) {
                 // Kubernetes passes a missing label as an empty variable. Other empty
-                // variables stay errors: ignoring one could turn off TLS or move the data.
+                // variables are errors or empty lists: ignoring one could turn off TLS or move
+                // the data.
                 Some(key)
                     if matches!(key.name, "node.zone" | "node.region" | "node.slot")
                         && value.is_empty() => {}

@@ -157,8 +157,9 @@ impl fmt::Display for RawValue<'_> {
 /// Maximum length of a zone name, which appears in every node listing and in metric labels.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Length of a backup's key in hexadecimal.
-const KEY_HEX_DIGITS: usize = 64;
+/// Capitals from which 43 characters of base64 count as a key. A path can have that form too, but a
+/// random key has 17 capitals on average.
+const KEY_CAPITALS_MIN: usize = 7;
 
 impl Kind {
     /// Parses and validates a value.
@@ -431,11 +432,20 @@ fn key_file(text: &str) -> Result<String, ValueError> {
         return Err(ValueError::new(Code::Form, "has an empty path", "name a file, or remove it"));
     }
     // Later messages quote a path.
-    if text.len() == KEY_HEX_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    if is_key(text.trim().trim_matches(['"', '\''])) {
         let fix = "write the key to a file, and name that file";
         return Err(ValueError::new(Code::Credentials, "has a key, not a path", fix));
     }
     Ok(text.to_owned())
+}
+
+/// Returns whether the text is a key in hex or base64. Any 32 bytes would parse as a raw key.
+fn is_key(text: &str) -> bool {
+    let is_unlike_path = text.ends_with('=')
+        || text.bytes().all(|byte| byte.is_ascii_hexdigit())
+        || text.bytes().filter(u8::is_ascii_uppercase).count() >= KEY_CAPITALS_MIN;
+    let parsed = coracle_backup::Key::parse_secret(text.as_bytes());
+    is_unlike_path && parsed.is_ok_and(|secret| secret != text.as_bytes())
 }
 
 fn no_unit(number: &str, example: &str) -> ValueError {

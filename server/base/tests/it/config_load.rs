@@ -465,3 +465,50 @@ fn background_work_follows_the_cores_unless_it_is_set() {
     ];
     assert_eq!(pace(&all, 16), (64, 2, [1, 2, 3]));
 }
+
+#[test]
+fn a_key_in_place_of_its_path_is_not_repeated() {
+    let base64 = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA";
+    for key in [format!("{base64}="), format!("\"{base64}\"\r"), format!("{}=", "w".repeat(43))] {
+        for name in ["CORACLE__STORAGE__KEYS", "CORACLE__BACKUP__KEYS"] {
+            let found = problems(&env(name, &key));
+            assert!(found[0].code == Code::Credentials && !text(&found).contains(&key[1..40]));
+        }
+    }
+    // These have the lengths of a raw key and of one in base64.
+    for path in ["/RUN/SECRETS/CORACLE/STORAGE/KEY", "/run/secrets/coracle/production/storagekeys"]
+    {
+        load(&env("CORACLE__STORAGE__KEYS", path));
+    }
+}
+
+fn doubts(sources: &Sources) -> Vec<String> {
+    load(sources).doubts().map(Problem::line).collect()
+}
+
+#[test]
+fn paths_that_another_tool_was_to_rewrite_are_doubted() {
+    let meant = ["~/a", "$HOME/a", "/a/${B}", "/a/$(POD)", "%h/a", "/{{ a }}", "\"/a\"", "'/a'"];
+    for path in meant.into_iter().chain(["/a\r", " /a", "C:\temp", "/caf\u{fffd}"]) {
+        for key in ["node.data_dir", "observability.audit"] {
+            let found = doubts(&set(&[(key, path)]));
+            assert!(found.len() == 1 && found[0].starts_with(key), "{path:?}: {found:?}");
+        }
+    }
+    assert_eq!(doubts(&set(&[("storage.keys", "/a,~/b"), ("backup.allow", "/mnt/$B")])).len(), 2);
+    for path in ["./~", "/a~b", "/my data", "/mnt/c$/a", "/it's/a", "/100%/a", "data"] {
+        assert_eq!(doubts(&set(&[("node.data_dir", path)])), [""; 0]);
+    }
+    let overridden = set(&[("node.data_dir", "~/a"), ("node.data_dir", "/a")]);
+    assert_eq!(doubts(&overridden), [""; 0]);
+}
+
+#[test]
+fn an_empty_variable_is_doubted_only_if_it_hides_a_list() {
+    let mut sources = env("CORACLE__STORAGE__KEYS", "");
+    assert_eq!(doubts(&sources), [""; 0]);
+    sources.file = file("[storage]\nkeys = [\"/key\"]\n").file;
+    assert!(doubts(&sources)[0].starts_with("storage.keys: is empty, and hides the list"));
+    sources.set = set(&[("storage.keys", "")]).set;
+    assert_eq!(doubts(&sources), [""; 0], "a flag is deliberate");
+}
