@@ -58,7 +58,11 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let hangup = listen(SignalKind::hangup())?;
+    for doubt in config.doubts() {
+        tracing::warn!("{}", doubt.line());
+    }
     let settings = config.show(true, true);
+    let data_dir = data_dir(&config);
     let banner = banner(&config, &settings);
     let join: BTreeSet<String> = config.cluster.join.iter().map(ToString::to_string).collect();
     // The file is written when the node joins a cluster.
@@ -83,7 +87,7 @@ async fn serve(config: Config, parent: Option<u32>, log: &Log) -> Result<(), Fai
         true => {
             let (client, peer, http) = (&addresses.client, &addresses.peer, &addresses.http);
             let version = env!("CARGO_PKG_VERSION");
-            tracing::info!(version, %client, %peer, %http, settings, "listening");
+            tracing::info!(version, %client, %peer, %http, data_dir, settings, "listening");
             if let Some(text) = init_hint {
                 let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
                 let lines: Vec<String> = lines.map(|words| words.join(" ")).collect();
@@ -259,12 +263,18 @@ fn init_hint(client: &str, peer: &str, join: &BTreeSet<String>, tls_flags: &str)
     )
 }
 
+/// Returns the absolute path of the data directory, since a relative one depends on the caller.
+fn data_dir(config: &Config) -> String {
+    let dir = &config.node.data_dir;
+    std::path::absolute(dir).as_ref().unwrap_or(dir).display().to_string()
+}
+
 /// Formats the startup banner.
 fn banner(config: &Config, settings: &str) -> String {
     let mut text = format!(
         "coracle {} · data {} · zone {}\n",
         env!("CARGO_PKG_VERSION"),
-        config.node.data_dir.display(),
+        data_dir(config),
         config.node.zone,
     );
     for line in settings.lines().filter(|line| !line.trim().is_empty()) {

@@ -8,6 +8,7 @@ use crate::args::Settings;
 use crate::failure::{Exit, Failure};
 
 /// Loads and validates the settings, reporting all problems together. `file` overrides `--config`.
+/// The caller must warn of the [`Config::doubts`] that remain.
 pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure> {
     let path = file.or(settings.config.as_deref());
     let file = path.map(read).transpose()?;
@@ -16,7 +17,9 @@ pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure>
     let sources = Sources {
         file,
         env: std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .filter_map(|(name, value)| {
+                Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
+            })
             .collect(),
         set: set.into_iter().flatten().collect(),
         flags: flags(settings),
@@ -25,8 +28,13 @@ pub fn load(settings: &Settings, file: Option<&Path>) -> Result<Config, Failure>
     let mut problems: Vec<String> =
         malformed.into_iter().filter_map(Result::err).map(|problem| problem.to_string()).collect();
     match Config::load(&sources) {
-        Ok(config) if problems.is_empty() => Ok(config),
-        Ok(_) => Err(invalid_settings(&problems)),
+        Ok(config) => {
+            // The user of `config check` may have no access to the directory.
+            if matches!(config.node.data_dir.join("IDENTITY").try_exists(), Ok(false)) {
+                problems.extend(config.doubts().map(ToString::to_string));
+            }
+            if problems.is_empty() { Ok(config) } else { Err(invalid_settings(&problems)) }
+        }
         Err(errors) => {
             problems.extend(errors.iter().map(ToString::to_string));
             Err(invalid_settings(&problems))

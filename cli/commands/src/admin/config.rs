@@ -16,7 +16,9 @@ pub fn run(command: Config, output: &Output) -> Result<(), Failure> {
                     "FILE and --config specify different files: pass only one",
                 ));
             }
-            load(&settings, file.as_deref())?;
+            for doubt in load(&settings, file.as_deref())?.doubts() {
+                output.note(&format!("warning: {}", doubt.line()));
+            }
             output.line("the settings are valid")
         }
         Config::Show { origin, diff_default, settings } => {

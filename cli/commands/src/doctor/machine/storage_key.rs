@@ -7,11 +7,11 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
-use coracle_server_base::config::{Config, check_outside};
+use coracle_server_base::config::{Config, check_outside, read_storage_key};
 
 use super::check::{Check, Verdict};
 
-/// Bytes read from a file. A longer one holds no key, and fails to parse.
+/// Bytes read from a file. Those that this check reads are shorter.
 const FILE_BYTES_MAX: u64 = 4_096;
 
 /// What a directory may hold and still be new.
@@ -34,11 +34,29 @@ fn check_keys(dir: &Path, keys: &[PathBuf], allows_unencrypted: bool) -> Option<
     if keys.is_empty() && !dir.join("ENCRYPTION").exists() && !looks_encrypted(dir) {
         return None;
     }
-    let ids: Result<Vec<_>, _> = keys.iter().map(|path| read_id(path)).collect();
-    let (verdict, evidence) = match ids {
-        Ok(ids) => judge(dir, &ids, allows_unencrypted),
-        Err(finding) => finding,
+    let (mut ids, mut lines, mut defects) = (Vec::new(), Vec::new(), Vec::new());
+    for path in keys {
+        match read_id(path) {
+            Ok(id) => {
+                lines.push(format!("{} has the id {id}", path.display()));
+                ids.push(id);
+            }
+            Err((verdict, why)) if ids.is_empty() => {
+                return Some(Check::new("storage_key", verdict, why));
+            }
+            Err((verdict, why)) => {
+                lines.push(why);
+                defects.push(verdict);
+            }
+        }
+    }
+    let (verdict, evidence) = judge(dir, &ids, allows_unencrypted);
+    // A node starts without a later key, unless its directory needs that one.
+    let verdict = match verdict {
+        Verdict::Critical if defects.contains(&Verdict::Unknown) => Verdict::Unknown,
+        _ => defects.into_iter().map(|it| it.min(Verdict::Warning)).fold(verdict, Verdict::max),
     };
+    let evidence = [vec![evidence], lines].concat().join("\n");
     Some(Check::new("storage_key", verdict, evidence))
 }
 
@@ -99,7 +117,7 @@ fn read_id(path: &Path) -> Result<String, Finding> {
     let finding = |verdict: Verdict, why: &str| {
         (verdict, format!("{} (storage.keys): {why}", path.display()))
     };
-    let content = read(path).map_err(|error| match error.kind() {
+    let secret = read_storage_key(path).map_err(|error| match error.kind() {
         _ if path.starts_with("/run/credentials") => {
             finding(Verdict::Unknown, "this check cannot see a systemd credential")
         }
@@ -108,16 +126,6 @@ fn read_id(path: &Path) -> Result<String, Finding> {
         }
         _ => finding(Verdict::Critical, &error.to_string()),
     })?;
-    let secret = coracle_backup::Key::parse_secret(&content)
-        .map_err(|error| finding(Verdict::Critical, &error.to_string()))?;
-    if content == secret
-        && content.iter().all(|it| it.is_ascii_graphic() || it.is_ascii_whitespace())
-    {
-        return Err(finding(
-            Verdict::Critical,
-            "32 characters of text, but a key has 64 hex digits",
-        ));
-    }
     // This crate must not depend on storage. The test compares the result with its golden files.
     let mut id = [0; 32];
     Salt::new(HKDF_SHA256, &[])
@@ -161,6 +169,12 @@ mod tests {
         assert_eq!(verdict(&keys), Verdict::Critical);
         std::fs::write(&keys[0], (0..32).collect::<Vec<u8>>()).unwrap();
         assert_eq!(verdict(&keys), Verdict::Ok);
+        let id = hex(&read(&golden.join("ENCRYPTION")).unwrap()[12..20]);
+        let evidence = check_keys(&new, &keys, false).unwrap().evidence;
+        assert!(evidence.ends_with(&format!("key has the id {id}")), "{evidence}");
+        let missing = dir.path().join("missing");
+        assert_eq!(verdict(&[keys[0].clone(), missing.clone()]), Verdict::Warning);
+        assert_eq!(verdict(&[missing, keys[0].clone()]), Verdict::Critical);
         std::fs::create_dir_all(new.join("lost+found")).unwrap();
         assert_eq!(check_keys(&new, &keys, false).unwrap().verdict, Verdict::Ok);
         std::fs::write(new.join("JOIN"), "").unwrap();

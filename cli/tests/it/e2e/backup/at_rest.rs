@@ -234,3 +234,22 @@ async fn a_node_with_a_key_uses_a_plain_directory_only_if_allowed() {
     assert!(doctor.contains("not_encrypted"), "{doctor}");
     site.bench.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_key_that_is_overwritten_while_its_node_runs() {
+    let mut site = prepare(1, Encryption::On).await;
+    let key = key_file(&site, "key", "ab".repeat(32));
+    // A start does not need the second file.
+    site.bench.cluster.process(0).set(&format!("storage.keys={key},{key}.removed"));
+    site.start_nodes();
+    site.init().await;
+    for (digits, is_blocked) in [("cd", true), ("ab", false)] {
+        key_file(&site, "key", digits.repeat(32));
+        until("doctor notices the key", TIMEOUT, async || {
+            let doctor = text(&site.bench.run_with(&["doctor"], b"").await.stdout);
+            doctor.contains("key_beside_data") && doctor.contains("restart_blocked") == is_blocked
+        })
+        .await;
+    }
+    site.bench.stop().await;
+}
