@@ -312,6 +312,17 @@ impl PeerTransport {
         self.hub.directory(|directory| directory.join_targets(Instant::now()))
     }
 
+    /// Returns the [`join_targets`](Self::join_targets) in the cluster that a seed has led to, or
+    /// that [`choose_cluster_of`](Self::choose_cluster_of) has named.
+    pub fn chosen_targets(&self) -> Vec<KnownNode> {
+        self.hub.directory(|directory| directory.chosen_targets(Instant::now()))
+    }
+
+    /// Lets this node join the cluster of a member that has just sent it a command.
+    pub fn choose_cluster_of(&self, member: &KnownNode) {
+        self.hub.directory(|directory| directory.choose_cluster_of(member));
+    }
+
     /// Returns this node's advertised identity and addresses.
     pub fn local_node(&self) -> KnownNode {
         self.hub.directory(|directory| directory.local().clone())

@@ -99,19 +99,22 @@ async fn plan_and_adopt_unboxed(
             plan
         }
         (None, None) => {
-            let plan = match commands.seed_members().first() {
-                Some(seed) => {
-                    let local = commands.local_node().peer_address;
-                    let includes_self =
-                        |plan: &v1::ShardMap| plan.nodes.iter().any(|n| n.peer_address == local);
-                    fetch_init_plan(commands, includes_self).await.map_err(|_| {
-                        let address = &seed.peer_address;
-                        InitError::Failed(format!(
-                            "{address}, one of the addresses in cluster.join, already belongs to a cluster: this node joins it automatically"
-                        ))
-                    })?
+            let local = commands.local_node().peer_address;
+            let includes_self =
+                |plan: &v1::ShardMap| plan.nodes.iter().any(|n| n.peer_address == local);
+            let unfinished = match commands.met_members().is_empty() {
+                true => None,
+                false => fetch_init_plan(commands, includes_self).await.ok(),
+            };
+            let plan = match (unfinished, commands.seed_members().first()) {
+                (Some(plan), _) => plan,
+                (None, Some(seed)) => {
+                    let address = &seed.peer_address;
+                    return Err(InitError::Failed(format!(
+                        "{address}, one of the addresses in cluster.join, already belongs to a cluster: this node joins it automatically"
+                    )));
                 }
-                None => {
+                (None, None) => {
                     let nodes = wait_for_nodes(commands, options.nodes, deadline).await?;
                     first_map(nodes, options, random)
                 }
@@ -158,7 +161,7 @@ async fn fetch_init_plan(
         .known_nodes()
         .into_iter()
         .chain(commands.unjoined_nodes())
-        .chain(commands.seed_members());
+        .chain(commands.met_members());
     let mut others: BTreeSet<String> = others.map(|node| node.peer_address).collect();
     others.remove(&commands.local_node().peer_address);
     let probes = others.into_iter().map(|address| async move {
@@ -354,7 +357,7 @@ impl Controller {
 }
 
 impl Controller {
-    /// Adds a node that was started without seed addresses. Once a member contacts it, it asks to
+    /// Adds a node that was started without seed addresses. On an empty probe, it asks to
     /// join ([`join_cluster`]).
     pub(super) async fn handle_add_node(
         &self,
@@ -383,7 +386,7 @@ impl Controller {
             if Instant::now() >= deadline {
                 let why = match probed {
                     Err(why) => format!("no node without a cluster answers at {address}: {why}"),
-                    Ok(_) => format!("the node at {address} did not ask to join"),
+                    Ok(_) => format!("the node at {address} did not ask to join: see its log"),
                 };
                 return Err(refused_for(Reason::Conflict, &why));
             }

@@ -74,8 +74,14 @@ pub trait PeerCommands: Send + Sync + 'static {
     /// Returns the known nodes without a cluster, including this node while it has none.
     fn unjoined_nodes(&self) -> Vec<peer::KnownNode>;
 
-    /// Returns the members of any cluster that this node has discovered while it has none itself.
+    /// Returns the members of the cluster that this node's seeds lead to, or that has added it,
+    /// while it has none itself.
     fn seed_members(&self) -> Vec<peer::KnownNode>;
+
+    /// Returns those, and the members of any other cluster that has dialled this node.
+    fn met_members(&self) -> Vec<peer::KnownNode> {
+        self.seed_members()
+    }
 }
 
 /// Cluster identity and init plan of this node, stored in its data directory.

@@ -217,6 +217,10 @@ impl PeerCommands for CommandsOverTransport {
     }
 
     fn seed_members(&self) -> Vec<KnownNode> {
+        self.0.chosen_targets()
+    }
+
+    fn met_members(&self) -> Vec<KnownNode> {
         self.0.join_targets()
     }
 

@@ -74,6 +74,10 @@ impl Inbound for PeerHandler {
                     peer::CommandDone { error, ..Default::default() }
                 }
                 (None, Kind::Probe(probe)) => {
+                    // A member of any release sends an empty probe only for `coracle node add`.
+                    if probe == peer::Probe::default() {
+                        ctx.transport.choose_cluster_of(&from);
+                    }
                     let plan = probe.plan.then(|| ctx.data_dir.plan()).flatten();
                     peer::CommandDone { body: plan.unwrap_or_default(), ..Default::default() }
                 }

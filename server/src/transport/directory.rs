@@ -60,7 +60,6 @@ struct UnjoinedNode {
 /// A member of a cluster that this node is not in.
 struct JoinTarget {
     known: KnownNode,
-    cluster_id: String,
     last_seen: Instant,
 }
 
@@ -74,9 +73,12 @@ pub(crate) struct Directory {
     nodes: BTreeMap<u64, Entry>,
     /// Nodes without an id, by peer address.
     unjoined: BTreeMap<String, UnjoinedNode>,
-    /// Cluster members discovered while this node has no cluster, by peer address. They are targets
-    /// for join requests, not yet peers.
-    join_targets: BTreeMap<String, JoinTarget>,
+    /// Cluster members discovered while this node has no cluster, by cluster and peer address. They
+    /// are not yet peers.
+    join_targets: BTreeMap<(String, String), JoinTarget>,
+    /// The only cluster that this node asks to join: the last that a seed led to, or that has added
+    /// it. Any other may just be dialling a former member that had this address.
+    chosen: Option<String>,
     /// Ids are never reused, so a removed node stays out.
     removed: BTreeSet<u64>,
     version: u64,
@@ -91,6 +93,7 @@ impl Directory {
             nodes: BTreeMap::new(),
             unjoined: BTreeMap::new(),
             join_targets: BTreeMap::new(),
+            chosen: None,
             removed: BTreeSet::new(),
             version: 0,
         }
@@ -115,8 +118,9 @@ impl Directory {
         self.cluster_id = cluster_id.to_owned();
         self.local.node = node.0;
         let mut changes = DirectoryChanges::default();
-        for target in std::mem::take(&mut self.join_targets).into_values() {
-            if target.cluster_id == cluster_id {
+        self.chosen = None;
+        for ((cluster, _), target) in std::mem::take(&mut self.join_targets) {
+            if cluster == cluster_id {
                 self.learn(&target.known, &mut changes);
             }
         }
@@ -163,6 +167,32 @@ impl Directory {
         let fresh =
             self.join_targets.values().filter(|target| now - target.last_seen < DISCOVERY_TTL);
         fresh.map(|target| target.known.clone()).collect()
+    }
+
+    /// Returns those of them that this node may ask to join.
+    pub(crate) fn chosen_targets(&self, now: Instant) -> Vec<KnownNode> {
+        let chosen = self.join_targets.iter().filter(|((cluster, _), target)| {
+            Some(cluster) == self.chosen.as_ref() && now - target.last_seen < DISCOVERY_TTL
+        });
+        chosen.map(|(_, target)| target.known.clone()).collect()
+    }
+
+    /// Chooses the cluster of a node that has just shaken hands, if it has one and this node none.
+    pub(crate) fn choose_cluster_of(&mut self, member: &KnownNode) {
+        if let Some(cluster) = self.cluster_of(member) {
+            self.chosen = Some(cluster.clone());
+        }
+    }
+
+    /// Returns whether a node that has just shaken hands is outside the chosen cluster.
+    pub(crate) fn is_stranger(&self, node: &KnownNode) -> bool {
+        self.chosen.is_some() && self.cluster_of(node) != self.chosen.as_ref()
+    }
+
+    fn cluster_of(&self, node: &KnownNode) -> Option<&String> {
+        let mut targets = self.join_targets.iter();
+        let found = targets.find(|(_, target)| target.known.incarnation == node.incarnation);
+        found.map(|((cluster, _), _)| cluster)
     }
 
     /// Removes a node permanently, unless it is this node. Returns whether anything changed.
@@ -290,11 +320,12 @@ impl Directory {
             self.join_targets.retain(|_, target| now - target.last_seen < DISCOVERY_TTL);
             // An unverified copy has a higher start count than its original, and would displace it.
             let sender = from.iter().filter(|_| !hello.copied);
-            for known in sender.chain(&hello.known).filter(|known| known.node != 0) {
+            // The sender comes last, because its gossip may list an earlier node at its address.
+            for known in hello.known.iter().chain(sender).filter(|known| known.node != 0) {
                 if self.join_targets.len() < KNOWN_MAX {
-                    let (known, cluster_id) = (known.clone(), hello.cluster_id.clone());
-                    let target = JoinTarget { known, cluster_id, last_seen: now };
-                    self.join_targets.insert(target.known.peer_address.clone(), target);
+                    let place = (hello.cluster_id.clone(), known.peer_address.clone());
+                    let target = JoinTarget { known: known.clone(), last_seen: now };
+                    self.join_targets.insert(place, target);
                 }
             }
             return changes;
@@ -614,6 +645,24 @@ mod tests {
         directory.set_identity("c", NodeId(4));
         assert_eq!(directory.get(NodeId(3)), Some(&original));
         assert!(directory.check_hello(&hello(original, 4), 0).is_ok());
+    }
+
+    #[test]
+    fn only_the_chosen_cluster_is_asked_to_join() {
+        let (mut directory, now) = (directory(0), Instant::now());
+        let (member, stranger) = (node(2, 5, 7), node(3, 1, 8));
+        // The cluster's gossip has former members at the addresses of both.
+        let known = vec![KnownNode { node: 1, incarnation: 5, ..member.clone() }, node(3, 1, 6)];
+        directory.learn_hello(&Hello { known, ..hello(member.clone(), 9) }, true, now);
+        let other = Hello { cluster_id: "d".into(), ..hello(stranger.clone(), 0) };
+        directory.learn_hello(&other, true, now);
+        assert!(directory.chosen_targets(now).is_empty());
+        directory.choose_cluster_of(&member);
+        directory.choose_cluster_of(&node(0, 1, 9));
+        assert_eq!(directory.chosen_targets(now), [member.clone(), node(3, 1, 6)]);
+        assert!(directory.is_stranger(&stranger) && !directory.is_stranger(&member));
+        directory.set_identity("c", NodeId(4));
+        assert!(!directory.is_stranger(&member), "the handshake checks a member's cluster");
     }
 
     #[test]

@@ -85,6 +85,7 @@ async fn dial_all(hub: &Arc<Hub>, address: &str) -> Result<SeedContact, LinkErro
                 // Keep dialling a copy: its new address is recorded only once it replaces the
                 // original.
                 let address_matches = hub.directory(|directory| {
+                    directory.choose_cluster_of(&from);
                     let known = directory.get(NodeId(from.node));
                     known.is_some_and(|known| known.peer_address == from.peer_address)
                 });
@@ -121,8 +122,13 @@ pub(crate) async fn command(
 }
 
 async fn send_command(hub: &Arc<Hub>, address: &str, kind: Kind) -> Result<Kind, LinkError> {
-    let Link { mut reader, mut writer, activity, .. } =
+    let Link { mut reader, mut writer, activity, from, .. } =
         handshake::dial(hub, address, 0, Connection::Control).await.map_err(|failed| failed.why)?;
+    // Gossip also lists dead members, whose addresses another cluster may have by now.
+    let is_for_member = matches!(kind, Kind::Join(_) | Kind::NodeStatus(_));
+    if is_for_member && hub.directory(|directory| directory.is_stranger(&from)) {
+        return Err(LinkError::Refused("it is not in the cluster that this node joins".to_owned()));
+    }
     let request = ClusterCommand { call: 1, kind: Some(kind) };
     let mut envelope = Envelope { cluster: Some(request), ..Default::default() };
     loop {
