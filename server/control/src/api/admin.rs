@@ -444,7 +444,13 @@ fn decommission(
     let stalls = make_plan(records, observed, Goal::Repair, now).stalls;
     if stalls.iter().any(|stall| matches!(stall, Stall::NotEmptied { node, .. } if node.0 == id)) {
         let why: Vec<String> = stalls.iter().map(ToString::to_string).collect();
-        return Err(conflict(format!("n{id} can't be emptied: {}", why.join("; "))));
+        // The shards of a single node have taken its replacement as their second voter.
+        let leaves_one = |stall: &Stall| matches!(stall, Stall::TooFewNodes { possible: 1, .. });
+        let other_way = match stalls.iter().any(leaves_one) {
+            true => ", or keep only one copy of the data: coracle scale voters 1",
+            false => "",
+        };
+        return Err(conflict(format!("n{id} can't be emptied: {}{other_way}", why.join("; "))));
     }
     Ok(())
 }
