@@ -513,6 +513,8 @@ fn config(at: usize, nodes: usize, machine: &MachineState) -> Config {
         ("storage.log_segment_bytes", "1MiB".to_owned()),
         ("storage.log_bytes_target", "4MiB".to_owned()),
         ("storage.disk_reserve_bytes", "64MiB".to_owned()),
+        // Only half of the machines have a key.
+        ("storage.allow_unencrypted", "true".to_owned()),
         ("limits.connections", CONNECTIONS_MAX.to_string()),
         ("backup.allow", "s3://simulated".to_owned()),
     ];
