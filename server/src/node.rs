@@ -10,6 +10,8 @@
 //! have lost their majority.
 
 mod at_rest;
+mod restart_check;
+mod joining;
 mod entry_times;
 mod adapters;
 mod catch_up;
@@ -434,13 +436,19 @@ impl NodeContext {
         let stop_joining = self.stop.child_token();
         let (ctx, stop) = (self.clone(), stop_joining.clone());
         let join = async move {
-            let new_nonce = ctx.draw("join nonce") | 1;
+            let (new_nonce, commands) = (ctx.draw("join nonce") | 1, ctx.commands());
+            let needs_plain_member = ctx.parts.at_rest.encryption.key_id().is_none()
+                && !ctx.parts.config.storage.allow_unencrypted;
+            // This precedes the nonce's file, after which a key no longer encrypts the directory.
+            let found = joining::await_cluster(&*commands, needs_plain_member);
+            if stop.run_until_cancelled(found).await.is_none() {
+                return;
+            }
             let (data_dir, (sender, stored_nonce)) =
                 (ctx.data_dir.clone(), tokio::sync::oneshot::channel());
             ctx.parts.exec.blocking(Box::new(move || {
                 let _ = sender.send(data_dir.join_nonce(new_nonce));
             }));
-            let commands = ctx.commands();
             match stored_nonce.await {
                 Ok(Ok(nonce)) => {
                     let slot = ctx.parts.config.node.slot;

@@ -2,19 +2,17 @@
 //! encryption of the data directory. `coracle_storage::encryption` does the rest.
 #![allow(clippy::disallowed_methods, reason = "only the OS knows a file's real path and device")]
 
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use coracle_proto::v1::NodeProblem;
-use coracle_server_base::config::{Config, check_outside, real_path};
+use coracle_server_base::config::{Config, check_outside, read_storage_key, real_path};
 use coracle_server_diagnosis::Problem;
 use coracle_storage::encryption::{Encryption, Entropy, StorageKey};
 use coracle_storage_env::fs::Fs;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-/// Bytes read from a key file. A longer file is no key, and fails to parse.
-const FILE_BYTES_MAX: u64 = 4_096;
+use super::context::NodeContext;
 
 /// A node's encryption at rest. The default is none.
 #[derive(Default)]
@@ -28,40 +26,55 @@ pub struct AtRest {
 impl AtRest {
     /// Opens the data key of the directory in `fs`. Changes no file.
     pub(super) fn read(config: &Config, fs: &dyn Fs) -> Result<AtRest, String> {
-        let (dir, storage) = (&config.node.data_dir, &config.storage);
-        if !storage.keys.is_empty() {
-            check_outside(config)?;
+        if !config.storage.keys.is_empty() {
             // A core dump would put the keys and the caches on a disk.
             setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })
                 .map_err(|error| format!("cannot disable core dumps: {error}"))?;
         }
-        let read = |path: &PathBuf| {
-            read_key(path)
-                .map_err(|why| format!("cannot use {} (storage.keys): {why}", path.display()))
-        };
-        let keys = storage.keys.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-        let encryption =
-            Encryption::read(fs, dir, &keys, storage.allow_unencrypted, Entropy::system())?;
+        let (encryption, skipped) = open(config, fs)?;
+        for why in skipped {
+            tracing::warn!(why, "starting without a key that the data directory does not need");
+        }
         Ok(AtRest { warnings: warnings(config, encryption.key_id().is_some()), encryption })
     }
 }
 
-fn read_key(path: &Path) -> Result<StorageKey, String> {
-    let mut content = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut content))
-        .map_err(|error| format!("{error}. Correct the file or the setting"))?;
-    let secret = coracle_backup::Key::parse_secret(&content).map_err(|error| error.to_string())?;
-    // Half of a key in hex, or a password, would pass for raw bytes.
-    let is_text = |byte: &u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
-    if content == secret && content.iter().all(is_text) {
-        return Err(
-            "it holds 32 characters of text, but a key has 64 hex digits. Restore the file \
-             if data uses this key; otherwise make one with `openssl rand -hex 32`"
-                .to_owned(),
-        );
+/// Opens the data key. Only the first key and the directory's own must be readable: the defects of
+/// the others are returned.
+pub(super) fn open(config: &Config, fs: &dyn Fs) -> Result<(Encryption, Vec<String>), String> {
+    let (dir, storage) = (&config.node.data_dir, &config.storage);
+    if !storage.keys.is_empty() {
+        check_outside(config)?;
     }
-    Ok(StorageKey::new(secret))
+    let (mut keys, mut skipped) = (Vec::new(), Vec::new());
+    for path in &storage.keys {
+        let describe = |why| format!("cannot use {} (storage.keys): {why}", path.display());
+        match read_storage_key(path).map_err(describe) {
+            Ok(secret) => keys.push(StorageKey::new(secret)),
+            Err(why) if keys.is_empty() => return Err(why),
+            Err(why) => skipped.push(why),
+        }
+    }
+    match Encryption::read(fs, dir, &keys, storage.allow_unencrypted, Entropy::system()) {
+        Ok(encryption) => Ok((encryption, skipped)),
+        Err(why) => Err([vec![why], skipped].concat().join("; ")),
+    }
+}
+
+impl NodeContext {
+    /// Lists what the node's settings leave unprotected, and why it could not start again.
+    pub(super) fn at_rest_warnings(&self) -> Vec<NodeProblem> {
+        let obstacle = self.restart_obstacle.lock().clone();
+        let blocked = obstacle.map(|why| {
+            warning(Problem::RestartBlocked, &format!("it could not start again: {why}"))
+        });
+        self.parts.at_rest.warnings.iter().cloned().chain(blocked).collect()
+    }
+}
+
+fn warning(problem: Problem, detail: &str) -> NodeProblem {
+    let (name, next) = (problem.to_string(), format!("coracle doctor --explain {problem}"));
+    NodeProblem { name, detail: detail.to_owned(), next, shards: Vec::new() }
 }
 
 /// Returns the file system that holds a path, or would hold it.
@@ -71,10 +84,7 @@ fn device(path: &Path) -> Option<u64> {
 
 fn warnings(config: &Config, is_encrypted: bool) -> Vec<NodeProblem> {
     let mut found = Vec::new();
-    let mut warn = |problem: Problem, detail: &str| {
-        let (name, next) = (problem.to_string(), format!("coracle doctor --explain {problem}"));
-        found.push(NodeProblem { name, detail: detail.to_owned(), next, shards: Vec::new() });
-    };
+    let mut warn = |problem: Problem, detail: &str| found.push(warning(problem, detail));
     let (keys, backup) = (&config.storage.keys, &config.backup);
     if !is_encrypted && !keys.is_empty() {
         warn(Problem::NotEncrypted, "its data directory is older than its key, and not encrypted");
@@ -82,7 +92,8 @@ fn warnings(config: &Config, is_encrypted: bool) -> Vec<NodeProblem> {
     if is_encrypted && !backup.allow.is_empty() && backup.keys.is_empty() {
         warn(Problem::NotEncrypted, "its data directory is encrypted, but its backups are not");
     }
-    if let Some(key) = keys.iter().find(|key| device(key) == device(&config.node.data_dir)) {
+    let is_beside = |key: &Path| key.exists() && device(key) == device(&config.node.data_dir);
+    if let Some(key) = keys.iter().find(|key| is_beside(key)) {
         let detail = format!("{} is on the file system of its data directory", key.display());
         warn(Problem::KeyBesideData, &detail);
     }

@@ -109,6 +109,8 @@ pub(crate) struct NodeContext {
     pub(super) unverified_log: Mutex<Option<OpenLog>>,
     /// Copy of the file `RECOVERY`.
     pub(super) recovery: Mutex<StoredRecovery>,
+    /// Why the node could not start again; see `restart_check`.
+    pub(super) restart_obstacle: Mutex<Option<String>>,
     pub(super) rng: Mutex<StdRng>,
     pub(super) started_at: Instant,
     /// Serializes bootstraps; concurrent ones would write two plans.
@@ -133,7 +135,7 @@ impl NodeContext {
             tracing::warn!(%error, "ignoring the persisted shard map");
         }
         let clocks = Arc::new(PeerClocks::new(parts.clock.clone()));
-        let metrics = new_metrics(&parts.config, &*parts.clock);
+        let metrics = new_metrics(&parts);
         let lateness = Arc::new(Lateness::default());
         let vitals =
             Vitals::new(parts.fs.clone(), metrics.clone(), audit.clone(), lateness.clone());
@@ -149,6 +151,7 @@ impl NodeContext {
             data_dir.clone(),
             parts.on_fatal.clone(),
         );
+        parts.exec.spawn("watch space", Box::pin(gossip.clone().watch_space(stop.clone())));
         let transport = PeerTransport::new(
             transport_settings(&data_dir, &parts, addresses, &mut rng),
             parts.net.clone(),
@@ -183,6 +186,7 @@ impl NodeContext {
             member: watch::Sender::new(None),
             unverified_log: Mutex::default(),
             recovery: Mutex::default(),
+            restart_obstacle: Mutex::default(),
             rng: Mutex::new(rng),
             started_at: Instant::now(),
             init_lock: tokio::sync::Mutex::default(),
@@ -212,7 +216,8 @@ impl NodeContext {
     }
 }
 
-fn new_metrics(config: &Config, clock: &dyn Clock) -> Arc<Metrics> {
+fn new_metrics(parts: &NodeParts) -> Arc<Metrics> {
+    let NodeParts { config, clock, at_rest, .. } = parts;
     let metrics = Metrics::new(&Build {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         engine: if config.test.in_memory { "memory" } else { "rocksdb" }.to_owned(),
@@ -221,6 +226,9 @@ fn new_metrics(config: &Config, clock: &dyn Clock) -> Arc<Metrics> {
         rocksdb: coracle_storage::state::ROCKSDB_VERSION.to_owned(),
     });
     metrics.process_start_time_seconds.set(clock.now_ms() as f64 / 1_000.0);
+    if let Some(id) = at_rest.encryption.key_id() {
+        metrics.storage_key_info.with([id]).set(1);
+    }
     metrics
 }
 

@@ -30,7 +30,7 @@ use coracle_server_base::shard_map::MapCache;
 use coracle_server_control::IdentityStore;
 use coracle_server_request::growth::Growth;
 use coracle_server_request::router::WriteGate;
-use coracle_storage_env::exec::Exec;
+use coracle_storage_env::exec::{Exec, NextStep};
 use coracle_storage_env::fs::{Fs, Space};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -43,9 +43,9 @@ use disk_space::{Disk, PACE_INTERVAL, Pacer};
 use rollback::RollbackDetector;
 use stalled::StalledShards;
 
-/// How long a free-space reading is cached. The writes of this time must fit into half of the
+/// Interval between readings of the free space. The writes of this time must fit into half of the
 /// smallest reserve.
-const SPACE_TTL: Duration = Duration::from_millis(100);
+const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a node with a critically full disk checks for leaderships to transfer.
 const SHED_INTERVAL: Duration = Duration::from_secs(1);
 /// Least pause between attempts to free space on a full disk.
@@ -82,7 +82,8 @@ pub(crate) struct Gossip {
     map: Arc<MapCache>,
     data_dir: Arc<DataDir>,
     host: OnceCell<Arc<Host>>,
-    space: Mutex<Option<(Instant, (Space, u64))>>,
+    /// The last reading of [`Gossip::watch_space`].
+    space: Mutex<Option<(Space, u64)>>,
     pacer: Mutex<Pacer>,
     /// For each connected peer, its spare bytes if its disk is full.
     peer_disks: Mutex<BTreeMap<NodeId, Option<u64>>>,
@@ -106,6 +107,7 @@ impl Gossip {
         let on_fatal = on_superseded.clone();
         let rollback =
             RollbackDetector::new(data_dir.clone(), exec.clone(), map.clone(), on_superseded);
+        let space = Mutex::new(fs.space(&dir).ok().map(|space| (space, 0)));
         Arc::new(Self {
             fs,
             exec,
@@ -117,7 +119,7 @@ impl Gossip {
             map,
             data_dir,
             host: OnceCell::new(),
-            space: Mutex::default(),
+            space,
             pacer: Mutex::default(),
             peer_disks: Mutex::default(),
             stalled: Mutex::default(),
@@ -138,23 +140,30 @@ impl Gossip {
         &self.rollback
     }
 
-    /// Returns the cached space reading of the data directory's file system.
+    /// Returns the last space reading of the data directory's file system.
     pub(crate) fn space(&self) -> Option<Space> {
         self.space_and_unflushed().map(|(space, _)| space)
     }
 
     /// Returns that reading, and the bytes that awaited a flush at its time.
     fn space_and_unflushed(&self) -> Option<(Space, u64)> {
-        let mut space = self.space.lock();
-        if let Some((at, cached)) = *space
-            && at.elapsed() < SPACE_TTL
-        {
-            return Some(cached);
+        *self.space.lock()
+    }
+
+    /// Keeps that reading up to date, on a thread of its own. A hung file system never answers, and
+    /// the async threads must go on to notice that.
+    pub(crate) async fn watch_space(self: Arc<Self>, stop: CancellationToken) {
+        let exec = self.exec.clone();
+        let read = move || {
+            let unflushed_bytes = self.host.get().map_or(0, |host| host.write_buffer_bytes());
+            let reading = self.fs.space(&self.dir).ok().map(|space| (space, unflushed_bytes));
+            *self.space.lock() = reading;
+            NextStep::AfterWake
+        };
+        let reader = exec.worker("free space", Box::new(read));
+        while stop.run_until_cancelled(tokio::time::sleep(SPACE_INTERVAL)).await.is_some() {
+            reader.wake();
         }
-        let unflushed_bytes = self.host.get().map_or(0, |host| host.write_buffer_bytes());
-        let reading = (self.fs.space(&self.dir).ok()?, unflushed_bytes);
-        *space = Some((Instant::now(), reading));
-        Some(reading)
     }
 
     /// Returns the free space that the pending flushes will leave.

@@ -155,8 +155,7 @@ impl Operator for NodeContext {
                 let own = self.access.warnings().into_iter().chain(self.vitals.audit_warning());
                 let own =
                     own.chain(member.iter().flat_map(|it| super::scale::warnings(&it.controller)));
-                let own =
-                    own.chain(self.distance_warning()).chain(self.parts.at_rest.warnings.clone());
+                let own = own.chain(self.distance_warning()).chain(self.at_rest_warnings());
                 let differences = member.as_ref().and_then(|it| it.controller.difference_warning());
                 let own = own.chain(differences);
                 let own = own.chain(member.as_ref().and_then(|it| it.controller.standby_warning()));

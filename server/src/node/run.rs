@@ -27,6 +27,7 @@ use super::Node;
 use super::at_rest::AtRest;
 use super::context::{Addresses, NodeParts};
 use super::memory::MemoryShares;
+use super::restart_check::RestartCheck;
 
 /// Minimum number of stores to budget file descriptors for, since shards are created, split and
 /// moved at run time. A new cluster has 17.
@@ -129,6 +130,7 @@ async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
     let locking = if config.test.in_memory { Locking::None } else { Locking::Process };
     let (stop_delay, skip_drain) = (config.node.stop_delay, config.test.skip_drain);
     enable_mutant(&config.test.mutant)?;
+    let restart_check = (!config.test.in_memory).then(|| RestartCheck::new(&config));
     let parts = NodeParts {
         config,
         net: Arc::new(RealNet),
@@ -144,6 +146,9 @@ async fn run_unboxed(config: Config) -> Result<RunningNode, StartError> {
     };
     Node::check_peer_releases(&parts).await.map_err(StartError)?;
     let node = Node::start(parts).await.map_err(StartError)?;
+    if let Some(check) = restart_check {
+        exec.spawn("restart check", Box::pin(check.run(node.ctx.clone())));
+    }
     Ok(RunningNode { node, exec, fatal, stop_delay, skip_drain })
 }
 

@@ -13,6 +13,7 @@ mod identity_open;
 mod identity_release;
 mod node_diagnosis;
 mod node_auto_init;
+mod node_joining;
 mod node_lifecycle;
 mod node_pods;
 mod node_recovery;

@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_proto::v1::kv_service_client::KvServiceClient;
-use coracle_server::node::{Node, NodeParts};
+use coracle_server::node::{AtRest, Node, NodeParts};
 use coracle_server_base::net::{Listener, Net, RealNet, Stream};
+use coracle_storage::encryption::{Encryption, Entropy, StorageKey};
+use coracle_storage::state::MapEngines;
 use coracle_storage_env::fs::faulty::FaultyFs;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -53,6 +55,8 @@ impl Net for PodNet {
 /// The volumes and names of five pods.
 pub(crate) struct Pods {
     pub(crate) volumes: Vec<FaultyFs>,
+    /// The pods that start with a storage key.
+    pub(crate) with_key: Vec<usize>,
     seeds: usize,
     names: Names,
     starts: AtomicU64,
@@ -62,7 +66,8 @@ impl Pods {
     /// Creates empty volumes. The first `seeds` pods are the seeds.
     pub(crate) fn new(seeds: usize) -> Pods {
         let volumes = (0..5).map(FaultyFs::new).collect();
-        Pods { volumes, seeds, names: Names::default(), starts: AtomicU64::new(0) }
+        let (with_key, names, starts) = Default::default();
+        Pods { volumes, with_key, seeds, names, starts }
     }
 
     /// Starts a pod as `coracle server` does, with one further setting.
@@ -81,10 +86,17 @@ impl Pods {
             ("storage.disk_reserve_bytes", "64MiB"),
             setting,
         ];
+        let (volume, dir) = (&self.volumes[pod], "/data".as_ref());
+        let key = self.with_key.contains(&pod).then(|| StorageKey::new([1; 32]));
+        let encryption = Encryption::read(volume, dir, key.as_slice(), false, Entropy::system())?;
+        let fs = encryption.wrap(Arc::new(volume.clone()));
         let parts = NodeParts {
+            engines: Arc::new(MapEngines::new(fs.clone())),
+            fs,
+            at_rest: AtRest { encryption, warnings: Vec::new() },
             net: Arc::new(PodNet { pod, names: self.names.clone() }),
             seed: self.starts.fetch_add(1, Ordering::Relaxed),
-            ..node_parts(&self.volumes[pod], &settings)
+            ..node_parts(volume, &settings)
         };
         Node::check_peer_releases(&parts).await?;
         Node::start(parts).await
