@@ -123,7 +123,7 @@ def encryption(release: Release) -> None:
     [seal] = re.findall(r"```sh\n([^`]+)systemctl edit coracle\n", manual)
     # A test machine has no TPM.
     seal = seal.replace("--with-key=tpm2", "--with-key=host")
-    old_key, both_keys = re.findall(r"```ini\n([^`]+)", manual)
+    old_key, fetched_key, both_keys = re.findall(r"```ini\n([^`]+)", manual)
     with _machines() as (cluster, scratch):
         [openssl] = debian.download(["openssl"], scratch / "openssl")
         for machine in cluster.machines:
@@ -139,8 +139,18 @@ def encryption(release: Release) -> None:
         _start(cluster)
         cluster.initialize()
         before = _key_ids(cluster)
-        first.shell(f"{seal}rm /run/disk.key".replace("disk.key", "new.key"))
-        for settings in (both_keys, old_key.replace("disk.key", "new.key")):
+        first.shell(f"{seal}true")
+        first.run("systemctl", "restart", "coracle")
+        # This stands for a key service. A restart removes the fetched file.
+        fetch = "/etc/coracle/fetch-key"
+        second.shell(f"printf '#!/bin/sh\\necho %s\\n' $(cat /root/disk.key) >{fetch}")
+        second.run("chmod", "755", fetch)
+        _edit_unit(second, fetched_key)
+        for _ in range(2):
+            second.run("systemctl", "restart", "coracle")
+        expect(_key_ids(cluster) == before, "a repeated recipe changed a key")
+        first.shell(f"{seal}rm /run/disk.key".replace("disk.key", "2027-01.key"))
+        for settings in (both_keys, old_key.replace("disk.key", "2027-01.key")):
             _edit_unit(first, settings)
             first.run("systemctl", "restart", "coracle")
             after = _key_ids(cluster)
