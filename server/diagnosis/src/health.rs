@@ -4,17 +4,33 @@
 //! only the links between them that work in both directions.
 
 use std::collections::BTreeSet;
+use std::iter::once;
 
 use coracle_proto::survival::Survival;
-use coracle_proto::v1::NodeState;
+use coracle_proto::v1::{Finding, NodeState};
 use coracle_storage_env::Mutant;
 
+use super::outcome::diagnose;
 use super::problem::Problem;
 use super::reach::{self, REFUSES_CLIENTS, refusing_clients_advice};
 use super::replicas::{self, LAG_MAX_MS};
 use super::snapshot::Snapshot;
 use super::text::{node_list, shards_with_verb};
 use super::view::{Presence, ShardView, View};
+
+/// The remedy of a problem that has no finding yet, such as a link that has just broken.
+const SEE_DOCTOR: &str = "if this lasts, coracle doctor shows the cause and its remedy";
+
+/// The problems that make a cluster unhealthy without making a node sick.
+const DEGRADING: [Problem; 7] = [
+    Problem::NodeDown,
+    Problem::Isolated,
+    Problem::QuorumLost,
+    Problem::NoLeader,
+    Problem::WritesRefused,
+    Problem::UnderReplicated,
+    Problem::ReplicaDamaged,
+];
 
 /// A sick node: reachable but unhealthy.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -30,8 +46,12 @@ pub struct SickNode {
 }
 
 impl SickNode {
-    fn new(node: u64, problem: &str, detail: String, next: String) -> SickNode {
-        SickNode { node, problem: problem.to_owned(), detail, next }
+    fn new(node: u64, problem: &str, detail: String, next: &str) -> SickNode {
+        SickNode { node, problem: problem.to_owned(), detail, next: next.to_owned() }
+    }
+
+    fn is_subject_of(&self, finding: &Finding) -> bool {
+        finding.problem == self.problem && finding.subject == format!("n{}", self.node)
     }
 
     /// Returns whether the node's replicas still accept writes and so count toward fault tolerance.
@@ -51,21 +71,17 @@ fn sick_nodes(view: &View<'_>) -> Vec<SickNode> {
     for (node, status) in view.reports() {
         // Refused writes are a symptom, and so are listed by shard.
         let causes = status.problems.iter().filter(|it| it.name != Problem::WritesRefused.name());
-        sick.extend(
-            causes.map(|it| SickNode::new(node, &it.name, it.detail.clone(), it.next.clone())),
-        );
+        sick.extend(causes.map(|it| SickNode::new(node, &it.name, it.detail.clone(), &it.next)));
     }
     let isolated = reach::cut_off(view).into_iter().map(|(node, others)| {
         let detail = format!("responds to the CLI, but is cut off from {}", node_list(&others));
-        let next = format!("fix the network between n{node} and its peers");
-        SickNode::new(node, Problem::Isolated.name(), detail, next)
+        SickNode::new(node, Problem::Isolated.name(), detail, SEE_DOCTOR)
     });
     let lagging = replicas::lagging(view)
         .into_iter()
         .filter(|(node, lag)| lag.worst_ms > LAG_MAX_MS && view.status(*node).is_some())
         .map(|(node, lag)| {
-            let next = format!("check the load and disk of n{node}; see coracle replica ls");
-            SickNode::new(node, Problem::ReplicaLagging.name(), lag.evidence(), next)
+            SickNode::new(node, Problem::ReplicaLagging.name(), lag.evidence(), SEE_DOCTOR)
         });
     for found in isolated.chain(lagging) {
         // A problem that the node reports itself explains the symptoms that its peers observe.
@@ -76,7 +92,7 @@ fn sick_nodes(view: &View<'_>) -> Vec<SickNode> {
     for node in view.members.keys().copied() {
         if view.presence(node) == Presence::Unresponsive {
             let (detail, next) = (REFUSES_CLIENTS.to_owned(), refusing_clients_advice(node));
-            sick.push(SickNode::new(node, "refusing_clients", detail, next));
+            sick.push(SickNode::new(node, "refusing_clients", detail, &next));
         }
     }
     sick.sort_by_key(|sick| sick.node);
@@ -115,14 +131,38 @@ pub struct Health {
     pub decommissioning_nodes: Vec<u64>,
     /// Number of replicas being added.
     pub joining_replicas: usize,
-    /// Number of additional nodes needed to give every shard all of its voters.
-    pub nodes_missing: usize,
+    /// The remedy of the most urgent cause, as `coracle doctor` gives it.
+    pub remedy: Option<String>,
 }
 
 impl Health {
     /// Evaluates the snapshot of a client that asked all nodes.
     pub fn of(snapshot: &Snapshot) -> Health {
-        Health::of_view(&View::new(snapshot))
+        let mut health = Health::of_view(&View::new(snapshot));
+        if !health.is_healthy() {
+            health.add_remedies(diagnose(snapshot).findings());
+        }
+        health
+    }
+
+    /// Takes the remedies from the causes, but not from those that have no bearing on health.
+    fn add_remedies(&mut self, causes: &[Finding]) {
+        let remedy = |is_wanted: &dyn Fn(&Finding) -> bool| {
+            let cause =
+                causes.iter().find(|it| once(*it).chain(&it.consequences).any(is_wanted))?;
+            let parts = [cause.command.as_str(), &cause.advice].into_iter();
+            Some(parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; "))
+        };
+        self.remedy = remedy(&|finding| {
+            DEGRADING.iter().any(|problem| finding.problem == problem.name())
+                || self.sick_nodes.iter().any(|sick| sick.is_subject_of(finding))
+                || finding.problem == Problem::NetworkSlow.name() && !self.broken_links.is_empty()
+        });
+        for sick in &mut self.sick_nodes {
+            if let Some(next) = remedy(&|finding| sick.is_subject_of(finding)) {
+                sick.next = next;
+            }
+        }
     }
 
     pub(super) fn of_view(view: &View<'_>) -> Health {
@@ -141,7 +181,6 @@ impl Health {
             draining_nodes: view.members_in(NodeState::Draining).collect(),
             decommissioning_nodes: view.members_in(NodeState::Decommissioning).collect(),
             joining_replicas: all_replicas.filter(|it| it.joining || it.becomes_voter).count(),
-            nodes_missing: view.voters_configured() - view.voters_possible(),
             ..Health::default()
         };
         for shard in shards().filter_map(|shard| view.shards.get(&shard.id)) {
@@ -229,30 +268,13 @@ impl Health {
 
     /// Returns the most severe problem and its remedy, or `None` if the cluster is healthy.
     pub fn verdict(&self) -> Option<(&'static str, String)> {
-        let default_hint = || "see coracle node ls and coracle shard ls for details".to_owned();
-        if !self.is_available() {
-            let next = "start the nodes that are down; see coracle node ls and coracle shard ls";
-            return Some(("some keys are unavailable", next.to_owned()));
-        }
         let what = match (&*self.refusing_writes, self.is_healthy()) {
             (_, true) => return None,
+            _ if !self.is_available() => "some keys are unavailable",
             ([], false) => "all keys are available, but the cluster is degraded",
             (_, false) => "some shards reject writes",
         };
-        let next = match (self.sick_nodes.first(), self.silent_nodes.first()) {
-            (Some(sick), _) => sick.next.clone(),
-            (None, Some(node)) => format!(
-                "start n{node} again with its data directory. Only if it is permanently \
-                 lost: start another node with --join, then run coracle node gone n{node}"
-            ),
-            (None, None) if self.nodes_missing > 0 && !self.under_replicated.is_empty() => {
-                "start another node with --join to host the missing replicas".to_owned()
-            }
-            (None, None) => self.broken_links.first().map_or_else(default_hint, |(one, other)| {
-                format!("repair the network between n{one} and n{other}")
-            }),
-        };
-        Some((what, next))
+        Some((what, self.remedy.as_deref().unwrap_or(SEE_DOCTOR).to_owned()))
     }
 
     /// Returns the first line of the `status` output.

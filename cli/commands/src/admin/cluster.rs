@@ -284,7 +284,6 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
     let (_, client) = client(global).await?;
     let (mut cluster, reported) = ClusterState::fetch_with_warnings(&client).await?;
     check_reached(&cluster)?;
-    let (health, regions) = (Health::of(&cluster), region::views(&cluster));
     // This fails without the meta group. The rest of the status is still worth printing.
     let admin = client.admin();
     let list = tokio::time::timeout(STATUS_TIMEOUT, admin.operations_with_wire());
@@ -295,6 +294,7 @@ pub async fn status(global: &Global, output: &Output) -> Result<(), Failure> {
         cluster.snapshot.add_operations(wire);
         (list, jobs)
     });
+    let (health, regions) = (Health::of(&cluster), region::views(&cluster));
     let (list, jobs) = list.unzip();
     let jobs: Vec<Job> = jobs.into_iter().flatten().filter(|job| !job.has_ended()).collect();
     let balancing = list.as_ref().map(|list| list.balancing.clone());

@@ -193,8 +193,9 @@ pub(super) mod tests {
         let (name, detail, next) = ("disk_full".into(), "full".into(), "free space".into());
         let problem = v1::NodeProblem { name, detail, next, ..Default::default() };
         cluster.snapshot.nodes.get_mut(&2).unwrap().problems.push(problem);
-        let sick =
-            json!({"node": 2, "problem": "disk_full", "detail": "full", "next": "free space"});
+        let next = Health::of(&cluster).sick_nodes[0].next.clone();
+        assert!(next.contains("free disk space on n2"), "{next}");
+        let sick = json!({"node": 2, "problem": "disk_full", "detail": "full", "next": next});
         let expected = json!({
             "nodesToLose": 0, "zoneToLose": false, "survives": "nothing",
             "withoutQuorum": [], "withoutLeader": [],

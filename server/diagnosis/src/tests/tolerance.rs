@@ -52,10 +52,21 @@ fn remedy_suggests_node_gone_last() {
     let mut snapshot = without(cluster(3), &[3]);
     let next = |snapshot: &Snapshot| Health::of(snapshot).verdict().expect("a voter is missing").1;
     let unreachable = next(&snapshot);
-    let offsets = ["start n3 again", "--join", "node gone n3"].map(|words| unreachable.find(words));
+    let offsets = ["start n3 with", "--join", "node gone n3"].map(|words| unreachable.find(words));
     assert!(offsets[0].is_some() && offsets.is_sorted(), "{unreachable}");
     set_state(&mut snapshot, 3, NodeState::Gone);
-    assert!(next(&snapshot).starts_with("start another node with --join"), "{}", next(&snapshot));
+    assert!(next(&snapshot).contains("another node with --join"), "{}", next(&snapshot));
+}
+
+#[test]
+fn the_remedy_is_that_of_doctor() {
+    let mut snapshot = cluster(5);
+    kill(&mut snapshot, 5, HOUR_MS);
+    let doctor = first(&snapshot);
+    assert_eq!(doctor.command, "coracle node gone n5", "its replicas have been replaced");
+    let expected = format!("{}; {}", doctor.command, doctor.advice);
+    status(&mut snapshot, 2).warnings.push(node_problem("insecure", "plain text"));
+    assert_eq!(Health::of(&snapshot).verdict().expect("n5 is silent").1, expected);
 }
 
 #[test]
@@ -127,10 +138,11 @@ fn a_blocked_node_is_listed_once_and_does_not_count() {
         status(&mut snapshot, 2).recovering = vec![detail];
         lag(&mut snapshot, 2, 90_000);
         let health = Health::of(&snapshot);
-        assert_eq!(health.problems(), ["n2: the node's detail. next: the node's remedy"]);
         assert_eq!(health.nodes_to_lose, 0);
         let (what, next) = health.verdict().expect("the cluster is degraded");
-        assert!(what.starts_with("all keys are available") && next == "the node's remedy");
+        assert!(what.starts_with("all keys are available"));
+        assert!(next.ends_with(&first(&snapshot).advice), "{next}");
+        assert_eq!(health.problems(), [format!("n2: the node's detail. next: {next}")]);
     }
 }
 
@@ -217,7 +229,7 @@ fn a_notice_follows_the_plan_and_the_operations() {
 #[test]
 fn a_broken_link_between_followers_ends_the_tolerance() {
     let faults: [fn(&mut Snapshot, u64, u64); 2] = [cut, fail_dial];
-    for fault in faults {
+    for (fault, remedy) in faults.into_iter().zip(["network between n3 and n2", "coracle doctor"]) {
         let mut snapshot = cluster(5);
         fault(&mut snapshot, 3, 4);
         assert_eq!(Health::of(&snapshot), Health::of(&cluster(5)), "they share no shard");
@@ -225,7 +237,8 @@ fn a_broken_link_between_followers_ends_the_tolerance() {
         let health = Health::of(&snapshot);
         assert_eq!((health.survives(), health.zone_to_lose), ("nothing", false));
         assert_eq!(health.problems(), ["no contact between: n2 and n3"]);
-        assert_eq!(health.verdict().expect("degraded").1, "repair the network between n2 and n3");
+        let next = health.verdict().expect("degraded").1;
+        assert!(next.contains(remedy), "{next}");
     }
 }
 
