@@ -43,7 +43,7 @@ pub use data::{
 };
 pub use doctor::DoctorArgs;
 pub use feed::{CreateSubscription, Feed, ListTasks, Queue, Subscription, Watch};
-pub use files::{Column, Export, Import, RecordFormat, Table};
+pub use files::{Column, Export, ExportFormat, Import, RecordFormat, Table};
 pub use lock::LockArgs;
 pub use recover::RecoverArgs;
 pub use regions::{LayoutArgs, Region, Ring};
@@ -89,6 +89,7 @@ pub enum Command {
         coracle put hello world\n  \
         coracle put photo @cat.jpg --ttl 1h\n  \
         date | coracle put now -\n  \
+        coracle put -- \"$key\" \"$value\"\n  \
         coracle put lock/a me --if-absent"
     )]
     Put(Put),

@@ -6,9 +6,8 @@ mod roles;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure, init_command};
+use crate::files;
 use crate::pinned::Pinned;
 use roles::Follow;
 
@@ -38,8 +38,8 @@ const ENDPOINTS_VARIABLE: &str = "CORACLE_ENDPOINTS";
 /// Default request timeout: the duration of about twenty failovers.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Maximum wait for the first response. If only one node is down, another responds immediately, so
-/// a longer wait would only delay the error.
+/// Wait for the first response without `--timeout`. If only one node is down, another responds
+/// immediately, so a longer wait would mostly delay the error.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for asking each endpoint for its cluster. A running node answers at once, and a silent
@@ -190,22 +190,33 @@ impl Contexts {
         })
     }
 
-    /// Replaces the file atomically. Only the owner can read it.
-    pub fn save(&self, path: &Path) -> Result<(), Failure> {
-        let text = toml::to_string(self).map_err(|error| {
-            Failure::failed(format!("cannot write {}: {error}", path.display()))
+    /// Changes the file, and loses no change of another command. Only the owner can read a new one.
+    pub fn update(
+        path: &Path,
+        change: impl FnOnce(&mut Contexts) -> Result<(), Failure>,
+    ) -> Result<Contexts, Failure> {
+        let dir = path.parent().unwrap_or(Path::new("."));
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created.map_err(|error| Failure::io("write", path, &error))?;
+        let mut contexts = Contexts::default();
+        files::update(path, || {
+            contexts = Contexts::load(path)?;
+            change(&mut contexts)?;
+            let text = toml::to_string(&contexts).map(String::into_bytes);
+            text.map_err(|error| {
+                Failure::failed(format!("cannot write {}: {error}", path.display()))
+            })
         })?;
-        let write = || -> std::io::Result<()> {
-            let dir = path.parent().unwrap_or(Path::new("."));
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-            let temp = path.with_extension(format!("toml.{}", std::process::id()));
-            let mut options = OpenOptions::new();
-            let mut file =
-                options.write(true).create(true).truncate(true).mode(0o600).open(&temp)?;
-            file.write_all(text.as_bytes())?;
-            fs::rename(&temp, path)
-        };
-        write().map_err(|error| Failure::io("write", path, &error))
+        Ok(contexts)
+    }
+
+    /// Replaces the file's content.
+    #[cfg(test)]
+    pub(crate) fn save(&self, path: &Path) -> Result<Contexts, Failure> {
+        Contexts::update(path, |contexts| {
+            contexts.clone_from(self);
+            Ok(())
+        })
     }
 
     /// Makes `name` the current context and remembers the previous one.
@@ -367,8 +378,8 @@ impl Target {
         })
     }
 
-    /// Connects to a bootstrapped cluster. Fails quickly if no node responds, or if the endpoints
-    /// belong to several primaries.
+    /// Connects to a bootstrapped cluster. Fails if no node responds, or if the endpoints belong to
+    /// several primaries.
     pub fn client<'a>(&'a self, global: &'a Global) -> BoxFuture<'a, Result<Client, Failure>> {
         Box::pin(self.connect(global, Follow::AmongClusters))
     }
@@ -386,23 +397,34 @@ impl Target {
         if let Some(pinned) = Pinned::current() {
             return Ok(pinned.client.clone());
         }
-        let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
-        let probe = Probe { builder: self.builder(global)?, timeout };
-        // A client has one timeout for all requests, so the connection probe needs a separate
-        // client.
         let client = self.client_lazy(global)?;
-        let error = match probe.connect().await {
-            Ok(needed) if global.timeout.is_none() && needed > timeout => {
-                let global = Global { timeout: Some(needed), ..global.clone() };
-                return self.choose_cluster(self.client_lazy(&global)?, &global, follow).await;
-            }
-            Ok(_) => return self.choose_cluster(client, global, follow).await,
-            Err(error) => error,
-        };
-        Err(match self.uninitialized_endpoint(&client).await {
-            Some(node) => no_cluster(&node),
-            None => self.unreachable(&error),
-        })
+        // This client has the library's default timeout, which outlasts a failover between regions.
+        let probe = self.builder(global)?.connect_lazy().map_err(|it| self.unreachable(&it))?;
+        self.first_contact(&probe, global.timeout).await?;
+        let needed = probe.operation_timeout();
+        drop(probe);
+        if global.timeout.is_none() && needed > TIMEOUT_DEFAULT {
+            let global = Global { timeout: Some(needed), ..global.clone() };
+            return self.choose_cluster(self.client_lazy(&global)?, &global, follow).await;
+        }
+        self.choose_cluster(client, global, follow).await
+    }
+
+    /// Waits for a shard map. Waits beyond [`CONNECT_TIMEOUT`] only if the user gave a timeout, or
+    /// if a node asks for a retry, as it does while the controller fetches an issuer's keys.
+    async fn first_contact(&self, client: &Client, given: Option<Duration>) -> Result<(), Failure> {
+        let (began, timeout) = (tokio::time::Instant::now(), given.unwrap_or(TIMEOUT_DEFAULT));
+        let Err(error) = client.ready(timeout.min(CONNECT_TIMEOUT)).await else { return Ok(()) };
+        let is_deferred = error.retry_after().is_some();
+        if !is_deferred && let Some(node) = self.uninitialized_endpoint(client).await {
+            return Err(no_cluster(&node));
+        }
+        let (failure, left) = (self.unreachable(&error), timeout.saturating_sub(began.elapsed()));
+        let waits = is_deferred || (given.is_some() && failure.exit == Exit::Unreachable);
+        match waits && !left.is_zero() {
+            true => client.ready(left).await.map_err(|error| self.unreachable(&error)),
+            false => Err(failure),
+        }
     }
 
     /// Returns a running endpoint if none of the responding endpoints belongs to a cluster.
@@ -456,28 +478,6 @@ impl Target {
     }
 }
 
-/// A command's first contact with its cluster.
-struct Probe {
-    builder: Builder,
-    timeout: Duration,
-}
-
-impl Probe {
-    /// Waits for a shard map. Uses the whole timeout only if a node asks for a retry, as it does
-    /// while the controller fetches an issuer's keys. Returns the library's default timeout for the
-    /// cluster, which outlasts a failover between its regions.
-    async fn connect(self) -> Result<Duration, coracle_client::Error> {
-        let client = self.builder.connect_lazy()?;
-        let ready = match client.ready(self.timeout.min(CONNECT_TIMEOUT)).await {
-            Err(error) if error.retry_after().is_some() && self.timeout > CONNECT_TIMEOUT => {
-                client.ready(self.timeout - CONNECT_TIMEOUT).await
-            }
-            result => result,
-        };
-        ready.map(|()| client.operation_timeout())
-    }
-}
-
 /// Builds the error for running nodes that have not been bootstrapped.
 fn no_cluster(node: &str) -> Failure {
     let what = format!("{node} is running, but there is no cluster yet");
@@ -523,6 +523,22 @@ mod tests {
         let failure = all.check_one_cluster(&client).await.unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
         assert!(failure.what.ends_with("n2:7400 to one, n3:7400 to two"), "{failure:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_cluster_gets_the_whole_timeout_if_one_is_given() {
+        let cluster = FakeCluster::start();
+        let map = cluster.client().await.admin().map().await.unwrap();
+        map.nodes.iter().for_each(|node| cluster.stop(node.id));
+        let global = Global { endpoints: vec![map.nodes[0].address.clone()], ..Global::default() };
+        let target = resolve(&global, &EnvVars::default()).unwrap();
+        for (given, seconds) in [(None, 3), (Some(1), 1), (Some(40), 40)] {
+            let client = cluster.client_builder().connect_lazy().unwrap();
+            let began = tokio::time::Instant::now();
+            let contact = target.first_contact(&client, given.map(Duration::from_secs)).await;
+            assert_eq!(contact.unwrap_err().exit, Exit::Unreachable);
+            assert_eq!(began.elapsed().as_secs(), seconds, "{given:?}");
+        }
     }
 
     fn entry(endpoint: &str) -> ContextEntry {

@@ -4,6 +4,7 @@ mod kv_context;
 mod batch;
 
 use std::io::Read;
+use std::path::Path;
 
 use bytes::Bytes;
 use coracle_client::{Cas, Consistency, Entry, KeyValue, Listing, Replaced, Version, Written};
@@ -416,17 +417,21 @@ fn read_value(put: &Put) -> Result<Bytes, Failure> {
         }
         Ok(Bytes::from(value))
     };
-    if put.value == "-" {
+    let value = put.value.as_deref().unwrap_or_default();
+    let named = if value == "-" { Some(value) } else { value.strip_prefix('@') };
+    let named = named.filter(|_| !put.is_literal).map(Path::new);
+    let Some(path) = put.value_file.as_deref().or(named) else {
+        return decode(&put.addressing, "VALUE", value);
+    };
+    if path == Path::new("-") && !value.starts_with('@') {
         return read("standard input", &mut std::io::stdin().lock());
     }
-    if let Some(path) = put.value.strip_prefix('@') {
-        let mut file = std::fs::File::open(path).map_err(|error| {
-            Failure::io("read", path, &error)
-                .next("@ names a file; for a literal @, use '\\x40…' --encoding escape")
-        })?;
-        return read(path, &mut file);
-    }
-    decode(&put.addressing, "VALUE", &put.value)
+    let mut file = std::fs::File::open(path).map_err(|error| {
+        let next =
+            named.map(|_| "@ names a file; for a literal @: coracle put [FLAGS] -- KEY VALUE");
+        Failure { next: next.map(str::to_owned), ..Failure::io("read", path, &error) }
+    })?;
+    read(&path.display().to_string(), &mut file)
 }
 
 fn report_write(

@@ -196,12 +196,12 @@ struct ContextGuard {
 impl Drop for ContextGuard {
     fn drop(&mut self) {
         // If the file cannot be updated, a stale entry remains until the next demo replaces it.
-        if let Ok(mut contexts) = Contexts::load(&self.path)
-            && contexts.contexts.get(&self.name) == Some(&self.entry)
-        {
-            contexts.remove(&self.name);
-            let _ = contexts.save(&self.path);
-        }
+        let _ = Contexts::update(&self.path, |contexts| {
+            if contexts.contexts.get(&self.name) == Some(&self.entry) {
+                contexts.remove(&self.name);
+            }
+            Ok(())
+        });
     }
 }
 
@@ -247,15 +247,18 @@ async fn write_context(cluster: &LocalCluster, screen: &Screen<'_>) -> Option<Co
     let entry = ContextEntry { endpoints: endpoints.clone(), ..ContextEntry::default() };
     let written = async {
         let path = EnvVars::read().path()?;
-        let mut contexts = Contexts::load(&path)?;
+        let stale = match Contexts::load(&path)?.contexts.remove(CONTEXT) {
+            Some(other) if !is_alive(&other.endpoints).await => Some(other),
+            _ => None,
+        };
         let mut name = CONTEXT.to_owned();
-        if let Some(other) = contexts.contexts.get(CONTEXT)
-            && is_alive(&other.endpoints).await
-        {
-            name = format!("{CONTEXT}-{}", std::process::id());
-        }
-        add_context(&mut contexts, &name, &entry);
-        contexts.save(&path)?;
+        let contexts = Contexts::update(&path, |contexts| {
+            if contexts.contexts.get(CONTEXT).is_some_and(|other| Some(other) != stale.as_ref()) {
+                name = format!("{CONTEXT}-{}", std::process::id());
+            }
+            add_context(contexts, &name, &entry);
+            Ok(())
+        })?;
         Ok::<_, Failure>((ContextGuard { path, name, entry }, contexts.current))
     };
     screen.line("");

@@ -24,10 +24,11 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, duration};
 use crate::pinned::Pinned;
 use crate::quote::printable;
+use crate::survey::Miss;
 
 use findings::DiagnosisView;
 use machine::Check;
-use survey::{Miss, Survey};
+use survey::Survey;
 
 /// Pause between two diagnoses of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,9 +2,8 @@
 //! file export is resumable, and replaces the old file only when complete. `import::record` formats
 //! the records.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{BufWriter, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -13,17 +12,26 @@ use coracle_client::{Error, ErrorKind, Page};
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
-use crate::args::{Encoding, Export, Global, RecordFormat};
+use crate::args::{Encoding, Export, ExportFormat, Global, RecordFormat};
 use crate::context::{EnvVars, resolve};
 use crate::data::{decode, keyspace_name};
 use crate::encoding;
 use crate::failure::Failure;
+use crate::files::Replacement;
+use crate::import::record::Position;
 use crate::import::{PATIENCE, record};
 use crate::output::{Output, Progress, bytes, count_of};
 use crate::state;
 
 /// Interval at which the file is synced and progress is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Last line of an export to a pipe that did not finish. It is a record in no format, so that what
+/// the pipe has received cannot pass for all keys.
+const INCOMPLETE: &str = "coracle export did not finish: records are missing\n";
+
+/// Size of the buffers for the file.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// Saved progress of an export.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
@@ -38,6 +46,10 @@ struct ExportState {
     resume_token: String,
     /// Valid length of the file. Any further bytes were written after the last save.
     bytes: u64,
+    /// CRC-32 of those bytes, which another export may have overwritten. Releases before 0.5.0
+    /// saved none.
+    #[serde(default)]
+    crc: Option<u32>,
     records: u64,
     /// The version at which all records are read. A string, like all versions in JSON.
     version: String,
@@ -51,107 +63,82 @@ struct Summary {
     version: String,
 }
 
-/// The output of an export.
-pub(crate) enum Sink<'a> {
-    File(BufWriter<File>, Destination),
-    Stdout(&'a Output),
+/// The output of an export. Dropping it before [`Sink::finish`] leaves an existing file unchanged,
+/// and marks what a pipe has received as incomplete.
+pub(crate) struct Sink<'a> {
+    /// `None` for standard output.
+    file: Option<BufWriter<Replacement>>,
+    path: &'a Path,
+    output: &'a Output,
+    is_complete: bool,
 }
 
 impl<'a> Sink<'a> {
-    /// Opens a file, or standard output for `-`, for an export that cannot be resumed. Dropping the
-    /// sink before [`Sink::finish`] leaves an existing file unchanged.
-    pub(crate) fn create(file: &Path, output: &'a Output) -> Result<Sink<'a>, Failure> {
-        if file == Path::new("-") {
-            return Ok(Sink::Stdout(output));
-        }
-        let mut dest = Destination::new(file);
-        let file = open(&dest.write_path, 0)?;
-        dest.remove_on_drop = true;
-        Ok(Sink::File(file, dest))
+    /// Opens a file, or standard output for `-`, for an export that cannot be resumed.
+    pub(crate) fn create(path: &'a Path, output: &'a Output) -> Result<Sink<'a>, Failure> {
+        Sink::open(path, false, output)
     }
 
-    /// Syncs the output, and moves a completed file into place.
-    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
-        self.sync()?;
-        match self {
-            Sink::File(_, dest) => dest.finish(),
-            Sink::Stdout(_) => Ok(()),
-        }
+    /// Fails if another export writes the file.
+    fn open(path: &'a Path, is_resumable: bool, output: &'a Output) -> Result<Sink<'a>, Failure> {
+        let file = (path != Path::new("-")).then(|| Replacement::begin(path, is_resumable));
+        let file = file.transpose()?.map(|file| BufWriter::with_capacity(BUFFER_BYTES, file));
+        Ok(Sink { file, path, output, is_complete: false })
+    }
+
+    /// Returns whether the records go to standard output.
+    pub(crate) fn is_stdout(&self) -> bool {
+        self.file.is_none()
     }
 
     /// Appends text.
     pub(crate) fn write(&mut self, text: &str) -> Result<(), Failure> {
-        match self {
-            Sink::File(file, dest) => file
-                .write_all(text.as_bytes())
-                .map_err(|error| Failure::io("write", &dest.write_path, &error)),
-            Sink::Stdout(output) => output.data(text.as_bytes()),
-        }
+        let Some(file) = &mut self.file else { return self.output.data(text.as_bytes()) };
+        file.write_all(text.as_bytes()).map_err(|error| Failure::io("write", self.path, &error))
     }
 
-    /// Flushes the output, and syncs it if it is a regular file.
-    fn sync(&mut self) -> Result<(), Failure> {
-        match self {
-            Sink::File(file, dest) => {
-                let is_regular = dest.write_path != dest.final_path;
-                let synced = file.flush().and_then(|()| match is_regular {
-                    true => file.get_ref().sync_data(),
-                    // Pipes and devices cannot be synced.
-                    false => Ok(()),
-                });
-                synced.map_err(|error| Failure::io("write", &dest.write_path, &error))
-            }
-            Sink::Stdout(output) => output.flush(),
-        }
-    }
-}
-
-/// The output file of an export.
-#[derive(Debug)]
-pub(crate) struct Destination {
-    /// The final path.
-    final_path: PathBuf,
-    /// The path being written: a temporary file next to the final path, or the path itself for a
-    /// pipe or device.
-    write_path: PathBuf,
-    /// Whether this run created `write_path` and cannot be resumed, so that a failure removes the
-    /// file.
-    remove_on_drop: bool,
-}
-
-impl Destination {
-    fn new(file: &Path) -> Destination {
-        // Keep a symlink and replace its target.
-        let final_path = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-        let is_special = fs::metadata(&final_path).is_ok_and(|metadata| !metadata.is_file());
-        let mut write_path = final_path.as_os_str().to_owned();
-        if !is_special {
-            write_path.push(".part");
-        }
-        Destination { final_path, write_path: write_path.into(), remove_on_drop: false }
+    /// Syncs the output, and moves a completed file into place.
+    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
+        self.flush(Replacement::commit)?;
+        self.is_complete = true;
+        Ok(())
     }
 
-    /// Replaces the old file with the completed one, preserving its permissions.
-    fn finish(&self) -> Result<(), Failure> {
-        if self.write_path == self.final_path {
-            return Ok(());
+    /// Flushes the output, and then applies `next` to a file.
+    fn flush(&mut self, next: fn(&mut Replacement) -> io::Result<()>) -> Result<(), Failure> {
+        let Some(file) = &mut self.file else { return self.output.flush() };
+        let flushed = file.flush().and_then(|()| next(file.get_mut()));
+        flushed.map_err(|error| Failure::io("write", self.path, &error))
+    }
+
+    fn part(&self) -> Option<&File> {
+        self.file.as_ref()?.get_ref().part()
+    }
+
+    /// Continues after the records of `stored`, and returns their checksum. Returns `None`, and
+    /// starts over, if the part does not hold them any more.
+    fn resume(&self, stored: &ExportState) -> io::Result<Option<u32>> {
+        let Some(mut file) = self.part() else { return Ok((stored.bytes == 0).then_some(0)) };
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(stored.bytes));
+        let mut read = Position::default();
+        while let chunk @ [_, ..] = reader.fill_buf()? {
+            let len = chunk.len();
+            read.advance(chunk);
+            reader.consume(len);
         }
-        let replaced = match fs::metadata(&self.final_path) {
-            Ok(old) => fs::set_permissions(&self.write_path, old.permissions()),
-            Err(_) => Ok(()),
-        };
-        replaced
-            .and_then(|()| fs::rename(&self.write_path, &self.final_path))
-            .map_err(|error| Failure::io("write", &self.final_path, &error))
+        let is_intact = read.offset == stored.bytes && stored.crc.is_none_or(|it| it == read.crc);
+        let len = if is_intact { stored.bytes } else { 0 };
+        file.set_len(len)?;
+        file.seek(SeekFrom::Start(len))?;
+        Ok(is_intact.then_some(read.crc))
     }
 }
 
-impl Drop for Destination {
+impl Drop for Sink<'_> {
     fn drop(&mut self) {
-        if self.remove_on_drop && self.write_path != self.final_path {
-            // After `finish` the file no longer exists. Otherwise an error has already been
-            // reported.
-            let _ = fs::remove_file(&self.write_path);
+        if !self.is_complete && self.part().is_none() {
+            // The command is already failing.
+            let _ = self.write(INCOMPLETE);
         }
     }
 }
@@ -178,29 +165,28 @@ fn compression_note(file: &Path) -> Option<String> {
 /// Returns the requested format, or else that of the file's name. Warns of a misleading name.
 pub(crate) fn choose_format(
     file: &Path,
-    requested: Option<RecordFormat>,
+    requested: Option<ExportFormat>,
     output: &Output,
-) -> Result<RecordFormat, Failure> {
-    let format = requested.unwrap_or_else(|| format_of(file));
-    if !matches!(format, RecordFormat::Ndjson | RecordFormat::Tsv) {
-        let text = "this format can only be imported; export as ndjson or tsv";
-        return Err(Failure::usage(text));
-    }
-    if requested.is_none()
-        && let Some(extension) = spreadsheet_extension(file)
-    {
-        output
-            .note(&format!("writing ndjson to a .{extension} file; use --format tsv for a table"));
+) -> RecordFormat {
+    let is_named_tsv = file.extension().is_some_and(|it| it.eq_ignore_ascii_case("tsv"));
+    let is_tsv = requested.map_or(is_named_tsv, |format| format == ExportFormat::Tsv);
+    match spreadsheet_extension(file) {
+        Some(extension) if requested.is_none() => output
+            .note(&format!("writing ndjson to a .{extension} file; use --format tsv for a table")),
+        Some(extension) if is_tsv && extension == "csv" => {
+            output.note("writing tsv to a .csv file; import it with --format tsv");
+        }
+        _ => {}
     }
     if let Some(note) = compression_note(file) {
         output.note(&note);
     }
-    Ok(format)
+    if is_tsv { RecordFormat::Tsv } else { RecordFormat::Ndjson }
 }
 
 /// Runs `coracle export`.
 pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(), Failure> {
-    let format = choose_format(&export.file, export.format, output)?;
+    let format = choose_format(&export.file, export.format, output);
     let is_stdout = export.file == Path::new("-");
     if is_stdout && export.resume.is_some() {
         return Err(Failure::usage(
@@ -210,22 +196,18 @@ pub async fn run(export: Export, global: &Global, output: &Output) -> Result<(),
     let prefix = decode(&export.addressing, "--prefix", &export.prefix)?;
     let target = resolve(global, &EnvVars::read())?;
     let name = keyspace_name(&target, export.addressing.keyspace.as_deref());
-    let mut dest = Destination::new(&export.file);
-    let initial = load_state(&export, &dest, format, &name, &prefix)?;
+    if let Some(path) = &export.resume {
+        state::check_distinct(path, &export.file, "the output file")?;
+    }
+    // The state is read under the file's lock, so that no other export advances it.
+    let sink = Sink::open(&export.file, export.resume.is_some(), output)?;
+    let initial = load_state(&export, &sink, format, &name, &prefix)?;
     let token = encoding::decode(Encoding::Hex, &initial.resume_token).map_err(Failure::failed)?;
     let client = target.client(global).await?;
-    let sink = match is_stdout {
-        true => Sink::Stdout(output),
-        false => {
-            let file = open(&dest.write_path, initial.bytes)?;
-            dest.remove_on_drop = export.resume.is_none();
-            Sink::File(file, dest)
-        }
-    };
     let scan = client.keyspace(name).scan(..).prefix(prefix).resume(token);
     let scan = scan.timeout(global.timeout.unwrap_or(PATIENCE));
     let progress = output.progress();
-    let state_file = export.resume;
+    let state_file = export.resume.clone();
     let mut run = ExportRun {
         format,
         sink,
@@ -264,18 +246,11 @@ fn scan_failure(error: &Error, state_file: Option<&Path>) -> Failure {
     }
 }
 
-/// Derives the format from the file name.
-fn format_of(file: &Path) -> RecordFormat {
-    match file.extension() {
-        Some(extension) if extension.eq_ignore_ascii_case("tsv") => RecordFormat::Tsv,
-        _ => RecordFormat::Ndjson,
-    }
-}
-
-/// Loads the progress of an earlier run. After a completed run, starts a new export.
+/// Loads the progress of an earlier run, and positions the sink after it. Starts a new export after
+/// a completed run, or if its records are gone.
 fn load_state(
     export: &Export,
-    dest: &Destination,
+    sink: &Sink<'_>,
     format: RecordFormat,
     keyspace: &str,
     prefix: &Bytes,
@@ -286,25 +261,15 @@ fn load_state(
         keyspace: keyspace.to_owned(),
         format: format!("{format:?}").to_lowercase(),
         prefix: String::from_utf8_lossy(&hex).into_owned(),
+        crc: Some(0),
         ..ExportState::default()
     };
     let Some(path) = &export.resume else {
         return Ok(fresh);
     };
-    for output in [&dest.final_path, &dest.write_path] {
-        state::check_distinct(path, output, "the output file")?;
-    }
-    let Some(stored) = state::load::<ExportState>(path)? else {
-        return Ok(fresh);
-    };
-    let expected = ExportState {
-        resume_token: stored.resume_token.clone(),
-        bytes: stored.bytes,
-        records: stored.records,
-        version: stored.version.clone(),
-        done: stored.done,
-        ..fresh
-    };
+    let stored = state::load::<ExportState>(path)?.unwrap_or_else(|| fresh.clone());
+    let ExportState { file, keyspace, format, prefix, .. } = fresh.clone();
+    let expected = ExportState { file, keyspace, format, prefix, ..stored.clone() };
     if expected != stored {
         let text = format!(
             "{} belongs to an export of keyspace {} to {} as {}",
@@ -315,31 +280,14 @@ fn load_state(
         );
         return Err(Failure::usage(text).next("use a separate state file for each export"));
     }
-    if stored.done || !dest.write_path.exists() {
-        let ExportState { file, keyspace, format, prefix, .. } = stored;
-        return Ok(ExportState { file, keyspace, format, prefix, ..ExportState::default() });
-    }
-    Ok(stored)
-}
-
-/// Opens the file and truncates it to the saved length.
-fn open(path: &Path, bytes: u64) -> Result<BufWriter<File>, Failure> {
-    let failed = |error: std::io::Error| Failure::io("write", path, &error);
-    let mut options = OpenOptions::new();
-    // The records may be private. A replaced file passes its permissions on when it is complete.
-    options.write(true).create(true).truncate(false).mode(0o600);
-    let mut file = options.open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
-    // Pipes and devices have no length to check or truncate.
-    if metadata.is_file() {
-        if metadata.len() < bytes {
-            let text = format!("{} is shorter than the state file records", path.display());
-            return Err(Failure::failed(text).next("remove the state file to start over"));
+    let stored = if stored.done { fresh.clone() } else { stored };
+    match sink.resume(&stored).map_err(|error| Failure::io("write", sink.path, &error))? {
+        Some(crc) => Ok(ExportState { crc: Some(crc), ..stored }),
+        None => {
+            sink.output.note("the records of the earlier run are gone or changed: starting over");
+            Ok(fresh)
         }
-        file.set_len(bytes).map_err(failed)?;
-        file.seek(SeekFrom::Start(bytes)).map_err(failed)?;
     }
-    Ok(BufWriter::with_capacity(256 << 10, file))
 }
 
 struct ExportRun<'a> {
@@ -353,11 +301,14 @@ struct ExportRun<'a> {
 
 impl ExportRun<'_> {
     fn write_page(&mut self, page: Page) -> Result<(), Failure> {
+        let mut crc = crc32fast::Hasher::new_with_initial(self.current.crc.unwrap_or(0));
         for pair in &page.entries {
             let text = record::write(self.format, &pair.key, &pair.value, pair.expires_at_ms);
             self.sink.write(&text)?;
             self.current.bytes += text.len() as u64;
+            crc.update(text.as_bytes());
         }
+        self.current.crc = Some(crc.finalize());
         self.current.records += page.entries.len() as u64;
         self.current.version = page.version.to_string();
         let token = encoding::encode(Encoding::Hex, &page.resume_token);
@@ -384,7 +335,7 @@ impl ExportRun<'_> {
 
     /// Syncs the records, then saves the state that refers to them.
     fn save(&mut self) -> Result<(), Failure> {
-        self.sink.sync()?;
+        self.sink.flush(|file| file.sync())?;
         self.saved_at = Instant::now();
         match &self.state_file {
             Some(path) => state::save(path, &self.current),
@@ -408,15 +359,25 @@ fn summary(current: &ExportState, output: &Output, is_stdout: bool) -> Result<()
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+    use crate::args::Format;
+    use crate::files::part_of;
+    use crate::import::record::Records;
 
     #[test]
-    fn a_new_export_is_private() {
-        let dir = tempfile::tempdir().unwrap();
-        let (path, output) = (dir.path().join("a.ndjson"), Output::new(&Global::default()));
-        Sink::create(&path, &output).unwrap().finish().unwrap();
-        let mode = std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap());
-        assert_eq!(mode & 0o077, 0);
+    fn import_refuses_the_last_line_of_an_unfinished_export() {
+        for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
+            let output = Output::capturing(Format::Table);
+            let mut sink = Sink::create(Path::new("-"), &output).unwrap();
+            sink.write(&record::write(format, b"a", b"1", None)).unwrap();
+            drop(sink);
+            let text = output.take_captured();
+            let parsed = Records::new(&text[..], format, Position::default());
+            let accepted: Vec<bool> = parsed.map(|it| it.unwrap().record.is_ok()).collect();
+            assert_eq!(accepted, [true, false], "{format:?}");
+        }
     }
 
     #[test]
@@ -435,45 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn resume_truncates_to_the_saved_length() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("all.tsv");
-        std::fs::write(&path, "a\t1\nb\t").unwrap();
-        let mut file = open(&path, 4).unwrap();
-        file.write_all(b"c\t3\n").unwrap();
-        file.flush().unwrap();
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), "a\t1\nc\t3\n");
-        assert!(open(&path, 9).unwrap_err().what.contains("shorter"));
-        drop(open(&path, 0).unwrap());
-        assert_eq!(std::fs::read(&path).unwrap(), b"");
-    }
-
-    #[test]
-    fn old_file_is_kept_until_the_export_completes() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("all.tsv");
-        fs::write(&path, "good").unwrap();
-        for is_complete in [false, true] {
-            let mut dest = Destination::new(&path);
-            let mut file = open(&dest.write_path, 0).unwrap();
-            dest.remove_on_drop = true;
-            file.write_all(b"new").unwrap();
-            file.flush().unwrap();
-            assert_eq!(fs::read(&path).unwrap(), b"good");
-            if is_complete {
-                dest.finish().unwrap();
-            }
-            drop(dest);
-            assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no temporary file remains");
-        }
-        assert_eq!(fs::read(&path).unwrap(), b"new");
-        let device = Destination::new(Path::new("/dev/null"));
-        assert_eq!(device.write_path, device.final_path);
-    }
-
-    #[test]
-    fn completed_export_is_not_resumed() {
-        let dir = tempfile::tempdir().unwrap();
+    fn an_export_resumes_only_after_its_own_records() {
+        let (dir, output) = (tempfile::tempdir().unwrap(), Output::capturing(Format::Table));
         let (path, state_file) = (dir.path().join("all.tsv"), dir.path().join("state"));
         let export = Export {
             file: path.clone(),
@@ -482,17 +406,27 @@ mod tests {
             resume: Some(state_file.clone()),
             addressing: crate::args::Addressing { keyspace: None, encoding: None },
         };
-        let dest = Destination::new(&path);
-        let load_state =
-            || load_state(&export, &dest, RecordFormat::Tsv, "default", &Bytes::new()).unwrap();
-        let fresh = load_state();
-        let mut half = ExportState { bytes: 4, records: 1, ..fresh.clone() };
-        state::save(&state_file, &half).unwrap();
-        assert_eq!(load_state(), fresh, "the partial file is missing");
-        fs::write(&dest.write_path, "a\t1\n").unwrap();
-        assert_eq!(load_state(), half);
-        half.done = true;
-        state::save(&state_file, &half).unwrap();
-        assert_eq!(load_state(), fresh);
+        let finish = || {
+            let mut sink = Sink::open(&path, true, &output).unwrap();
+            let state = load_state(&export, &sink, RecordFormat::Tsv, "default", &Bytes::new());
+            sink.write("c\t3\n").unwrap();
+            sink.finish().unwrap();
+            (state.unwrap(), fs::read_to_string(&path).unwrap())
+        };
+        let fresh = finish();
+        let crc = Some(crc32fast::hash(b"a\t1\n"));
+        let half = ExportState { bytes: 4, records: 1, crc, ..fresh.0.clone() };
+        let resumed = (half.clone(), "a\t1\nc\t3\n".to_owned());
+        for (stored, part, expected) in [
+            (half.clone(), "a\t1\nb\t", &resumed),
+            (ExportState { crc: None, ..half.clone() }, "a\t1\n", &resumed),
+            (half.clone(), "x\t7\ny\t8\n", &fresh),
+            (half.clone(), "a", &fresh),
+            (ExportState { done: true, ..half.clone() }, "a\t1\n", &fresh),
+        ] {
+            state::save(&state_file, &stored).unwrap();
+            fs::write(part_of(&path), part).unwrap();
+            assert_eq!(&finish(), expected, "{stored:?} {part:?}");
+        }
     }
 }

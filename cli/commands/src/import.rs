@@ -117,8 +117,9 @@ struct Summary<'a> {
 
 /// Runs `coracle import`.
 pub async fn run(import: Import, global: &Global, output: &Output) -> Result<(), Failure> {
-    if let (Some(path), Some(bad_file)) = (&import.resume, &import.bad_file) {
-        state::check_distinct(path, bad_file, "--bad-file")?;
+    if let Some(path) = &import.resume {
+        state::check_distinct(path, &import.file, "the input file")?;
+        import.bad_file.iter().try_for_each(|it| state::check_distinct(path, it, "--bad-file"))?;
     }
     let target = resolve(global, &EnvVars::read())?;
     let client = target.lasting_client(global).await?;
@@ -227,14 +228,18 @@ pub async fn import_all(
     // Save after a failure too, so that acknowledged records are not written again.
     run.save()?;
     let state = result.map(|()| run.state)?;
-    if let Some(column) = &options.table.expires_column
-        && state.records > state.earlier
-        && state.expiring + state.expired == 0
-    {
-        output.note(&format!(
-            "warning: no record has a time in --expires-column {column}, so no key expires. If \
-             the column is wrong, delete the keys before you import them again"
-        ));
+    if let Some(column) = &options.table.expires_column {
+        if state.records > state.earlier && state.expiring + state.expired == 0 {
+            output.note(&format!(
+                "warning: no record has a time in --expires-column {column}, so no key expires. If \
+                 the column is wrong, delete the keys before you import them again"
+            ));
+        } else if state.records == 0 && state.expired > 0 {
+            output.note(&format!(
+                "warning: every time in --expires-column {column} has passed, so nothing was \
+                 imported. Check that the column holds expiry times"
+            ));
+        }
     }
     Ok(state)
 }

@@ -12,6 +12,8 @@ pub mod encoding;
 pub mod watch;
 mod prompt;
 pub mod settings;
+mod files;
+pub mod survey;
 pub mod context;
 pub mod pinned;
 pub mod slips;

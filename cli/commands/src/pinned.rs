@@ -1,15 +1,12 @@
 //! Lets a program that runs many commands, such as the console, give them all one cluster, one
 //! client and one set of answers from the nodes.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_client::admin::NodeActivity;
-use coracle_client::{Client, ClusterMap, Error, NodeId};
-use coracle_proto::v1;
+use coracle_client::Client;
 
 use crate::context::Target;
-use crate::failure::{Exit, Failure};
+use crate::survey::{Answers, Topic};
 
 tokio::task_local! {
     static PINNED: Arc<Pinned>;
@@ -21,27 +18,8 @@ pub struct Pinned {
     pub target: Target,
     /// Its client.
     pub client: Client,
+    /// What commands use instead of asking the nodes. The program keeps it current.
     answers: Mutex<Answers>,
-}
-
-/// What commands use instead of asking the nodes. The program keeps it current.
-#[derive(Default)]
-pub struct Answers {
-    /// The newest shard map, parsed and as it was sent, or why there is none.
-    pub maps: Option<Result<(ClusterMap, v1::ShardMap), Error>>,
-    /// The nodes that have answered or timed out.
-    pub nodes: BTreeMap<NodeId, NodeAnswers>,
-}
-
-/// The latest answers of one node. `None` means that it gave none in time.
-#[derive(Clone, Default)]
-pub struct NodeAnswers {
-    /// Its status.
-    pub status: Option<Result<v1::NodeStatusResponse, Error>>,
-    /// Its activity.
-    pub activity: Option<Result<NodeActivity, Error>>,
-    /// The activity before that one, for rates.
-    pub earlier_activity: Option<NodeActivity>,
 }
 
 impl Pinned {
@@ -67,14 +45,10 @@ impl Pinned {
     }
 }
 
-impl Answers {
-    /// Returns the shard map, parsed and as it was sent.
-    pub fn maps(&self) -> Result<&(ClusterMap, v1::ShardMap), Failure> {
-        match &self.maps {
-            Some(Ok(maps)) => Ok(maps),
-            Some(Err(error)) => Err(Failure::call("read the shard map", error)),
-            None => Err(Failure::new(Exit::Unreachable, "no node has sent the shard map yet")
-                .next("coracle doctor shows the cause")),
-        }
+/// Returns the answers of the pinned cluster, or else asks the nodes.
+pub(crate) async fn answers(client: &Client, topic: Topic) -> Answers {
+    match Pinned::current() {
+        Some(pinned) => pinned.answers().clone(),
+        None => Answers::ask(client, topic).await,
     }
 }

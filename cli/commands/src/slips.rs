@@ -3,6 +3,7 @@
 //! so only those that can destroy data are refused.
 
 use std::ffi::{OsStr, OsString};
+use std::path::Path;
 
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
@@ -11,6 +12,7 @@ use clap::{Arg, ArgMatches};
 use crate::args::{Global, command};
 use crate::context::{EnvVars, replaced_auth, replaced_cluster};
 use crate::failure::Failure;
+use crate::quote::printable;
 
 /// Arguments for which the empty string has a meaning, or a more helpful error elsewhere.
 const MAY_BE_EMPTY: &[&str] = &[
@@ -77,14 +79,40 @@ pub fn check(
     if !OFFLINE.contains(&name) {
         warnings.extend(check_variables(global, env, destroys)?);
     }
-    let mut literal = words.iter().skip_while(|word| *word != "--");
     if name == "put"
         && let Some(value) = inner.get_one::<String>("value")
-        && !literal.any(|word| word == value.as_str())
     {
-        warnings.extend(check_value(value)?);
+        warnings.extend(match has_literal_value(words) {
+            true => check_literal(value),
+            false => check_value(value)?,
+        });
     }
     Ok(warnings)
+}
+
+/// Returns whether the value of a `put` with these arguments follows `--`. It is the last of the
+/// positional arguments, so it does if any word does.
+pub fn has_literal_value(words: &[OsString]) -> bool {
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        if word == "--" {
+            return words.next().is_some();
+        }
+        // Only this flag accepts `--` as its value.
+        if word == "--if-value" {
+            words.next();
+        }
+    }
+    false
+}
+
+/// Warns of a value after `--` that releases before 0.5.0 read from standard input or a file.
+fn check_literal(value: &str) -> Option<String> {
+    let names_file = value.strip_prefix('@').is_some_and(|path| Path::new(path).exists());
+    (value == "-" || names_file).then(|| {
+        let value = printable(value);
+        format!("{value} follows --, so it is the value itself; --value-file reads a file or pipe")
+    })
 }
 
 /// Warns of an empty variable that gives way to a context. A script that lost its value acts on its
@@ -254,6 +282,24 @@ mod tests {
         ] {
             assert_eq!(check_line(line), Ok(Vec::new()), "{line}");
         }
+    }
+
+    #[test]
+    fn a_value_is_literal_only_after_the_separator() {
+        for (line, is_literal) in [
+            ("put -- a -", true),
+            ("put a -- -", true),
+            ("put --if-value -- -- a -", true),
+            ("put --if-value --if-value -- a -", true),
+            ("put a -", false),
+            ("put a - --", false),
+            ("put --if-value -- a -", false),
+        ] {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            assert_eq!(has_literal_value(&words), is_literal, "{line}");
+            assert_eq!(check_line(line).unwrap().len(), usize::from(is_literal), "{line}");
+        }
+        assert_eq!(check_line("put --value-file - -- -a"), Ok(Vec::new()));
     }
 
     #[test]

@@ -1,16 +1,15 @@
 //! Loads and atomically saves the state files that commands keep between runs, such as import
 //! progress and session marks. Also identifies the keyspace that a state file belongs to.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::Path;
 
 use coracle_client::Client;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::failure::Failure;
+use crate::files::{self, part_of, resolved};
 
 /// Reads the state. Returns `None` if the file does not exist.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
@@ -27,43 +26,29 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
 
 /// Replaces the state atomically. A crash leaves either the old or the new state.
 pub fn save<T: Serialize>(path: &Path, state: &T) -> Result<(), Failure> {
-    let text = serde_json::to_vec_pretty(state)
-        .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
-    let mut temp = path.as_os_str().to_owned();
-    temp.push(".new");
-    let write = || -> std::io::Result<()> {
-        // A state may contain keys, so a new file is private.
-        let mut options = OpenOptions::new();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temp)?;
-        if let Ok(old) = fs::metadata(path) {
-            // Some file systems have no permissions.
-            let _ = file.set_permissions(old.permissions());
-        }
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&temp, path)
-    };
-    write().map_err(|error| Failure::io("write", path, &error))
+    update(path, || Ok(state))
 }
 
-/// Rejects a state file that is also an output of the command, because saving the state would
-/// replace that output. `what` names the output in the error.
-pub fn check_distinct(path: &Path, output: &Path, what: &str) -> Result<(), Failure> {
-    if resolved(path) != resolved(output) {
+/// Like [`save`], for a state that depends on the file. No other command changes that meanwhile.
+pub fn update<T: Serialize>(
+    path: &Path,
+    state: impl FnOnce() -> Result<T, Failure>,
+) -> Result<(), Failure> {
+    files::update(path, || {
+        serde_json::to_vec_pretty(&state()?)
+            .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))
+    })
+}
+
+/// Rejects a state file whose saving would replace another file of the command, or the reverse.
+/// `what` names that file in the error.
+pub fn check_distinct(path: &Path, other: &Path, what: &str) -> Result<(), Failure> {
+    let (path, other) = (resolved(path), resolved(other));
+    if path != other && part_of(&path) != other && path != part_of(&other) {
         return Ok(());
     }
-    let failure = Failure::usage(format!("--resume must differ from {what}"));
+    let failure = Failure::usage(format!("--resume must differ from {what}, by more than .part"));
     Err(failure.next("progress needs its own file, such as --resume progress.state"))
-}
-
-/// Resolves symlinks and relative components in the path of a file that may not exist yet.
-fn resolved(path: &Path) -> PathBuf {
-    let by_directory = || -> Option<PathBuf> {
-        let absolute = std::path::absolute(path).ok()?;
-        let dir = fs::canonicalize(absolute.parent()?).ok()?;
-        Some(dir.join(absolute.file_name()?))
-    };
-    fs::canonicalize(path).ok().or_else(by_directory).unwrap_or_else(|| path.to_owned())
 }
 
 /// Returns an id that distinguishes a keyspace from others with the same name, in another cluster

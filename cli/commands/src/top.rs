@@ -68,17 +68,17 @@ async fn show(
     output: &Output,
 ) -> Result<Reading, Failure> {
     let (before, now) = match Pinned::current() {
-        Some(pinned) => Reading::recall(&pinned)?,
+        Some(_) => Reading::take(client).await?,
         None => {
             let before = match last {
                 None if matches!(view, TopView::Nodes | TopView::Shards) => {
-                    let first = Reading::take(client).await?;
+                    let (_, first) = Reading::take(client).await?;
                     tokio::time::sleep(FIRST_INTERVAL).await;
                     first
                 }
                 last => last.unwrap_or_default(),
             };
-            (before, Reading::take(client).await?)
+            (before, Reading::take(client).await?.1)
         }
     };
     let list = List { reading: &now, limit, output };

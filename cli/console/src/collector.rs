@@ -9,14 +9,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_cli_commands::admin::cluster_state::{STATUS_TIMEOUT, is_refusal};
-use coracle_cli_commands::pinned::{NodeAnswers, Pinned};
+use coracle_cli_commands::pinned::Pinned;
+use coracle_cli_commands::survey::{NodeAnswers, Topic, is_refusal};
 use coracle_client::NodeId;
 use coracle_proto::v1::NodeStatusResponse;
 use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::reports::{self, ShardLag};
 
@@ -191,21 +191,10 @@ impl Collector {
 
     async fn ask_node(self: Rc<Self>, id: NodeId, address: String) {
         let admin = self.pinned.client.admin().diagnosis();
-        let (status, activity) = tokio::join!(
-            timeout(STATUS_TIMEOUT, admin.wire_status(&address)),
-            timeout(STATUS_TIMEOUT, admin.node_activity(&address)),
-        );
-        let mut now =
-            NodeAnswers { status: status.ok(), activity: activity.ok(), earlier_activity: None };
+        let cluster_id = self.pinned.answers().maps().map(|(map, _)| map.cluster_id.clone());
+        let cluster_id = cluster_id.unwrap_or_default();
+        let mut now = NodeAnswers::ask(&admin, &cluster_id, id, &address, Topic::Activity).await;
         let was_refused = matches!(&now.status, Some(Err(error)) if is_refusal(error));
-        let answered_as = match &now.status {
-            Some(Ok(status)) => status.node.as_ref().map(|node| node.id),
-            _ => None,
-        };
-        if answered_as.is_some_and(|node| node != id.0) {
-            // Another node has its address now.
-            now = NodeAnswers::default();
-        }
         let mut answers = self.pinned.answers();
         now.earlier_activity = answers.nodes.remove(&id).and_then(|before| before.activity?.ok());
         answers.nodes.insert(id, now);

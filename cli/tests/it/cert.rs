@@ -61,7 +61,7 @@ impl Dir {
     /// Runs a command that fails when it comes to write `file`.
     #[track_caller]
     fn interrupt(&self, arguments: &str, file: &str) {
-        let obstacle = self.path(&format!("{file}.partial"));
+        let obstacle = self.path(&format!("{file}.part"));
         fs::create_dir(&obstacle).unwrap();
         assert!(!self.output(arguments).status.success(), "{arguments} does not write {file}");
         fs::remove_dir(&obstacle).unwrap();

@@ -216,6 +216,18 @@ fn state_file_cannot_replace_an_output() {
 }
 
 #[test]
+fn an_export_is_refused_while_another_writes_its_file() {
+    let home = home();
+    let file = home.path().join("all.ndjson").display().to_string();
+    let mut running = fs::File::create(format!("{file}.part")).unwrap();
+    running.lock().unwrap();
+    running.write_all(b"records").unwrap();
+    let stderr = text(&run(&home, &["export", &file, "--endpoints", &closed_port()], 8).stderr);
+    assert!(stderr.contains("another command is writing it"), "{stderr}");
+    assert_eq!(fs::read(format!("{file}.part")).unwrap(), b"records");
+}
+
+#[test]
 fn values_that_cannot_be_read_write_nothing() {
     let home = home();
     let missing = run(&home, &["put", "a", "@/no/such/file"], 1);

@@ -1,22 +1,20 @@
 //! Collects the shard map and every node's status, and derives each shard's leader from them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use coracle_client::admin::{NodeProblem, NodeReport, NodeStatus};
 use coracle_client::topology::{Node, NodeState, Shard};
-use coracle_client::{Client, ClusterMap, Error, ErrorKind, NodeId, ShardId};
+use coracle_client::{Client, ClusterMap, NodeId, ShardId};
 use coracle_proto::v1;
 use coracle_server_diagnosis::Snapshot;
-use futures_util::future::join_all;
 
 use super::client;
 use crate::args::Global;
 use crate::failure::Failure;
-use crate::pinned::Pinned;
+use crate::pinned;
+use crate::survey::Topic;
 
-/// Timeout of a node status request. A slower node is treated as down.
-pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+pub use crate::survey::{STATUS_TIMEOUT, is_refusal};
 
 /// The shard map together with each node's own status report.
 pub struct ClusterState {
@@ -39,27 +37,24 @@ impl ClusterState {
     pub async fn fetch_with_warnings(
         client: &Client,
     ) -> Result<(ClusterState, Vec<(NodeId, NodeProblem)>), Failure> {
-        let ((map, wire), statuses) = match Pinned::current() {
-            Some(pinned) => recall(&pinned)?,
-            None => ask(client).await?,
-        };
+        let answers = pinned::answers(client, Topic::Status).await;
+        let (map, wire) = answers.maps()?.clone();
         let (mut nodes, mut warnings, mut refusal) = (BTreeMap::new(), Vec::new(), None);
         let mut wire_nodes = BTreeMap::new();
-        for (node, status) in statuses {
-            match status {
-                // Another node may have reused the address of a removed one.
-                Ok(status) if status.node.as_ref().is_some_and(|it| it.id == node.0) => {
+        for (node, answers) in answers.nodes {
+            match answers.status {
+                Some(Ok(status)) => {
                     let report = NodeReport::from_wire(status.clone());
                     wire_nodes.insert(node.0, status);
                     nodes.insert(node, report.status);
                     warnings.extend(report.warnings.into_iter().map(|warning| (node, warning)));
                 }
-                Err(error) if is_refusal(&error) => {
+                Some(Err(error)) if is_refusal(&error) => {
                     let detail = format!("counted as unreachable, but refused the caller: {error}");
                     warnings.push((node, NodeProblem::new("refused", detail, "")));
                     refusal = Some(error);
                 }
-                Ok(_) | Err(_) => {}
+                Some(Err(_)) | None => {}
             }
         }
         let snapshot = Snapshot::from_client(Some(wire), wire_nodes);
@@ -98,37 +93,6 @@ impl ClusterState {
         let (_, client) = client(global).await?;
         ClusterState::fetch(&client).await
     }
-}
-
-/// The answers of the nodes that gave one in time.
-type Statuses = Vec<(NodeId, Result<v1::NodeStatusResponse, Error>)>;
-
-fn recall(pinned: &Pinned) -> Result<((ClusterMap, v1::ShardMap), Statuses), Failure> {
-    let answers = pinned.answers();
-    let statuses = answers.nodes.iter().filter_map(|(id, it)| Some((*id, it.status.clone()?)));
-    let statuses: Statuses = statuses.collect();
-    let maps = answers.maps()?.clone();
-    Ok((maps, statuses))
-}
-
-async fn ask(client: &Client) -> Result<((ClusterMap, v1::ShardMap), Statuses), Failure> {
-    let admin = client.admin().diagnosis();
-    let maps = admin.map_with_wire().await;
-    let (map, wire) = maps.map_err(|error| Failure::call("read the shard map", &error))?;
-    let requests = map.nodes.iter().map(|node| {
-        let admin = admin.clone();
-        async move {
-            let status = admin.wire_status(&node.address);
-            Some((node.id, tokio::time::timeout(STATUS_TIMEOUT, status).await.ok()?))
-        }
-    });
-    let statuses: Statuses = join_all(requests).await.into_iter().flatten().collect();
-    Ok(((map, wire), statuses))
-}
-
-/// Returns whether a node refused the caller, and so is reachable.
-pub fn is_refusal(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotAllowed | ErrorKind::Unauthenticated)
 }
 
 /// Returns the entries that a member has not acknowledged, and the age of the oldest in

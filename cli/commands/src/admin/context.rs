@@ -53,10 +53,9 @@ fn path_text(path: Option<&Path>) -> String {
 pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Failure> {
     let env = EnvVars::read();
     let path = env.path()?;
-    let mut contexts = Contexts::load(&path)?;
     match command {
         Context::Ls => {
-            let views: Vec<ContextView> = views(contexts);
+            let views: Vec<ContextView> = views(Contexts::load(&path)?);
             output.list("ContextList", COLUMNS, &views)
         }
         Context::Show => {
@@ -77,36 +76,39 @@ pub fn run(command: Context, global: &Global, output: &Output) -> Result<(), Fai
             })
         }
         Context::Use { name } => {
-            let name = match name.as_str() {
-                "-" => contexts.previous.clone().ok_or_else(|| {
-                    Failure::usage("there is no previous context").next("coracle context ls")
-                })?,
-                _ => name,
-            };
-            check_exists(&contexts, &name)?;
-            contexts.set_current(&name);
-            contexts.save(&path)?;
-            output.line(&format!("switched to context {name}"))
+            let contexts = Contexts::update(&path, |contexts| {
+                let name = match name.as_str() {
+                    "-" => contexts.previous.clone().ok_or_else(|| {
+                        Failure::usage("there is no previous context").next("coracle context ls")
+                    })?,
+                    _ => name,
+                };
+                check_exists(contexts, &name).map(|()| contexts.set_current(&name))
+            })?;
+            output.line(&format!("switched to context {}", contexts.current.unwrap_or_default()))
         }
         Context::Add { name, nodes, keyspace } => {
             let endpoints = addresses(&nodes, "the command")?;
             let Auth { credentials, token_file, node_name, .. } = Auth::to_store(global)?;
             let entry = ContextEntry { endpoints, keyspace, credentials, token_file, node_name };
-            contexts.contexts.insert(name.clone(), entry);
-            let is_first = contexts.current.is_none();
-            if is_first {
-                contexts.set_current(&name);
-            }
-            contexts.save(&path)?;
+            let mut is_first = false;
+            Contexts::update(&path, |contexts| {
+                contexts.contexts.insert(name.clone(), entry);
+                is_first = contexts.current.is_none();
+                if is_first {
+                    contexts.set_current(&name);
+                }
+                Ok(())
+            })?;
             output.line(&match is_first {
                 true => format!("{name} added and set as the current context"),
                 false => format!("{name} added. Next: coracle context use {name}"),
             })
         }
         Context::Rm { name } => {
-            check_exists(&contexts, &name)?;
-            contexts.remove(&name);
-            contexts.save(&path)?;
+            Contexts::update(&path, |contexts| {
+                check_exists(contexts, &name).map(|()| drop(contexts.remove(&name)))
+            })?;
             output.line(&format!("{name} removed"))
         }
     }

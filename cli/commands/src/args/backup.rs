@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Subcommand};
 use coracle_proto::units::parse_duration;
 
-use super::files::RecordFormat;
+use super::files::ExportFormat;
 use super::source::{BackupChanges, LocationArgs, SourceArgs};
 use super::values::Encoding;
 
@@ -163,7 +163,7 @@ pub struct ExportBackup {
     pub encoding: Option<Encoding>,
     /// File format (default: from the file name, otherwise ndjson)
     #[arg(long)]
-    pub format: Option<RecordFormat>,
+    pub format: Option<ExportFormat>,
 }
 
 /// See [`Backup::Prune`].

@@ -45,10 +45,15 @@ pub struct SessionFile {
 pub struct Put {
     /// Key to write
     pub key: String,
-    /// Value; - reads standard input, @FILE reads a file (for a literal @, use \x40 with --encoding
-    /// escape)
-    #[arg(allow_hyphen_values = true)]
-    pub value: String,
+    /// Value; - reads standard input and @FILE reads a file, unless it follows --
+    #[arg(allow_hyphen_values = true, required_unless_present = "value_file")]
+    pub value: Option<String>,
+    /// Whether the value follows `--`, which the parser does not report.
+    #[arg(skip)]
+    pub is_literal: bool,
+    /// Read the value from this file, or from standard input for -
+    #[arg(long, value_name = "FILE", conflicts_with = "value")]
+    pub value_file: Option<PathBuf>,
     /// Keyspace and encoding.
     #[command(flatten)]
     pub addressing: Addressing,

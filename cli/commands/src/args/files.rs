@@ -15,18 +15,27 @@ pub enum RecordFormat {
     Ndjson,
     /// Tab-separated key and value per line, with escapes \t, \n, \\ and \x00 and no quoting
     Tsv,
-    /// Spreadsheet table with quoting, commas or semicolons, and a header (import only)
+    /// Spreadsheet table with quoting, commas or semicolons, and a header
     Csv,
-    /// Debian control records, keyed by package/version/architecture (import only)
+    /// Debian control records, keyed by package/version/architecture
     Packages,
-    /// Output of etcdctl get -w json (import only)
+    /// Output of etcdctl get -w json
     Etcd,
-    /// Output of consul kv export (import only)
+    /// Output of consul kv export
     Consul,
-    /// Export or scan of a table in DynamoDB JSON; needs --key-column (import only)
+    /// Export or scan of a table in DynamoDB JSON; needs --key-column
     Dynamodb,
-    /// Key, value and expiry time per line, from redis-cli --csv (import only)
+    /// Key, value and expiry time per line, from redis-cli --csv
     Redis,
+}
+
+/// File format of an export.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+pub enum ExportFormat {
+    /// One JSON object per line, with key, value and expiry time
+    Ndjson,
+    /// Tab-separated key, value and expiry time per line, with escapes \t, \n, \\ and \x00
+    Tsv,
 }
 
 /// A column of a table.
@@ -133,7 +142,7 @@ pub struct Export {
     pub prefix: String,
     /// File format (default: from the file name, otherwise ndjson)
     #[arg(long)]
-    pub format: Option<RecordFormat>,
+    pub format: Option<ExportFormat>,
     /// Save progress to this file and resume from it
     #[arg(long, value_name = "STATE")]
     pub resume: Option<PathBuf>,

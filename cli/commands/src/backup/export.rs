@@ -26,10 +26,6 @@ use super::merge::{Merged, deletion_warning, last_changes};
 use super::moment::Moment;
 use super::source::{Location, failure};
 
-/// Last line of an export that did not finish. It is a record in no format, so that what a pipe has
-/// received cannot pass for all keys.
-const INCOMPLETE: &str = "coracle backup export did not finish: records are missing\n";
-
 #[derive(Default, Serialize)]
 struct Summary {
     records: u64,
@@ -49,23 +45,22 @@ struct Selection<'a> {
     now_ms: u64,
 }
 
-/// An export's output, which is marked as incomplete if it is dropped before `finish`.
+/// An export's output.
 struct Writer<'a> {
     sink: Sink<'a>,
     format: RecordFormat,
     summary: Summary,
-    is_complete: bool,
 }
 
 /// Runs `coracle backup export`.
 pub(super) async fn run(args: &ExportBackup, output: &Output) -> Result<(), Failure> {
-    let format = choose_format(&args.file, args.format, output)?;
+    let format = choose_format(&args.file, args.format, output);
     let addressing = Addressing { keyspace: None, encoding: args.encoding };
     let prefix = decode(&addressing, "--prefix", &args.prefix)?;
     // Created first, so that a pipe also learns of a base that cannot be opened.
     let sink = Sink::create(&args.file, output)?;
-    let is_stdout = matches!(sink, Sink::Stdout(_));
-    let mut writer = Writer { sink, format, summary: Summary::default(), is_complete: false };
+    let is_stdout = sink.is_stdout();
+    let mut writer = Writer { sink, format, summary: Summary::default() };
     let backup = Location::open(&args.source.location).await?;
     let name = backup.choose(&args.source, output)?;
     let base = backup.accept(&name, backup.base(&name).await, &args.source)?;
@@ -158,7 +153,6 @@ impl Writer<'_> {
             return Ok(());
         }
         let expires_at_ms = (found.expires_at_ms != 0).then_some(found.expires_at_ms);
-        // `coracle import` refuses an expiry that lies far in the past.
         if expires_at_ms.is_some_and(|at_ms| at_ms <= selection.now_ms) {
             self.summary.expired += 1;
             return Ok(());
@@ -171,17 +165,7 @@ impl Writer<'_> {
 
     fn finish(mut self) -> Result<Summary, Failure> {
         self.sink.finish()?;
-        self.is_complete = true;
-        Ok(std::mem::take(&mut self.summary))
-    }
-}
-
-impl Drop for Writer<'_> {
-    fn drop(&mut self) {
-        if !self.is_complete {
-            // The command is already failing.
-            let _ = self.sink.write(INCOMPLETE);
-        }
+        Ok(self.summary)
     }
 }
 
@@ -195,21 +179,5 @@ impl Summary {
             }
         }
         text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::import::record::{Position, Records};
-
-    #[test]
-    fn import_refuses_the_last_line_of_an_unfinished_export() {
-        for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
-            let text = record::write(format, b"a", b"1", None) + INCOMPLETE;
-            let parsed = Records::new(text.as_bytes(), format, Position::default());
-            let accepted: Vec<bool> = parsed.map(|it| it.unwrap().record.is_ok()).collect();
-            assert_eq!(accepted, [true, false], "{format:?}");
-        }
     }
 }

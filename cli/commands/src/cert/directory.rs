@@ -1,13 +1,14 @@
 //! Names, locks and atomically writes the files of a certificate directory.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use super::authority::{Authority, now};
 use super::pem::{PemFile, read_bytes};
 use crate::failure::Failure;
+use crate::files::{PRIVATE, replace_with_mode as replace};
 
 /// The CA with its key.
 pub(super) const CA: &str = "ca.pem";
@@ -18,8 +19,6 @@ pub(super) const NODE: &str = "node.pem";
 /// The trusted CAs, without a key.
 pub(super) const TRUST: &str = "trust.pem";
 
-/// Mode of a file with a key.
-const PRIVATE: u32 = 0o600;
 /// Mode of a file without a key.
 const PUBLIC: u32 = 0o644;
 
@@ -142,26 +141,10 @@ pub(super) fn keep_previous(path: &Path) -> Result<Option<PathBuf>, Failure> {
 
 /// Deletes a file, and returns whether it existed.
 pub(super) fn remove(path: &Path) -> Result<bool, Failure> {
-    remove_if_present(path).map_err(|error| unwritable("delete", path, &error))
-}
-
-fn remove_if_present(path: &Path) -> io::Result<bool> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        removed => removed.map(|()| true),
+        removed => removed.map(|()| true).map_err(|error| unwritable("delete", path, &error)),
     }
-}
-
-fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    // The name is fixed, so that repeating an interrupted command removes the key that it left.
-    let temporary = path.with_added_extension("partial");
-    remove_if_present(&temporary)?;
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn unwritable(action: &str, path: &Path, error: &io::Error) -> Failure {

@@ -30,21 +30,21 @@ impl<'a> KvContext<'a> {
         let mark = session.map(state::load::<Text>).transpose()?.flatten();
         let client = target.client(global).await?;
         if let (Some(mark), Some(path)) = (mark, session) {
-            let mark = mark.into_bytes().map(SessionMark::from_bytes);
-            let merged = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
-            merged.map_err(|error| {
-                Failure::failed(format!("{} is not a session file: {error}", path.display()))
-                    .next("use another file, or remove it to start over")
-            })?;
+            take_in(&client, mark, path)?;
         }
         let keyspace = client.keyspace(keyspace_name(&target, addressing.keyspace.as_deref()));
         Ok(KvContext { client, keyspace, addressing, session })
     }
 
-    /// Saves the session mark for the next command.
+    /// Saves the session mark for the next command, with what other commands have saved meanwhile.
     pub(super) fn save_session(&self) -> Result<(), Failure> {
         let Some(path) = self.session else { return Ok(()) };
-        state::save(path, &Text::of(self.client.session_mark().as_bytes()))
+        state::update(path, || {
+            if let Some(mark) = state::load(path)? {
+                take_in(&self.client, mark, path)?;
+            }
+            Ok(Text::of(self.client.session_mark().as_bytes()))
+        })
     }
 
     pub(super) fn bytes(&self, what: &str, text: &str) -> Result<Bytes, Failure> {
@@ -64,6 +64,16 @@ impl<'a> KvContext<'a> {
     }
 }
 
+/// Merges the mark of a session file into the client's.
+fn take_in(client: &Client, mark: Text, path: &Path) -> Result<(), Failure> {
+    let mark = mark.into_bytes().map(SessionMark::from_bytes);
+    let merged = mark.and_then(|mark| client.take_in(&mark).map_err(|e| e.to_string()));
+    merged.map_err(|error| {
+        Failure::failed(format!("{} is not a session file: {error}", path.display()))
+            .next("use another file, or remove it to start over")
+    })
+}
+
 /// Resolves the keyspace name. Precedence: flag, context, `default`.
 pub fn keyspace_name(target: &Target, flag: Option<&str>) -> String {
     flag.or(target.keyspace.as_deref()).unwrap_or("default").to_owned()
@@ -74,4 +84,30 @@ pub fn decode(addressing: &Addressing, what: &str, text: &str) -> Result<Bytes, 
     let encoding = addressing.encoding.unwrap_or(Encoding::Utf8);
     let bytes = encoding::decode(encoding, text);
     bytes.map(Bytes::from).map_err(|error| Failure::usage(format!("{what}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_client::testing::FakeCluster;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_command_does_not_set_the_session_back() {
+        let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
+        let (path, addressing) =
+            (dir.path().join("s"), Addressing { keyspace: None, encoding: None });
+        let write = async || {
+            let client = cluster.client().await;
+            let keyspace = client.keyspace("default");
+            keyspace.put("a", "1").await.unwrap();
+            KvContext { client, keyspace, addressing: &addressing, session: Some(&path) }
+        };
+        let (slow, fast) = (write().await, write().await);
+        let newest = Text::of(fast.client.session_mark().as_bytes());
+        assert_ne!(Text::of(slow.client.session_mark().as_bytes()), newest);
+        fast.save_session().unwrap();
+        slow.save_session().unwrap();
+        assert_eq!(state::load(&path).unwrap(), Some(newest));
+    }
 }

@@ -15,15 +15,15 @@ use serde_json::{Value, json};
 
 use super::findings::DiagnosisView;
 use super::redact::redact;
-use super::survey::{Survey, within};
+use super::survey::Survey;
 use super::wire_json;
-use crate::admin::cluster_state::STATUS_TIMEOUT;
 use crate::admin::operation::{job_view, view};
 use crate::admin::progress::now_ms;
 use crate::args::Global;
 use crate::context::{EnvVars, TIMEOUT_DEFAULT, resolve};
 use crate::failure::Failure;
 use crate::output::{Output, plural, timestamp};
+use crate::survey::{STATUS_TIMEOUT, within};
 
 /// Nodes that send their part concurrently. Each part has a few MiB.
 const NODES_AT_A_TIME: usize = 8;

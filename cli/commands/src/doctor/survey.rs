@@ -1,66 +1,20 @@
 //! Finds a cluster's nodes, asks each for its status and its diagnosis, and selects the diagnosis
 //! to show. Needs neither a quorum nor a shard map.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coracle_client::Client;
 use coracle_client::admin::{Diagnosis, DiagnosisAdmin, Severity};
-use coracle_client::{Client, Error, ErrorKind};
 use coracle_proto::v1;
 use coracle_server_diagnosis::{Problem, Snapshot, diagnose};
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 
-use crate::admin::cluster_state::{STATUS_TIMEOUT, is_refusal};
 use crate::admin::progress::now_ms;
 use crate::args::Global;
-use crate::output::duration;
+use crate::survey::{Miss, STATUS_TIMEOUT, ask_all, within};
 
 /// Timeout of a diagnosis, for which the node waits for its slowest peer.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Requests in flight. Silent nodes cost one timeout together unless they are more than half as
-/// many. Further requests wait.
-const REQUESTS_AT_A_TIME: usize = 128;
-
-/// Why a request brought no result.
-#[derive(Clone, Debug)]
-pub(super) enum Miss {
-    Late(Duration),
-    Failed(Error),
-}
-
-impl Miss {
-    /// Returns the error if the node refused the caller.
-    pub(super) fn refusal(&self) -> Option<&Error> {
-        match self {
-            Miss::Failed(error) if is_refusal(error) => Some(error),
-            _ => None,
-        }
-    }
-
-    /// Returns whether the node's version lacks the request.
-    fn is_unsupported(&self) -> bool {
-        matches!(self, Miss::Failed(error) if error.kind() == ErrorKind::Unsupported)
-    }
-
-    pub(super) fn text(&self) -> String {
-        match self {
-            Miss::Late(timeout) => format!("no answer within {}", duration(*timeout)),
-            _ if self.is_unsupported() => "the node's version lacks this request".to_owned(),
-            Miss::Failed(error) => error.to_string(),
-        }
-    }
-}
-
-/// Awaits a request for at most `timeout`.
-pub(super) async fn within<T>(
-    timeout: Duration,
-    request: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Miss> {
-    let answer = tokio::time::timeout(timeout, request).await;
-    answer.map_err(|_| Miss::Late(timeout))?.map_err(Miss::Failed)
-}
 
 /// The answers of one node.
 pub(super) struct Report {
@@ -79,6 +33,7 @@ pub(super) struct Survey {
     pub(super) misses: BTreeMap<String, Miss>,
 }
 
+#[derive(Clone, Eq, Ord, PartialEq, PartialOrd)]
 enum Question {
     Map(String),
     Report(String),
@@ -93,28 +48,24 @@ impl Survey {
     /// Asks each node as soon as its address is known, so that a silent seed delays no other.
     pub(super) async fn take(client: &Client, seeds: &[String], global: &Global) -> Survey {
         let admin = client.admin().diagnosis();
-        let (mut survey, mut found) = (Survey::default(), seeds.to_vec());
-        let (mut known, mut waiting) = (BTreeSet::new(), VecDeque::new());
-        let mut running = FuturesUnordered::new();
-        loop {
-            for address in found.drain(..).filter(|address| known.insert(address.clone())) {
-                waiting.extend([Question::Map(address.clone()), Question::Report(address)]);
-            }
-            let room = waiting.len().min(REQUESTS_AT_A_TIME - running.len());
-            running.extend(waiting.drain(..room).map(|it| ask(&admin, it, global.timeout)));
-            match running.next().await {
-                None => return survey,
-                Some(Answer::Map(None)) => {}
-                Some(Answer::Map(Some(map))) => {
+        let both = |at: &String| [Question::Map(at.clone()), Question::Report(at.clone())];
+        let (mut survey, first) = (Survey::default(), seeds.iter().flat_map(both).collect());
+        let receive = |answer| {
+            match answer {
+                Answer::Map(None) => {}
+                Answer::Map(Some(map)) => {
                     survey.learn(*map);
-                    found.extend(survey.members().map(|node| node.address.clone()));
+                    return survey.members().flat_map(|node| both(&node.address)).collect();
                 }
-                Some(Answer::Report(address, report)) => match *report {
+                Answer::Report(address, report) => match *report {
                     Ok(report) => drop(survey.reports.insert(address, report)),
                     Err(miss) => drop(survey.misses.insert(address, miss)),
                 },
             }
-        }
+            Vec::new()
+        };
+        ask_all(first, |question| ask(&admin, question, global.timeout), receive).await;
+        survey
     }
 
     fn learn(&mut self, map: v1::ShardMap) {

@@ -3,13 +3,14 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::args::RecordFormat;
 use crate::failure::Failure;
+use crate::files;
 
 use super::table::Layout;
 
@@ -116,14 +117,11 @@ impl Candidates {
 
     fn create(&self) -> io::Result<(File, PathBuf)> {
         let Candidates { dir, stem, extension } = self;
-        let mut options = OpenOptions::new();
-        // The records may be private to the source's owner.
-        options.write(true).create_new(true).mode(0o600);
         let extension = if extension.is_empty() { String::new() } else { format!(".{extension}") };
         for number in 1..=NAMES_MAX {
             let number = if number == 1 { String::new() } else { format!("-{number}") };
             let path = dir.join(format!("{stem}.bad{number}{extension}"));
-            match options.open(&path) {
+            match files::append(&path, OpenOptions::new().create_new(true)) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 created => return created.map(|file| (file, path)),
             }
@@ -149,7 +147,8 @@ impl BadRecords {
         Ok(BadRecords { input, freed, header_lines, is_scan, output })
     }
 
-    /// Sets the output file, either appending to it or truncating it.
+    /// Sets the output file, either appending to it or truncating it. Fails if another import
+    /// writes it.
     pub(super) fn set_output(
         &mut self,
         source: &Path,
@@ -159,14 +158,12 @@ impl BadRecords {
         if path.exists() && source.canonicalize().ok() == path.canonicalize().ok() {
             return Err(Failure::usage("--bad-file must differ from the input file"));
         }
-        let unwritable = |error: io::Error| Failure::io("write", path, &error);
-        let mut options = OpenOptions::new();
-        match append {
-            true => options.append(true),
-            false => options.write(true).truncate(true),
-        };
-        let file = options.create(true).mode(0o600).open(path).map_err(unwritable)?;
+        let unwritable = |error: io::Error| files::unwritable(path, &error);
+        let file = files::append(path, OpenOptions::new().create(true)).map_err(unwritable)?;
         if !append {
+            if path.is_file() {
+                file.set_len(0).map_err(unwritable)?;
+            }
             self.copy_header(&file).map_err(unwritable)?;
         }
         self.output = BadFile::File(file, path.to_owned());
@@ -272,7 +269,10 @@ mod tests {
             bad
         };
         named(false).save(10..12).unwrap();
-        named(true).save(16..17).unwrap();
+        let mut running = named(true);
+        running.save(16..17).unwrap();
+        let second = open().set_output(&source, &path, false).unwrap_err();
+        assert!(second.what.ends_with("another command is writing it"), "{second:?}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "key,value\na\nc\n");
         assert!(open().set_output(&source, &source, false).is_err());
         assert_eq!(std::fs::read_to_string(&source).unwrap(), "key,value\na\nb,2\nc");

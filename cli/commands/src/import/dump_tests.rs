@@ -122,6 +122,36 @@ async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
 }
 
 #[tokio::test]
+async fn an_old_export_brings_back_the_keys_that_have_not_expired() {
+    for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
+        let bench = Testbed::new().await;
+        let (now_ms, year_ms) = (bench.cluster.now_ms(), 365 * 86_400_000);
+        let records = [("a", None), ("b", Some(now_ms - year_ms)), ("c", Some(now_ms + year_ms))];
+        let lines = records.map(|(key, at_ms)| record::write(format, key.as_bytes(), b"1", at_ms));
+        let state = bench.import(&lines.concat()).await.unwrap();
+        assert_eq!((state.records, state.expired, state.expiring), (2, 1, 1), "{format:?}");
+        assert_eq!(bench.keys().await, ["a=1", "c=1"]);
+    }
+}
+
+#[tokio::test]
+async fn the_json_lines_of_a_scan_are_records() {
+    let bench = Testbed::new().await;
+    let at_ms = bench.cluster.now_ms() + 3_600_000;
+    let line = r#"{"key":{"utf8":"a"},"value":{"base64":"/w=="},"version":"7","expiresAtMs":AT}"#;
+    let state = bench.import(&line.replace("AT", &at_ms.to_string())).await.unwrap();
+    assert_eq!((state.expiring, bench.keys().await), (1, vec![r"a=\xff".to_owned()]));
+}
+
+#[tokio::test]
+async fn a_column_of_past_times_is_doubted() {
+    let mut bench = Testbed::new().await;
+    bench.options.table.expires_column = column("created");
+    bench.import("key,value,created\na,1,1500000000000\n").await.unwrap();
+    assert!(bench.notes().contains("--expires-column created has passed"), "{}", bench.notes());
+}
+
+#[tokio::test]
 async fn a_dump_resumes_within_its_line() {
     let mut bench = Testbed::new().await;
     bench.options.resume = Some(bench.dir.path().join("state"));

@@ -19,9 +19,13 @@ use super::table::{BYTE_ORDER_MARK, Layout, Row};
 /// record is bad and is skipped without being buffered.
 pub const RECORD_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum age of an expiry time. A more recent one may have passed since the export, so the record
-/// is skipped and counted. An older one is rejected.
-const EXPIRED_MS_MAX: u64 = 30 * 86_400_000;
+/// Lowest expiry time, in 2001. A lower number is in another unit. A higher one may have passed
+/// since the export, so that the record is skipped and counted.
+const EXPIRES_MS_MIN: u64 = 1_000_000_000_000;
+
+/// Maximum age of a DynamoDB item's time to live. DynamoDB deletes expired items, so an older time
+/// suggests an attribute that it does not use for that.
+const DYNAMODB_EXPIRED_MS_MAX: u64 = 30 * 86_400_000;
 
 /// A key and its value.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -63,7 +67,10 @@ impl Lifetime {
     /// Rejects an expiry time far in the past or future, which indicates the wrong unit or column.
     pub fn check(self, now_ms: u64, format: RecordFormat) -> Result<(), String> {
         let Lifetime::UntilMs(ms) = self else { return Ok(()) };
-        let is_past = ms < now_ms.saturating_sub(EXPIRED_MS_MAX);
+        let is_past = match format {
+            RecordFormat::Dynamodb => ms < now_ms.saturating_sub(DYNAMODB_EXPIRED_MS_MAX),
+            _ => ms < EXPIRES_MS_MIN.min(now_ms),
+        };
         if !is_past && Duration::from_millis(ms.saturating_sub(now_ms)) <= TTL_MAX {
             return Ok(());
         }
@@ -374,7 +381,11 @@ struct NdjsonLine {
     key: serde_json::Value,
     value: serde_json::Value,
     ttl_ms: Option<u64>,
+    // `coracle scan -o jsonl` prints this name, and a version, which an import cannot keep.
+    #[serde(alias = "expiresAtMs")]
     expires_at_ms: Option<u64>,
+    #[serde(rename = "version")]
+    _version: Option<String>,
 }
 
 /// Parses a line that must be a JSON object.
@@ -429,9 +440,10 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
 }
 
 fn parse_fields(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
-    let Layout { key, value, expires, .. } = *layout;
-    let unknown =
-        |(at, field): (usize, &Vec<u8>)| !layout.reads(at) && !field.trim_ascii().is_empty();
+    let (key, value, expires) = (layout.key, layout.value, layout.expires_in(fields));
+    let unknown = |(at, field): (usize, &Vec<u8>)| {
+        !layout.reads(at) && Some(at) != expires && !field.trim_ascii().is_empty()
+    };
     if let Some(at) =
         fields.iter().enumerate().position(unknown).filter(|_| !layout.explicit_columns)
     {
@@ -640,7 +652,13 @@ mod tests {
         {
             assert!(check(ms).unwrap_err().contains(&format!(" {why} by 1000")), "{ms}");
         }
-        for ms in [now - 1, now + 1, now + TTL_MAX.as_millis() as u64] {
+        for ms in [
+            EXPIRES_MS_MIN,
+            now - 35 * 86_400_000,
+            now - 1,
+            now + 1,
+            now + TTL_MAX.as_millis() as u64,
+        ] {
             assert_eq!(check(ms), Ok(()));
         }
     }

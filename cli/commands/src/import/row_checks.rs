@@ -10,6 +10,9 @@ use super::table::{Layout, Row};
 const SHEET_HINT: &str = "for a spreadsheet file use --key-column 1 --value-column 2, plus \
     --skip-header if it has a header";
 
+/// Labels of a row that sums up others, in lower case.
+const TOTALS: &[&str] = &["total", "totals", "grand total", "subtotal", "sum"];
+
 /// The subject of a warning. Each is reported once per run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Subject {
@@ -19,6 +22,8 @@ pub(super) enum Subject {
     Width,
     Spaces,
     CutOff,
+    Expiry,
+    Total,
 }
 
 /// Returns the warnings about a row, or the reason to refuse it. `has_line_end` is false only at
@@ -36,6 +41,16 @@ pub(super) fn check(
         for (column, field) in row.fields.iter().enumerate() {
             check_export_field(layout, column, field, &mut warnings)?;
         }
+    }
+    if layout.expires_in(&row.fields) != layout.expires {
+        let what = "column 3 is read as the expiry time, as in an export; --expires-column 3 \
+                    confirms that, and --key-column 1 --value-column 2 ignores the column";
+        warnings.push((Subject::Expiry, what.to_owned()));
+    }
+    if let Some(label) = total_label(layout, row) {
+        let what =
+            format!("the row '{label}' is imported: delete its key if it sums up the others");
+        warnings.push((Subject::Total, what));
     }
     let cells = layout.width_of(&row.fields);
     let is_cut = layout.reads(row.fields.len() - 1) && !row.ends_with_quote();
@@ -64,6 +79,15 @@ pub(super) fn check(
         warnings.push((Subject::Spaces, what));
     }
     Ok(warnings)
+}
+
+/// Returns the first filled cell of a spreadsheet's row, if that marks it as a sum.
+fn total_label(layout: &Layout, row: &Row) -> Option<String> {
+    let first = row.fields.iter().map(|field| field.trim_ascii()).find(|it| !it.is_empty())?;
+    let label = first.strip_suffix(b":").unwrap_or(first);
+    let is_sheet = layout.format == RecordFormat::Csv || layout.is_from_windows;
+    let is_total = TOTALS.iter().any(|total| label.eq_ignore_ascii_case(total.as_bytes()));
+    (is_sheet && is_total).then(|| excerpt(first))
 }
 
 /// Checks a field that is read in the export format, but would mean something else in a

@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use serde::de::IgnoredAny;
+
 use crate::args::{Column, RecordFormat, Table};
 use crate::encoding::escape;
 
@@ -13,6 +15,9 @@ pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Number of rows searched for a header, which may follow titles and notes.
 pub const HEADER_ROWS_MAX: usize = 20;
+
+/// Digits of a time in milliseconds between 2001 and 2286.
+const TIME_DIGITS: usize = 13;
 
 /// Candidate CSV delimiters.
 const DELIMITERS: &[u8] = b",;\t|";
@@ -87,6 +92,16 @@ impl Layout {
         at == self.key || at == self.value || Some(at) == self.expires
     }
 
+    /// Returns the index of a row's expiry time: that of the selected column, or of the third if
+    /// the row is as an export writes it.
+    pub fn expires_in(&self, fields: &[Vec<u8>]) -> Option<usize> {
+        let may_be_export =
+            self.format == RecordFormat::Tsv && !self.explicit_columns && !self.is_from_windows;
+        let has_time = matches!(fields, [_, _, time]
+            if time.len() == TIME_DIGITS && time.iter().all(u8::is_ascii_digit));
+        self.expires.or((may_be_export && has_time).then_some(2))
+    }
+
     /// Counts a row's cells, including a last column with the expiry time, which a row may omit.
     pub fn width_of(&self, fields: &[Vec<u8>]) -> usize {
         fields.len() + usize::from(self.expires == Some(fields.len()))
@@ -117,6 +132,7 @@ pub fn detect_layout(
     let explicit_format = format.is_some();
     let format = match format {
         Some(format) => format,
+        None if is_tsv_export(name, text, table) => RecordFormat::Tsv,
         None if *table == Table::default() && is_from_redis(text) => RecordFormat::Redis,
         None => format_of(name, text, table)?,
     };
@@ -148,6 +164,33 @@ pub fn detect_layout(
     layout.map(|layout| Layout { explicit_format, is_from_windows, is_list, ..layout })
 }
 
+/// Returns whether the first lines are those of an export as TSV, whose keys may look like any other
+/// format. A `.csv` file is a spreadsheet's, even with tabs.
+fn is_tsv_export(name: &Path, text: &[u8], table: &Table) -> bool {
+    let is_json = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_ok();
+    let is_record = |line: &[u8]| {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b'\t').take(4).collect();
+        let has_shape = match fields[..] {
+            [key, _] => !key.is_empty(),
+            [key, _, time] => !key.is_empty() && time.iter().all(u8::is_ascii_digit),
+            _ => false,
+        };
+        // JSON may have tabs between its tokens.
+        let is_in_json = !fields[0].trim_ascii().is_empty() && !is_json(fields[0]) && is_json(line);
+        has_shape && !line.contains(&b'\r') && !is_in_json
+    };
+    let expires_column = table.expires_column.clone().filter(|it| *it == Column::Number(3));
+    *table == Table { expires_column, ..Table::default() }
+        && !name.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv"))
+        && first_lines(text).all(is_record)
+}
+
+/// Returns the first lines without the last, which may be cut off, unless it is the only one.
+fn first_lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(text, |end| &text[..end]);
+    whole.split(|byte| *byte == b'\n').take(HEADER_ROWS_MAX)
+}
+
 /// Returns whether the flags can select members of JSON lines.
 fn names_members(table: &Table) -> bool {
     let columns = [&table.key_column, &table.value_column, &table.expires_column];
@@ -157,10 +200,7 @@ fn names_members(table: &Table) -> bool {
 
 /// Returns whether the first lines are rows of `redis-cli --csv`.
 pub fn is_from_redis(text: &[u8]) -> bool {
-    // The last line may be cut off.
-    let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(text, |end| &text[..end]);
-    let lines = whole.split(|byte| *byte == b'\n').take(HEADER_ROWS_MAX);
-    redis_row::is_dump(lines.map(<[u8]>::trim_ascii))
+    redis_row::is_dump(first_lines(text).map(<[u8]>::trim_ascii))
 }
 
 /// Returns whether to read TSV in spreadsheet style, with quoting and without escapes. Selecting
@@ -211,7 +251,7 @@ fn format_of(name: &Path, text: &[u8], table: &Table) -> Result<RecordFormat, St
     let candidates = if has_flags { 1 } else { HEADER_ROWS_MAX };
     let mut starts = lines().filter_map(<[u8]>::first).take(candidates);
     let is_json = starts.any(|byte| matches!(byte, b'{' | b'['));
-    // The first key of an export may be any JSON. Only DynamoDB's dumps take column options.
+    // The first key of a `.tsv` file may be any JSON. Only DynamoDB's dumps take column options.
     let fits = |format: &RecordFormat| {
         let may_be_own_lines = has_flags && !json_head::is_list(text);
         extension != "tsv" && (*format == RecordFormat::Dynamodb || !may_be_own_lines)

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use coracle_client::{Admin, Error, ErrorKind};
 use coracle_proto::v1;
-use futures_util::future::join_all;
 
 use super::names;
-use crate::admin::cluster_state::is_refusal;
 use crate::args::Global;
 use crate::context::Target;
 use crate::failure::{Exit, Failure};
 use crate::quote::printable;
+use crate::survey::{Miss, ask_each, is_refusal, within};
 
 /// Timeout of a node's answer, unless `--timeout` replaces it. Lost machines often send nothing at
 /// all, so each survey waits this long.
@@ -63,13 +62,13 @@ impl Survey {
             if found.is_empty() {
                 break;
             }
-            let calls = found.iter().map(|it| admin.survey_node(it, &ids));
-            let results = join_all(calls.map(|call| tokio::time::timeout(timeout, call))).await;
-            for (address, result) in found.into_iter().zip(results) {
+            // In the order of the seeds, so that no race decides which cluster is meant.
+            let results = ask_each(&found, |it| within(timeout, admin.survey_node(it, &ids)));
+            for (address, result) in results.await {
                 match result {
-                    Ok(Ok(report)) => answers.add(address, report),
-                    Ok(Err(error)) => drop(answers.errors.insert(address, error)),
-                    Err(_) => {}
+                    Ok(report) => answers.add(address.clone(), report),
+                    Err(Miss::Failed(error)) => drop(answers.errors.insert(address.clone(), error)),
+                    Err(Miss::Late(_)) => {}
                 }
             }
             let nodes = answers.map.iter().flat_map(|map| &map.nodes);
@@ -89,11 +88,9 @@ impl Survey {
 
     /// A node that gives no status is skipped, because the marks only guide the choice.
     async fn find_differing(&self, admin: &Admin, timeout: Duration) -> BTreeSet<u64> {
-        let (admin, mut calls) = (admin.diagnosis(), Vec::new());
-        for node in self.nodes.values() {
-            calls.push(tokio::time::timeout(timeout, admin.wire_status(&node.address)));
-        }
-        let statuses = join_all(calls).await.into_iter().flatten().flatten();
+        let (admin, nodes) = (admin.diagnosis(), Vec::from_iter(self.nodes.values()));
+        let answers = ask_each(&nodes, |it| within(timeout, admin.wire_status(&it.address))).await;
+        let statuses = answers.into_iter().filter_map(|(_, status)| status.ok());
         let groups = statuses.flat_map(|status| status.groups);
         groups.filter(|group| group.differs).map(|group| group.replica).collect()
     }

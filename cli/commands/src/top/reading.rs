@@ -1,20 +1,14 @@
 //! Asks all nodes for their status and activity.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use coracle_client::admin::{DiagnosisAdmin, NodeActivity};
-use coracle_client::topology::Node;
+use coracle_client::admin::NodeActivity;
 use coracle_client::{Client, Error, ErrorKind, NodeId};
 use coracle_proto::v1;
-use futures_util::future::join_all;
-use tokio::time::timeout;
 
 use crate::failure::Failure;
-use crate::pinned::Pinned;
-
-/// Time for a node to answer. A slower node is shown as down, so that it delays no refresh further.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::pinned;
+use crate::survey::Topic;
 
 /// The answers of the cluster's nodes at one moment.
 #[derive(Default)]
@@ -39,21 +33,10 @@ pub(super) enum Absence {
 }
 
 impl Reading {
-    /// Asks the nodes concurrently. Fails if there is no shard map, or if the nodes that answer all
-    /// refuse the caller.
-    pub(super) async fn take(client: &Client) -> Result<Reading, Failure> {
-        let admin = client.admin();
-        let map = admin.map().await.map_err(|error| Failure::call("read the shard map", &error))?;
-        let diagnosis = &admin.diagnosis();
-        let members = map.nodes.iter().filter(|node| !node.state.has_left());
-        let answers = members.map(|node| async move { (node.id, ask(diagnosis, node).await) });
-        let reading = Reading { nodes: join_all(answers).await.into_iter().collect() };
-        reading.unless_refused()
-    }
-
-    /// Returns the last two readings of a pinned cluster.
-    pub(super) fn recall(pinned: &Pinned) -> Result<(Reading, Reading), Failure> {
-        let answers = pinned.answers();
+    /// Returns the previous reading, which only a pinned cluster has, and the present one. Fails if
+    /// there is no shard map, or if the nodes that answer all refuse the caller.
+    pub(super) async fn take(client: &Client) -> Result<(Reading, Reading), Failure> {
+        let answers = pinned::answers(client, Topic::Activity).await;
         let (mut before, mut now) = (Reading::default(), Reading::default());
         for node in answers.maps()?.0.nodes.iter().filter(|node| !node.state.has_left()) {
             let answer = answers.nodes.get(&node.id).cloned().unwrap_or_default();
@@ -86,21 +69,6 @@ impl Reading {
     pub(super) fn activities(&self) -> impl Iterator<Item = (NodeId, &NodeActivity)> {
         self.nodes.iter().filter_map(|(id, node)| Some((*id, node.activity.as_ref().ok()?)))
     }
-}
-
-async fn ask(diagnosis: &DiagnosisAdmin, node: &Node) -> NodeReading {
-    let (status, activity) = tokio::join!(
-        timeout(ANSWER_TIMEOUT, diagnosis.wire_status(&node.address)),
-        timeout(ANSWER_TIMEOUT, diagnosis.node_activity(&node.address)),
-    );
-    let status = status.ok().and_then(Result::ok);
-    let answered_as = status.as_ref().and_then(|status| status.node.as_ref()).map(|node| node.id);
-    if answered_as.is_some_and(|id| id != node.id.0) {
-        // Another node has its address now.
-        return NodeReading { status: None, activity: Err(Absence::Down) };
-    }
-    let activity = activity.map_or(Err(Absence::Down), |answer| answer.map_err(Absence::of));
-    NodeReading { status, activity }
 }
 
 impl Absence {

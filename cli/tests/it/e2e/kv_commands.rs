@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::Testbed;
+use super::{Testbed, finish};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -123,5 +123,31 @@ async fn batch_is_atomic() {
     expect(&["put 8/state x", "put latest 8 -k default"], 0).await;
     assert_eq!(bench.expect(&["get", "latest"], 0).await.0, "8");
     assert_eq!(bench.expect(&["get", "7/state", "-k", "orders"], 0).await.0, "to be sent");
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_key_and_value_survive_a_shell_script() {
+    let bench = Testbed::start(1).await;
+    std::fs::write(bench.home.path().join("notes"), "a private file").unwrap();
+    // In the order and the encoding of a scan.
+    let rows = " a \t b \n-\t@notes\n--\t-\n--help\t--\n-k\t--ttl\n@notes\t\n\\xff\t\\x00\\n\\\\\n";
+    let script = r#"
+        put_all() {
+            while IFS=$'\t' read -r key value; do
+                "$0" put -k "$1" --encoding escape -- "$key" "$value" >/dev/null
+            done
+        }
+        "$0" keyspace create copy >/dev/null
+        put_all default
+        "$0" scan | put_all copy
+        "$0" get -- - | "$0" put -k copy --value-file - -- - >/dev/null
+        "$0" scan -k copy"#;
+    let mut shell = std::process::Command::new("bash");
+    shell.args(["-eo", "pipefail", "-c", script, env!("CARGO_BIN_EXE_coracle")]);
+    shell.current_dir(bench.home.path()).env_clear().env("CORACLE_ENDPOINTS", bench.endpoints());
+    shell.envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "LD_LIBRARY_PATH"));
+    let done = finish(shell, rows.as_bytes()).await;
+    assert_eq!(crate::offline::text(&done.stdout), rows, "{done:?}");
     bench.stop().await;
 }

@@ -3,7 +3,7 @@
 use std::io::BufReader;
 
 use super::*;
-use crate::import::record::{Position, Records, write};
+use crate::import::record::{Lifetime, Position, Records, write};
 
 fn table(key: &str, value: &str) -> Table {
     let column = |text: &str| match text.parse() {
@@ -68,7 +68,7 @@ fn columns_by_number_and_by_their_usual_names() {
         read("a.tsv", b" \t\n\t\t\n \n2\tb\n", &Table::default()),
         Ok(vec![" =".to_owned(), "2=b".to_owned()])
     );
-    // A third column is never implicitly read as an expiry time.
+    // A third column is an expiry time without a flag only in the form that an export has.
     assert_eq!(read("a.tsv", b"1\ta\n2\tb\t36\n", &Table::default()), all("1=a 2"));
 }
 
@@ -258,4 +258,60 @@ fn tsv_title_causes_a_warning() {
     for text in ["", "a\t1\nb\t2\n", "a\t\nb\t\nc\t1\n"] {
         assert_eq!(title_warning(text.as_bytes()), None);
     }
+}
+
+#[test]
+fn a_row_of_totals_causes_a_warning() {
+    for (text, warns) in [
+        ("Total,,7", true),
+        (" GRAND TOTAL: ,9,7", true),
+        ("Totalizer,9,7", false),
+        ("a,9,sum", false),
+    ] {
+        let found = remarks(&format!("name,id,pay\nAda,1,7\n{text}\n"), &table("id", "pay"));
+        assert_eq!(found[1].contains("sums up the others"), warns, "{found:?}");
+    }
+}
+
+#[test]
+fn any_export_is_read_back_under_any_name_without_flags() {
+    let texts: [&[u8]; 16] = [
+        b"a",
+        b" ",
+        b"{user}:1",
+        b"[1]",
+        b"7",
+        b"{\"key\":\"a\",\"value\":\"b\"}",
+        b"{\"Item\":{}}",
+        b"{\"header\":{}}",
+        b"\"a\",b",
+        b"c,-1",
+        b"sep=;",
+        b"Total",
+        b"PK\x03\x04",
+        b"\xef\xbb\xbf",
+        b"\xff\xfe\0",
+        b"\r\n\t\\",
+    ];
+    let values = || texts.into_iter().chain([&b""[..]]);
+    let pairs = texts.into_iter().flat_map(|key| values().map(move |value| (key, value)));
+    for (key, value) in pairs {
+        for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
+            for expiry in [None, Some(1_500_000_000_000)] {
+                let text = write(format, key, value, expiry).repeat(2);
+                for name in ["-", "a.txt", "a.tsv", "a.json"] {
+                    let (name, none) = (Path::new(name), Table::default());
+                    let layout = detect_layout(text.as_bytes(), name, None, &none).expect(&text);
+                    assert_eq!(layout.format, format, "{text}");
+                    let mut records = Records::new(text.as_bytes(), layout, Position::default());
+                    let record = records.next().unwrap().unwrap().record.expect(&text);
+                    let lifetime = expiry.map_or(Lifetime::Forever, Lifetime::UntilMs);
+                    let found = (&record.key[..], &record.value[..], record.lifetime);
+                    assert_eq!(found, (key, value, lifetime), "{text}");
+                }
+            }
+        }
+    }
+    let spaced = read("-", b"{\"key\":\"a\",\t\"value\":\"b\"}\n", &Table::default());
+    assert_eq!(spaced, Ok(vec!["a=b".to_owned()]));
 }
