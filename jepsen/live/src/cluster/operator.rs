@@ -221,7 +221,7 @@ impl Finished {
     }
 
     /// Checks the exit code and the output. A killed command has neither succeeded nor refused.
-    pub(crate) fn require(&self, succeeds: bool, text: &str) -> Result<(), String> {
+    fn require(&self, succeeds: bool, text: &str) -> Result<(), String> {
         if self.code.is_some_and(|code| (code == 0) == succeeds) && self.output().contains(text) {
             return Ok(());
         }

@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::testbed::{self, APP, Extras, NODES, ORDERS, REQUEST_TIMEOUT, Testbed};
 use super::{load, mailer};
-use crate::cluster::operator::{Finished, Operator, now_ms};
+use crate::cluster::operator::{Operator, now_ms};
 use crate::testbed::checked_load::{CheckedLoad, LoadShape};
-use crate::testbed::{in_directory, until};
+use crate::testbed::in_directory;
 use samples::Samples;
 
 /// The smallest budgets, and frequent rewrites, so that the nodes fill up during the warm-up.
@@ -43,8 +43,8 @@ const RESET: [&str; 6] = [
     "queue rm transfer --yes",
     "queue create transfer",
 ];
-/// Deadline for the first contact of each. A command itself waits 3 s, whatever its `--timeout`.
-const RESET_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of each. On a busy machine, a first contact may take longer than the default allows.
+const RESET_TIMEOUT: &str = "--timeout 30s";
 /// The factor on the workloads' pauses: each of their clients makes about one call a second.
 const PAUSE_TIMES: u32 = 16;
 /// The checked requests. They have no increments, whose counter would outlast its round.
@@ -145,7 +145,7 @@ async fn all_rounds(
     for round in 1..=rounds {
         let end = Instant::now() + Duration::from_secs(round_s);
         for command in RESET {
-            run_once_connected(&testbed.operator, command).await?;
+            testbed.operator.run(&format!("{command} {RESET_TIMEOUT}")).await?;
         }
         let seed = testbed.extras.seed.wrapping_add(u64::from(round));
         let requests = CheckedLoad::start(&client, LoadShape { seed, ..SHAPE }).await?;
@@ -207,23 +207,6 @@ async fn acknowledge_all(client: Client, delivered: watch::Sender<u64>) -> Strin
     }
 }
 
-/// Runs a command that must succeed. Repeats it only while it makes no first contact.
-async fn run_once_connected(operator: &Operator, command: &str) -> Result<(), String> {
-    let connected = until("a command reaches the cluster", RESET_TIMEOUT, async || match operator
-        .attempt(command)
-        .await
-    {
-        Ok(finished) if made_no_contact(&finished) => Err(finished.to_string()),
-        result => Ok(result),
-    });
-    connected.await??.require(true, "")
-}
-
-/// The exit code alone also covers later timeouts, and the message alone refused credentials.
-fn made_no_contact(finished: &Finished) -> bool {
-    finished.code == Some(5) && finished.stderr.contains("cannot reach the cluster")
-}
-
 async fn fault(testbed: &mut Testbed, turn: u32) -> Result<(), String> {
     match turn % FAULTS {
         0 => {
@@ -246,20 +229,5 @@ async fn fault(testbed: &mut Testbed, turn: u32) -> Result<(), String> {
             testbed.say("fault: restart n3");
             testbed.restart(2).await
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_command_without_contact_is_repeated() {
-        let is_repeated = |code, stderr: &str| {
-            made_no_contact(&Finished { code, stderr: stderr.to_owned(), ..Finished::default() })
-        };
-        assert!(is_repeated(Some(5), "cannot reach the cluster: timed out"));
-        assert!(!is_repeated(Some(5), "cannot remove the queue: timed out"));
-        assert!(!is_repeated(Some(7), "cannot reach the cluster: not allowed"));
     }
 }
