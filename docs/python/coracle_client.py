@@ -25,6 +25,8 @@ from coracle.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 ATTEMPT_TIMEOUT, CALL_TIMEOUT = 2.0, 20.0
 # Reasons that a request id with another creation time can cure.
 BAD_BIRTH = ("RETRY_WINDOW_PASSED", "CLOCK_OUT_OF_BOUND")
+# Reasons of RESOURCE_EXHAUSTED that last until an operator acts or data is deleted.
+LASTING = ("DISK_FULL", "QUOTA_EXCEEDED")
 
 # A forked child that kept its parent's client ids would get the results of the parent's writes.
 _clients = weakref.WeakSet()
@@ -35,25 +37,29 @@ class Failure(Exception):
     """A failed call, with the reason that the server reported.
 
     For a write, `outcome` is "not_applied", "applied" or "unknown". It covers all attempts, while
-    `reason` and `metadata` describe only the last.
+    `reason`, `metadata` and `retry_after`, the least wait in seconds, describe only the last.
     """
 
     def __init__(self, error):
         super().__init__(error.details())
         self.code = error.code()
-        self.reason, self.metadata = "", {}
+        self.reason, self.metadata, self.retry_after = "", {}, 0.0
         for key, value in error.trailing_metadata() or ():
             if key == "grpc-status-details-bin":
                 for detail in status_pb2.Status.FromString(value).details:
-                    info = error_details_pb2.ErrorInfo()
+                    info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
                     if detail.Unpack(info) and info.domain == "coracle":
                         self.reason, self.metadata = info.reason, dict(info.metadata)
+                    elif detail.Unpack(retry):
+                        self.retry_after = retry.retry_delay.ToMilliseconds() / 1000
         self.outcome = self.metadata.get("outcome", "unknown")
 
     def passes(self):
         """Returns whether the failure is transient: a retry with the same id may succeed."""
-        codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-        return self.code in codes or self.reason in ("OVERLOADED", "WRITE_STALLED")
+        if self.code == grpc.StatusCode.RESOURCE_EXHAUSTED:
+            # Without a reason, gRPC itself has refused a message as too large.
+            return self.reason not in ("", *LASTING)
+        return self.code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class Client:
@@ -162,9 +168,10 @@ class Client:
                 if not renews and failure.outcome != "not_applied" and outcome != "applied":
                     outcome = failure.outcome
                 failure.outcome = outcome
-                if not (renews or failure.passes()) or time.monotonic() > deadline:
+                attempt += 1
+                wait = failure.retry_after + random.uniform(0, min(0.01 * 2**attempt, 1.0))
+                if not (renews or failure.passes()) or time.monotonic() + wait > deadline:
                     raise failure from error
-            attempt += 1
-            time.sleep(random.uniform(0, min(0.01 * 2**attempt, 1.0)))
+            time.sleep(wait)
             if renews:
                 renew()

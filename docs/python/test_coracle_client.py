@@ -7,9 +7,11 @@ Needs the packages in requirements.txt, and no cluster.
 
 import importlib
 import os
+import re
 import sys
 import tempfile
 import unittest
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -23,12 +25,16 @@ NOW_MS = 1_800_000_000_000
 LATER_MS = NOW_MS + 15 * 60_000
 
 
-def refusal(code: str, reason: str = "", **metadata: object) -> Any:
+def refusal(code: str, reason: str = "", retry_ms: int = 0, **metadata: object) -> Any:
     """Returns the error of an attempt. Without a reason, it comes from gRPC itself."""
     facts = {name: str(fact) for name, fact in metadata.items()}
     status = model.status_pb2.Status()
     info = model.error_details_pb2.ErrorInfo(domain="coracle", reason=reason, metadata=facts)
     status.details.add().Pack(info)
+    if retry_ms:
+        retry = model.error_details_pb2.RetryInfo()
+        retry.retry_delay.FromMilliseconds(retry_ms)
+        status.details.add().Pack(retry)
     trailers = [("grpc-status-details-bin", status.SerializeToString())] if reason else []
     error = model.grpc.RpcError()
     error.code, error.details = lambda: model.grpc.StatusCode[code], lambda: reason
@@ -91,6 +97,23 @@ class Retries(unittest.TestCase):
             self.assertEqual(self.put(first, NO_QUORUM, DISK_FULL)[0], "unknown")
         self.assertEqual(self.put(NO_QUORUM, DISK_FULL)[0], "not_applied")
         self.assertEqual(self.put(UNKNOWN, NO_QUORUM, written())[0], "applied")
+
+    def test_exhaustion_is_retried_as_the_list_of_reasons_says(self) -> None:
+        source = (Path(__file__).parents[2] / "proto/src/reason.rs").read_text()
+        retries = dict(re.findall(r'"(\w+)", ResourceExhausted, (\w+),', source))
+        self.assertLessEqual({"RATE_LIMITED", "KEY_LOCKED", "QUOTA_EXCEEDED"}, retries.keys())
+        for reason, retry in [*retries.items(), ("", "Never")]:
+            error = refusal("RESOURCE_EXHAUSTED", reason, outcome="not_applied")
+            ids = self.put(error, written())[1]
+            self.assertEqual((len(ids), len(set(ids))), (1 if retry == "Never" else 2, 1), reason)
+
+    def test_a_retry_waits_as_long_as_the_node_asks_but_not_beyond_the_timeout(self) -> None:
+        sleep = self.enterContext(mock.patch.object(model.time, "sleep"))
+        for retry_ms, outcome in [(3_000, "applied"), (60_000, "not_applied")]:
+            error = refusal("RESOURCE_EXHAUSTED", "RATE_LIMITED", retry_ms, outcome="not_applied")
+            self.assertEqual(self.put(error, written())[0], outcome)
+        sleep.assert_called_once()
+        self.assertAlmostEqual(sleep.call_args.args[0], 3.01, delta=0.011)
 
     def test_a_refused_birth_is_corrected_under_a_new_id(self) -> None:
         for error, now_ms in [(TOO_OLD, LATER_MS), (TOO_NEW, NOW_MS - 900_000)]:

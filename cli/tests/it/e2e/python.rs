@@ -31,10 +31,13 @@ async fn a_generated_client_uses_any_node_for_any_key() {
     let scan = ["scan", "--prefix", "python/", "--keys-only"];
     assert_eq!(bench.expect(&scan, 0).await.0.lines().count(), KEYS);
 
+    get_through_a_list(&python, &bench).await;
+
     // The example retries on other nodes with the same request ids.
     bench.cluster.kill(1);
     bench.cluster.reap(1).await;
     example(&python, &bench).await;
+    get_through_a_list(&python, &bench).await;
     assert_eq!(bench.expect(&scan, 0).await.0.lines().count(), 2 * KEYS);
     bench.stop().await;
 }
@@ -54,6 +57,20 @@ async fn example(python: &Path, bench: &Testbed) -> String {
     let output = tokio::time::timeout(EXAMPLE_DEADLINE, command.output()).await;
     let output = output.unwrap_or_else(|_| panic!("not done within {EXAMPLE_DEADLINE:?}"));
     succeeded("run the example", output.unwrap())
+}
+
+/// Reads a key through the README's channel for several nodes.
+async fn get_through_a_list(python: &Path, bench: &Testbed) {
+    let readme = std::fs::read_to_string(example_dir().join("README.md")).unwrap();
+    let channel = readme.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
+    let listed = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
+    assert!(channel.contains(listed), "{channel}");
+    let channel = channel.replace(listed, &bench.endpoints());
+    let get = r#"channel.unary_unary("/coracle.v1.KvService/Get")(b"\x12\x01a", timeout=60)"#;
+    let mut command = tokio::process::Command::from(clean(python));
+    command.env("no_grpc_proxy", "127.0.0.0/8").kill_on_drop(true);
+    command.args(["-c", &format!("import grpc\n{channel}for _ in range(6): {get}")]);
+    succeeded("get through a list of addresses", command.output().await.unwrap());
 }
 
 pub(super) fn example_dir() -> PathBuf {
