@@ -15,6 +15,18 @@ fn one_package_selects_the_features_of_the_workspace() {
     );
 }
 
+/// With them, every runtime reuses a pair of sockets from the process's first one. A daemon closes
+/// those after its fork, and gives their numbers to other files.
+#[test]
+fn the_native_modules_lack_the_signals_of_tokio() {
+    let packages = selected(&["-p", "coracle-python", "-p", "coracle-node", "-e", "normal"]);
+    let has_signals = |line: &String| line.starts_with("tokio ") && line.contains("signal");
+    expect_none(
+        "only programs may select tokio's `signal` or `process`",
+        &Vec::from_iter(packages.into_iter().filter(has_signals)),
+    );
+}
+
 /// Returns each third-party package with its features.
 fn selected(selection: &[&str]) -> BTreeSet<String> {
     let tree = graph::cargo(&[&["tree", "--prefix", "none", "-f", "{p} {f}"], selection].concat());
