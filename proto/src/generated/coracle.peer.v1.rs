@@ -1628,6 +1628,34 @@ pub struct PollRequest {
     /// on fixing allows. 0 fixes nothing.
     #[prost(uint64, tag = "5")]
     pub fix_below: u64,
+    /// If set, only these keys are reported, and a poll that waits makes the sender's previous one
+    /// answer. Releases before 0.5.0 ignore it.
+    #[prost(message, optional, tag = "6")]
+    pub ranges: ::core::option::Option<KeyRanges>,
+    /// If set, there are no cursors, and the receiver reads the subscriptions. Releases before 0.5.0
+    /// ignore it.
+    #[prost(message, optional, tag = "7")]
+    pub subscriptions: ::core::option::Option<SubscriptionsRequest>,
+}
+/// The keys that a node's watches cover on the arcs of a poll.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyRanges {
+    /// Ordered by keyspace and start, without overlap.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+}
+/// A range in KeyRanges.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRange {
+    /// The keyspace's id.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// Inclusive; empty means from the first key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive; empty means to the last key.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
 }
 /// See PollRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1635,6 +1663,54 @@ pub struct PollResponse {
     /// One for each cursor, in request order.
     #[prost(message, repeated, tag = "1")]
     pub shards: ::prost::alloc::vec::Vec<PolledShard>,
+    /// The receiver has applied the request's ranges.
+    #[prost(bool, tag = "2")]
+    pub is_filtered: bool,
+    /// Absent unless they were asked for and could be read.
+    #[prost(message, optional, tag = "3")]
+    pub subscriptions: ::core::option::Option<Subscriptions>,
+}
+/// Asks for the cursors of all subscriptions. Nodes that ask at about the same time share one read.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionsRequest {
+    /// The id of the keyspace `subscriptions` in the sender's map.
+    #[prost(uint32, tag = "1")]
+    pub keyspace: u32,
+    /// An earlier read serves only if it has at least this version.
+    #[prost(uint64, tag = "2")]
+    pub version_min: u64,
+}
+/// See SubscriptionsRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Subscriptions {
+    /// The version of the read.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// One for each subscription.
+    #[prost(message, repeated, tag = "2")]
+    pub cursors: ::prost::alloc::vec::Vec<SubscriptionCursor>,
+    /// The names whose records are too large to read.
+    #[prost(string, repeated, tag = "3")]
+    pub oversized: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The history that one subscription needs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionCursor {
+    /// The subscription.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in coracle.v1.SubscriptionRecord.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// As in coracle.v1.SubscriptionRecord.
+    #[prost(uint32, tag = "3")]
+    pub keyspace_id: u32,
+    /// As in coracle.v1.SubscriptionRecord.
+    #[prost(uint64, tag = "4")]
+    pub keep_ms: u64,
+    /// All changes up to this version are acknowledged.
+    #[prost(uint64, tag = "5")]
+    pub lowest: u64,
 }
 /// The changed keys of one arc.
 #[derive(Clone, PartialEq, ::prost::Message)]
