@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::formats::{CHANGE_LOG, NEWEST};
+use coracle_proto::peer::{FeedRequest, feed_request};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
@@ -122,6 +123,8 @@ pub(crate) struct TestNet {
     /// Delay of the steps of batches.
     pub(crate) step_delay_ms: AtomicU64,
     pub(crate) forwards: AtomicUsize,
+    /// Whether receivers ignore the fields of polls that 0.4.0 lacks.
+    pub(crate) has_old_polls: AtomicBool,
     /// Reason with which the next forwarded request is rejected.
     pub(crate) reject_next: Mutex<Option<Reason>>,
     /// Delay of scan pages.
@@ -134,6 +137,18 @@ pub(crate) struct TestNet {
     pub(crate) last_watermark: AtomicU64,
     /// The next task of either node that reaches this failpoint takes it, and stops for good.
     pub(crate) stop_at: Mutex<Option<Failpoint>>,
+}
+
+impl TestNet {
+    fn as_received(&self, body: Bytes) -> Bytes {
+        let mut request = FeedRequest::decode(body).expect("a valid request");
+        if let Some(feed_request::Kind::Poll(poll)) = &mut request.kind
+            && self.has_old_polls.load(Ordering::SeqCst)
+        {
+            (poll.ranges, poll.subscriptions) = (None, None);
+        }
+        request.encode_to_vec().into()
+    }
 }
 
 struct TestForwarder {
@@ -189,7 +204,7 @@ impl Forwarder for TestForwarder {
                 tokio::time::sleep(Duration::from_millis(delay)).await;
                 if FeedPeers::is_feed_request(&body) {
                     let feed = net.feeds.lock()[&to].clone();
-                    return feed.serve_forwarded(from, body).await;
+                    return feed.serve_forwarded(from, net.as_received(body)).await;
                 }
                 router.serve_forwarded(from, body).await
             };
