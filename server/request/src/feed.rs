@@ -5,8 +5,9 @@
 //! [`peers`] carries these requests from any node.
 //!
 //! **On the client's node**, [`watch`] opens a watch at a version from [`snapshot`]. `notifier`
-//! polls the leaders for all watches together, as often as `pace` allows, and `intervals` finds the
-//! watches of a changed key. `reach` decides when they should move to another node.
+//! polls the leaders for the `ranges` of all watches together, as often as `pace` allows, and
+//! `intervals` finds the watches of a changed key. `reach` decides when they should move to another
+//! node.
 //!
 //! **In the background**, [`upkeep`] starts the change logs and [`retention`] holds history, for
 //! [`subscriptions`], for scans, and for the watches that `holds` knows. [`queues`] counts tasks.
@@ -16,6 +17,7 @@ mod fixer;
 mod holds;
 mod leader;
 pub mod attached;
+mod ranges;
 mod poll;
 pub mod peers;
 pub mod snapshot;

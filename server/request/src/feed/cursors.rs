@@ -22,6 +22,14 @@ impl Span {
         Span { first: start, last: end.wrapping_sub(1) }
     }
 
+    pub(super) fn at(position: u64) -> Span {
+        Span { first: position, last: position }
+    }
+
+    pub(super) fn contains(self, position: u64) -> bool {
+        (self.first..=self.last).contains(&position)
+    }
+
     /// Returns a data shard's arc.
     pub(super) fn of(shard: &Shard) -> Span {
         shard.arc.map_or(Span::RING, |arc| Span::new(arc.start().0, arc.end()))
@@ -209,6 +217,11 @@ impl Cursors {
                 place.target = 0;
             }
         });
+    }
+
+    /// Returns the watched arcs.
+    pub(super) fn spans(&self) -> impl Iterator<Item = Span> {
+        self.0.iter().map(|(span, _)| span)
     }
 
     pub(super) fn is_behind(&self) -> bool {

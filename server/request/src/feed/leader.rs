@@ -3,21 +3,26 @@
 //! A read needs no leadership check. Later writes lie above its view's clock and fixed version, so
 //! a deposed leader's answer is old, never wrong.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::reason::{Fault, Reason, metadata};
-use coracle_proto::shard_map::{KeyspaceId, META_SHARD, SYSTEM_KEYSPACE, ShardId, ShardMap};
+use coracle_proto::shard_map::{
+    KeyspaceId, META_SHARD, NodeId, SYSTEM_KEYSPACE, ShardId, ShardMap,
+};
 use coracle_proto::{formats, peer, ring, v1};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangePage, ChangeQuery, ChangesError, LoggedChange, read_changes};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::state_machine::ReadView;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::fixer::Fixer;
 use super::holds::WatchHolds;
@@ -31,6 +36,8 @@ pub(super) struct Leader {
     pub(super) router: Arc<Router>,
     pub(super) fixer: Fixer,
     pub(super) holds: WatchHolds,
+    /// For each node, what makes the last poll of its notifier answer.
+    pub(super) last_polls: Mutex<BTreeMap<NodeId, CancellationToken>>,
     /// The setting `test.change_log`.
     pub(super) starts_logs: bool,
 }
@@ -38,7 +45,7 @@ pub(super) struct Leader {
 impl Leader {
     pub(super) fn new(router: Arc<Router>, starts_logs: bool) -> Leader {
         let (fixer, holds) = (Fixer::new(router.metrics().clone()), WatchHolds::default());
-        Leader { router, fixer, holds, starts_logs }
+        Leader { router, fixer, holds, last_polls: Mutex::default(), starts_logs }
     }
 
     /// Fails with `UNSUPPORTED` unless this node may start change logs.

@@ -1,7 +1,10 @@
-//! Follows the changed keys of all shards while the node has watches, by one long poll to each node
-//! that leads any. It is the only task and timer of all idle watches.
+//! Follows the changes of a node's watched keys, by one long poll to each node that leads a shard
+//! with such keys. It is the only task and timer of all idle watches.
+//!
+//! A poll names the watched ranges, so a new range replaces it. The leader then answers the old
+//! poll, and that answer counts: new watches must not starve the others on a slow link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,13 +25,14 @@ use super::cursors::{ArcMap, Span};
 use super::pace;
 use super::pages::SelectionId;
 use super::peers::{FeedPeers, decode_error};
+use super::ranges;
 use super::reach::{Reach, is_miss};
 use super::reads::Reads;
-use super::registry::Registry;
+use super::registry::{Asked, Registry};
 
 /// Period of the work that depends on time. A resolved version follows a change after three ticks.
 const TICK: Duration = Duration::from_millis(250);
-/// Minimum age of a poll that is replaced because it lacks an arc or a keyspace. The other node
+/// Minimum age of a poll that is replaced while its predecessor has no answer. A node before 0.5.0
 /// keeps a replaced poll until its wait ends, so this limits how many it has.
 const REPLACE_AGE: Duration = Duration::from_millis(250);
 /// Wait of a poll, in milliseconds.
@@ -75,6 +79,8 @@ struct Notifier {
     reads: Arc<Reads>,
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     polls: BTreeMap<NodeId, LastPoll>,
+    /// The polled nodes that ignore ranges.
+    unfiltered: BTreeSet<NodeId>,
     leaders: BTreeMap<ShardId, Leader>,
     /// Until when arcs are left out of polls.
     paused: ArcMap<Option<Instant>>,
@@ -103,6 +109,8 @@ enum Event {
 struct Polled {
     node: NodeId,
     request: Arc<PollRequest>,
+    /// See [`Asked::newest`].
+    newest: SelectionId,
     /// The selections whose pages it asked for.
     selections: Vec<SelectionId>,
     result: Result<(PollResponse, Vec<AttachedPage>), Fault>,
@@ -113,7 +121,16 @@ struct LastPoll {
     /// Minimum time from `sent_at` to the next poll, once it has ended.
     interval: Duration,
     /// `None` once it has ended.
-    running: Option<(Arc<PollRequest>, AbortHandle)>,
+    running: Option<Running>,
+    /// The poll that it replaced, until that has ended.
+    replaced: Option<Running>,
+}
+
+struct Running {
+    request: Arc<PollRequest>,
+    /// The poll asks for the keys of all selections up to this one.
+    newest: SelectionId,
+    abort: AbortHandle,
 }
 
 struct Leader {
@@ -133,6 +150,7 @@ impl Notifier {
             reads,
             events: FuturesUnordered::new(),
             polls: BTreeMap::new(),
+            unfiltered: BTreeSet::new(),
             leaders: BTreeMap::new(),
             paused: ArcMap::default(),
             reach,
@@ -210,7 +228,8 @@ impl Notifier {
 
     /// Probes a shard whose leader is lost, and ends the watches if another node may do better.
     fn check_reach(&mut self, map: &ShardMap, now: Instant) {
-        self.reach.retain(|shard| map.shard(shard).is_some());
+        let polled: BTreeSet<ShardId> = self.polled_shards(map).iter().map(|it| it.id).collect();
+        self.reach.retain(|shard| polled.contains(&shard));
         if let Some(shard) = self.reach.start_probe(now).and_then(|shard| map.shard(shard)) {
             self.events.push(Box::pin(probe(self.peers.clone(), shard.clone())));
         }
@@ -236,8 +255,20 @@ impl Notifier {
         self.paused.iter().filter_map(|(_, until)| *until).min()
     }
 
-    /// Returns the poll that each node should have. After a merge a shard has two cursors, until
-    /// their versions are equal.
+    /// Returns the shards to poll: the watched ones, or all in two cases. Once a watched shard is
+    /// lost, only the others show whether this node is cut off. And a node that ignores ranges is
+    /// slow to take a new poll, so it must have the shard of any new watch already.
+    fn polled_shards<'a>(&self, map: &'a ShardMap) -> Vec<&'a Shard> {
+        let registry = self.registry.lock();
+        let is_watched = |shard: &Shard| registry.is_watched(Span::of(shard));
+        let needs_all = registry.is_cut_off()
+            || self.reach.lost().filter_map(|id| map.shard(id)).any(is_watched)
+            || !self.unfiltered.is_empty();
+        map.shards().iter().filter(|shard| needs_all || is_watched(shard)).collect()
+    }
+
+    /// Returns the poll that each node should have, without its ranges. After a merge a shard has
+    /// two cursors, until their versions are equal.
     fn plan(&mut self, map: &ShardMap) -> BTreeMap<NodeId, PollRequest> {
         let (frontier, keyspaces) = {
             let mut registry = self.registry.lock();
@@ -245,7 +276,7 @@ impl Notifier {
             (registry.frontier.clone(), registry.keyspace_ids())
         };
         let mut cursors: BTreeMap<NodeId, Vec<ShardCursor>> = BTreeMap::new();
-        for shard in map.shards() {
+        for shard in self.polled_shards(map) {
             let leader = self.leaders.entry(shard.id).or_insert_with(|| {
                 let guess = self.peers.leader_of(shard.id, None);
                 Leader { guess, node: guess }
@@ -261,39 +292,61 @@ impl Notifier {
                 cursors.entry(node).or_default().push(cursor);
             }
         }
+        self.unfiltered.retain(|node| cursors.contains_key(node));
         let fix_below = self.fix_below;
         let request = |cursors: Vec<ShardCursor>| {
             let is_urgent =
                 |it: &ShardCursor| it.after < fix_below || self.reach.is_lost(ShardId(it.shard));
             let wait_ms = if cursors.iter().any(is_urgent) { FIXING_WAIT_MS } else { WAIT_MS };
             let keyspaces = keyspaces.clone();
-            PollRequest { keyspaces, cursors, wait_ms, confirm: false, fix_below }
+            PollRequest { keyspaces, cursors, wait_ms, fix_below, ..Default::default() }
         };
         cursors.into_iter().map(|(node, cursors)| (node, request(cursors))).collect()
     }
 
     /// Sends a poll, unless a running one serves as well. Returns when to try again if it is early.
     fn poll(&mut self, node: NodeId, request: PollRequest, now: Instant) -> Option<Instant> {
-        if let Some(last) = self.polls.get(&node) {
-            let due_at = match &last.running {
-                Some((running, _)) if covers(running, &request) => return None,
-                Some(_) => last.sent_at + REPLACE_AGE,
-                None => last.sent_at + last.interval,
-            };
+        let (registry, mut replaced) = (self.registry.lock(), None);
+        if let Some(last) = self.polls.get_mut(&node) {
+            if let Some(running) = &mut last.running
+                && covers(&running.request, &request)
+                && !registry.has_newer(running.newest, &running.request.cursors)
+            {
+                running.newest = running.newest.max(registry.newest());
+                return None;
+            }
+            let is_third = last.running.is_some() && last.replaced.is_some();
+            let due_at = last.sent_at + if is_third { REPLACE_AGE } else { last.interval };
             if now < due_at {
                 return Some(due_at);
             }
-            if let Some((_, abort)) = &last.running {
-                abort.abort();
+            if let Some(oldest) = last.replaced.take_if(|_| is_third) {
+                oldest.abort.abort();
             }
+            replaced = last.running.take().or(last.replaced.take());
         }
-        let request = Arc::new(request);
-        let selections = self.registry.lock().read_selections(now);
-        let (answer, abort) = abortable(ask(self.peers.clone(), node, request.clone(), selections));
+        let (request, newest) = self.with_ranges(&registry, node, request);
+        let selections = registry.read_selections(now);
+        let answer = ask(self.peers.clone(), node, (request.clone(), newest), selections);
+        let (answer, abort) = abortable(answer);
         self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Replaced) }));
-        let running = Some((request, abort));
-        self.polls.insert(node, LastPoll { sent_at: now, interval: pace::INTERVAL_MAX, running });
+        let (running, interval) = (Some(Running { request, newest, abort }), pace::INTERVAL_MAX);
+        self.polls.insert(node, LastPoll { sent_at: now, interval, running, replaced });
         None
+    }
+
+    /// Adds the watched ranges to a poll. Also returns its [`Asked::newest`].
+    fn with_ranges(
+        &self,
+        registry: &Registry,
+        node: NodeId,
+        request: PollRequest,
+    ) -> (Arc<PollRequest>, SelectionId) {
+        let (ranges, newest) = match registry.ranges(&request.cursors) {
+            Some(ranges) if !self.unfiltered.contains(&node) => (ranges, registry.newest()),
+            _ => (ranges::whole(&request.keyspaces), SelectionId(u64::MAX)),
+        };
+        (Arc::new(PollRequest { ranges: Some(ranges), ..request }), newest)
     }
 
     /// Starts a round if checks wait for one. Returns when to try again if it is early.
@@ -311,7 +364,8 @@ impl Notifier {
         for (node, request) in requests {
             let request =
                 PollRequest { wait_ms: 0, confirm: true, fix_below: 0, ..request.clone() };
-            let answer = ask(self.peers.clone(), *node, Arc::new(request), Default::default());
+            let request = self.with_ranges(&registry, *node, request);
+            let answer = ask(self.peers.clone(), *node, request, Default::default());
             let answer = timeout(self.peers.router().timing().stretch(ROUND_INTERVAL, 3), answer);
             self.events.push(Box::pin(async move { answer.await.unwrap_or(Event::Unconfirmed) }));
         }
@@ -319,7 +373,12 @@ impl Notifier {
     }
 
     fn receive(&mut self, polled: Polled) {
-        let Polled { node, request, selections, result } = polled;
+        let Polled { node, request, newest, selections, result } = polled;
+        let watched = Asked { keyspaces: &request.keyspaces, newest };
+        match &result {
+            Ok((response, _)) if !response.is_filtered => self.unfiltered.insert(node),
+            _ => self.unfiltered.remove(&node),
+        };
         let result = result.map(|(response, pages)| {
             self.attach(&request, &selections, pages);
             response
@@ -334,7 +393,7 @@ impl Notifier {
                 Ok(answer) => {
                     self.reach.hit(ShardId(asked.shard));
                     let mut registry = self.registry.lock();
-                    let answered = registry.book(&request.keyspaces, asked, answer);
+                    let answered = registry.book(watched, asked, answer);
                     if request.confirm && !answer.unconfirmed {
                         registry.rounds.confirm(answered, answer.upto);
                     }
@@ -351,8 +410,11 @@ impl Notifier {
         if request.confirm {
             self.end_round_poll();
         } else if let Some(last) = self.polls.get_mut(&node) {
-            last.running = None;
-            if let Ok(response) = &result {
+            let is_this = |poll: &mut Running| Arc::ptr_eq(&poll.request, &request);
+            last.replaced.take_if(is_this);
+            if last.running.take_if(is_this).is_some()
+                && let Ok(response) = &result
+            {
                 last.interval = pace::interval(response, watches);
             }
         }
@@ -415,11 +477,11 @@ impl Notifier {
 async fn ask(
     peers: Arc<FeedPeers>,
     node: NodeId,
-    request: Arc<PollRequest>,
+    (request, newest): (Arc<PollRequest>, SelectionId),
     (selections, wanted): (Vec<SelectionId>, Vec<ChangesRequest>),
 ) -> Event {
     let result = peers.poll_with_pages(node, PollRequest::clone(&request), wanted).await;
-    Event::Polled(Box::new(Polled { node, request, selections, result }))
+    Event::Polled(Box::new(Polled { node, request, newest, selections, result }))
 }
 
 /// Asks the shard's other voters whether they reach its leader.
@@ -441,7 +503,7 @@ async fn probe(peers: Arc<FeedPeers>, shard: Shard) -> Event {
     Event::Probed(shard.id, false)
 }
 
-/// Returns whether a running poll asks for all that `wanted` does, and answers as soon.
+/// Returns whether a running poll has the arcs and keyspaces of `wanted`, and answers as soon.
 fn covers(running: &PollRequest, wanted: &PollRequest) -> bool {
     let has_arc = |cursor: &ShardCursor| {
         let before = running.cursors.partition_point(|asked| asked.start <= cursor.start);

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::checks::{Checks, Rounds};
-use super::cursors::{ArcMap, Cursors, Frontier};
+use super::cursors::{ArcMap, Cursors, Frontier, Span};
 use super::pages::{SelectionId, Slices};
 
 /// Silence after which a watch gets a response in any case. It leaves time for the notifier's next
@@ -42,29 +42,35 @@ pub(super) struct Outlet {
     resolved: u64,
     /// The most arcs to list, so that a request with them and the arcs between them is valid.
     listed_max: usize,
-    /// Whether the watch has all arcs. Only then can it use every page that a poll brings.
     covers_ring: bool,
+    /// Whether its keys are of one entity, and it has only that position.
+    pub(super) is_of_entity: bool,
     /// Whether to send a response even without news.
     is_due: bool,
     /// Whether a higher resolved version is worth a response of its own. Only a tick sets it, or
     /// such a response would precede every change.
     is_owed: bool,
     sent_at: Instant,
-    /// The frontier's lowest version at the last response, or the resolved version if higher.
+    /// [`Outlet::lowest_seen`] at the last response, or the resolved version if higher.
     sent_lowest: u64,
     /// Since when the reader has not asked for a response; `None` while it waits for one.
     unread_since: Option<Instant>,
 }
 
 impl Outlet {
-    /// Returns the state of a watch that starts after `start`, and its first response.
+    /// Returns the state of a watch that starts after `start`, and its first response. `position`
+    /// is that of all its keys, if they have one.
     pub(super) fn new(
         selection: SelectionId,
         keyspace: u32,
+        position: Option<u64>,
         start: &ArcMap<u64>,
         frontier: &Frontier,
         now: Instant,
     ) -> (Outlet, v1::WatchResponse) {
+        let part = position.and_then(|position| start.within(Span::at(position)).next());
+        let narrowed = part.map(|(span, version)| ArcMap::new(vec![(span, *version)]));
+        let start = narrowed.as_ref().unwrap_or(start);
         let listed_max = ARCS_MAX.saturating_sub(start.iter().count()) / 2;
         let first = progress(start, listed_max);
         let outlet = Outlet {
@@ -77,6 +83,7 @@ impl Outlet {
             resolved: first.resolved_version,
             listed_max,
             covers_ring: start.covers_ring(),
+            is_of_entity: narrowed.is_some(),
             is_due: false,
             is_owed: false,
             sent_at: now,
@@ -91,10 +98,17 @@ impl Outlet {
         self.unread_since.is_none()
     }
 
-    /// Returns whether polls should bring pages: the watch has all arcs, and its reader waits for a
-    /// response or has just taken one.
+    /// Returns whether polls should bring pages: the watch has all arcs of its keys, and so can use
+    /// every page, and its reader waits for a response or has just taken one.
     pub(super) fn wants_pages(&self, now: Instant) -> bool {
-        self.covers_ring && self.unread_since.is_none_or(|since| now < since + READER_PAUSE_MAX)
+        (self.covers_ring || self.is_of_entity)
+            && self.unread_since.is_none_or(|since| now < since + READER_PAUSE_MAX)
+    }
+
+    /// Returns the frontier's lowest version on the watched arcs. On others it may stand still.
+    fn lowest_seen(&self, frontier: &Frontier) -> u64 {
+        let parts = self.cursors.spans().flat_map(|span| frontier.within(span));
+        parts.map(|(_, seen)| *seen).min().unwrap_or(0)
     }
 
     /// Returns the response that carries `slices`, without its changes, if there is a reason to
@@ -121,7 +135,7 @@ impl Outlet {
         (response.checked, response.unchecked) = answer.unwrap_or_default();
         self.cursors.compact(frontier);
         self.resolved = response.resolved_version;
-        self.sent_lowest = self.resolved.max(lowest(frontier));
+        self.sent_lowest = self.resolved.max(self.lowest_seen(frontier));
         (self.is_due, self.is_owed) = (false, false);
         (self.sent_at, self.unread_since) = (now, Some(now));
         Some(response)
@@ -131,7 +145,7 @@ impl Outlet {
     /// rises once per `interval` on quiet shards. Fails if the reader has stopped.
     pub(super) fn tick(
         &mut self,
-        lowest: u64,
+        (frontier, lowest): (&Frontier, u64),
         interval: Duration,
         rounds: &Rounds,
         now: Instant,
@@ -143,6 +157,7 @@ impl Outlet {
             );
             return Err(Fault::new(Reason::Overloaded, message));
         }
+        let lowest = if self.covers_ring { lowest } else { self.lowest_seen(frontier) };
         // Less than an interval, so that each rise is passed on as soon as it is complete.
         let risen = Duration::from_millis(HybridTime(lowest.saturating_sub(self.sent_lowest)).ms());
         self.is_due |= risen >= interval * 3 / 4 || now >= self.sent_at + SILENCE_MAX;

@@ -38,7 +38,7 @@ mod tests {
     fn answer(arcs: usize, keys: usize) -> PollResponse {
         let mut shards = vec![PolledShard::default(); arcs];
         shards[0].keys = vec![ChangedKey::default(); keys];
-        PollResponse { shards }
+        PollResponse { shards, ..Default::default() }
     }
 
     #[test]
@@ -53,7 +53,8 @@ mod tests {
         let skipped = PolledShard { skipped: true, ..Default::default() };
         let failed = PolledShard { error: "x".into(), ..Default::default() };
         for shard in [skipped, failed] {
-            assert_eq!(interval(&PollResponse { shards: vec![shard] }, 1), INTERVAL_MAX);
+            let answer = PollResponse { shards: vec![shard], ..Default::default() };
+            assert_eq!(interval(&answer, 1), INTERVAL_MAX);
         }
     }
 }

@@ -13,6 +13,7 @@ use coracle_proto::reason::{Fault, Outcome, Reason, Retry, metadata};
 use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId};
 use coracle_proto::{peer, v1};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -29,9 +30,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
+/// Reads the subscriptions for a node's round; `None` if that fails.
+pub(super) type ReadSubscriptions = Arc<
+    dyn Fn(peer::SubscriptionsRequest) -> BoxFuture<'static, Option<peer::Subscriptions>>
+        + Send
+        + Sync,
+>;
+
 /// A node's access to the change logs of all shards.
 pub struct FeedPeers {
     pub(super) leader: Leader,
+    /// Set once `retention` runs.
+    pub(super) read_subscriptions: Mutex<Option<ReadSubscriptions>>,
     /// Counts failed guesses, so that the voters of a shard without a known leader take turns.
     failures: AtomicU32,
 }
@@ -41,7 +51,11 @@ impl FeedPeers {
     /// Versions of quiet shards are fixed only while `upkeep::run` runs.
     pub fn new(router: Arc<Router>, starts_logs: bool) -> Arc<FeedPeers> {
         let leader = Leader::new(router, starts_logs);
-        Arc::new(FeedPeers { leader, failures: AtomicU32::new(0) })
+        Arc::new(FeedPeers {
+            leader,
+            read_subscriptions: Mutex::default(),
+            failures: AtomicU32::new(0),
+        })
     }
 
     /// Returns the node's router.
@@ -75,7 +89,7 @@ impl FeedPeers {
             let peer::FeedRequest { kind, selections } =
                 peer::FeedRequest::decode(body).unwrap_or_default();
             let kind = kind.ok_or_else(|| format!("invalid feed request from node {from}"))?;
-            let served = peers.serve(kind, selections).await;
+            let served = peers.serve(from, kind, selections).await;
             let (answer, pages) =
                 served.unwrap_or_else(|fault| (Answer::Error(encode_error(&fault)), Vec::new()));
             let pages = pages.into_iter().map(page_to_wire).collect();
@@ -245,7 +259,7 @@ impl FeedPeers {
         time: Duration,
     ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
         if node == self.router().node() {
-            let served = timeout(time, self.serve(kind, selections)).await;
+            let served = timeout(time, self.serve(node, kind, selections)).await;
             return served.unwrap_or_else(|_| Err(error::expired()));
         }
         let until = Instant::now() + time;
@@ -269,6 +283,7 @@ impl FeedPeers {
 
     async fn serve(
         &self,
+        from: NodeId,
         kind: Kind,
         selections: Vec<peer::ChangesRequest>,
     ) -> Result<(Answer, Vec<AttachedPage>), Fault> {
@@ -276,8 +291,18 @@ impl FeedPeers {
             Kind::Changes(request) => {
                 Ok((Answer::Changes(self.leader.changes(request).await?), Vec::new()))
             }
+            Kind::Poll(peer::PollRequest { subscriptions: Some(request), .. }) => {
+                let read = self.read_subscriptions.lock().clone();
+                let subscriptions = match read {
+                    Some(read) => read(request).await,
+                    None => None,
+                };
+                let response = peer::PollResponse { subscriptions, ..Default::default() };
+                Ok((Answer::Poll(response), Vec::new()))
+            }
             Kind::Poll(request) => {
-                let (response, pages) = poll::serve(&self.leader, &request, selections).await?;
+                let (response, pages) =
+                    poll::serve(&self.leader, from, &request, selections).await?;
                 Ok((Answer::Poll(response), pages))
             }
         }

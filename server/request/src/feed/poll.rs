@@ -4,6 +4,9 @@
 //! no write can fall between a read and the wait. A poll takes no admission permit, or it would
 //! delay a drain.
 //!
+//! Keys outside the poll's ranges are no reason to answer. Such a poll can last long, so the
+//! sender's next one ends it.
+//!
 //! Answers end below the shard's oldest write lock. A poll that confirms must cover acknowledged
 //! batches too, so it waits briefly for their locks.
 //!
@@ -16,10 +19,10 @@ use std::time::Duration;
 use coracle_proto::feed::PAGE_BYTES_MAX;
 use coracle_proto::limits::DEADLINE_MAX;
 use coracle_proto::peer::{
-    ChangedKey, ChangesRequest, PollRequest, PollResponse, PolledShard, ShardCursor,
+    ChangedKey, ChangesRequest, KeyRanges, PollRequest, PollResponse, PolledShard, ShardCursor,
 };
 use coracle_proto::reason::{Fault, Reason};
-use coracle_proto::shard_map::{KeyspaceId, ShardId};
+use coracle_proto::shard_map::{KeyspaceId, NodeId, ShardId};
 use coracle_raft::apply::history::REVISION_DELETED;
 use coracle_raft::change_log::{ChangedKeys, KeyQuery, read_changed_keys};
 use coracle_raft::error::GroupError;
@@ -31,9 +34,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::attached::{self, AttachedPage};
 use super::leader::{Leader, encode_error, is_serving, position, serve_error};
+use super::ranges;
 use crate::error::ServeError;
 
 /// Bytes of keys in one response, a quarter of the forward lane. The shards get equal shares, and
@@ -46,23 +51,34 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 /// Interval for checking that a quiet shard is still led here, and for asking again to fix it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Pause after a repeated read without a result, so that writes to other keyspaces do not cost a
-/// read per entry.
+/// Pause after a repeated read without a result, so that writes to other keys do not cost a read
+/// per entry.
 const REREAD_PAUSE: Duration = Duration::from_millis(5);
+/// Memory of the keys outside its ranges that an arc passes before the poll answers: some thousand.
+/// The sender's next poll may begin at the same cursor, and must get past them in one read.
+const PASSED_BYTES_MAX: usize = PAGE_BYTES_MAX / 4;
 
 /// Waits until the poll has something to report, or its time is up. Also returns pages of
 /// `selections`.
 pub(super) async fn serve(
     leader: &Leader,
+    from: NodeId,
     request: &PollRequest,
     selections: Vec<ChangesRequest>,
 ) -> Result<(PollResponse, Vec<AttachedPage>), Fault> {
+    let replaced = CancellationToken::new();
+    if request.ranges.is_some()
+        && request.wait_ms > 0
+        && let Some(previous) = leader.last_polls.lock().insert(from, replaced.clone())
+    {
+        previous.cancel();
+    }
     tokio::select! {
         biased;
         () = leader.router.admission().shutdown().cancelled() => {
             Err(Fault::new(Reason::Draining, "this node is shutting down"))
         }
-        answer = follow(leader, request, selections.into()) => Ok(answer),
+        answer = follow(leader, request, selections.into(), &replaced) => Ok(answer),
     }
 }
 
@@ -70,30 +86,46 @@ async fn follow(
     leader: &Leader,
     request: &PollRequest,
     selections: Arc<[ChangesRequest]>,
+    replaced: &CancellationToken,
 ) -> (PollResponse, Vec<AttachedPage>) {
     let until = Instant::now() + Duration::from_millis(request.wait_ms).min(DEADLINE_MAX);
     let mut reads = Vec::with_capacity(request.cursors.len());
+    let ranges = request.ranges.clone().map(Arc::new);
     for (place, cursor) in request.cursors.iter().enumerate() {
-        let (selections, cursor, pages) = (selections.clone(), *cursor, Vec::new());
-        reads
-            .push(PolledArc { leader, request, selections, place, cursor, reads: 0, pages }.read());
+        let arc = PolledArc {
+            leader,
+            request,
+            selections: selections.clone(),
+            ranges: ranges.clone(),
+            place,
+            cursor: *cursor,
+            reads: 0,
+            passed_bytes: 0,
+            pages: Vec::new(),
+        };
+        reads.push(arc.read());
     }
     let (mut shards, mut waiting) = (Vec::with_capacity(reads.len()), FuturesUnordered::new());
-    let mut pages = Vec::new();
+    let (mut pages, mut passed_bytes) = (Vec::new(), 0);
     for (mut arc, shard, seen) in join_all(reads).await {
+        passed_bytes = arc.passed_bytes.max(passed_bytes);
         pages.append(&mut arc.pages);
         shards.push(shard);
         waiting.extend(seen.map(|seen| arc.read_next(seen)));
     }
-    while !is_due(request, &shards) {
-        let Ok(Some((mut arc, shard, seen))) = timeout_at(until, waiting.next()).await else {
-            break;
+    while !is_due(request, &shards) && passed_bytes < PASSED_BYTES_MAX {
+        let next = tokio::select! {
+            biased;
+            () = replaced.cancelled() => break,
+            next = timeout_at(until, waiting.next()) => next,
         };
+        let Ok(Some((mut arc, shard, seen))) = next else { break };
+        passed_bytes = arc.passed_bytes.max(passed_bytes);
         pages.append(&mut arc.pages);
         shards[arc.place] = shard;
         waiting.extend(seen.map(|seen| arc.read_next(seen)));
     }
-    (PollResponse { shards }, pages)
+    (PollResponse { shards, is_filtered: ranges.is_some(), subscriptions: None }, pages)
 }
 
 /// Returns whether to answer now: a shard has news, or all have reached `fix_below`, which the
@@ -116,13 +148,24 @@ struct PolledArc<'a> {
     leader: &'a Leader,
     request: &'a PollRequest,
     selections: Arc<[ChangesRequest]>,
+    ranges: Option<Arc<KeyRanges>>,
     /// Index in the request and the response.
     place: usize,
     /// Advances over versions without keys, or a long wait would end below the GC threshold.
     cursor: ShardCursor,
     reads: u32,
+    /// See [`PASSED_BYTES_MAX`].
+    passed_bytes: usize,
     /// The pages of the last read.
     pages: Vec<AttachedPage>,
+}
+
+/// The result of one read.
+struct Found {
+    shard: PolledShard,
+    pages: Vec<AttachedPage>,
+    /// See [`PASSED_BYTES_MAX`].
+    passed_bytes: usize,
 }
 
 /// What a read has seen of its replica.
@@ -143,7 +186,8 @@ impl<'a> PolledArc<'a> {
         let result = self.try_read(Instant::now() + within).await;
         self.reads += 1;
         match result {
-            Ok((shard, pages, seen)) => {
+            Ok((Found { shard, pages, passed_bytes }, seen)) => {
+                self.passed_bytes += passed_bytes;
                 self.cursor.after = shard.upto;
                 self.pages = pages;
                 self.request_fix(&seen.group);
@@ -189,10 +233,7 @@ impl<'a> PolledArc<'a> {
         }
     }
 
-    async fn try_read(
-        &self,
-        deadline: Instant,
-    ) -> Result<(PolledShard, Vec<AttachedPage>, Seen), Fault> {
+    async fn try_read(&self, deadline: Instant) -> Result<(Found, Seen), Fault> {
         let (router, shard) = (&self.leader.router, ShardId(self.cursor.shard));
         let keyspaces = &self.request.keyspaces;
         // A follower's linearizable read succeeds only if it reaches the leader.
@@ -206,17 +247,17 @@ impl<'a> PolledArc<'a> {
         let version = *fixed.borrow_and_update();
         let read = timeout_at(deadline, self.read_keys(&group, version, deadline)).await;
         let read = read.unwrap_or_else(|_| Err(GroupError::TooStale.into()));
-        let (shard, pages, index) = read.map_err(|error| self.leader.to_fault(&group, error))?;
-        Ok((shard, pages, Seen { group, index, fixed }))
+        let (found, index) = read.map_err(|error| self.leader.to_fault(&group, error))?;
+        Ok((found, Seen { group, index, fixed }))
     }
 
-    /// Returns the answer, its pages and the last index of its view.
+    /// Returns what it found, and the last index of its view.
     async fn read_keys(
         &self,
         group: &Group,
         fixed: u64,
         deadline: Instant,
-    ) -> Result<(PolledShard, Vec<AttachedPage>, u64), ServeError> {
+    ) -> Result<(Found, u64), ServeError> {
         let map = self.leader.router.current_map()?;
         let (ShardCursor { start, end, after, .. }, request) = (self.cursor, self.request);
         // Without a keyspace's entity rule its keys have no positions. The map is about to follow.
@@ -225,12 +266,17 @@ impl<'a> PolledArc<'a> {
         let keyspaces = if skips { Vec::new() } else { request.keyspaces.clone() };
         let bytes_max = (RESPONSE_BYTES_MAX / request.cursors.len()).min(PAGE_BYTES_MAX);
         let query = KeyQuery { keyspaces, arc: (start, end), after, fixed, bytes_max };
-        let (selections, place) = (self.selections.clone(), self.place);
+        let (selections, ranges, place) =
+            (self.selections.clone(), self.ranges.clone(), self.place);
         let read = move |view: &ReadView| {
             let position_of = |keyspace: u32, key: &[u8]| position(&map, keyspace, key);
-            let changed = read_changed_keys(view, &query, &position_of);
+            // The share of the response limits only the keys that remain.
+            let bytes_max = if ranges.is_some() { PAGE_BYTES_MAX } else { bytes_max };
+            let all = KeyQuery { bytes_max, ..query.clone() };
+            let changed = read_changed_keys(view, &all, &position_of);
+            let changed = changed.map(|changed| filter(changed, ranges.as_deref()));
             let pages = match &changed {
-                Ok(changed) => attached::read(view, &map, &selections, place, &query, changed),
+                Ok((changed, _)) => attached::read(view, &map, &selections, place, &query, changed),
                 Err(_) => Vec::new(),
             };
             (changed, pages, view.position.index)
@@ -251,13 +297,27 @@ impl<'a> PolledArc<'a> {
         } else {
             group.read_local(0, deadline, read).await?
         };
-        let changed = changed.map_err(|error| serve_error(group, error))?;
+        let (changed, passed_bytes) = changed.map_err(|error| serve_error(group, error))?;
         // The cleanup of a deleted keyspace is no change that a watch may see.
         pages.retain(|page| {
             group.settings_revision(self.selections[page.selection].keyspace) != REVISION_DELETED
         });
-        Ok((PolledShard { unconfirmed, ..to_wire(changed, skips, bytes_max) }, pages, index))
+        let shard = PolledShard { unconfirmed, ..to_wire(changed, skips, bytes_max) };
+        Ok((Found { shard, pages, passed_bytes }, index))
     }
+}
+
+/// Removes the keys outside `ranges`. Also returns their memory.
+fn filter(mut changed: ChangedKeys, ranges: Option<&KeyRanges>) -> (ChangedKeys, usize) {
+    let mut passed_bytes = 0;
+    changed.keys.retain(|change @ (keyspace, key, _)| {
+        let is_wanted = ranges.is_none_or(|ranges| ranges::contains(ranges, *keyspace, key));
+        if !is_wanted {
+            passed_bytes += size_of_val(change) + key.len();
+        }
+        is_wanted
+    });
+    (changed, passed_bytes)
 }
 
 /// Waits until the change log is complete up to the batches that hold write locks now.

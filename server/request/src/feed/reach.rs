@@ -56,9 +56,13 @@ impl Reach {
         self.lost.contains_key(&shard)
     }
 
-    /// Forgets the shards that no longer exist.
-    pub(super) fn retain(&mut self, exists: impl Fn(ShardId) -> bool) {
-        self.lost.retain(|shard, _| exists(*shard));
+    pub(super) fn lost(&self) -> impl Iterator<Item = ShardId> {
+        self.lost.keys().copied()
+    }
+
+    /// Forgets the shards that are no longer polled.
+    pub(super) fn retain(&mut self, is_polled: impl Fn(ShardId) -> bool) {
+        self.lost.retain(|shard, _| is_polled(*shard));
     }
 
     /// Returns the shard to probe now, if any. One with a witness comes first, others take turns.

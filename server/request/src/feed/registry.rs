@@ -2,6 +2,7 @@
 //! `notifier` reports polls to it, `reads` reports pages, and `watch` takes responses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use super::cursors::{ArcMap, Cursor, Frontier, Span};
 use super::intervals::Intervals;
 use super::outlet::{Outlet, Signal, lowest};
 use super::pages::{Page, Pages, Query, SelectionId, Slices};
+use super::ranges;
 
 /// Longest time between versions fixed on a quiet shard. Below the interval of responses, so that
 /// each response to an idle watch has a new resolved version.
@@ -49,6 +51,8 @@ pub(super) struct Selection {
     pub(super) end: Bytes,
     pub(super) keys_only: bool,
     pub(super) with_before: bool,
+    /// The position of all its keys, if they are of one entity.
+    pub(super) position: Option<u64>,
 }
 
 impl Selection {
@@ -63,6 +67,19 @@ impl Selection {
             ..Default::default()
         }
     }
+
+    fn to_range(&self) -> peer::KeyRange {
+        peer::KeyRange { keyspace: self.keyspace, start: self.start.clone(), end: self.end.clone() }
+    }
+}
+
+/// The selections whose keys a poll asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Asked<'a> {
+    /// In ascending order.
+    pub(super) keyspaces: &'a [u32],
+    /// The poll's ranges may lack the selections with higher ids.
+    pub(super) newest: SelectionId,
 }
 
 /// A read that the caller must run until it has finished or abandoned it.
@@ -97,6 +114,9 @@ pub(super) struct Registry {
     selection_ids: BTreeMap<Selection, SelectionId>,
     selections: BTreeMap<SelectionId, (Selection, BTreeSet<WatchId>)>,
     keyspaces: BTreeMap<u32, WatchedKeyspace>,
+    /// The selections by [`Selection::position`].
+    by_position: BTreeSet<(Option<u64>, SelectionId)>,
+    watchers: ArcMap<Watchers>,
     pages: Pages,
     /// The reads under way, and the watches that have asked for them.
     reads: BTreeMap<Query, BTreeSet<WatchId>>,
@@ -104,10 +124,16 @@ pub(super) struct Registry {
     marked: Vec<WatchId>,
     /// The last id of a watch or a selection. None is used twice.
     last_id: u64,
-    /// When the notifier got its first watch.
-    active_since: Option<Instant>,
     /// The shard that this node is cut off from, and until when it refuses watches.
     cut_off: Option<(ShardId, Instant)>,
+}
+
+/// The watches of an arc.
+#[derive(Clone, Default, PartialEq)]
+struct Watchers {
+    count: usize,
+    /// Since when it has had any.
+    since: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -155,23 +181,38 @@ impl Registry {
     ) -> Result<(WatchId, Arc<Signal>, v1::WatchResponse), Fault> {
         self.check_room()?;
         self.last_id += 1;
-        let (id, keyspace) = (WatchId(self.last_id), selection.keyspace);
+        let (id, keyspace, position) =
+            (WatchId(self.last_id), selection.keyspace, selection.position);
         let shared = *self.selection_ids.entry(selection.clone()).or_insert(SelectionId(id.0));
         let watched = self.keyspaces.entry(keyspace).or_default();
         if watched.selections.insert(shared) {
             watched.ranges.insert(shared.0, selection.start.clone(), selection.end.clone());
+            self.by_position.insert((position, shared));
         }
         self.selections.entry(shared).or_insert((selection, BTreeSet::new())).1.insert(id);
-        let (outlet, first) = Outlet::new(shared, keyspace, start, &self.frontier, now);
+        let (outlet, first) = Outlet::new(shared, keyspace, position, start, &self.frontier, now);
+        for span in outlet.cursors.spans() {
+            self.watchers.update(span, |_, watchers| {
+                watchers.count += 1;
+                watchers.since.get_or_insert(now);
+            });
+        }
         let signal = outlet.signal.clone();
         self.outlets.insert(id, outlet);
-        self.active_since.get_or_insert(now);
         Ok((id, signal, first))
     }
 
     /// Removes a watch, unless it has ended.
     pub(super) fn remove(&mut self, id: WatchId) {
-        let Some(Outlet { selection: shared, .. }) = self.outlets.remove(&id) else { return };
+        let Some(Outlet { selection: shared, cursors, .. }) = self.outlets.remove(&id) else {
+            return;
+        };
+        for span in cursors.spans() {
+            self.watchers.update(span, |_, watchers| {
+                watchers.count -= 1;
+                watchers.since.take_if(|_| watchers.count == 0);
+            });
+        }
         let (selection, watches) = self.selections.get_mut(&shared).expect("it has a watch");
         watches.remove(&id);
         if !watches.is_empty() {
@@ -183,6 +224,7 @@ impl Registry {
         if watched.selections.is_empty() {
             self.keyspaces.remove(&selection.keyspace);
         }
+        self.by_position.remove(&(selection.position, shared));
         self.selection_ids.remove(&*selection);
         self.selections.remove(&shared);
     }
@@ -233,6 +275,39 @@ impl Registry {
         self.keyspaces.keys().copied().collect()
     }
 
+    /// Returns whether a watch has a part of an arc.
+    pub(super) fn is_watched(&self, span: Span) -> bool {
+        self.watchers.within(span).any(|(_, watchers)| watchers.count > 0)
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cut_off.is_some()
+    }
+
+    /// Returns an id that only later selections exceed.
+    pub(super) fn newest(&self) -> SelectionId {
+        SelectionId(self.last_id)
+    }
+
+    /// Returns the keys that may be watched on some arcs, unless they are too many.
+    pub(super) fn ranges(&self, cursors: &[peer::ShardCursor]) -> Option<peer::KeyRanges> {
+        let between = |first, last| {
+            self.by_position.range((first, SelectionId(0))..=(last, SelectionId(u64::MAX)))
+        };
+        let spans = cursors.iter().map(|cursor| Span::new(cursor.start, cursor.end));
+        let of_entities = spans.flat_map(|span| between(Some(span.first), Some(span.last)));
+        let all = between(None, None).chain(of_entities);
+        ranges::join(all.map(|(_, id)| self.selections[id].0.to_range()))
+    }
+
+    /// Returns whether a selection with an id above `newest` may have keys on some arcs.
+    pub(super) fn has_newer(&self, newest: SelectionId, cursors: &[peer::ShardCursor]) -> bool {
+        let is_polled =
+            |position| cursors.iter().any(|it| Span::new(it.start, it.end).contains(position));
+        let mut newer = self.selections.range((Excluded(newest), Unbounded));
+        newer.any(|(_, (selection, _))| selection.position.is_none_or(is_polled))
+    }
+
     /// Returns the selections whose pages a poll should bring: of the oldest, those that want them.
     pub(super) fn read_selections(
         &self,
@@ -253,20 +328,22 @@ impl Registry {
         page: peer::ChangesResponse,
         now: Instant,
     ) {
+        let Some((Selection { position, .. }, _)) = self.selections.get(&selection) else { return };
         let (span, cursor) = (Span::new(from.start, from.end), Cursor::new(from.after, &[]));
-        if self.selections.contains_key(&selection)
-            && let Ok(page) = Page::decode(&Query { selection, span, cursor }, page)
-        {
+        let span = match *position {
+            Some(position) if span.answered(page.end).contains(position) => Span::at(position),
+            _ => span,
+        };
+        if let Ok(page) = Page::decode(&Query { selection, span, cursor }, page) {
             self.pages.add(page, now);
         }
     }
 
-    /// Marks the watches that a poll's answer concerns, and raises the frontier. `keyspaces` are
-    /// those of the poll, in ascending order. Returns the arc that the answer covers. Call
-    /// [`Registry::serve_marked`] after the poll's last arc.
+    /// Marks the watches that a poll's answer concerns, and raises the frontier. Returns the arc
+    /// that the answer covers. Call [`Registry::serve_marked`] after the poll's last arc.
     pub(super) fn book(
         &mut self,
-        keyspaces: &[u32],
+        selections: Asked<'_>,
         asked: &peer::ShardCursor,
         answer: &peer::PolledShard,
     ) -> Span {
@@ -277,7 +354,7 @@ impl Registry {
             return span;
         }
         let has_gap = asked.after == 0 || parts.iter().any(|(_, seen)| *seen < asked.after);
-        for (selection, (unchanged, target)) in self.changed(keyspaces, answer, has_gap) {
+        for (selection, (unchanged, target)) in self.changed(selections, answer, has_gap) {
             for id in &self.selections[&selection].1 {
                 let outlet = self.outlets.get_mut(id).expect("a selection lists open watches");
                 for (part, seen) in &parts {
@@ -312,7 +389,7 @@ impl Registry {
     /// which it may have.
     fn changed(
         &self,
-        keyspaces: &[u32],
+        Asked { keyspaces, newest }: Asked<'_>,
         answer: &peer::PolledShard,
         has_gap: bool,
     ) -> BTreeMap<SelectionId, (u64, u64)> {
@@ -322,6 +399,10 @@ impl Registry {
             if answer.skipped || has_gap || !is_asked {
                 changed.extend(watched.selections.iter().map(|id| (*id, (0, answer.upto))));
             }
+        }
+        if !Mutant::SkipsUnasked.enabled() {
+            let newer = self.selections.range((Excluded(newest), Unbounded));
+            changed.extend(newer.map(|(id, _)| (*id, (0, answer.upto))));
         }
         for key in answer.keys.iter().filter(|key| key.version <= answer.upto) {
             let Some(watched) = self.keyspaces.get(&key.keyspace) else { continue };
@@ -344,6 +425,7 @@ impl Registry {
     /// version.
     pub(super) fn tick(&mut self, map: &ShardMap, now: Instant) -> Duration {
         self.pages.evict(now);
+        self.watchers.coalesce();
         self.slow_shards.retain(|shard| map.shard(*shard).is_some());
         for (id, watched) in &mut self.keyspaces {
             let record = map.keyspace_by_id(KeyspaceId(*id));
@@ -352,7 +434,7 @@ impl Registry {
                 watched.record = record.cloned();
             }
         }
-        let (lowest, mut ended) = (lowest(&self.frontier), Vec::new());
+        let (frontier, mut ended) = ((&self.frontier, lowest(&self.frontier)), Vec::new());
         for (id, outlet) in &mut self.outlets {
             let watched = &self.keyspaces[&outlet.keyspace];
             if watched.record.as_ref().is_none_or(Keyspace::is_deleted) {
@@ -366,7 +448,7 @@ impl Registry {
             } else if watched.is_changed || map.role() == v1::ClusterRole::Retired {
                 outlet.signal.wake.notify_one();
             }
-            if let Err(fault) = outlet.tick(lowest, watched.interval(), &self.rounds, now) {
+            if let Err(fault) = outlet.tick(frontier, watched.interval(), &self.rounds, now) {
                 ended.push((*id, fault));
             }
         }
@@ -374,13 +456,17 @@ impl Registry {
         self.keyspaces.values().map(WatchedKeyspace::interval).min().unwrap_or(QUIET_INTERVAL_MAX)
     }
 
-    /// Returns the slowest arc of the frontier and its lag, unless there is no watch.
+    /// Returns the slowest watched arc of the frontier and its lag, unless there is no watch.
     pub(super) fn slowest(&self, now_ms: u64, now: Instant) -> Option<(Span, Duration)> {
-        let active_since = self.active_since.filter(|_| !self.outlets.is_empty())?;
-        let (span, version) = self.frontier.iter().min_by_key(|(_, version)| **version)?;
-        let lag = Duration::from_millis(now_ms.saturating_sub(HybridTime(*version).ms()));
-        // An arc has no version until its first answer.
-        Some((span, lag.min(now.saturating_duration_since(active_since))))
+        let watched = self.watchers.iter().filter_map(|(span, it)| Some((span, it.since?)));
+        let lags = watched.flat_map(|(span, since)| {
+            self.frontier.within(span).map(move |(part, version)| {
+                let lag = Duration::from_millis(now_ms.saturating_sub(HybridTime(*version).ms()));
+                // Until its first answer, an arc has no version or an old one.
+                (part, lag.min(now.saturating_duration_since(since)))
+            })
+        });
+        lags.max_by_key(|(_, lag)| *lag)
     }
 }
 
@@ -413,7 +499,10 @@ impl Registry {
             }
         }
         let response = outlet.respond(&slices, &self.frontier, &self.rounds, now);
-        self.owed = self.owed.max(outlet.owed);
+        // The shard of an entity resolves its changes without the others.
+        if !outlet.is_of_entity {
+            self.owed = self.owed.max(outlet.owed);
+        }
         let response = response.map(|response| (response, slices));
         Taken { response, reads: self.request_pages(id, map) }
     }

@@ -1,9 +1,9 @@
 //! Keeps the history that subscriptions have not acknowledged, and measures their lag.
 //!
-//! Each node reads all cursors, and replicates each keyspace's lowest as a hold to the shards that
-//! it leads. All shards get the same version, because a merge keeps the higher GC threshold. A hold
-//! names the version at which the cursors were read, so one from before a `seek` cannot replace one
-//! from after it.
+//! Each node learns all cursors (see `sharing`), and replicates each keyspace's lowest as a hold to
+//! the shards that it leads. All shards get the same version, because a merge keeps the higher GC
+//! threshold. A hold names the version at which the cursors were read, so one from before a `seek`
+//! cannot replace one from after it.
 //!
 //! While rounds keep failing, any keyspace may have a subscription that no round has seen, so the
 //! shards hold them all.
@@ -13,6 +13,7 @@
 //! Those of scans (see `scan_holds`) are added at once, and raised only in a round.
 
 mod backups;
+mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +25,7 @@ use coracle_proto::feed_keys::{
     KEEP_MS_MAX, Progress, SUBSCRIPTIONS, SUBSCRIPTIONS_MAX, SubscriptionKey, subscription_key,
 };
 use coracle_proto::formats;
+use coracle_proto::peer;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, Shard, ShardId, ShardMap};
 use coracle_raft::apply::history::{KEYSPACES_MAX, REVISION_DELETED};
@@ -46,6 +48,7 @@ use crate::scan::renewal;
 use crate::scan_holds::{Space, is_for_scans, is_only_for_scans};
 pub use backups::AskBackupCursor;
 use backups::Need;
+use sharing::SharedRead;
 
 /// Interval between rounds: a sixth of the shortest history that a subscription accepts.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -89,6 +92,17 @@ struct Report {
     error: String,
 }
 
+/// The reason for a round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    /// All nodes have one now, and share a read of the cursors.
+    Common,
+    /// This node needs the present cursors.
+    Own,
+    /// The same, because a continuous backup begins.
+    Backup,
+}
+
 /// A node's part in holding history for subscriptions, watches, backups and scans.
 pub struct Retention {
     peers: Arc<FeedPeers>,
@@ -98,6 +112,7 @@ pub struct Retention {
     was_absent: AtomicBool,
     /// That keyspace and the version of its last scan, if the scan found no subscription.
     empty_at: Mutex<Option<(KeyspaceId, u64)>>,
+    shared: SharedRead,
     ask_backup_cursor: OnceLock<AskBackupCursor>,
     /// Held during a round, so that one from before a backup's creation cannot undo a later one.
     running: tokio::sync::Mutex<()>,
@@ -115,6 +130,7 @@ impl Retention {
             report,
             was_absent,
             empty_at,
+            shared: SharedRead::default(),
             ask_backup_cursor,
             running,
         })
@@ -154,15 +170,26 @@ impl Retention {
     }
 
     async fn run_unboxed(self: Arc<Self>, stop: CancellationToken) {
+        // Weak, because this holds the peers.
+        let weak = Arc::downgrade(&self);
+        *self.peers.read_subscriptions.lock() = Some(Arc::new(move |request| {
+            let retention = weak.upgrade();
+            Box::pin(async move { retention?.read_for_all(request).await })
+        }));
         let rounds = async {
-            let mut has_failed = false;
+            let (mut has_failed, mut last_role) = (false, None);
+            sleep(INTERVAL).await;
             loop {
-                sleep(INTERVAL).await;
-                let result = self.round().await;
+                // After a promotion, a shared read could lack the last imported subscriptions.
+                let role = self.peers.router().map().current().map(|map| map.role());
+                let shares = std::mem::replace(&mut last_role, role) == role && !has_failed;
+                let occasion = if shares { Occasion::Common } else { Occasion::Own };
+                let result = self.round_on(occasion).await;
                 if let (Err(fault), false) = (&result, has_failed) {
                     tracing::warn!(%fault, "cannot read the subscriptions: their holds stay");
                 }
                 has_failed = result.is_err();
+                sleep(sharing::until_next_round(self.peers.router().now_ms(), INTERVAL)).await;
             }
         };
         let watches = async {
@@ -213,9 +240,13 @@ impl Retention {
 
     /// Reads the cursors, and updates the holds of the shards that this node leads.
     pub async fn round(&self) -> Result<(), Fault> {
+        self.round_on(Occasion::Own).await
+    }
+
+    async fn round_on(&self, occasion: Occasion) -> Result<(), Fault> {
         // Before the cursors are read, so that the round sees every imported subscription.
         let past_imports = self.peers.router().groups_past_imports();
-        let result = self.run_round(false).await;
+        let result = self.run_round(occasion).await;
         // Imports keep the history until holds do: those of the cursors, or of all keyspaces.
         let failed_rounds = self.report.lock().failed_rounds;
         if failed_rounds == 0 || failed_rounds >= FAILED_ROUNDS_MIN {
@@ -226,10 +257,11 @@ impl Retention {
 
     /// Runs a round because a continuous backup begins. The node must have the controller's map.
     pub async fn round_for_backup(&self) -> Result<(), Fault> {
-        self.run_round(true).await
+        self.run_round(Occasion::Backup).await
     }
 
-    async fn run_round(&self, is_for_backup: bool) -> Result<(), Fault> {
+    async fn run_round(&self, occasion: Occasion) -> Result<(), Fault> {
+        let is_for_backup = occasion == Occasion::Backup;
         let _running = self.running.lock().await;
         // Before the cursors are read: a shard's previous leader may have seen newer ones.
         let groups = self.peers.leader.led_groups();
@@ -241,7 +273,7 @@ impl Retention {
         let records = walk::keyspace_id(&*router.current_map()?, SUBSCRIPTIONS);
         let was_absent = self.was_absent.swap(records.is_none(), Ordering::Relaxed);
         let read = match (records, was_absent || is_for_backup) {
-            (Some(records), _) => self.read_cursors(records, &groups).await,
+            (Some(records), _) => self.learn_cursors(records, &groups, occasion).await,
             // A node that was down may lead before it has the map with the keyspace.
             (None, false) => return Ok(()),
             (None, true) => {
@@ -289,16 +321,42 @@ impl Retention {
         }
     }
 
-    /// Returns all subscriptions. A scan costs each quiet shard a log entry, so one that found
-    /// nothing is repeated only after a change, or if one of the `groups` has holds from a previous
-    /// leader's later scan. That shard would ignore this node's.
-    async fn read_cursors(
+    /// Returns all subscriptions, as of no earlier than the holds of `groups`. A shard would ignore
+    /// older ones.
+    async fn learn_cursors(
         &self,
         records: KeyspaceId,
         groups: &[Arc<Group>],
+        occasion: Occasion,
+    ) -> Result<Subscriptions, Fault> {
+        let read_at = groups.iter().map(|group| group.holds_with_read_at().1).max().unwrap_or(0);
+        if occasion == Occasion::Common
+            && let Some(found) = sharing::ask(&self.peers, records, read_at).await
+        {
+            return Ok(found);
+        }
+        self.read_cursors(records, read_at).await
+    }
+
+    /// Serves the round of any node.
+    async fn read_for_all(
+        &self,
+        request: peer::SubscriptionsRequest,
+    ) -> Option<peer::Subscriptions> {
+        let records = walk::keyspace_id(&*self.peers.router().map().current()?, SUBSCRIPTIONS);
+        let records = records.filter(|id| id.0 == request.keyspace)?;
+        let read = async { self.read_cursors(records, request.version_min).await.ok() };
+        self.shared.serve(request, read).await
+    }
+
+    /// Reads all subscriptions. A scan costs each quiet shard a log entry, so one that found
+    /// nothing is repeated only after a change, or if its version is below `read_at`.
+    async fn read_cursors(
+        &self,
+        records: KeyspaceId,
+        read_at: u64,
     ) -> Result<Subscriptions, Fault> {
         let empty_at = self.empty_at.lock().take();
-        let read_at = groups.iter().map(|group| group.holds_with_read_at().1).max().unwrap_or(0);
         let found = match empty_at.filter(|(id, version)| *id == records && *version >= read_at) {
             Some((_, version)) if self.is_unchanged(records, version).await => {
                 Subscriptions { version, ..Default::default() }

@@ -1,4 +1,5 @@
 //! Fixes one version on all shards, for snapshots and new watches. Concurrent callers share it.
+//! A watch of one entity needs a version only on that entity's shard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,16 +8,19 @@ use std::time::Duration;
 use coracle_proto::feed::WATCHES_MAX;
 use coracle_proto::peer::ShardCursor;
 use coracle_proto::reason::{Fault, Outcome, Reason};
+use coracle_proto::ring::Position;
+use coracle_proto::v1;
 use coracle_storage_env::exec::Exec;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::cursors::Span;
 use super::peers::FeedPeers;
 use crate::context::RequestContext;
 use crate::error;
-use crate::fix_version::{FAN_OUT_MAX, fix_everywhere, retry_stale_routes};
+use crate::fix_version::{FAN_OUT_MAX, fix, fix_everywhere, retry_stale_routes};
 
 /// Timeout of one round. It outlasts an election.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +65,30 @@ impl Snapshots {
             Ok(Err(_)) => Err(Fault::new(Reason::Draining, "this node is shutting down")),
             Err(_) => Err(error::expired()),
         }
+    }
+
+    /// Like [`Snapshots::fix`], but only for the shard of one position.
+    pub(super) async fn fix_at(&self, position: u64, deadline: Instant) -> Result<u64, Fault> {
+        let (router, ctx) = (self.peers.router(), RequestContext::internal(ROUND_TIMEOUT));
+        let attempt = || async {
+            let map = router.current_map()?;
+            let shard = map.locate(Position(position)).id;
+            if !self.logs_started.load(Ordering::Acquire) {
+                let end = Span::at(position).end();
+                let cursor = ShardCursor { shard: shard.0, start: position, end, after: 0 };
+                let within = router.timing().stretch(START_TIMEOUT, 3);
+                self.peers.start_log(cursor, Instant::now() + within).await?;
+            }
+            let route = Some(v1::Route { shard: shard.0, shard_epoch: 0 });
+            let request = v1::FixVersionRequest { route, ..Default::default() };
+            match fix(router, vec![request], &ctx).await?.pop() {
+                Some((_, it)) if Span::new(it.start, it.end).contains(position) => Ok(it.version),
+                _ => Err(error::stale_route(Some(&map), shard, None)),
+            }
+        };
+        let fixed = timeout_at(deadline, retry_stale_routes(router, &ctx, attempt)).await;
+        let fixed = fixed.unwrap_or_else(|_| Err(error::expired()));
+        fixed.map_err(|fault| fault.with_outcome(Outcome::NotApplied))
     }
 
     fn join_next_round(self: &Arc<Self>) -> Result<oneshot::Receiver<Result<u64, Fault>>, Fault> {

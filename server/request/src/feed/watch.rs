@@ -60,8 +60,8 @@ impl Watches {
         Arc::new(Watches { peers, snapshots, registry, reads, wake_notifier })
     }
 
-    /// Validates and registers a watch. One from now on first fixes a version on all shards; one
-    /// that resumes needs no quorum to open.
+    /// Validates and registers a watch. One from now on first fixes a version on the shards of its
+    /// keys; one that resumes needs no quorum to open.
     pub fn open(
         self: &Arc<Self>,
         request: v1::WatchRequest,
@@ -80,9 +80,10 @@ impl Watches {
         self.check_versions(&request)?;
         self.registry.lock().check_room()?;
         let keyspace = self.resolve(&request.keyspace, &ctx).await?;
+        let selection = selection_of(&request, &*self.peers.router().current_map()?, &keyspace)?;
         let mut start = start_of(&request);
         if lowest(&start) == 0 {
-            let fixed = self.snapshots.fix(ctx.deadline).await?;
+            let fixed = self.fix(&request, &selection, &keyspace, ctx.deadline).await?;
             start.update(Span::RING, |_, version| {
                 if *version == 0 {
                     *version = fixed;
@@ -94,7 +95,6 @@ impl Watches {
         } else {
             keyspace.check_version(lowest(&start))?;
         }
-        let selection = selection_of(&request, keyspace.id)?;
         let (id, signal, first) = self.registry.lock().add(selection, &start, Instant::now())?;
         self.wake_notifier.notify_one();
         let mut watch = Watch {
@@ -112,13 +112,31 @@ impl Watches {
         Ok(watch)
     }
 
+    /// Returns the version at which a watch from now on starts.
+    async fn fix(
+        &self,
+        request: &v1::WatchRequest,
+        selection: &Selection,
+        keyspace: &Keyspace,
+        deadline: Instant,
+    ) -> Result<u64, Fault> {
+        if let Some(position) = selection.position.filter(|_| request.arcs.is_empty()) {
+            let fixed = self.snapshots.fix_at(position, deadline).await?;
+            // One shard's clock may not yet have reached the keyspace's creation or restore.
+            if keyspace.check_version(fixed).is_ok() {
+                return Ok(fixed);
+            }
+        }
+        self.snapshots.fix(deadline).await
+    }
+
     /// Returns the number of open watches.
     pub fn count(&self) -> usize {
         self.registry.lock().count()
     }
 
-    /// Returns the age of the version up to which this node knows the changes of the slowest arc;
-    /// zero without watches. On quiet shards it reaches ten seconds.
+    /// Returns the age of the version up to which this node knows the changes of the slowest
+    /// watched arc; zero without watches. Without changes it reaches ten seconds.
     pub fn lag(&self) -> Duration {
         let now_ms = self.peers.router().now_ms();
         let slowest = self.registry.lock().slowest(now_ms, Instant::now());
@@ -277,13 +295,20 @@ fn start_of(request: &v1::WatchRequest) -> ArcMap<u64> {
     start
 }
 
-fn selection_of(request: &v1::WatchRequest, keyspace: KeyspaceId) -> Result<Selection, Fault> {
+fn selection_of(
+    request: &v1::WatchRequest,
+    map: &ShardMap,
+    keyspace: &Keyspace,
+) -> Result<Selection, Fault> {
     let bounds = entity::bounds(&request.start, &request.end, &request.prefix);
     let (start, end) = bounds.ok_or_else(empty_range)?;
+    let end = end.unwrap_or_default();
+    let is_of_entity = keyspace.rule.entity_of_range(&start, &end).is_some();
     Ok(Selection {
-        keyspace: keyspace.0,
+        keyspace: keyspace.id.0,
+        position: is_of_entity.then(|| map.position_of(keyspace, &start).0),
         start: Bytes::from(start),
-        end: Bytes::from(end.unwrap_or_default()),
+        end: Bytes::from(end),
         keys_only: request.keys_only,
         with_before: request.with_before,
     })

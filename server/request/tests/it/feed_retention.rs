@@ -2,6 +2,7 @@
 //! tests the figures of queues.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_proto::feed_keys::{
@@ -21,7 +22,8 @@ use coracle_server_request::import::import;
 use futures_util::FutureExt;
 use futures_util::future::ready;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::feed_changes::{read, request, versions, write};
 use crate::service_harness::{Node, Nodes, fenced, key_on, shard_map};
@@ -152,6 +154,34 @@ async fn cursors_read_before_a_seek_do_not_undo_it() {
     group.set_holds(read_at, before).await.unwrap();
     assert_eq!(group.holds()[0].version, old);
     nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_node_reads_the_cursors_for_all_unless_it_is_old() {
+    for is_old in [false, true] {
+        let ((nodes, old), stop) = (subscribed().await, CancellationToken::new());
+        nodes.net.has_old_polls.store(is_old, Ordering::SeqCst);
+        let new = write(&nodes.one, 1, "a").await;
+        seek(&nodes.one, new).await;
+        let [_, two] = [&nodes.one, &nodes.two].map(|node| {
+            let retention = retention(node, false);
+            tokio::spawn(retention.clone().run(stop.clone()));
+            retention
+        });
+        let group = nodes.two.host.group(ShardId(3)).unwrap();
+        sleep(Duration::from_secs(11)).await;
+        assert_eq!(group.holds()[0].version, new);
+
+        // Without a free slot, node 2 cannot scan.
+        let take_slot = || nodes.two.router.admission().open_scan(Origin::Node).ok();
+        let _slots: Vec<_> = std::iter::from_fn(take_slot).take_while(|_| !is_old).collect();
+        seek(&nodes.one, old).await;
+        sleep(Duration::from_secs(12)).await;
+        assert_eq!((group.holds()[0].version, group.holds()[0].keep_ms), (old, 3_600_000));
+        assert!(two.has_subscription("mailer"));
+        stop.cancel();
+        nodes.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

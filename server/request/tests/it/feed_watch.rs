@@ -20,7 +20,7 @@ use coracle_server_request::feed::retention::Retention;
 use coracle_server_request::feed::watch::Watch;
 use coracle_storage::ReplicaId;
 use futures_util::FutureExt;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::service_harness::{Node, Nodes, key_on, put, shard_map, shard_of, until};
 
@@ -112,6 +112,11 @@ fn text(key: &[u8]) -> String {
 
 fn prefix(prefix: &'static str) -> v1::WatchRequest {
     v1::WatchRequest { prefix: prefix.into(), ..Default::default() }
+}
+
+fn only(key: &str) -> v1::WatchRequest {
+    let (start, end) = (key.to_owned().into(), format!("{key}\0").into());
+    v1::WatchRequest { start, end, ..Default::default() }
 }
 
 fn after(after_version: u64) -> v1::WatchRequest {
@@ -244,6 +249,11 @@ async fn a_split_or_a_merge_breaks_no_watch() {
         let nodes = Nodes::start().await;
         let mut live = Reader::open(&nodes.two, prefix("k")).await;
         let mut unread = Reader::open(&nodes.two, prefix("k")).await;
+        let mut single = Vec::new();
+        for number in 0..40 {
+            let key = format!("k{number:02}");
+            single.push((Reader::open(&nodes.two, only(&key)).await, key));
+        }
         let mut written = write_keys(&nodes.one).await;
         live.expect(&written).await;
         written.extend(write_keys(&nodes.one).await);
@@ -254,8 +264,80 @@ async fn a_split_or_a_merge_breaks_no_watch() {
         *nodes.two.source.newer.lock() = Some(map);
         live.expect(&written).await;
         unread.expect(&written).await;
+        for (mut reader, key) in single {
+            let own: Vec<_> = written.iter().filter(|it| it.0 == key).cloned().collect();
+            reader.expect(&own).await;
+        }
         nodes.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_beside_idle_watches_cause_no_polls_and_no_reads() {
+    let (nodes, busy) = (Nodes::start().await, format!("{}/", "x".repeat(1_000)));
+    let keys = (0..).map(|number| format!("{busy}{number}"));
+    let keys: Vec<_> = keys.filter(|key| shard_of("", key) == 3).take(1_200).collect();
+    let mut of_prefix = Reader::open(&nodes.one, prefix("key-")).await;
+    let mut of_key = Reader::open(&nodes.one, only(&key_on(3))).await;
+    sleep(Duration::from_secs(1)).await;
+    let before = nodes.net.forwards.load(Ordering::SeqCst);
+    for key in &keys {
+        write(&nodes.two, key, "v").await;
+        sleep(Duration::from_millis(2)).await;
+    }
+    // Only a quarter of a MiB of keys ends a poll, so that no later one has to skip them.
+    let polls = nodes.net.forwards.load(Ordering::SeqCst) - before;
+    assert!((4..=8).contains(&polls), "{polls} polls");
+    let written = [write(&nodes.two, &key_on(3), "v").await];
+    of_prefix.expect(&written).await;
+    of_key.expect(&written).await;
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_of_one_key_needs_no_other_shard() {
+    let (nodes, key) = (Nodes::start().await, key_on(1));
+    let mut reader = Reader::open(&nodes.one, only(&key)).await;
+    let opened = reader.resolved;
+    let idle = reader.find(|_| true).await.resolved_version;
+    assert!(idle > opened && nodes.one.feed.watches.lag() < Duration::from_secs(10));
+    reader.expect(&[write(&nodes.one, &key, "v").await]).await;
+    reader.watch.check(1);
+    assert!(reader.find(|response| response.checked == 1).await.unchecked.is_empty());
+    assert_eq!(nodes.net.forwards.load(Ordering::SeqCst), 0);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_watch_gets_its_first_change_promptly_also_from_an_old_leader() {
+    for is_old in [false, true] {
+        let (nodes, mut readers) = (Nodes::start().await, Vec::new());
+        nodes.net.has_old_polls.store(is_old, Ordering::SeqCst);
+        let keys = (0..).map(|number| format!("key-{number}"));
+        for key in keys.filter(|key| shard_of("", key) > 2).take(20) {
+            let mut reader = Reader::open(&nodes.one, only(&key)).await;
+            let (_, version) = write(&nodes.two, &key, "v").await;
+            let written_at = Instant::now();
+            let changes = reader.find(|response| !response.changes.is_empty()).await.changes;
+            assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [version]);
+            let delay = written_at.elapsed();
+            assert!(delay < Duration::from_millis(50), "{key} after {delay:?}, old: {is_old}");
+            readers.push(reader);
+        }
+        nodes.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_is_down_for_all_ends_no_watch_of_its_key() {
+    let (nodes, key) = (Nodes::start().await, key_on(3));
+    let mut reader = Reader::open(&nodes.one, only(&key)).await;
+    nodes.net.cut.store(true, Ordering::SeqCst);
+    let written = [write(&nodes.two, &key, "v").await];
+    sleep(Duration::from_secs(30)).await;
+    nodes.net.cut.store(false, Ordering::SeqCst);
+    reader.expect(&written).await;
+    nodes.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -342,8 +424,14 @@ async fn an_outage_longer_than_the_history_costs_an_open_watch_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_reaches_no_leader_ends_its_watches_and_refuses_new_ones() {
+    for request in [prefix("k"), only(&key_on(1))] {
+        cut_off_watch(request).await;
+    }
+}
+
+async fn cut_off_watch(request: v1::WatchRequest) {
     let nodes = Nodes::start().await;
-    let mut reader = Reader::open(&nodes.one, prefix("k")).await;
+    let mut reader = Reader::open(&nodes.one, request).await;
     // Without its replicas, node 1 finds no leader of shards 1 and 2 either.
     nodes.net.cut.store(true, Ordering::SeqCst);
     nodes.one.host.shutdown().await;

@@ -36,7 +36,7 @@ fn book(registry: &mut Registry, end: u64) {
     let asked = peer::ShardCursor { shard: 1, start: 0, end: 0, after: 10 };
     let keys = vec![peer::ChangedKey { keyspace: 1, key: "m".into(), version: 15 }];
     let answer = peer::PolledShard { end, upto: 20, keys, ..Default::default() };
-    registry.book(&[1], &asked, &answer);
+    registry.book(Asked { keyspaces: &[1], newest: registry.newest() }, &asked, &answer);
 }
 
 fn versions(registry: &Registry, id: WatchId) -> Vec<u64> {
@@ -50,6 +50,41 @@ fn an_answer_advances_only_unchanged_ranges_of_the_keyspaces_that_were_asked() {
     let watches = [(1, "a"), (1, "n"), (2, "n")].map(|it| add(&mut registry, it.0, it.1));
     book(&mut registry, 0);
     assert_eq!(watches.map(|id| versions(&registry, id)[0]), [14, 20, 10]);
+}
+
+#[test]
+fn an_answer_does_not_advance_a_range_that_its_poll_lacked() {
+    let mut registry = registry();
+    let old = add(&mut registry, 1, "a");
+    let selections = Asked { keyspaces: &[1], newest: registry.newest() };
+    let watches = [old, add(&mut registry, 1, "a"), add(&mut registry, 1, "b")];
+    let asked = peer::ShardCursor { shard: 1, start: 0, end: 0, after: 10 };
+    registry.book(selections, &asked, &peer::PolledShard { upto: 20, ..Default::default() });
+    assert_eq!(watches.map(|id| versions(&registry, id)[0]), [20, 20, 10]);
+}
+
+#[test]
+fn a_watch_of_one_entity_concerns_only_the_polls_of_its_position() {
+    let (mut registry, now) = (registry(), Instant::now());
+    let before = registry.newest();
+    let selection = Selection { keyspace: 1, position: Some(MIDDLE), ..Selection::default() };
+    let id = registry.add(selection, &ArcMap::new(vec![(Span::RING, 10)]), now).unwrap().0;
+    for (start, end, has_it) in [(0, MIDDLE, false), (MIDDLE, 0, true)] {
+        let cursors = [peer::ShardCursor { shard: 1, start, end, after: 10 }];
+        assert_eq!(registry.is_watched(Span::new(start, end)), has_it);
+        assert_eq!(registry.has_newer(before, &cursors), has_it);
+        assert_eq!(registry.ranges(&cursors).unwrap().ranges.len(), usize::from(has_it));
+    }
+
+    // It still takes the page that a poll brings for the whole shard.
+    registry.take(id, &map(), now);
+    let from = peer::ShardCursor { shard: 1, start: 0, end: 0, after: 10 };
+    registry.attach(registry.read_selections(now).0[0], &from, page(), now);
+    book(&mut registry, 0);
+    assert!(registry.serve_marked(&map()).1.is_empty());
+    assert!(registry.take(id, &map(), now).response.is_some());
+    registry.remove(id);
+    assert!(!registry.is_watched(Span::RING) && registry.by_position.is_empty());
 }
 
 #[test]
