@@ -50,6 +50,8 @@ struct State {
     /// Forks in progress. No thread runs while there is one.
     pauses: usize,
     is_shut_down: bool,
+    /// Whether an in-memory cluster may have tasks on the runtime.
+    has_cluster: bool,
 }
 
 /// The number of the runtime's threads for name lookups and file reads.
@@ -107,6 +109,12 @@ impl Engine {
         self.core(Process::current()).shutdown();
     }
 
+    /// Ends the thread and closes the runtime's descriptors, unless a client is open. The next call
+    /// starts both again. Returns whether it did.
+    pub fn stop_if_unused(&self) -> bool {
+        self.core(Process::current()).stop_if_unused()
+    }
+
     pub(crate) fn core(&self, process: Process) -> &Core {
         self.0.get_or_init(process, Core::default)
     }
@@ -126,7 +134,12 @@ impl Core {
         self.start(&mut lock(&self.state))
     }
 
-    /// Records a client, so that its locks are released at the end.
+    /// Keeps the runtime for an in-memory cluster, also without clients.
+    pub(crate) fn keep_for_cluster(&self) {
+        lock(&self.state).has_cluster = true;
+    }
+
+    /// Records a client, so that the runtime stays for it, and its locks are released at the end.
     pub(crate) fn register(&self, calls: &Arc<PendingCalls>) {
         let mut clients = lock(&self.clients);
         clients.retain(|client| client.strong_count() > 0);
@@ -192,6 +205,19 @@ impl Core {
         }
     }
 
+    fn stop_if_unused(&self) -> bool {
+        let mut state = lock(&self.state);
+        let clients: Vec<_> = lock(&self.clients).iter().filter_map(Weak::upgrade).collect();
+        if state.has_cluster || !clients.iter().all(|client| client.has_ended()) {
+            return false;
+        }
+        self.join(&mut state);
+        if let Some(runtime) = state.runtime.take().and_then(Arc::into_inner) {
+            runtime.shutdown_background();
+        }
+        true
+    }
+
     fn shutdown(&self) {
         self.release_locks();
         let mut state = lock(&self.state);
@@ -223,6 +249,23 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+
+    #[test]
+    fn the_runtime_ends_only_after_the_last_client_and_starts_again() {
+        let (engine, client) = (Engine::new(), Arc::new(PendingCalls::default()));
+        let core = engine.core(Process::current());
+        core.register(&client);
+        core.ensure_started().unwrap();
+        assert!(!engine.stop_if_unused());
+        client.end();
+        assert!(engine.stop_if_unused() && lock(&core.state).runtime.is_none());
+
+        let (ran, has_run) = mpsc::channel();
+        core.runtime().unwrap().spawn(async move { ran.send(()) });
+        has_run.recv_timeout(Duration::from_secs(60)).unwrap();
+        core.keep_for_cluster();
+        assert!(!engine.stop_if_unused());
+    }
 
     #[test]
     fn pause_waits_for_blocking_work_but_not_forever() {

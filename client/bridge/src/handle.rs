@@ -114,9 +114,10 @@ impl Handle {
         let core = self.engine.core(process);
         core.ensure_started()?;
         if local.worker.get().is_none() {
+            // First, or the runtime could be stopped as unused before the worker is on it.
+            core.register(&local.calls);
             let runtime = core.runtime()?;
             local.worker.get_or_init(|| {
-                core.register(&local.calls);
                 runtime.spawn(Worker::new(target.clone(), local.calls.clone()).run());
             });
         }

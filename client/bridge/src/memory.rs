@@ -37,6 +37,7 @@ impl MemoryCluster {
     /// Creates an empty cluster, whose nodes run on the engine's thread. Its clock starts at the
     /// system's time, with which applications compare expiry times.
     pub fn new(engine: &Engine) -> MemoryCluster {
+        engine.core(Process::current()).keep_for_cluster();
         let fake = FakeCluster::start();
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         advance(&fake, now.saturating_sub(Duration::from_millis(fake.now_ms())));

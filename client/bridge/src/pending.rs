@@ -297,6 +297,10 @@ impl PendingCalls {
         let _ = tokio::time::timeout(RELEASE_WAIT_MAX, self.keepers.closed()).await;
     }
 
+    pub(crate) fn has_ended(&self) -> bool {
+        lock(&self.state).has_ended
+    }
+
     /// Records that the worker has ended, and answers the close calls.
     pub(crate) fn end(&self) {
         let mut state = lock(&self.state);

@@ -16,7 +16,7 @@ from ._described import Async, iterate_async, run_async
 from ._errors import CoracleError, note_earlier_steps
 from ._feed import Snapshot
 from ._locks import AsyncElection, AsyncLock, PendingLock
-from ._mailboxes import answer, answer_all
+from ._mailboxes import answer, answer_all, close_if_unused
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
@@ -405,6 +405,7 @@ class AsyncClient(BaseClient, SharedCalls[Async]):
         `keyspace`, `with_consistency` or `copy`, which only borrows the connections.
         """
         await answer(self._calls.close())
+        close_if_unused()
 
     async def __aenter__(self) -> Self:
         return self

@@ -16,7 +16,7 @@ from ._described import Blocking, iterate, run
 from ._errors import CoracleError, note_earlier_steps
 from ._feed import Snapshot
 from ._locks import Election, Lock, acquire
-from ._mailboxes import wait, wait_all
+from ._mailboxes import close_if_unused, wait, wait_all
 from ._native import Entry, Item
 from ._operations import Delete, Increment, Operation, Put, condition
 from ._ranges import range_to_delete
@@ -396,6 +396,7 @@ class Client(BaseClient, SharedCalls[Blocking]):
         `keyspace`, `with_consistency` or `copy`, which only borrows the connections.
         """
         wait(self._calls.close())
+        close_if_unused()
 
     def __enter__(self) -> Self:
         return self

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 from ._errors import CoracleError, create_error
 from ._greenlets import HubMailbox, Library, library_of
-from ._native import Call, Failure, Mailbox, abandon, pause, resume, run_briefly
+from ._native import Call, Failure, Mailbox, abandon, pause, resume, run_briefly, stop_if_unused
 from ._tracing import API, begin
 
 T = TypeVar("T")
@@ -122,6 +122,12 @@ async def answer_all(calls: Sequence[Call[T]]) -> list[T | CoracleError]:
             return error
 
     return await asyncio.gather(*map(attempt, calls))
+
+
+def close_if_unused() -> None:
+    """Closes the shared descriptors if no client is open, as a daemon would close them unseen."""
+    if stop_if_unused():
+        _idle.clear()
 
 
 class _LoopMailbox:

@@ -32,6 +32,12 @@ pub(crate) fn release_locks() {
     ENGINE.release_locks();
 }
 
+/// Ends the thread and closes its descriptors if no client is open. Returns whether it did.
+#[pyfunction]
+pub(crate) fn stop_if_unused() -> bool {
+    ENGINE.stop_if_unused()
+}
+
 /// Joins the engine's thread before a fork.
 #[pyfunction]
 pub(crate) fn pause() {

@@ -40,5 +40,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(engine::pause, module)?)?;
     module.add_function(wrap_pyfunction!(engine::resume, module)?)?;
     module.add_function(wrap_pyfunction!(engine::abandon, module)?)?;
+    module.add_function(wrap_pyfunction!(engine::stop_if_unused, module)?)?;
     module.add_function(wrap_pyfunction!(engine::run_briefly, module)?)
 }

@@ -115,6 +115,28 @@ def test_a_daemon_keeps_the_descriptors_that_it_reuses():
     """)
 
 
+@pytest.mark.parametrize("start", ["join(fork(daemon))", "daemon()"])
+def test_a_daemon_may_close_all_descriptors(server, tmp_path, start):
+    source = f"""
+        import os, sys
+        from coracle_kv import Client
+        from programs import fork, join
+
+        def daemon():
+            os.closerange(3, 1024)
+            logs = [os.open(f"log-{{at}}", os.O_WRONLY | os.O_CREAT) for at in range(32)]
+            with Client(sys.argv[1], timeout=30) as kv:
+                kv.put("daemon", "started")
+            assert not any(os.fstat(log).st_size for log in logs)
+
+        with Client(sys.argv[1], timeout=30) as kv:
+            kv.put("daemon", "starting")
+        {start}
+        print(Client(sys.argv[1], timeout=30).get("daemon").text)
+    """
+    assert run(source, server.seeds, cwd=tmp_path) == "started\n"
+
+
 def test_only_the_parent_continues_a_call_that_waits_during_a_fork():
     output = run("""
         import os, signal, threading
