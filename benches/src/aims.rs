@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::client_cost::{CLIENT, IMPORT};
+use crate::overload::{self, OWN};
 use crate::put_cost::{self, BASELINE, OURS};
 use crate::results::{Quantile, Results, Spread};
 use crate::rounds::change;
@@ -204,8 +205,8 @@ fn against_baseline(work: &str, aim: f64, ratio: Option<Spread>, medians: &str) 
 /// Evaluates the aims measured by [`crate::overload`].
 pub fn of_overload(results: &Results) -> [Aim; 2] {
     [
-        overload(results, "goodput during 3 × overload", 0.9, "overload/during"),
-        overload(results, "goodput 10 s after it", 0.95, "overload/after"),
+        goodput(results, "goodput of 100 clients at twice their peak", 0.75, "during"),
+        goodput(results, "goodput 10 s after it", 0.95, "after"),
     ]
 }
 
@@ -323,18 +324,15 @@ fn get_limit(results: &Results) -> Aim {
     }
 }
 
-fn overload(results: &Results, work: &str, aim: f64, cell: &str) -> Aim {
-    let [before, now] = ["overload/before", cell].map(|cell| rate(results, cell));
-    let memory = ["overload/before", cell].map(|cell| rate(results, &format!("{cell}, MiB")));
+fn goodput(results: &Results, work: &str, aim: f64, phase: &str) -> Aim {
+    let [before, now] = ["before", phase].map(|phase| rate(results, &format!("{OWN}/{phase}")));
+    let memory = ["before", phase].map(|phase| rate(results, &format!("{OWN}/{phase}, MiB")));
     Aim {
         work: work.to_owned(),
         measure: "of the peak",
         aim,
         at_least: true,
-        // A peak with failed requests is an overload itself, and any goodput would match it.
-        reached: results
-            .ratio(cell, "overload/before")
-            .filter(|_| results.failed("overload/before") == 0),
+        reached: overload::share(results, OWN, phase),
         is_meaningful: true,
         figures: format!("{now} / {before} per s, memory {} → {} MiB", memory[0], memory[1]),
     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::{Client, Error, Keyspace, Outcome};
@@ -15,7 +16,7 @@ use tonic::transport::Channel;
 use crate::answer_check::AnswerChecker;
 use crate::failure::Failure;
 use crate::peer::etcd::dial;
-use crate::peer::etcd_api::{Kv, Op, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::peer::etcd_api::{Kv, Op, PutRequest, RangeRequest, RequestOp, TxnRequest, timed};
 use crate::peer::redis;
 
 /// A key with its value.
@@ -26,8 +27,8 @@ pub type Entry = (Bytes, Bytes);
 pub enum Binding {
     /// The smart client, which uses pipelines.
     Coracle(Keyspace),
-    /// A plain gRPC client that sends unary calls to one node.
-    Unary(KvServiceClient<Channel>),
+    /// A plain gRPC client that sends unary calls to one node, and their timeout.
+    Unary(KvServiceClient<Channel>, Option<Duration>),
     /// etcd's gRPC API.
     Etcd(Kv),
     /// The Redis protocol.
@@ -70,7 +71,7 @@ impl System {
     ) -> Result<System, Failure> {
         let binding = |node: &String| {
             let address: SocketAddr = node.parse().map_err(Failure::of(format!("dial {node}")))?;
-            Ok(Binding::Unary(KvServiceClient::new(dial(address)?)))
+            Ok(Binding::Unary(KvServiceClient::new(dial(address)?), None))
         };
         let bindings = nodes.iter().cycle().take(connections).map(binding);
         Ok(System::new("Coracle, unary", bindings.collect::<Result<_, Failure>>()?, checker))
@@ -78,6 +79,15 @@ impl System {
 }
 
 impl Binding {
+    /// Gives plain gRPC calls a timeout. The smart client has its own.
+    pub fn with_timeout(mut self, time: Duration) -> Binding {
+        match &mut self {
+            Binding::Unary(_, timeout) | Binding::Etcd(Kv { timeout, .. }) => *timeout = Some(time),
+            Binding::Coracle(_) | Binding::Redis(_) => {}
+        }
+        self
+    }
+
     /// Reads a key, linearizably.
     pub async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, String> {
         match self {
@@ -85,9 +95,10 @@ impl Binding {
                 let found = keyspace.get(key).await.map_err(error_kind)?;
                 Ok(found.map(|entry| entry.value))
             }
-            Binding::Unary(client) => {
+            Binding::Unary(client, timeout) => {
                 let request = v1::GetRequest { key, ..Default::default() };
-                let answer = client.get(request).await.map_err(status_kind)?.into_inner();
+                let answer =
+                    client.get(timed(request, *timeout)).await.map_err(status_kind)?.into_inner();
                 Ok(answer.entry.map(|entry| entry.value))
             }
             Binding::Etcd(kv) => {
@@ -105,9 +116,9 @@ impl Binding {
             Binding::Coracle(keyspace) => {
                 keyspace.put(key, value).await.map(|_| ()).map_err(error_kind)
             }
-            Binding::Unary(client) => {
+            Binding::Unary(client, timeout) => {
                 let request = v1::PutRequest { key, value, ..Default::default() };
-                client.put(request).await.map(|_| ()).map_err(status_kind)
+                client.put(timed(request, *timeout)).await.map(|_| ()).map_err(status_kind)
             }
             Binding::Etcd(kv) => {
                 kv.put(PutRequest { key, value }).await.map(|_| ()).map_err(status_kind)
@@ -131,7 +142,7 @@ impl Binding {
                 let answer = kv.range(request).await.map_err(status_kind)?;
                 Ok(answer.kvs.into_iter().map(|entry| (entry.key, entry.value)).collect())
             }
-            Binding::Unary(_) | Binding::Redis(_) => Err("scans are not supported".to_owned()),
+            Binding::Unary(..) | Binding::Redis(_) => Err("scans are not supported".to_owned()),
         }
     }
 
@@ -155,7 +166,7 @@ impl Binding {
                 Ok(found.into_iter().map(|found| found.map(|entry| entry.value)).collect())
             }
             Binding::Redis(binding) => binding.get_many(keys).await,
-            Binding::Unary(_) => Err("batch reads are not supported".to_owned()),
+            Binding::Unary(..) => Err("batch reads are not supported".to_owned()),
         }
     }
 
@@ -170,7 +181,7 @@ impl Binding {
             }
             Binding::Redis(binding) => binding.put(entries).await,
             // Each of these keys is its own entity, so a batch would be a two-phase commit.
-            Binding::Coracle(_) | Binding::Unary(_) => {
+            Binding::Coracle(_) | Binding::Unary(..) => {
                 Err("batches across entities are not supported".to_owned())
             }
         }

@@ -27,7 +27,7 @@ use coracle_benches::limit::{disk, echo, state_store};
 use coracle_benches::load::{self, LoadOptions};
 use coracle_benches::loads;
 use coracle_benches::micro::{self, MicroResult};
-use coracle_benches::overload::Overload;
+use coracle_benches::overload::{self, Overload};
 use coracle_benches::page;
 use coracle_benches::peer::etcd::Etcd;
 use coracle_benches::peer::redis::Redis;
@@ -97,7 +97,7 @@ enum Command {
     Large(LargeOptions),
     /// Compares server programs in turn: rate, CPU time and latency of puts or gets
     Versus(VersusOptions),
-    /// Starts a local cluster, offers three times its peak load, and shows the goodput
+    /// Starts a local cluster, offers twice its peak load from 100 clients, and shows the goodput
     Overload(OverloadArgs),
     /// Measures the CPU time that access control and TLS cost; fails if the aim is missed
     Security(SecurityOptions),
@@ -517,6 +517,7 @@ async fn run_overload(args: OverloadArgs) -> Result<(), Failure> {
     let overload = Overload { rounds: args.rounds, window };
     let mut results = Results::default();
     overload.run(&opts, &mut results, &progress).await?;
+    println!("{}", overload::text(&results).unwrap_or_default());
     print!("{}", page::aims_table(&aims::of_overload(&results)));
     results.check_responses()
 }

@@ -1,10 +1,13 @@
-//! Measures goodput under overload: offers a CPU-limited Coracle cluster three times its peak load.
+//! Measures goodput under overload: many clients offer a CPU-limited cluster twice their peak load.
 
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep_until};
+
 use crate::answer_check::AnswerChecker;
-use crate::binding::System;
+use crate::binding::{Binding, System};
 use crate::cluster::{Cluster, connect};
 use crate::failure::Failure;
 use crate::load::{self, LoadOptions, read_all};
@@ -14,28 +17,51 @@ use crate::results::Results;
 use crate::testbed::{SHARDS, Testbed, TestbedOptions, cluster_options, preload};
 use crate::workload::{Distribution, Mix, Workload};
 
+/// The start of the cells of Coracle's own clients.
+pub const OWN: &str = "overload";
+/// The same for plain gRPC callers of Coracle.
+const PLAIN: &str = "unary overload";
+/// The same for callers of etcd.
+const ETCD: &str = "etcd overload";
+
 /// CPU quota of all nodes together, so low that the rest of two cores lets the load generator
-/// offer three times their peak.
+/// outrun them.
 const CORES: f64 = 0.25;
 
-/// Callers for measuring the peak. More callers fill Raft entries better and raise throughput.
-const CALLERS: usize = 8_192;
+/// Clients, which share no connection and no limit. One alone would keep the excess to itself.
+const CLIENTS: usize = 100;
 
-/// Time for which each operation can occupy its own caller; equals the client's timeout. The excess
-/// load therefore reaches clients and servers instead of queueing in the generator.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Callers for measuring the peak: enough to fill Raft entries, and so few that at 500 operations a
+/// second each waits only a fifth of [`TIMEOUT`].
+const CALLERS: usize = 500;
 
-/// Recovery time between the overload and the next peak measurement.
+/// The offered load, in multiples of the peak.
+const EXCESS: f64 = 2.0;
+
+/// Timeout of every call: the default of Coracle's client. Each operation can occupy its own caller
+/// for so long, so the excess reaches clients and servers instead of queueing in the generator.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time from the last operation of the overload to the next measurement of the peak.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Options of the overload benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Overload {
-    /// Rounds of peak, overload and peak. Several are needed because compactions come in bursts and
-    /// hit the phases unevenly.
+    /// Rounds of peak, overload and peak for Coracle's own clients; others get one. Compactions
+    /// come in bursts and hit the phases unevenly.
     pub rounds: usize,
     /// Measurement time per phase.
     pub window: Duration,
+}
+
+/// The clients of one row of the table, and their servers.
+struct Subject<'a> {
+    cells: &'static str,
+    system: System,
+    pids: Vec<u32>,
+    /// The cluster whose memory is recorded.
+    cluster: Option<&'a Cluster>,
 }
 
 impl Overload {
@@ -51,74 +77,158 @@ impl Overload {
         let checker = Arc::new(AnswerChecker::new(opts.workload.keys));
         let system = System::from_clients(&clients, "default", checker);
         preload(&system, &opts.workload, progress).await?;
-        self.measure(&cluster, &system, &opts.workload, results, progress).await?;
+        self.measure_coracle(&cluster, &system, &opts.workload, results, progress).await?;
         cluster.stop().await;
         Ok(())
     }
 
-    /// Measures the cluster of a testbed, which saves the preload.
+    /// Measures Coracle and etcd in a testbed, which saves the preload.
     pub async fn run_on(
         self,
         testbed: &Testbed,
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        self.measure(&testbed.cluster, &testbed.coracle, &testbed.workload, results, progress).await
+        let Testbed { cluster, coracle, etcd, etcd_callers, workload, .. } = testbed;
+        self.measure_coracle(cluster, coracle, workload, results, progress).await?;
+        let system =
+            with_timeouts(etcd_callers, etcd.connect(CLIENTS)?.into_iter().map(Binding::Etcd));
+        let subject = Subject { cells: ETCD, system, pids: etcd.pids(), cluster: None };
+        Overload { rounds: 1, ..self }.measure(subject, workload, results, progress).await
     }
 
-    /// Measures `overload/before`, `during` and `after`, and the nodes' memory. Skipped without
-    /// permission to set a CPU quota.
-    async fn measure(
+    async fn measure_coracle(
         self,
         cluster: &Cluster,
-        system: &System,
+        loaded: &System,
         workload: &Workload,
         results: &mut Results,
         progress: &dyn Fn(&str),
     ) -> Result<(), Failure> {
         // Warm the caches first, so that cache misses do not distort the result.
-        read_all(system, workload).await?;
-        let quota = match Quota::limit(&cluster.pids(), CORES) {
+        read_all(loaded, workload).await?;
+        let subject = |cells, callers: System| {
+            let system = with_timeouts(loaded, callers.bindings);
+            Subject { cells, system, pids: cluster.pids(), cluster: Some(cluster) }
+        };
+        let clients = connect(&cluster.addresses(), CLIENTS)?;
+        let own = System::from_clients(&clients, "default", loaded.checker.clone());
+        self.measure(subject(OWN, own), workload, results, progress).await?;
+        drop(clients);
+        let plain = System::from_unary(&cluster.addresses(), CLIENTS, loaded.checker.clone())?;
+        Overload { rounds: 1, ..self }
+            .measure(subject(PLAIN, plain), workload, results, progress)
+            .await
+    }
+
+    /// Measures the cells `before`, `during` and `after`, and the nodes' memory. Skipped without
+    /// permission to set a CPU quota.
+    async fn measure(
+        self,
+        subject: Subject<'_>,
+        workload: &Workload,
+        results: &mut Results,
+        progress: &dyn Fn(&str),
+    ) -> Result<(), Failure> {
+        let Subject { cells, system, pids, cluster } = subject;
+        let _quota = match Quota::limit(&pids, CORES) {
             Ok(quota) => quota,
             Err(failure) => {
-                progress(&format!("skipping overload: {failure}"));
+                progress(&format!("skipping {cells}: {failure}"));
                 return Ok(());
             }
         };
         let workload = workload.with_mix(Mix::reads(50), Distribution::Uniform);
-        // A new cluster is unrepresentatively fast until its first compactions.
-        let (callers, window) = (CALLERS, self.window * 2);
-        let settling = LoadOptions { callers, rate: 0, warmup: Duration::ZERO, window, batch: 1 };
-        load::run(system, &workload, settling).await?;
-        let measure = async |cell: &str, rate: f64| {
-            // After this warm-up, queueing delay under overload has reached its maximum.
-            let warmup = if rate > 0.0 { WAIT_MAX } else { self.window / 10 };
-            let (rate, window) = (rate as u64, self.window);
-            let callers = CALLERS.max(rate as usize * WAIT_MAX.as_secs() as usize);
-            let load = LoadOptions { callers, rate, warmup, window, batch: 1 };
-            let tallies = load::run(system, &workload, load).await?;
-            let mut row = Row::new(cell, &tallies.all(), window);
+        let (window, warmup) = (self.window, self.window / 10);
+        let at_peak = LoadOptions { callers: CALLERS, rate: 0, warmup, window, batch: 1 };
+        let measure = async |phase: &str, load: LoadOptions| {
+            let (cell, tallies) =
+                (format!("{cells}/{phase}"), load::run(&system, &workload, load).await?);
+            let mut row = Row::new(&cell, &tallies.all(), window);
             row.per_second = tallies.answered as f64 / window.as_secs_f64();
             let (rate, latency) = (row.per_second, report::duration(row.latencies[0]));
-            let memory = cluster.memory_bytes() as f64 / f64::from(1 << 20);
-            progress(&format!("{cell}: {rate:.0}/s, p50 {latency}, memory {memory:.0} MiB"));
-            Ok::<(Row, f64), Failure>((row, memory))
+            progress(&format!("{cell}: {rate:.0}/s, p50 {latency}"));
+            let memory = cluster.map(|cluster| cluster.memory_bytes() as f64 / f64::from(1 << 20));
+            Ok::<(Row, Option<f64>), Failure>((row, memory))
         };
-        let mut record = |cell: &str, (row, memory): (Row, f64)| {
-            results.record(cell, row);
-            results.record_figure(&format!("{cell}, MiB"), memory);
+        let mut record = |phase: &str, (row, memory): (Row, Option<f64>)| {
+            results.record(&format!("{cells}/{phase}"), row);
+            if let Some(memory) = memory {
+                results.record_figure(&format!("{cells}/{phase}, MiB"), memory);
+            }
         };
-        // The peak after one overload is also the peak before the next.
-        let mut peak = measure("overload/before", 0.0).await?;
+        // A new cluster is unrepresentatively fast until its first compactions.
+        let mut warmup_before = window * 2;
         for _ in 0..self.rounds {
-            let rate = peak.0.per_second * 3.0;
-            record("overload/before", peak);
-            record("overload/during", measure("overload/during", rate).await?);
-            tokio::time::sleep(PAUSE).await;
-            peak = measure("overload/after", 0.0).await?;
-            record("overload/after", peak.clone());
+            // Not the previous round's `after`: a cluster that stays slow would lower its own bar.
+            let peak = measure("before", LoadOptions { warmup: warmup_before, ..at_peak }).await?;
+            warmup_before = warmup;
+            let rate = ((peak.0.per_second * EXCESS) as u64).max(1);
+            record("before", peak);
+            let callers = CALLERS.max((rate * TIMEOUT.as_secs()) as usize);
+            // After this warm-up, the queueing delay has reached its maximum.
+            let excess = LoadOptions { callers, rate, warmup: TIMEOUT, ..at_peak };
+            let ends_at = Instant::now() + TIMEOUT + window;
+            record("during", measure("during", excess).await?);
+            sleep_until(ends_at + PAUSE.saturating_sub(warmup)).await;
+            record("after", measure("after", at_peak).await?);
         }
-        drop(quota);
         Ok(())
+    }
+}
+
+/// Returns other callers of a system, all with the same timeout.
+fn with_timeouts(system: &System, bindings: impl IntoIterator<Item = Binding>) -> System {
+    let bindings = bindings.into_iter().map(|binding| binding.with_timeout(TIMEOUT)).collect();
+    System { bindings, ..system.clone() }
+}
+
+/// Returns the goodput of a phase as a share of the peak. A peak with failed calls is an overload
+/// itself, which any goodput would match, so it gives none.
+pub fn share(results: &Results, cells: &str, phase: &str) -> Option<f64> {
+    let before = format!("{cells}/before");
+    results.ratio(&format!("{cells}/{phase}"), &before).filter(|_| results.failed(&before) == 0)
+}
+
+/// Describes the measured callers in Markdown; `None` if there are none.
+pub fn text(results: &Results) -> Option<String> {
+    let mut rows = String::new();
+    for (label, cells) in
+        [("Coracle's client", OWN), ("Coracle, plain gRPC", PLAIN), ("etcd", ETCD)]
+    {
+        let Some(peak) = results.rate(&format!("{cells}/before")) else { continue };
+        let percent = |share: f64| format!("{:.0} %", share * 100.0);
+        let [during, after] = ["during", "after"]
+            .map(|phase| share(results, cells, phase).map_or("–".to_owned(), percent));
+        let _ = writeln!(rows, "| {label} | {} | {during} | {after} |", report::rate(peak));
+    }
+    (!rows.is_empty()).then(|| {
+        format!(
+            "The servers are held to {CORES} cores. {CLIENTS} separate clients send as many gets \
+             as puts, with a timeout of {TIMEOUT:?}. They find their peak with {CALLERS} callers, \
+             and then offer {EXCESS} times as much. Goodput counts the calls that succeed, as a \
+             share of that peak. Plain gRPC and etcd have one round, without retries.\n\n\
+             | callers | peak per second | goodput in overload | goodput {PAUSE:?} after it |\n\
+             |---|--:|--:|--:|\n{rows}"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_caller_is_compared_with_its_own_peak() {
+        let mut results = Results::default();
+        assert_eq!(text(&results), None);
+        for (cells, rates) in [(OWN, [1_000.0, 800.0, 990.0]), (ETCD, [500.0, 50.0, 450.0])] {
+            for (phase, rate) in ["before", "during", "after"].into_iter().zip(rates) {
+                results.record_figure(&format!("{cells}/{phase}"), rate);
+            }
+        }
+        let rows = "| Coracle's client | 1000 | 80 % | 99 % |\n| etcd | 500 | 10 % | 90 % |\n";
+        let text = text(&results).unwrap();
+        assert!(text.ends_with(rows), "{text}");
     }
 }

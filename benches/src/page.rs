@@ -10,6 +10,7 @@ use crate::chart::{BarChart, LineChart};
 use crate::client_cost::{self, CLIENT, IMPORT};
 use crate::failure::Failure;
 use crate::grow::{self, Axis};
+use crate::overload;
 use crate::peer::etcd::Etcd;
 use crate::peer::redis::Redis;
 use crate::put_cost::{self, BASELINE, OURS};
@@ -26,7 +27,7 @@ use crate::workload::{OpKind, Workload};
 /// Summary of the method.
 const METHOD: &str = "\
     Each caller has one operation in flight, and responses are checked. Loads are closed loops, \
-    except `half` and `overload/during`, where latency counts from an operation's due time. \
+    except `half` and the overload, where latency counts from an operation's due time. \
     `echo` is gRPC alone and `rocksdb` is RocksDB alone. Scans run first, after every key was \
     overwritten once. `benches/README.md` has the full method.";
 
@@ -125,6 +126,9 @@ impl ReportPage<'_> {
         let _ = writeln!(text, "{METHOD}\n\n## Throughput and latency\n\n{LOADS}\n");
         self.cells(&mut text);
         text.push_str("\n![YCSB, by system](performance/ycsb.svg)\n");
+        if let Some(overload) = overload::text(self.results) {
+            let _ = write!(text, "\n## Overload\n\n{overload}");
+        }
         if !self.axes().is_empty() {
             self.growth(&mut text);
         }

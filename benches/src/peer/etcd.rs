@@ -87,6 +87,11 @@ impl Etcd {
         addresses.map(|address| dial(*address).map(Kv::new)).collect()
     }
 
+    /// Returns the nodes' process ids.
+    pub fn pids(&self) -> Vec<u32> {
+        self.nodes.iter().filter_map(Process::id).collect()
+    }
+
     /// Returns the total CPU time of all nodes.
     pub fn cpu_time(&self) -> Duration {
         self.nodes.iter().map(Process::cpu_time).sum()

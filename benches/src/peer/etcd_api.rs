@@ -1,6 +1,8 @@
 //! Defines the subset of etcd's `KV` and `Watch` gRPC services that the load needs, with the
 //! published field numbers. Not generated, because only four methods and a few fields are used.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use prost::Message;
 use tonic::client::Grpc;
@@ -177,12 +179,25 @@ pub struct Event {
 
 /// A client of etcd's key-value and watch services. Clones share the connection.
 #[derive(Clone)]
-pub struct Kv(Grpc<Channel>);
+pub struct Kv {
+    grpc: Grpc<Channel>,
+    /// The timeout of each call but `watch`.
+    pub timeout: Option<Duration>,
+}
+
+/// Creates a request with a timeout, which the server learns too.
+pub fn timed<T>(message: T, timeout: Option<Duration>) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
+    request
+}
 
 impl Kv {
     /// Creates a client on `channel`.
     pub fn new(channel: Channel) -> Kv {
-        Kv(Grpc::new(channel).max_decoding_message_size(64 << 20))
+        Kv { grpc: Grpc::new(channel).max_decoding_message_size(64 << 20), timeout: None }
     }
 
     /// See [`RangeRequest`]; linearizable, which is etcd's default.
@@ -205,11 +220,11 @@ impl Kv {
         &mut self,
         request: WatchRequest,
     ) -> Result<Streaming<WatchResponse>, Status> {
-        let ready = self.0.ready().await;
+        let ready = self.grpc.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
-        let answer = self.0.server_streaming(Request::new(request), path, codec);
+        let answer = self.grpc.server_streaming(Request::new(request), path, codec);
         answer.await.map(tonic::Response::into_inner)
     }
 
@@ -218,12 +233,12 @@ impl Kv {
         A: Message + Send + Sync + 'static,
         B: Message + Default + Send + Sync + 'static,
     {
-        let ready = self.0.ready().await;
+        let ready = self.grpc.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         let path = PathAndQuery::from_static(path);
         // The codec of our own calls, so that both loads cost the generator the same.
         let codec = coracle_proto::codec::Codec::<A, B>::default();
-        let answer = self.0.unary(Request::new(request), path, codec);
+        let answer = self.grpc.unary(timed(request, self.timeout), path, codec);
         answer.await.map(tonic::Response::into_inner)
     }
 }
