@@ -150,6 +150,14 @@ develop() {
   client/develop "$cache" "$@"
 }
 
+# Like `develop`, with native modules that are built on their own, as in the packages. In a build of
+# the workspace they get tokio's signal handling, whose descriptors a daemon would close.
+develop_as_packaged() {
+  cargo build --locked --quiet --profile "$profile" --package=coracle-{python,node} \
+    --target-dir "$CARGO_TARGET_DIR/modules"
+  develop "$CARGO_TARGET_DIR/modules/${out##*/}"
+}
+
 # Builds the previous release once, without optimization, and prints the path of its program.
 build_previous() {
   local commit dir rocksdb
@@ -400,8 +408,10 @@ case "$command" in
     ;;
   clients)
     use_profile dev
-    build --quiet --lib --bins
-    develop "$out"
+    build --quiet --bins
+    develop_as_packaged
+    env -C client/python CORACLE_MODULE_AS_PACKAGED=1 \
+      .venv/bin/python -B -m pytest -q -p no:cacheprovider -k may_close_all_descriptors
     CORACLE_CACHE=$cache exec python3 -B client/frameworks "$@"
     ;;
   verify)

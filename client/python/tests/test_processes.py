@@ -115,6 +115,10 @@ def test_a_daemon_keeps_the_descriptors_that_it_reuses():
     """)
 
 
+@pytest.mark.skipif(
+    "CORACLE_MODULE_AS_PACKAGED" not in os.environ,
+    reason="needs a module without the workspace's features; ./x clients builds one",
+)
 @pytest.mark.parametrize("start", ["join(fork(daemon))", "daemon()"])
 def test_a_daemon_may_close_all_descriptors(server, tmp_path, start):
     source = f"""
