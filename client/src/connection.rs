@@ -492,7 +492,7 @@ impl Connection {
     }
 
     /// Returns whether the node answers a request that needs no work.
-    async fn probe_once(&self) -> bool {
+    pub(crate) async fn probe_once(&self) -> bool {
         let result = timeout(PING_TIMEOUT, self.cluster().watch_map(PROBE)).await;
         if let Ok(Err(status)) = &result {
             self.observe_error(status);

@@ -85,6 +85,8 @@ struct PipelineInner {
     limiter: Arc<NodeLimiter>,
     counters: Arc<Counters>,
     streams: Mutex<Streams>,
+    /// Held during a probe, so that calls share it.
+    probing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -140,8 +142,8 @@ impl Pipeline {
         counters: Arc<Counters>,
     ) -> Pipeline {
         let (tracker, stop) = (tasks.tracker.clone(), tasks.stop.child_token());
-        let streams = Mutex::default();
-        let inner = Arc::new(PipelineInner { connection, limiter, counters, streams });
+        let (streams, probing) = Default::default();
+        let inner = Arc::new(PipelineInner { connection, limiter, counters, streams, probing });
         let (probed, stopped) = (inner.clone(), stop.clone());
         tracker.spawn(async move {
             let has_waiting = |it: &Arc<OpenStream>| !it.state.lock().waiting.is_empty();
@@ -166,6 +168,15 @@ impl Pipeline {
     /// Returns whether a response has come too late for its caller since `since`.
     pub(crate) fn was_late_since(&self, since: Instant) -> bool {
         self.inner.streams.lock().late_response_at.is_some_and(|at| at >= since)
+    }
+
+    /// Returns whether the node has responded since `since`, if necessary to a probe.
+    pub(crate) async fn shows_life_since(&self, since: Instant) -> bool {
+        let (connection, _probing) = (self.connection(), self.inner.probing.lock().await);
+        if connection.is_silent_since(since) && connection.probe_once().await {
+            connection.record_response();
+        }
+        !connection.is_silent_since(since)
     }
 
     /// Queues an operation, for which the node has `timeout` from `now`.

@@ -3,7 +3,8 @@
 //!
 //! The node has a limit for each attempt, and answers within it. The client does not time that: it
 //! waits while the stream moves (see [`InFlight::lost`]), because a retry would only queue behind
-//! the same bytes. An attempt that a live node could not finish doubles the limit of the next.
+//! the same bytes. An attempt that a live node could not finish doubles the limit of the next. A
+//! longer attempt still ends one attempt timeout after its node stops responding.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Status;
 
 use super::{RetryLoop, UNREACHABLE_AFTER};
@@ -167,8 +168,11 @@ impl RetryLoop<'_> {
         let lost = in_flight.lost(self.attempt_limit());
         let timed_out = async {
             // Nearly all responses come sooner. The rest is boxed to keep the future small.
-            sleep_until(self.deadline.min(started + self.attempt_limit() / CHECKS_PER_LIMIT)).await;
-            let _ = Box::pin(timeout_at(self.deadline, lost)).await;
+            if self.doublings == 0 {
+                let first_check = started + self.attempt_limit() / CHECKS_PER_LIMIT;
+                sleep_until(self.deadline.min(first_check)).await;
+            }
+            Box::pin(self.runs_out(pipeline, lost)).await;
         };
         tokio::select! {
             biased;
@@ -206,6 +210,35 @@ impl RetryLoop<'_> {
 
     fn attempt_limit(&self) -> Duration {
         self.driver.watcher.attempt_timeout() * (1u32 << self.doublings)
+    }
+
+    /// Completes when an attempt is `lost`, or the call's deadline passes, or the node of a longer
+    /// attempt falls silent.
+    async fn runs_out(&self, pipeline: &Pipeline, lost: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = lost => {}
+            () = sleep_until(self.deadline) => {}
+            () = self.falls_silent(pipeline), if self.doublings > 0 => {}
+        }
+    }
+
+    /// Completes when the node has shown no life for an attempt timeout.
+    async fn falls_silent(&self, pipeline: &Pipeline) {
+        let (half, connection) = (self.driver.watcher.attempt_timeout() / 2, pipeline.connection());
+        loop {
+            let since = Instant::now();
+            // On a narrow link, a probe waits behind the bytes that are moving.
+            let has_moved = move || {
+                connection.progress_at() >= Some(since) || !connection.is_silent_since(since)
+            };
+            sleep(half).await;
+            let is_alive =
+                has_moved() || timeout(half, pipeline.shows_life_since(since)).await == Ok(true);
+            if !is_alive && !has_moved() {
+                return;
+            }
+        }
     }
 
     /// Ends an attempt without a response, and returns its error. If the stream was silent, later
