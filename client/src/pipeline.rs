@@ -9,6 +9,7 @@
 //! A pipeline keeps the credentials that it was created with. After a renewal the pool creates
 //! another, and the old one ends with the last call that uses it.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -44,6 +45,9 @@ pub(crate) use pool::Pool;
 
 /// Times that a late operation looks at its stream within the limit of its attempt.
 pub(crate) const CHECKS_PER_LIMIT: u32 = 4;
+
+/// Silent streams that stay open: one for each first attempt that fits into the longest.
+const SILENT_STREAMS_MAX: usize = 8;
 
 /// Behaviour of a call when a node's pipeline is full.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -93,9 +97,9 @@ struct PipelineInner {
 struct Streams {
     /// The stream for new operations.
     current: Option<Arc<OpenStream>>,
-    /// The last stream that fell silent. It stays open, because a late response on it shows that the
-    /// node is merely slow.
-    silent: Option<Arc<OpenStream>>,
+    /// The last streams that fell silent, newest first. They stay open, because a late response on
+    /// one shows that the node is merely slow.
+    silent: VecDeque<Arc<OpenStream>>,
     /// Time of the last response whose caller had given up.
     late_response_at: Option<Instant>,
 }
@@ -343,7 +347,8 @@ impl InFlight {
         let mut streams = inner.streams.lock();
         if let Some(left) = streams.current.take_if(|it| is_silent && Arc::ptr_eq(it, &self.stream))
         {
-            streams.silent = Some(left);
+            streams.silent.push_front(left);
+            streams.silent.truncate(SILENT_STREAMS_MAX);
         }
         is_silent
     }

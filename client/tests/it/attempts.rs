@@ -194,6 +194,14 @@ async fn a_hung_stream_on_a_live_connection_is_replaced() {
     kv.put("a", "4").timeout(700 * MS).await.expect("short calls leave the stream too");
 }
 
+#[tokio::test(start_paused = true)]
+async fn attempts_grow_although_a_response_outlasts_several_streams() {
+    let cluster = start(1, 1);
+    let kv = cluster.client().await;
+    cluster.script(N1, vec![Act::Delay(3_500 * MS); 30]);
+    kv.put("a", "1").timeout(20 * SECOND).await.expect("a longer attempt");
+}
+
 /// Returns a cluster that node 1 leads, a client, and keys of two shards.
 async fn two_shards(cluster: FakeCluster) -> (FakeCluster, Client, [&'static str; 2]) {
     let kv = cluster.client().await;
