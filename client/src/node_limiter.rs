@@ -172,7 +172,7 @@ impl NodeLimiter {
     }
 
     /// Returns whether the shard's latest failure was late only because of the load: the shard served
-    /// other calls meanwhile.
+    /// another call in the second half of its time.
     pub(crate) fn is_busy(&self, shard: ShardId) -> bool {
         self.activity.lock().shards.get(&shard).is_some_and(|shard| shard.is_busy)
     }
@@ -228,7 +228,9 @@ impl NodeActivity {
             }
             SlotOutcome::Overloaded | SlotOutcome::Refused | SlotOutcome::NoResponse => {
                 let has_served = shard.last_success.is_some_and(|success| success > sent_at);
-                shard.is_busy = latency >= LATE_AFTER && has_served;
+                // A leader that is cut off serves reads for the rest of its lease.
+                let still_serves = shard.last_success > Some(sent_at + latency / 2);
+                shard.is_busy = latency >= LATE_AFTER && still_serves;
                 if latency >= LATE_AFTER && !has_served {
                     // Twice the time that the next probe may take.
                     let until = now + latency * 2;
@@ -299,6 +301,18 @@ mod tests {
         // Nodes reject a request with a short deadline just before it expires.
         limiter.record(&slow, Instant::now(), Instant::now(), SlotOutcome::Refused);
         assert!(limiter.is_unresponsive(ShardId(1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_recent_success_makes_a_shard_busy() {
+        for (served_ms, is_busy) in [(375, false), (900, true)] {
+            let (limiter, sent_at) = (NodeLimiter::new(8), Instant::now());
+            let slot = limiter.acquire(SHARD).await;
+            for (ms, outcome) in [(served_ms, SlotOutcome::Served), (1_000, SlotOutcome::Refused)] {
+                limiter.record(&slot, sent_at, sent_at + Duration::from_millis(ms), outcome);
+            }
+            assert_eq!(limiter.is_busy(ShardId(1)), is_busy, "{served_ms}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -44,7 +44,7 @@ impl RetryLoop<'_> {
             backoffs: self.backoffs,
             fast_retries: self.fast_retries,
             unresolved: self.unresolved,
-            has_token: self.driver.budget.has_token(now),
+            has_token: self.driver.budget.has_token(now) || self.leaves_silent_node(&failed),
             retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
             remaining: self.deadline.saturating_duration_since(now),
             jitter: self.driver.watcher.random(),
@@ -88,6 +88,16 @@ impl RetryLoop<'_> {
             && failed.node == route.leader.node
             && self.is_write
             && (self.call.operation.encoded_len() > DETOUR_BYTES_MAX || is_serving())
+    }
+
+    /// Returns whether a write in doubt has timed out on a node that is now avoided. Its retry is
+    /// part of a failover, which an empty budget must not delay.
+    fn leaves_silent_node(&self, failed: &AttemptError) -> bool {
+        let (watcher, table) = (&self.driver.watcher, self.driver.watcher.routes.table());
+        let address = failed.node.and_then(|node| table.address(node));
+        self.unresolved
+            && failed.failure == Failure::TimedOut
+            && address.is_some_and(|address| !watcher.pool.is_usable(address))
     }
 
     /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, duplex
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{N1, N2, refuse, shape, start};
+use crate::harness::{N1, N2, elect, refuse, shape, start};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -236,6 +236,19 @@ async fn a_leader_that_hangs_on_one_shard_does_not_hold_a_call() {
     cluster.move_leader(shard, N2);
     assert_eq!(put.await.expect("no panic").expect("a put").served.node, N2);
     assert!(started.elapsed() <= 1_600 * MS, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_writes_than_the_budget_leave_a_frozen_leader_at_once() {
+    let cluster = start(2, 1);
+    let kv = cluster.client().await;
+    kv.put("warm", "1").await.expect("a put");
+    cluster.freeze(N1);
+    elect(&cluster, Some(N2));
+    let started = Instant::now();
+    let puts = (0..800).map(|at| tokio::spawn(kv.put(format!("k{at}"), "1").into_future()));
+    assert!(try_join_all(puts).await.expect("no panic").iter().all(Result::is_ok));
+    assert!(started.elapsed() < 1_500 * MS, "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
