@@ -60,10 +60,13 @@ impl Window {
         let capacity = capacity.max(REQUESTS_MIN);
         // Growth hands the room that quiet pipelines leave to the others.
         let grown = (self.size + self.size / 4 + 1).min(self.size_max);
-        if self.busy_ticks == 0 || load.in_flight * grown <= capacity * self.size {
+        let has_room = load.in_flight * grown <= capacity * self.size;
+        // Unary and forwarded requests have no window, and must not keep a pipeline from its share.
+        let share = capacity / load.pipelines.max(1);
+        if self.busy_ticks == 0 || has_room || grown <= share {
             self.size = grown;
         } else if load.in_flight > capacity {
-            self.size = (capacity / load.pipelines.max(1)).clamp(1, self.size);
+            self.size = share.clamp(1, self.size);
         }
         self.size
     }
@@ -167,6 +170,14 @@ mod tests {
             let mut window = Window::new(SIZE_MAX);
             assert!((0..100).all(|_| window.follow(load) == SIZE_MAX), "{load:?}");
         }
+    }
+
+    #[test]
+    fn a_pipeline_regains_its_share_beside_requests_without_a_window() {
+        let mut window = Window::new(SIZE_MAX);
+        assert_eq!(window.follow(load(20, 0, 1_000, 100)), 1);
+        let size = (0..30).fold(0, |_, _| window.follow(load(20, 0, 200, 1)));
+        assert!((100..=REQUESTS_MIN).contains(&size), "{size}");
     }
 
     #[test]
