@@ -365,8 +365,10 @@ impl Controller {
     ) -> Result<Bytes, peer::CommandDone> {
         let address = request?.peer_address;
         let deadline = Instant::now() + self.host.timing().stretch(ADD_TIMEOUT, 10);
-        let mut initial_ids = None;
+        let (mut initial_ids, mut is_empty) = (None, true);
         loop {
+            // While the node there has no cluster, a record with its address may be a dead member's.
+            is_empty = is_empty && self.has_no_cluster(&address).await;
             let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
             let nodes = &records.map.nodes;
             let before: &BTreeSet<u64> =
@@ -375,9 +377,10 @@ impl Controller {
                 let has_left =
                     matches!(node.state(), v1::NodeState::Gone | v1::NodeState::Decommissioned);
                 // The node may advertise a different address than the operator gave.
-                !before.contains(&node.id) || (node.peer_address == address && !has_left)
+                !before.contains(&node.id)
+                    || (node.peer_address == address && !has_left && !is_empty)
             };
-            if let Some(node) = nodes.iter().find(has_joined) {
+            if let Some(node) = nodes.iter().filter(has_joined).max_by_key(|node| node.id) {
                 self.publisher.publish(&records.map).await;
                 return encode(&v1::AddNodeResponse { node: Some(node.clone()) });
             }
@@ -392,6 +395,15 @@ impl Controller {
             }
             tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
+    }
+
+    /// Returns whether a node without a cluster answers at `address`.
+    async fn has_no_cluster(&self, address: &str) -> bool {
+        let target = CommandTarget::Address(address.to_owned());
+        let asked = self.commands.command(target, Kind::NodeStatus(Bytes::new()), PROBE_TIMEOUT);
+        let done = asked.await.ok().filter(|done| done.error.is_empty());
+        let status = done.and_then(|done| v1::NodeStatusResponse::decode(done.body).ok());
+        status.is_some_and(|status| status.cluster_id.is_empty())
     }
 }
 

@@ -62,7 +62,9 @@ async fn node_at_a_dead_members_address_joins_only_if_added() {
             let mut admin = AdminServiceClient::connect(pods.url(0)).await.unwrap();
             let add = v1::AddNodeRequest { peer_address: ONLY_ITSELF.1.to_owned() };
             // On a busy machine, the node joins only after the answer.
-            let _ = admin.add_node(add).await;
+            if let Ok(added) = admin.add_node(add).await {
+                assert_eq!(added.into_inner().node.unwrap().id, 4, "n3 is the dead member");
+            }
         } else {
             let mut admin = AdminServiceClient::connect(pods.url(2)).await.unwrap();
             admin.init(v1::InitRequest { nodes: 1, ..Default::default() }).await.unwrap();
