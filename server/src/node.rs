@@ -198,6 +198,9 @@ impl Node {
         }
         for seed in &config.cluster.join {
             let seed = seed.to_string();
+            if config.cluster.bootstrap_expect > 0 {
+                ctx.transport.guard_seed(&seed);
+            }
             if seed != addresses.peer {
                 ctx.transport.dial_seed(&seed);
             }

@@ -255,6 +255,12 @@ impl PeerTransport {
         }
     }
 
+    /// Never slows the dials of a seed because it is silent or its node has left. An empty node
+    /// there would create a second cluster by itself, unless a member dials it within seconds.
+    pub fn guard_seed(&self, address: &str) {
+        self.hub.guarded.lock().insert(address.to_owned());
+    }
+
     /// Keeps dialling this seed address until a member of the cluster answers.
     pub fn dial_seed(&self, address: &str) {
         assert!(self.hub.started(), "seeds are dialled after the start");

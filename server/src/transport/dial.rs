@@ -136,8 +136,12 @@ fn is_replaced(hub: &Hub, peer: &Peer) -> bool {
     let runs = |node: NodeId| {
         peers.get(&node).and_then(|it| it.since_contact()).is_some_and(|age| age < REPLACED_AFTER)
     };
+    let is_guarded = || {
+        let address = hub.directory(|it| it.get(peer.node).map(|known| known.peer_address.clone()));
+        address.is_some_and(|address| hub.guarded.lock().contains(&address))
+    };
     peer.since_contact().unwrap_or_else(|| peer.age()) >= REPLACED_AFTER
-        && (hub.handlers().events.has_left(peer.node)
+        && ((hub.handlers().events.has_left(peer.node) && !is_guarded())
             || hub.directory(|directory| directory.has_successor(peer.node, runs)))
 }
 

@@ -144,6 +144,8 @@ pub(crate) struct Hub {
     pub(crate) gates: Gates,
     pub(crate) leases: Leases,
     pub(crate) timing: OnceLock<Timing>,
+    /// See [`PeerTransport::guard_seed`](super::PeerTransport::guard_seed).
+    pub(crate) guarded: Mutex<BTreeSet<String>>,
     partition: Mutex<BTreeSet<NodeId>>,
     refusals: Mutex<BTreeSet<(String, String)>>,
     /// Peers' start histories loaded at startup.
@@ -175,6 +177,7 @@ impl Hub {
             gates: Gates::default(),
             leases: Leases::default(),
             timing: OnceLock::new(),
+            guarded: Mutex::default(),
             partition: Mutex::new(BTreeSet::new()),
             refusals: Mutex::default(),
             restored_starts: Mutex::default(),

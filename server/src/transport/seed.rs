@@ -51,6 +51,9 @@ pub(crate) async fn run(hub: Arc<Hub>, address: String) {
         let interval = intervals.next().map_or(DIAL_INTERVAL, |ms| Duration::from_millis(*ms));
         // Retry after the pause, or as soon as the node gets its identity.
         let _ = timeout(interval, hub.identity_set.notified()).await;
+        if hub.guarded.lock().contains(&address) {
+            continue;
+        }
         let due = Instant::now() + IDLE_INTERVAL;
         while answered_at.elapsed() >= IDLE_INTERVAL && Instant::now() < due && misses_nobody(&hub)
         {

@@ -141,3 +141,25 @@ async fn a_node_that_has_left_is_seldom_dialled_and_can_return() {
     nodes[0].reach(2).await;
     assert!(returned.elapsed() < secs(1));
 }
+
+/// An automatic init begins unless a member dials within 2 s.
+#[tokio::test(start_paused = true)]
+async fn a_guarded_seed_is_dialled_often_although_its_node_has_left() {
+    for is_forgotten in [false, true] {
+        let net = MemoryNet::default();
+        let nodes = cluster(&net, 3).await;
+        nodes[1].stop().await;
+        nodes[0].transport.guard_seed("n2:1");
+        for node in [&nodes[0], &nodes[2]] {
+            node.recorder.left.lock().push(NodeId(2));
+        }
+        if is_forgotten {
+            nodes[0].transport.forget(NodeId(2));
+            nodes[0].transport.dial_seed("n2:1");
+        }
+        sleep(secs(80)).await;
+        let before = net.lookups();
+        sleep(secs(20)).await;
+        assert!(net.lookups() - before >= 10, "{is_forgotten}: {}", net.lookups() - before);
+    }
+}
