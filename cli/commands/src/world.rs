@@ -38,6 +38,11 @@ pub(crate) fn open_bucket(url: &BucketUrl) -> Result<Arc<dyn Bucket>, Error> {
     WORLD.try_with(|it| it.buckets().open(url)).unwrap_or_else(|_| RealBuckets::new().open(url))
 }
 
+/// Returns whether the bucket at a URL can be used without asking an instance metadata service.
+pub(crate) fn has_credentials(url: &BucketUrl) -> bool {
+    WORLD.try_with(|_| ()).is_ok() || RealBuckets::new().has_credentials(url)
+}
+
 /// Returns the builder from which every client of a cluster begins.
 pub(crate) fn client_builder() -> Builder {
     let replaced = WORLD.try_with(|it| Client::builder().net(it.net()).seed(it.random()));

@@ -48,6 +48,10 @@ impl Clouds {
         }
     }
 
+    pub(crate) fn has_key(&self, url: &BucketUrl) -> bool {
+        self.variables.has_key(url)
+    }
+
     pub(crate) fn open(&self, url: &BucketUrl) -> Result<Arc<dyn Bucket>, Error> {
         let mut cached = self.cached.lock();
         cached.retain(|_, (opened, _)| opened.elapsed() < CACHED_AGE_MAX);

@@ -46,6 +46,16 @@ impl RealBuckets {
         }
     }
 
+    /// Returns whether `url` is a folder, or the variables give a key for its cloud. Otherwise a
+    /// call to its bucket may ask the instance metadata service.
+    pub fn has_credentials(&self, url: &BucketUrl) -> bool {
+        #[cfg(feature = "cloud")]
+        if self.clouds.has_key(url) {
+            return true;
+        }
+        url.is_folder()
+    }
+
     fn threads(&self, url: &BucketUrl) -> Threads {
         let mut folders = self.folder_threads.lock();
         folders.retain(|_, threads| threads.strong_count() > 0);
@@ -97,6 +107,25 @@ mod tests {
         drop(permit);
         assert_eq!(buckets.threads(&other).of_folder.available_permits(), FOLDER_THREADS_MAX);
         assert_eq!(buckets.folder_threads.lock().len(), 1);
+    }
+
+    #[cfg(feature = "cloud")]
+    #[test]
+    fn only_a_key_for_its_own_cloud_gives_a_bucket_credentials() {
+        let urls =
+            ["/b", "s3://bk", "gs://bk", "az://bk"].map(|url| BucketUrl::parse(url).unwrap());
+        let with = |names: &[&str], value: &str| {
+            let variables = names.iter().map(|name| ((*name).to_owned(), value.to_owned()));
+            let buckets = RealBuckets::with_variables(variables);
+            urls.each_ref().map(|url| buckets.has_credentials(url))
+        };
+        let only_folder = [true, false, false, false];
+        assert_eq!(with(&["AWS_PROFILE", "AZURE_STORAGE_ACCOUNT"], "x"), only_folder);
+        assert_eq!(with(&["AWS_ACCESS_KEY_ID"], " "), only_folder);
+        assert_eq!(with(&["AZURE_STORAGE_KEY", "AZURE_CREDENTIAL_TYPE"], "x"), only_folder);
+        assert_eq!(with(&["AWS_ACCESS_KEY_ID"], "x"), [true, true, false, false]);
+        assert_eq!(with(&["GOOGLE_APPLICATION_CREDENTIALS"], "x"), [true, false, true, false]);
+        assert_eq!(with(&["AZURE_STORAGE_KEY"], "x"), [true, false, false, true]);
     }
 
     #[cfg(not(feature = "cloud"))]

@@ -97,11 +97,13 @@ pub(super) async fn run(
 }
 
 /// Refuses to begin a series beside one that a cluster still writes, since restores would take the
-/// new one. Only the nodes need access to the bucket, so this passes if the command has none.
+/// new one. Only the nodes need access to the bucket, so this passes if the command has none. It
+/// never asks for the machine's instance identity.
 async fn check_unused(settings: &BackupSettings, output: &Output) -> Result<(), Failure> {
     let url =
         BucketUrl::parse(&format!("{}/{}", settings.url.trim_end_matches('/'), settings.name));
-    let Ok(bucket) = url.and_then(|url| crate::world::open_bucket(&url)) else { return Ok(()) };
+    let Some(url) = url.ok().filter(crate::world::has_credentials) else { return Ok(()) };
+    let Ok(bucket) = crate::world::open_bucket(&url) else { return Ok(()) };
     let next = "give this cluster's backup another --to or another name; if it replaces that \
                 cluster, stop that one first";
     alive::check_silent((&bucket, &Keys::default()), None, next, output).await.unwrap_or(Ok(()))

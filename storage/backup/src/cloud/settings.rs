@@ -96,6 +96,21 @@ impl Variables {
         )
     }
 
+    /// Returns whether they give a key for `url`, which `object_store` prefers to every service
+    /// that hands out credentials.
+    pub(super) fn has_key(&self, url: &BucketUrl) -> bool {
+        let has = |name: &str| self.0.contains_key(name);
+        match url.components().0 {
+            Scheme::S3 => has("AWS_ACCESS_KEY_ID"),
+            Scheme::Gcs => has("GOOGLE_APPLICATION_CREDENTIALS"),
+            Scheme::Azure => {
+                has("AZURE_STORAGE_ACCOUNT_KEY")
+                    && !self.0.keys().any(|name| name.ends_with("CREDENTIAL_TYPE"))
+            }
+            Scheme::Folder => false,
+        }
+    }
+
     /// Returns the settings of one cloud.
     fn settings<Key: FromStr>(&self, prefix: &str) -> Result<Vec<(Key, &str)>, String> {
         let mut settings = Vec::new();
