@@ -166,7 +166,6 @@ fn composed_disasters_find_a_mutant_of_each_mechanism() {
     for (mutant, seed, rule) in [
         ("recovery-keeps-series", "10", "two clusters never both acknowledge writes"),
         ("serves-before-looking", "1", "two clusters never both acknowledge writes"),
-        ("copy-writes-backup", "10", "a copy or a drill leaves the primary and its backup"),
         ("promotes-unchecked", "215", "a promotion whose dry run has passed succeeds"),
     ] {
         let output = composed(seed, &["--mutant", mutant]);
@@ -174,6 +173,17 @@ fn composed_disasters_find_a_mutant_of_each_mechanism() {
         assert!(text.contains(rule), "{mutant} does not violate {rule:?}:\n{text}");
         assert_eq!(output.status.code(), Some(1), "{mutant}:\n{text}");
     }
+}
+
+#[test]
+fn a_copy_that_writes_the_backup_is_found() {
+    // Every even seed ends with a copy, whose first delta fails it. Damage may keep it from one.
+    let is_found = |seed: &&str| {
+        let output = composed(seed, &["--mutant", "copy-writes-backup"]);
+        let rule = "a copy or a drill leaves the primary and its backup";
+        output.status.code() == Some(1) && text(&output).contains(rule)
+    };
+    assert!(["10", "60", "14"].iter().any(is_found));
 }
 
 #[test]

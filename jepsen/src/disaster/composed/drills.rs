@@ -1,8 +1,10 @@
 //! Ends a seed with careless drills beside the living primary: a cluster on copies of its disks, or
 //! a rehearsed recovery and failover. They all reach its bucket.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_backup::layout;
 use tokio::time::{sleep, timeout};
 
 use super::sites::Site;
@@ -46,16 +48,33 @@ impl Story<'_> {
     async fn run_copy(&mut self) -> Result<(), String> {
         let copy = self.copy_of(&self.primary.machines);
         // Nothing tells the two apart until the primary has written two deltas.
-        for _ in 0..2 {
-            let (version, keys) = self.check_primary().await?;
-            self.settle(version, &keys).await?;
-        }
+        let (passed, keys) = self.check_primary().await?;
+        self.settle(passed, &keys).await?;
+        let (version, keys) = self.check_primary().await?;
+        self.settle(version, &keys).await?;
+        let before = self.delta_starts();
         self.sites.boot(&copy.machines).await?;
         self.write_to(&copy)?;
         sleep(COPY_TIME).await;
         self.stop(&copy);
         self.count("copy that serves", u64::from(self.writes.first(&copy.name).is_some()));
-        Ok(())
+        // The primary's cursor has passed that version, and the copy's has not.
+        let mut deltas = self.delta_starts().into_iter();
+        match deltas.find(|(name, from)| *from < passed && !before.contains_key(name)) {
+            Some((name, _)) => Err(format!("{} has written {name}", copy.name)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns where each delta in the last series of the primary's backup begins, by its URL.
+    fn delta_starts(&self) -> BTreeMap<String, u64> {
+        let url = format!("{}/", self.primary.url);
+        let mut names: Vec<String> = self.sites.cluster.buckets.objects().into_keys().collect();
+        names.retain(|name| name.starts_with(&url));
+        let last = names.iter().rev().find_map(|name| name.split_once("/delta/"));
+        let Some((series, _)) = last else { return BTreeMap::new() };
+        let own = names.iter().filter(|name| name.starts_with(series));
+        own.filter_map(|name| Some((name.clone(), layout::parse_delta(name)?.0))).collect()
     }
 
     /// Runs `recover` on a copy of one of three nodes.
