@@ -50,7 +50,7 @@ const SPAN_MS_MAX: u64 = 60_000;
 /// Interval between looks at what others have done to the series. Each costs four calls.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which a new writer waits to see whether another continues a delta that the record
-/// lacks: two rounds.
+/// lacks, once the next one is due: two rounds.
 const SEQUEL_WAIT: Duration = Duration::from_secs(4);
 
 /// Where the deltas of one backup go.
@@ -196,7 +196,7 @@ impl BackupControl {
             Some(_) => timeout(LOOK_WAIT, series.newest()).await.unwrap_or(Ok(None)).or(Ok(None)),
             None => match series.newest().await {
                 Ok(Some(delta)) if delta.from == entry.chain.cursor => {
-                    sleep(SEQUEL_WAIT).await;
+                    sleep(sequel_wait(delta, self.records.now_ms())).await;
                     series.newest().await
                 }
                 newest => newest,
@@ -402,6 +402,13 @@ async fn read_piece(
     Ok(piece)
 }
 
+/// Returns the time within which the writer of `delta` adds another, if it keeps its pace.
+fn sequel_wait(delta: DeltaName, now_ms: u64) -> Duration {
+    let (from_ms, to_ms) = (HybridTime(delta.from).ms(), HybridTime(delta.to).ms());
+    let pace = Duration::from_millis(to_ms.saturating_sub(from_ms)).min(IDLE_MAX);
+    pace.saturating_sub(Duration::from_millis(now_ms.saturating_sub(to_ms))) + SEQUEL_WAIT
+}
+
 /// Returns the interval between rounds in a cluster of this size.
 fn interval(map: &ShardMap) -> Duration {
     let per_node = map.shards().len() / members(map).len().max(1);
@@ -442,4 +449,21 @@ fn to_stored((keyspace, change): (u32, v1::Change)) -> delta::Change {
     let v1::Change { key, version, entry, .. } = change;
     let expires_at_ms = entry.as_ref().map_or(0, |entry| entry.expires_at_ms);
     delta::Change { keyspace, key, value: entry.map(|entry| entry.value), version, expires_at_ms }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_writer_waits_for_the_next_delta_of_an_idle_rival() {
+        let wait = |from_ms: u64, now_ms: u64| {
+            let (from, to) = (HybridTime::at_ms(from_ms).0, HybridTime::at_ms(60_000).0);
+            sequel_wait(DeltaName { to, from }, now_ms).as_secs()
+        };
+        assert_eq!(wait(40_000, 65_000), 19, "it is idle");
+        assert_eq!(wait(58_000, 65_000), 4, "it is busy");
+        assert_eq!(wait(40_000, 600_000), 4, "it has stopped long ago");
+        assert_eq!(wait(0, 0), 24, "a wrong clock adds little");
+    }
 }
