@@ -124,13 +124,25 @@ async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
 #[tokio::test]
 async fn an_old_export_brings_back_the_keys_that_have_not_expired() {
     for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
-        let bench = Testbed::new().await;
+        let mut bench = Testbed::new().await;
+        let is_tsv = format == RecordFormat::Tsv;
+        bench.options.table.expires_column = is_tsv.then_some(Column::Number(3));
         let (now_ms, year_ms) = (bench.cluster.now_ms(), 365 * 86_400_000);
         let records = [("a", None), ("b", Some(now_ms - year_ms)), ("c", Some(now_ms + year_ms))];
         let lines = records.map(|(key, at_ms)| record::write(format, key.as_bytes(), b"1", at_ms));
         let state = bench.import(&lines.concat()).await.unwrap();
         assert_eq!((state.records, state.expired, state.expiring), (2, 1, 1), "{format:?}");
         assert_eq!(bench.keys().await, ["a=1", "c=1"]);
+    }
+}
+
+#[tokio::test]
+async fn a_third_column_of_times_is_not_taken_for_an_expiry() {
+    let bench = Testbed::new().await;
+    for at_ms in [1_500_000_000_000, bench.cluster.now_ms() + 3_600_000] {
+        let failure = bench.import(&format!("a\t1\t{at_ms}\n")).await.unwrap_err();
+        assert!(format!("{failure:?}").contains("--expires-column 3"), "{failure:?}");
+        assert_eq!(bench.keys().await, [""; 0]);
     }
 }
 

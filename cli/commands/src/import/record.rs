@@ -440,10 +440,9 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, String> {
 }
 
 fn parse_fields(layout: &Layout, fields: &[Vec<u8>]) -> Result<Record, String> {
-    let (key, value, expires) = (layout.key, layout.value, layout.expires_in(fields));
-    let unknown = |(at, field): (usize, &Vec<u8>)| {
-        !layout.reads(at) && Some(at) != expires && !field.trim_ascii().is_empty()
-    };
+    let Layout { key, value, expires, .. } = *layout;
+    let unknown =
+        |(at, field): (usize, &Vec<u8>)| !layout.reads(at) && !field.trim_ascii().is_empty();
     if let Some(at) =
         fields.iter().enumerate().position(unknown).filter(|_| !layout.explicit_columns)
     {

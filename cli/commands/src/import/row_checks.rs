@@ -22,7 +22,6 @@ pub(super) enum Subject {
     Width,
     Spaces,
     CutOff,
-    Expiry,
     Total,
 }
 
@@ -41,11 +40,6 @@ pub(super) fn check(
         for (column, field) in row.fields.iter().enumerate() {
             check_export_field(layout, column, field, &mut warnings)?;
         }
-    }
-    if layout.expires_in(&row.fields) != layout.expires {
-        let what = "column 3 is read as the expiry time, as in an export; --expires-column 3 \
-                    confirms that, and --key-column 1 --value-column 2 ignores the column";
-        warnings.push((Subject::Expiry, what.to_owned()));
     }
     if let Some(label) = total_label(layout, row) {
         let what =

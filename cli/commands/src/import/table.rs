@@ -16,9 +16,6 @@ pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Number of rows searched for a header, which may follow titles and notes.
 pub const HEADER_ROWS_MAX: usize = 20;
 
-/// Digits of a time in milliseconds between 2001 and 2286.
-const TIME_DIGITS: usize = 13;
-
 /// Candidate CSV delimiters.
 const DELIMITERS: &[u8] = b",;\t|";
 
@@ -90,16 +87,6 @@ impl Layout {
     /// Returns whether a record is made from the column with this index.
     pub fn reads(&self, at: usize) -> bool {
         at == self.key || at == self.value || Some(at) == self.expires
-    }
-
-    /// Returns the index of a row's expiry time: that of the selected column, or of the third if
-    /// the row is as an export writes it.
-    pub fn expires_in(&self, fields: &[Vec<u8>]) -> Option<usize> {
-        let may_be_export =
-            self.format == RecordFormat::Tsv && !self.explicit_columns && !self.is_from_windows;
-        let has_time = matches!(fields, [_, _, time]
-            if time.len() == TIME_DIGITS && time.iter().all(u8::is_ascii_digit));
-        self.expires.or((may_be_export && has_time).then_some(2))
     }
 
     /// Counts a row's cells, including a last column with the expiry time, which a row may omit.

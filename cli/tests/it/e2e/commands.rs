@@ -281,7 +281,7 @@ async fn a_sheet_is_imported_as_it_was_saved() {
     assert!(err.contains("starting over"), "{err}");
     assert_eq!(bench.expect(&["get", "1"], 0).await.0, "Trier");
 
-    // Such a third column is an expiry time only on request, and a time in 1970 is rejected.
+    // A third column is an expiry time only on request, and a time in 1970 is rejected.
     let table = path("table.tsv");
     std::fs::write(&table, "ada\tLondon\t36\n").unwrap();
     let (_, err) = bench.expect(&["import", &table], 1).await;

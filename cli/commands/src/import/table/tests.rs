@@ -68,7 +68,7 @@ fn columns_by_number_and_by_their_usual_names() {
         read("a.tsv", b" \t\n\t\t\n \n2\tb\n", &Table::default()),
         Ok(vec![" =".to_owned(), "2=b".to_owned()])
     );
-    // A third column is an expiry time without a flag only in the form that an export has.
+    // A third column is never implicitly read as an expiry time.
     assert_eq!(read("a.tsv", b"1\ta\n2\tb\t36\n", &Table::default()), all("1=a 2"));
 }
 
@@ -274,7 +274,7 @@ fn a_row_of_totals_causes_a_warning() {
 }
 
 #[test]
-fn any_export_is_read_back_under_any_name_without_flags() {
+fn any_export_is_read_back_under_any_name() {
     let texts: [&[u8]; 16] = [
         b"a",
         b" ",
@@ -299,9 +299,11 @@ fn any_export_is_read_back_under_any_name_without_flags() {
         for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
             for expiry in [None, Some(1_500_000_000_000)] {
                 let text = write(format, key, value, expiry).repeat(2);
-                for name in ["-", "a.txt", "a.tsv", "a.json"] {
-                    let (name, none) = (Path::new(name), Table::default());
-                    let layout = detect_layout(text.as_bytes(), name, None, &none).expect(&text);
+                let has_column = format == RecordFormat::Tsv && expiry.is_some();
+                let expires_column = has_column.then_some(Column::Number(3));
+                let flags = Table { expires_column, ..Table::default() };
+                for name in ["-", "a.txt", "a.tsv", "a.json"].map(Path::new) {
+                    let layout = detect_layout(text.as_bytes(), name, None, &flags).expect(&text);
                     assert_eq!(layout.format, format, "{text}");
                     let mut records = Records::new(text.as_bytes(), layout, Position::default());
                     let record = records.next().unwrap().unwrap().record.expect(&text);
