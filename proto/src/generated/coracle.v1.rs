@@ -10343,7 +10343,7 @@ pub struct Retirement {
     /// A version above all its writes, which its deltas will reach; 0 until the nodes have confirmed.
     #[prost(uint64, tag = "3")]
     pub final_version: u64,
-    /// Whether the controller has seen successor.crb. The cluster then never reopens.
+    /// Whether the controller has seen successor.crb. Only `reopen` with 0 takes that back.
     #[prost(bool, tag = "4")]
     pub superseded: bool,
 }
@@ -10428,7 +10428,7 @@ pub mod change_standby_request {
         #[prost(message, tag = "9")]
         Retire(super::RetireStep),
         /// On a primary: serves again if this attempt retired it. A `retire` that is still under way
-        /// then fails.
+        /// then fails. With 0, a superseded cluster serves again if its backups have no successor.crb.
         #[prost(uint64, tag = "10")]
         Reopen(u64),
         /// On a standby. Changes nothing.
