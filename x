@@ -444,8 +444,8 @@ case "$command" in
       build --quiet --lib
       develop "$out"
     fi
-    if [[ ${1:-} =~ ^(elastic|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
-      say "building release servers, because this test checks latency or deadlines (20 minutes the first time)"
+    if [[ ${1:-} =~ ^(elastic|grow|security)$ && "$*" != *--program* && "$*" != *--help* ]]; then
+      say "building release servers, because this test checks latency, deadlines or memory (20 minutes the first time)"
       (use_profile release && build_for_speed)
       set -- "$@" --program "$CARGO_TARGET_DIR/release/coracle"
     fi

@@ -34,8 +34,8 @@ use crate::types::{Entry, LogId, Position, Replies, StoredMembership, position};
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Keys sampled to find the median: about 1% error, in a few milliseconds.
 const SAMPLES_MAX: usize = 20_000;
-/// Bytes that they may have. With the largest values, the sample would be the whole store.
-const SAMPLE_BYTES_MAX: u64 = 1 << 30;
+/// Bytes that they may have. A busy disk must deliver them before the controller stops waiting.
+const SAMPLE_BYTES_MAX: u64 = 64 << 20;
 /// Wait of a retry's lookup for a batch to be written. A store that hangs must not hold threads.
 const LOOKUP_WAIT: Duration = Duration::from_millis(20);
 /// Interval at which an async task tries again to read the state.

@@ -26,6 +26,7 @@ impl Controller {
         for split in due {
             self.auto_split(records, split, &mut state.splits).await;
         }
+        self.observed.lock().split_refusals = state.splits.reasons();
         self.auto_merge(records, &mut state.merges).await;
     }
 
@@ -40,14 +41,17 @@ impl Controller {
         let at = if by == SplitBy::Unspecified {
             Ok(shard_count::middle(&shard))
         } else {
-            let points = self.split_points(records, shard.id).await;
-            if let (SplitBy::Size, Ok(points)) = (by, &points) {
+            let points = match self.split_points(records, shard.id).await {
+                Ok(points) => points,
+                Err(why) => return splits.not_sampled(shard.id, &why, Instant::now()),
+            };
+            if by == SplitBy::Size {
                 let mut observed = self.observed.lock();
-                if !auto_split::confirm_size(records, &mut observed, (shard.id, points), now) {
+                if !auto_split::confirm_size(records, &mut observed, (shard.id, &points), now) {
                     return;
                 }
             }
-            points.and_then(|points| auto_split::split_point(&shard, &points, by))
+            auto_split::split_point(&shard, &points, by)
         };
         let started = match at {
             Err(why) => Err(why),
@@ -78,7 +82,6 @@ impl Controller {
                 splits.refused(shard.id, why, now);
             }
         }
-        self.observed.lock().split_refusals = splits.reasons();
     }
 
     /// Starts a merge of small, idle shards in excess of the requested count, if one is due.

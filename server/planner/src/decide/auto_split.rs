@@ -34,6 +34,8 @@ const CLEANUP_BYTES_MAX: u64 = 64 << 20;
 const HOT_FOR: Duration = Duration::from_secs(60);
 /// Backoff after a shard could not be split.
 const BACKOFF: Duration = Duration::from_secs(300);
+/// Backoff after its leader gave no sample, as during an election.
+const SAMPLE_BACKOFF: Duration = Duration::from_secs(10);
 /// Minimum load of a hot shard, in multiples of the mean shard load.
 const HOT_FACTOR: u64 = 2;
 /// The same in percent with the default number of shards, where twice the mean may be two thirds
@@ -63,7 +65,7 @@ pub struct AutoSplit {
     checked_at: Option<Instant>,
     /// Time at which each hot shard became hot.
     hot_since: BTreeMap<u64, Instant>,
-    /// Reason and time of each shard's last refused split.
+    /// Why each shard's last split did not start, and the time of its next try.
     refused: BTreeMap<u64, (String, Instant)>,
 }
 
@@ -87,7 +89,7 @@ impl AutoSplit {
             self.hot_since.entry(shard).or_insert(now);
         }
         let is_shard = |id: &u64| records.map.shards.iter().any(|shard| shard.id == *id);
-        self.refused.retain(|shard, (_, at)| is_shard(shard) && now.duration_since(*at) < BACKOFF);
+        self.refused.retain(|shard, (_, at)| is_shard(shard) && now < *at);
         let running: Vec<&v1::ShardSplit> = records.operations.active_splits().collect();
         let slots = TOGETHER_MAX.saturating_sub(running.len());
         if records.operations.balancing_off || slots == 0 {
@@ -118,7 +120,13 @@ impl AutoSplit {
 
     /// Notes that a shard could not be split.
     pub fn refused(&mut self, shard: u64, why: String, now: Instant) {
-        self.refused.insert(shard, (why, now));
+        self.refused.insert(shard, (why, now + BACKOFF));
+    }
+
+    /// Notes that a shard's leader gave no sample.
+    pub fn not_sampled(&mut self, shard: u64, why: &str, now: Instant) {
+        let why = format!("s{shard} waits for a sample of its keys before it splits: {why}");
+        self.refused.insert(shard, (why, now + SAMPLE_BACKOFF));
     }
 
     /// Returns why each split candidate was not split.

@@ -296,6 +296,12 @@ fn refused_split_is_reported_and_backs_off() {
         Some((0, (5, SplitBy::Size)))
     );
     assert!(splits.reasons().is_empty());
+    let later = later + Duration::from_secs(10);
+    splits.not_sampled(5, "no leader", later);
+    assert_eq!(
+        first_choice(&mut splits, (&records, &observed), later, 20),
+        Some((10, (5, SplitBy::Size)))
+    );
 }
 
 fn buckets(loads: &[u64]) -> Vec<peer::LoadBucket> {
