@@ -47,5 +47,10 @@ func (c *cluster) checkedNowMs(ctx context.Context) (uint64, error) {
 	return c.nowMs(), nil
 }
 
+var started = time.Now()
+
+// instant reads the monotonic clock as a positive number, which fits an atomic.
+func instant() time.Duration { return time.Since(started) + 1 }
+
 // age returns the time since then by the clock that has moved further, so a suspension counts.
 func age(then time.Time) time.Duration { return max(time.Since(then), time.Since(then.Round(0))) }

@@ -116,6 +116,7 @@ func (c *cluster) replace(old *node) {
 	defer c.mu.Unlock()
 	if c.nodes[old.address] == old {
 		n := newNode(c, old.address)
+		n.window = old.window
 		n.avoidUntil.Store(old.avoidUntil.Load())
 		n.Connect() // Calls avoid the node for as long as this fails.
 		old.retire(c.attemptTimeoutMax())

@@ -36,6 +36,9 @@ type dialer struct {
 }
 
 func (d *dialer) dial(ctx context.Context, address string) (net.Conn, error) {
+	if path, isSocket := strings.CutPrefix(address, "unix:"); isSocket { // The end of a tunnel.
+		return new(net.Dialer).DialContext(ctx, "unix", strings.TrimPrefix(path, "//"))
+	}
 	direct := func(ctx context.Context) (net.Conn, error) { return dialDirect(ctx, address) }
 	proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
 	if proxy == nil {

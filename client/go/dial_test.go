@@ -165,3 +165,12 @@ func TestKnownAddressesServeWhileTheNameServerIsLate(t *testing.T) {
 	answer(&net.DNSError{IsNotFound: true})
 	finds("[] ")
 }
+
+func TestATunnelMayEndAtAUnixSocket(t *testing.T) {
+	node, path := startScripted(t, distant("default")), t.TempDir()+"/s"
+	go node.server.Serve(must(net.Listen("unix", path)))
+	for _, scheme := range []string{"unix:", "unix://"} {
+		config := coracle.Config{AddressMap: map[string]string{node.address: scheme + path}}
+		must(node.connect(t, config).Put(ctx, "k", nil))
+	}
+}

@@ -63,3 +63,8 @@ func (c *Client) Lines() (count int) {
 func (c *Client) CacheWithoutWatch() {
 	c.cluster.cache.keyspaces[c.keyspace] = &watched{slots: map[string]*slot{}, isOpen: true}
 }
+
+// Shard returns the id of a key's shard.
+func (c *Client) Shard(key string) uint64 {
+	return c.cluster.routes.Load().shard(c.keyspace, []byte(key)).GetId()
+}

@@ -164,17 +164,18 @@ func (c *Client) getAfter(ctx context.Context, key []byte, mark string) *v1.Pipe
 		return nil
 	}
 	// A replica waits in vain for a forged index, so leave time for the leader.
-	limit := c.cluster.attemptTimeout()
+	share := c.cluster.timeout() / 2
 	if deadline, ok := ctx.Deadline(); ok {
-		limit = min(limit, time.Until(deadline)/2)
+		share = time.Until(deadline) / 2
 	}
+	call := &call{keyspace: c.keyspace, key: key, anyReplica: true, deadline: time.Now().Add(share)}
 	read := &v1.ReadOptions{Consistency: v1.Consistency_CONSISTENCY_SESSION, Session: token}
 	route := &v1.Route{Shard: shard.Id, ShardEpoch: shard.Epoch}
 	get := &v1.GetRequest{Keyspace: c.keyspace, Key: key, Read: read, Route: route}
 	request := c.cluster.traced(ctx, &v1.PipelineRequest{Operation: &v1.PipelineRequest_Get{Get: get}})
-	n := c.cluster.choose(&call{keyspace: c.keyspace, key: key, anyReplica: true})
+	response, _ := c.cluster.exchange(ctx, call, c.cluster.choose(call), c.cluster.attemptTimeout(), request)
 	// An index says nothing about another shard's log.
-	if response, _ := n.exchange(ctx, limit, request); response.GetGet().GetServed().GetShard() == shard.Id {
+	if response.GetGet().GetServed().GetShard() == shard.Id {
 		return response
 	}
 	return nil

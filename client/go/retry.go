@@ -23,6 +23,10 @@ const (
 	backoffFirst, backoffMax = 10 * time.Millisecond, 500 * time.Millisecond
 	// doublingsMax is how often the limit of a call's attempts doubles.
 	doublingsMax = 3
+	// detourBytesMax is the largest late write that another node gets: half a second at 1 Mbit/s.
+	detourBytesMax = 64 << 10
+	// unpaidPauseMax is the longest pause of a write in doubt that has no token.
+	unpaidPauseMax = time.Second
 	// refusalsMax is how often a call meets a refusal of the same credentials. One node may be wrong
 	// alone: its clock is off, or it lacks the newest policy.
 	refusalsMax = 3
@@ -49,10 +53,20 @@ type call struct {
 	failed      []string // The address of each attempt that another node may do better.
 	id          *v1.RequestId
 	sequences   *sequences
+	began       time.Duration // An instant.
+	deadline    time.Time
+	last        findings
+}
+
+// findings are what a failed attempt on a pipeline shows beside its error.
+type findings struct {
+	isSlow  bool // The node lives, and needs a longer limit.
+	isHeavy bool // The request is large, or its shard was busy with others.
+	isCut   bool // The call has no time for more.
 }
 
 // tally counts the failed attempts of a call.
-type tally struct{ attempts, timeouts, refusals, unknownKeyspaces int }
+type tally struct{ attempts, timeouts, slowdowns, refusals, unknownKeyspaces int }
 
 func (c *cluster) roundTrip() time.Duration {
 	return min(time.Duration(c.routes.Load().GetRoundTripMs())*time.Millisecond, roundTripMax)
@@ -76,7 +90,7 @@ func (c *cluster) retry(ctx context.Context, call *call, attempt func(context.Co
 }
 
 // retryWithin makes attempts until one succeeds, fails for good, or the time is over. Each attempt
-// must end within its limit, or with the context.
+// gets its limit, and must end by the call's deadline, or with the context.
 func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time.Duration, *node) error) error {
 	began := time.Now() // Of the first attempt since the last abort.
 	deadline, hasDeadline := ctx.Deadline()
@@ -84,6 +98,7 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 	if !hasDeadline {
 		deadline, expiry = began.Add(c.timeout()), nil
 	}
+	call.began, call.deadline = instant(), deadline
 	defer c.ids.close(call)
 	var e *Error
 	var count tally
@@ -97,7 +112,11 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 		c.recordAttempt(now)
 		n := c.choose(call)
 		// Later attempts wait longer, because a healthy node can be slow.
-		limit := min(c.attemptTimeout()<<min(count.timeouts/2, doublingsMax), deadline.Sub(now))
+		doublings := count.timeouts / 2
+		if call.last = (findings{}); call.isPipelined {
+			doublings = count.slowdowns
+		}
+		limit := min(c.attemptTimeout()<<min(doublings, doublingsMax), deadline.Sub(now))
 		err := attempt(limit, n)
 		if err == nil {
 			return nil
@@ -108,7 +127,9 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 		if isSilent && limit > time.Second/2 {
 			go c.probe(n)
 		}
-		c.learn(call, &count, n, e)
+		// Another node would only forward such a write to the leader again, outside this client's window.
+		stays := call.isWrite && call.last.isHeavy && e.Kind == TimedOut && c.leads(n, call) && n.isUsable()
+		c.learn(call, &count, n, e, stays)
 		if e.Kind == Unauthenticated && c.renew(ctx, deadline, n, e) {
 			count.refusals = 0
 		}
@@ -120,20 +141,25 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			// A commit that the deadline cuts short has an unknown outcome, so leave it room.
 			spare -= 2 * time.Since(began)
 		}
-		if spare < e.RetryAfter {
+		if spare < e.RetryAfter || call.last.isCut {
 			// An attempt that the deadline cut short says less than the one before it.
-			if e.Kind == TimedOut && previous != nil && !previous.isAbort() && limit < c.attemptTimeout() {
+			isCut := call.last.isCut || limit < c.attemptTimeout()
+			if e.Kind == TimedOut && previous != nil && !previous.isAbort() && isCut {
 				e = previous
 			}
 			e.cause = expiry
 			break
 		}
 		// A write in doubt must learn its outcome, even without a token.
-		isCharged := call.isPipelined && e.addsLoad() && !isSilent && ctx.Err() == nil
-		if isCharged && !c.budget.spend(time.Now()) && call.outcome == "" {
-			break
+		isCharged := call.isPipelined && (stays || e.addsLoad() && !isSilent) && ctx.Err() == nil
+		pause := pauseAfter(count.attempts)
+		if isCharged && !c.budget.spend(time.Now()) {
+			if call.outcome == "" {
+				break
+			}
+			pause = rand.N(unpaidPauseMax)
 		}
-		sleep(ctx, max(min(pauseAfter(count.attempts), spare/2), e.RetryAfter))
+		sleep(ctx, max(min(pause, spare/2), e.RetryAfter))
 	}
 	return c.failure(ctx, call, count, e)
 }
@@ -143,14 +169,21 @@ func pauseAfter(failures int) time.Duration {
 	return rand.N(min(backoffFirst<<min(failures-1, 8), backoffMax))
 }
 
+// leads reports whether the call needs its shard's leader, and that is n.
+func (c *cluster) leads(n *node, call *call) bool {
+	r := c.routes.Load()
+	return !call.anyReplica && r.nodes[r.shard(call.keyspace, call.key).GetLeaderNode()].GetAddress() == n.address
+}
+
 // learn counts a failed attempt on a node, and notes what it says about the cluster.
-func (c *cluster) learn(call *call, count *tally, n *node, e *Error) {
-	count.attempts++
+func (c *cluster) learn(call *call, count *tally, n *node, e *Error, stays bool) {
+	if count.attempts++; call.last.isSlow {
+		count.slowdowns++
+	}
 	c.observeTime(e.number("server_time_ms"))
 	// Another node would only forward the call to the leader that has asked it to wait.
 	isPaced := e.Kind == Overloaded || e.Kind == RateLimited || e.isAbort()
-	if r := c.routes.Load(); !isPaced || !call.isPipelined || call.anyReplica ||
-		r.nodes[r.shard(call.keyspace, call.key).GetLeaderNode()].GetAddress() != n.address {
+	if !stays && !(isPaced && call.isPipelined && c.leads(n, call)) {
 		call.failed = append(call.failed, n.address)
 	}
 	switch {
@@ -304,7 +337,7 @@ func (c *cluster) pipelined(
 	call.isPipelined = true
 	c.budget.calls.Add(1)
 	err = c.retryWithin(ctx, call, func(limit time.Duration, n *node) (err error) {
-		response, err = n.exchange(ctx, limit, c.traced(ctx, build()))
+		response, err = c.exchange(ctx, call, n, limit, c.traced(ctx, build()))
 		return err
 	})
 	end(err)

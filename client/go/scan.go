@@ -119,6 +119,7 @@ func (c *Client) pages(ctx context.Context, keys Range, options []ReadOption, re
 		scan.Start, scan.End, scan.Prefix = keys.bounds()
 		pages := resumable[*v1.ScanResponse]{cluster: c.cluster, call: keys.call(c.keyspace)}
 		pages.patience, pages.isReplaced = 2*c.cluster.attemptTimeout(), hasSwitched
+		pages.hasPages = true
 		pages.call.span = Span{"scan", c.keyspace, 1}
 		pages.call.anyReplica, pages.usesDeadline = r.anyReplica, r.usesDeadline
 		pages.open = func(ctx context.Context, conn grpc.ClientConnInterface) (receiver[*v1.ScanResponse], error) {

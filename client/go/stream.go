@@ -23,17 +23,20 @@ type resumable[T any] struct {
 	open func(context.Context, grpc.ClientConnInterface) (receiver[T], error)
 	// patience is how long an open stream may stay silent.
 	patience time.Duration
+	// hasPages lets a part take its time while it keeps arriving.
+	hasPages bool
 	// isReplaced reports whether the parts so far mean nothing in the current cluster.
 	isReplaced func(began, now *routes) bool
 	// usesDeadline lets one part take all the time of the context, not only the client's timeout.
 	usesDeadline bool
 
-	began   *routes
-	stream  receiver[T]
-	address string // Of the stream's node.
-	cancel  context.CancelFunc
-	isFirst bool // The last part was the first of its stream.
-	breaks  int  // Streams in a row that broke after their first part.
+	began    *routes
+	stream   receiver[T]
+	address  string    // Of the stream's node.
+	progress *progress // Of the stream's connection.
+	cancel   context.CancelFunc
+	isFirst  bool // The last part was the first of its stream.
+	breaks   int  // Streams in a row that broke after their first part.
 }
 
 func (r *resumable[T]) close() {
@@ -53,9 +56,7 @@ func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
 	ctx, end := r.cluster.startSpan(ctx, r.call.span)
 	defer func() { end(err) }()
 	if r.stream != nil {
-		timer := time.AfterFunc(r.patience, r.cancel)
-		part, err = r.stream.Recv()
-		if timer.Stop(); err == nil {
+		if part, err = r.receive(ctx); err == nil {
 			r.isFirst, r.breaks = false, 0
 			return part, nil
 		}
@@ -71,15 +72,31 @@ func (r *resumable[T]) next(ctx context.Context) (part T, err error) {
 		defer cancel()
 	}
 	err = r.cluster.retry(limited, &r.call, func(attempt context.Context, n *node) (err error) {
-		part, err = r.reopen(ctx, attempt, n)
+		part, err = r.reopen(ctx, limited, attempt, n)
 		return err
 	})
 	r.call.failed = nil
 	return part, err
 }
 
+// receive waits for the next part of the open stream.
+func (r *resumable[T]) receive(ctx context.Context) (T, error) {
+	if !r.hasPages {
+		defer time.AfterFunc(r.patience, r.cancel).Stop()
+		return r.stream.Recv()
+	}
+	if !r.usesDeadline {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, max(r.cluster.timeout(), r.patience))
+		defer cancel()
+	}
+	defer r.progress.guardPage(ctx, r.patience, r.cancel)()
+	return r.stream.Recv()
+}
+
 // reopen opens a stream that ends with ctx, and returns its first part unless attempt ends before.
-func (r *resumable[T]) reopen(ctx, attempt context.Context, n *node) (part T, err error) {
+// A page that keeps arriving may take until limited ends.
+func (r *resumable[T]) reopen(ctx, limited, attempt context.Context, n *node) (part T, err error) {
 	r.close()
 	now := r.cluster.routes.Load()
 	if r.began != nil && r.isReplaced(r.began, now) {
@@ -87,8 +104,13 @@ func (r *resumable[T]) reopen(ctx, attempt context.Context, n *node) (part T, er
 	}
 	streaming, cancel := context.WithCancel(ctx)
 	r.cancel = cancel
-	defer context.AfterFunc(attempt, cancel)()
 	conn := n.connectionFor(streaming)
+	if r.progress = conn.progress; r.hasPages {
+		end, _ := attempt.Deadline()
+		defer r.progress.guardPage(limited, time.Until(end), cancel)()
+	} else {
+		defer context.AfterFunc(attempt, cancel)()
+	}
 	began, wasReady := time.Now(), conn.GetState() == connectivity.Ready
 	stream, err := r.open(streaming, conn)
 	if err == nil {
