@@ -483,10 +483,10 @@ mod tests {
         assert_eq!(versions(&*engine), [(2, 1), (3, 1)]);
         delete(&*engine, 2..3, 4);
         disk.set_capacity(1 << 29);
-        let copy = temporary.path().join("checkpoint");
-        engine.checkpoint(&copy).expect("links fit");
+        let copy = tempfile::tempdir_in(temporary.path()).expect("a directory");
+        engine.checkpoint(&copy.path().join("1")).expect("links fit");
         assert!(matches!(sweep(SweepMode::ThoroughSparingReserve), Err(Error::Full { .. })));
-        std::fs::remove_dir_all(copy).expect("removable");
+        drop(copy);
         sweep(SweepMode::ThoroughSparingReserve).expect("it gives space back");
     }
 
