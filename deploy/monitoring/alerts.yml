@@ -392,6 +392,15 @@ groups:
         annotations:
           summary: "{{ with $labels.subject }}{{ . }}: {{ end }}Nodes have different values of a setting that must be the same on all."
           runbook_url: "file:///usr/share/doc/coracle/runbooks.md#settings_differ"
+      - alert: CoracleRestartBlocked
+        expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="restart_blocked"}[2m])) > 0
+        for: 10m
+        labels:
+          severity: critical
+          problem: restart_blocked
+        annotations:
+          summary: "{{ with $labels.subject }}{{ . }}: {{ end }}A node runs, but its settings, keys or data directory would not let it start again."
+          runbook_url: "file:///usr/share/doc/coracle/runbooks.md#restart_blocked"
       - alert: CoracleNotInitialized
         expr: max by (job, namespace, cluster_id, subject) (max_over_time(coracle_problem{problem="not_initialized"}[2m])) > 0
         for: 10m
