@@ -186,7 +186,7 @@ func (w *window) record(shard *shardLoad, sentAt, now time.Duration, isServed bo
 	case shard.servedAt > sentAt:
 		return true
 	default:
-		shard.stalledUntil = max(shard.stalledUntil, now+2*took)
+		shard.stalledUntil = max(shard.stalledUntil, now+4*took)
 	}
 	return false
 }

@@ -232,8 +232,8 @@ impl NodeActivity {
                 let still_serves = shard.last_success > Some(sent_at + latency / 2);
                 shard.is_busy = latency >= LATE_AFTER && still_serves;
                 if latency >= LATE_AFTER && !has_served {
-                    // Twice the time that the next probe may take.
-                    let until = now + latency * 2;
+                    // The next probe has twice the time, and a skipped one ends later still.
+                    let until = now + latency * 4;
                     let new =
                         || Unresponsive { probes: Arc::new(Semaphore::new(PROBES_MAX)), until };
                     let unresponsive = shard.unresponsive.get_or_insert_with(new);
@@ -277,7 +277,7 @@ mod tests {
         assert!(!limiter.is_full());
         assert!(limiter.try_acquire(None).is_some(), "reads without a quorum continue");
         assert!(limiter.try_acquire(Some(ShardId(2))).is_some());
-        advance(LATE_AFTER * 2).await;
+        advance(LATE_AFTER * 4).await;
         assert!(limiter.try_acquire(SHARD).is_some(), "the restriction expires");
     }
 

@@ -375,6 +375,7 @@ const LABELS: &[(&str, &str)] = &[
     ("engine", "storage engine: `rocksdb` or `memory`"),
     ("git", "commit of the build"),
     ("issuer", "name of a JWT issuer"),
+    ("key_id", "id of a storage key, as `coracle doctor --here` prints it"),
     ("kind", "of a credential: `node`, `ca`, `client`; of a limit: `operations`, `bytes`"),
     ("limit", "name of a rate limit"),
     ("method", "gRPC method: `Get`, `Put`, …"),

@@ -44,6 +44,7 @@ fn touch(metrics: &Metrics) {
     metrics.issuer_keys_age_seconds.with(["k8s"]).set(60.0);
     metrics.subscription_lag_seconds.with(["mailer"]).set(2.5);
     metrics.queue_oldest_age_seconds.with(["thumbnails"]).set(1.5);
+    metrics.storage_key_info.with(["0a1b"]).set(1);
     metrics.transactions.with(["committed"]).inc();
     metrics.peer_round_trip_seconds.with(["n2"]).set(0.25);
     for family in [

@@ -262,8 +262,8 @@ fn a_retired_cluster_is_not_healthy_and_raises_an_alert_unless_it_was_switched_o
     assert_eq!(found(&snapshot), ["writes_refused"]);
     assert_eq!(first(&snapshot).severity(), Severity::Warning);
     assert_eq!(alerts(&snapshot), NOTHING);
-    let warning = v1::NodeProblem { name: "writes_refused".to_owned(), ..Default::default() };
-    status(&mut snapshot, 1).warnings.push(warning);
+    let (name, detail) = ("writes_refused".to_owned(), "a recovery has superseded it".to_owned());
+    status(&mut snapshot, 1).warnings.push(v1::NodeProblem { name, detail, ..Default::default() });
     assert_eq!(found(&snapshot), ["writes_refused"]);
     assert_eq!(alerts(&snapshot).len(), 1);
 }

@@ -27,7 +27,7 @@ pub(super) const CASES: &[Case] = &[
         about: "a node gets the node.pem of another cluster",
         layout: Layout::of(3, Equipment::Credentials),
         expected: Expected {
-            related: &["issuer_unreachable", "not_encrypted", "key_beside_data"],
+            related: &["issuer_unreachable", "not_encrypted", "key_beside_data", "restart_blocked"],
             ..Expected::of(Problem::CredentialsRejected, "n3")
         },
         needs: Needs::Nothing,
