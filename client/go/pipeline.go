@@ -111,7 +111,9 @@ func (c *cluster) exchange(
 	if e = n.await(ctx, call, p, x, limit); e != nil {
 		isLate := e.Kind == TimedOut && ctx.Err() != context.Canceled
 		// At an address that the map lacks there may be a proxy, whose next stream reaches another node.
-		if isLate && n.leaveIfSilent(p) && instant()-sentAt >= silentAfter && n.silence() >= silentAfter &&
+		// A node that has responded since may only have a stalled shard.
+		took := instant() - sentAt
+		if isLate && n.leaveIfSilent(p) && took >= silentAfter && n.silence() >= took-time.Millisecond &&
 			slices.Contains(c.routes.Load().addresses, n.address) {
 			until := time.Now().Add(avoidFor)
 			n.avoidUntil.Store(&until)

@@ -249,7 +249,9 @@ impl RetryLoop<'_> {
         let span = UNREACHABLE_AFTER.min(watcher.attempt_timeout());
         if in_flight.leave_if_silent(span)
             && started.elapsed() >= span
-            && connection.is_silent_since(Instant::now() - span)
+            // A node that has responded since may only have a stalled shard, whose calls would fill
+            // the other nodes' slots. The response that freed this call's slot does not count.
+            && connection.is_silent_since(started + Duration::from_millis(1))
             // At any other address there may be a proxy, whose next stream reaches another node.
             && watcher.routes.table().has_address(connection.address())
         {

@@ -276,8 +276,8 @@ async fn unresponsive_shard_does_not_starve_others() {
     cluster.silence(silent);
     let put = |_| tokio::spawn(kv.put(key, "v").timeout(Duration::from_secs(30)).into_future());
     let calls: Vec<_> = (0..1_000).map(put).collect();
-    // Wait for one attempt timeout.
-    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    // Wait for one attempt timeout, from the node's report that the puts are arriving.
+    tokio::time::sleep(Duration::from_millis(1_350)).await;
     for _ in 0..100 {
         let started = Instant::now();
         kv.put(other, "v").await.expect("the other shard is healthy");
