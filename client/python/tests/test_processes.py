@@ -1,6 +1,7 @@
 """Checks forks and pickles."""
 
 import copy
+import os
 import pickle
 
 import pytest
