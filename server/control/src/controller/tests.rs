@@ -340,7 +340,8 @@ async fn start_with(
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
     controller.create_replica(create).await.expect("a new replica");
     let elected = async {
-        while !controller.leads_meta() {
+        // The leader writes the descriptor first, and refuses the map until then.
+        while controller.host.group(META_SHARD).and_then(|meta| meta.descriptor()).is_none() {
             sleep(RECONCILE_INTERVAL).await
         }
     };

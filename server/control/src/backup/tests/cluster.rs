@@ -12,7 +12,7 @@ use coracle_backup::{BucketUrl, Keys, MemoryBuckets, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, UploadState};
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::NodeId;
+use coracle_proto::shard_map::{META_SHARD, NodeId};
 use coracle_proto::v1;
 use coracle_raft::clock::{Clock, HybridTime};
 use coracle_raft::error::GroupError;
@@ -333,7 +333,8 @@ pub(super) async fn start() -> (Controller, Arc<Nodes>) {
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);
     controller.create_replica(create).await.expect("a new replica");
     let elected = async {
-        while !controller.leads_meta() {
+        // The leader writes the descriptor first, and refuses the map until then.
+        while controller.host.group(META_SHARD).and_then(|meta| meta.descriptor()).is_none() {
             sleep(Duration::from_millis(20)).await;
         }
     };
