@@ -122,7 +122,7 @@ struct LastPoll {
     interval: Duration,
     /// `None` once it has ended.
     running: Option<Running>,
-    /// The poll that it replaced, until that has ended.
+    /// The oldest replaced poll, until that has ended.
     replaced: Option<Running>,
 }
 
@@ -320,8 +320,9 @@ impl Notifier {
             if now < due_at {
                 return Some(due_at);
             }
-            if let Some(oldest) = last.replaced.take_if(|_| is_third) {
-                oldest.abort.abort();
+            // The older one stays, or on a slow link no poll would last until its answer.
+            if let Some(newer) = last.running.take_if(|_| is_third) {
+                newer.abort.abort();
             }
             replaced = last.running.take().or(last.replaced.take());
         }

@@ -329,6 +329,30 @@ async fn a_new_watch_gets_its_first_change_promptly_also_from_an_old_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_watches_do_not_starve_an_open_one_on_a_slow_link() {
+    let (nodes, key) = (Nodes::start().await, key_on(3));
+    let mut reader = Reader::open(&nodes.one, only(&key)).await;
+    let (opened, mut others) = (reader.resolved, Vec::new());
+    nodes.net.feed_delay_ms.store(600, Ordering::SeqCst);
+    let open_others = async {
+        for number in 0..100 {
+            let request = v1::WatchRequest { prefix: format!("x{number}").into(), ..after(opened) };
+            others.push(Reader::open(&nodes.one, request).await);
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let follow = async {
+        sleep(Duration::from_secs(2)).await;
+        reader.expect(&[write(&nodes.two, &key, "v").await]).await;
+    };
+    tokio::select! {
+        () = open_others => panic!("the change has not arrived within 8 s"),
+        () = follow => {}
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shard_that_is_down_for_all_ends_no_watch_of_its_key() {
     let (nodes, key) = (Nodes::start().await, key_on(3));
     let mut reader = Reader::open(&nodes.one, only(&key)).await;

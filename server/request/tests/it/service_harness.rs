@@ -125,6 +125,8 @@ pub(crate) struct TestNet {
     pub(crate) forwards: AtomicUsize,
     /// Whether receivers ignore the fields of polls that 0.4.0 lacks.
     pub(crate) has_old_polls: AtomicBool,
+    /// Delay of the answers to polls and reads of changes.
+    pub(crate) feed_delay_ms: AtomicU64,
     /// Reason with which the next forwarded request is rejected.
     pub(crate) reject_next: Mutex<Option<Reason>>,
     /// Delay of scan pages.
@@ -140,6 +142,15 @@ pub(crate) struct TestNet {
 }
 
 impl TestNet {
+    async fn serve_feed(&self, from: NodeId, to: NodeId, body: Bytes) -> Result<Bytes, String> {
+        let feed = self.feeds.lock()[&to].clone();
+        let answer = feed.serve_forwarded(from, self.as_received(body)).await;
+        if let delay @ 1.. = self.feed_delay_ms.load(Ordering::SeqCst) {
+            tokio::time::sleep(Duration::from_millis(delay)).await;
+        }
+        answer
+    }
+
     fn as_received(&self, body: Bytes) -> Bytes {
         let mut request = FeedRequest::decode(body).expect("a valid request");
         if let Some(feed_request::Kind::Poll(poll)) = &mut request.kind
@@ -203,8 +214,7 @@ impl Forwarder for TestForwarder {
             let served = async {
                 tokio::time::sleep(Duration::from_millis(delay)).await;
                 if FeedPeers::is_feed_request(&body) {
-                    let feed = net.feeds.lock()[&to].clone();
-                    return feed.serve_forwarded(from, net.as_received(body)).await;
+                    return net.serve_feed(from, to, body).await;
                 }
                 router.serve_forwarded(from, body).await
             };
