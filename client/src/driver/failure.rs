@@ -37,14 +37,15 @@ impl RetryLoop<'_> {
         }
         let now = Instant::now();
         let retry_after_ms = failed.fault.retry_after_ms;
-        let stays_with_leader = self.stays_with_leader(route, &failed);
+        let is_failover = self.has_fallen_silent(&failed, now);
+        let stays_with_leader = !is_failover && self.stays_with_leader(route, &failed);
         let step = decide(&AttemptInfo {
             // Such a retry adds to the leader's load, and so pays like one after a refusal.
             failure: if stays_with_leader { Failure::Overloaded } else { failed.failure },
             backoffs: self.backoffs,
             fast_retries: self.fast_retries,
             unresolved: self.unresolved,
-            has_token: self.driver.budget.has_token(now) || self.leaves_silent_node(&failed),
+            has_token: self.driver.budget.has_token(now) || is_failover,
             retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
             remaining: self.deadline.saturating_duration_since(now),
             jitter: self.driver.watcher.random(),
@@ -75,7 +76,7 @@ impl RetryLoop<'_> {
 
     /// Returns whether a write has merely outlasted an attempt on the leader, because it is large or
     /// the leader is busy with other calls to its shard. Another replica would only forward it
-    /// there again, outside this client's window. A leader that has fallen silent is avoided anyway.
+    /// there again, outside this client's window.
     fn stays_with_leader(&self, route: &Route, failed: &AttemptError) -> bool {
         let is_late =
             failed.failure == Failure::TimedOut || failed.fault.reason == Reason::OutcomeUnknown;
@@ -90,14 +91,17 @@ impl RetryLoop<'_> {
             && (self.call.operation.encoded_len() > DETOUR_BYTES_MAX || is_serving())
     }
 
-    /// Returns whether a write in doubt has timed out on a node that is now avoided. Its retry is
-    /// part of a failover, which an empty budget must not delay.
-    fn leaves_silent_node(&self, failed: &AttemptError) -> bool {
+    /// Returns whether an attempt has timed out on a node that no longer responds. Its retry is part
+    /// of a failover, which an empty budget must not delay. The node may not be avoided yet, because
+    /// that takes an attempt which began after its last response.
+    fn has_fallen_silent(&self, failed: &AttemptError, now: Instant) -> bool {
         let (watcher, table) = (&self.driver.watcher, self.driver.watcher.routes.table());
-        let address = failed.node.and_then(|node| table.address(node));
-        self.unresolved
-            && failed.failure == Failure::TimedOut
-            && address.is_some_and(|address| !watcher.pool.is_usable(address))
+        let pipeline = || failed.node.and_then(|node| watcher.pool.get(table.address(node)?));
+        let since = now.checked_sub(watcher.attempt_timeout() / 2).unwrap_or(self.began);
+        failed.failure == Failure::TimedOut
+            // A refusal may have come through a gateway, whatever the node's own connection shows.
+            && (self.unresolved || failed.fault.reason == Reason::OutcomeUnknown)
+            && pipeline().is_some_and(|it| it.connection().is_silent_since(since))
     }
 
     /// Returns whether the call goes on after `UNAUTHENTICATED`, and chooses the next node. That

@@ -252,6 +252,25 @@ async fn more_writes_than_the_budget_leave_a_frozen_leader_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_leave_a_leader_that_freezes_after_they_arrived() {
+    let cluster = start(2, 1);
+    let kv = cluster.client().await;
+    kv.put("warm", "1").await.expect("a put");
+    // One large write, and more reads than the budget has tokens.
+    cluster.script(N1, vec![Act::LoseRequest; 801]);
+    let started = Instant::now();
+    let put = tokio::spawn(kv.put("a", vec![7; 100_000]).into_future());
+    let gets: Vec<_> = (0..800).map(|_| tokio::spawn(kv.get("warm").into_future())).collect();
+    sleep(10 * MS).await;
+    kv.get("warm").await.expect("the last response");
+    cluster.freeze(N1);
+    elect(&cluster, Some(N2));
+    assert!(try_join_all(gets).await.expect("no panic").iter().all(Result::is_ok));
+    put.await.expect("no panic").expect("a put");
+    assert!(started.elapsed() < 1_500 * MS, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_late_write_returns_to_a_leader_that_serves_its_shard() {
     let (cluster, kv, [key, _]) = two_shards(start(3, 4)).await;
     cluster.delay(300 * MS);
