@@ -106,6 +106,12 @@ func (a arrival) answer(bytes int, window uint32) {
 	a.send(&v1.PipelineResponses{Responses: []*v1.PipelineResponse{{Id: a.Id, Result: get}}, Window: window})
 }
 
+// fail answers with an error.
+func (a arrival) fail(failure *v1.PipelineError) {
+	result := &v1.PipelineResponse_Error{Error: failure}
+	a.send(&v1.PipelineResponses{Responses: []*v1.PipelineResponse{{Id: a.Id, Result: result}}})
+}
+
 func TestMovingWorkIsSentOnce(t *testing.T) {
 	node, kv := startPaced(t, func(a arrival) {
 		for range 8 {
@@ -135,6 +141,50 @@ func TestASilentStreamIsReplaced(t *testing.T) {
 	})
 	must(kv.Get(ctx, "k"))
 	equal(t, node.arrivals.Load(), 3)
+}
+
+func TestAttemptsGrowAlthoughAResponseOutlastsSeveralStreams(t *testing.T) {
+	_, kv := startPaced(t, func(a arrival) {
+		time.Sleep(2500 * time.Millisecond)
+		a.answer(0, 0)
+	})
+	must(kv.Get(ctx, "k"))
+}
+
+// Only a write that stays with its leader would spend a token here.
+func TestALargeWriteLeavesALeaderThatFallsSilent(t *testing.T) {
+	node, kv := startPaced(t, func(a arrival) {
+		if a.number > 1 {
+			a.fail(fault(codes.PermissionDenied, "NOT_ALLOWED", coracle.NotApplied))
+			return
+		}
+		time.Sleep(100 * time.Millisecond)
+		a.send(&v1.PipelineResponses{})
+	})
+	_ = errorOf(kv.Put(ctx, "k", make([]byte, 100_000)))
+	equal(t, []any{node.arrivals.Load() > 1, kv.Spent()}, []any{true, 0})
+}
+
+func TestAWriteLeavesALeaderThatServedOnlyAtFirst(t *testing.T) {
+	hasRead := make(chan struct{})
+	node, kv := startPaced(t, func(a arrival) {
+		if a.GetGet() != nil {
+			a.answer(0, 0)
+		} else if a.number > 1 {
+			a.fail(fault(codes.PermissionDenied, "NOT_ALLOWED", coracle.NotApplied))
+		} else {
+			<-hasRead
+			time.Sleep(700 * time.Millisecond)
+			a.fail(fault(codes.DeadlineExceeded, "OUTCOME_UNKNOWN", coracle.Unknown))
+		}
+	})
+	written := make(chan error, 1)
+	go func() { written <- errorOf(kv.Put(ctx, "k", nil)) }()
+	eventually(t, "the first attempt", func() bool { return node.arrivals.Load() > 0 })
+	must(kv.Get(ctx, "k"))
+	close(hasRead)
+	<-written
+	equal(t, []any{node.arrivals.Load() > 2, kv.Spent()}, []any{true, 0})
 }
 
 func TestASkippedAnswerEndsItsAttempt(t *testing.T) {

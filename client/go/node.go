@@ -46,9 +46,9 @@ type node struct {
 	avoidUntil atomic.Pointer[time.Time]
 
 	mu      sync.Mutex
-	current *pipeline // For new operations. Nil until one needs it.
-	silent  *pipeline // The last that fell silent. A late response on it shows that the node is only slow.
-	shared  []*shared // The first is the node's own connection.
+	current *pipeline   // For new operations. Nil until one needs it.
+	silent  []*pipeline // The last that fell silent. A late response on one shows that the node is only slow.
+	shared  []*shared   // The first is the node's own connection.
 }
 
 // shared is a connection with the number of its long streams.

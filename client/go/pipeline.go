@@ -30,6 +30,9 @@ const (
 	idleBytesMax = 4 << 10
 	// silentAfter is the silence from which a timeout counts against a stream. A short deadline does not.
 	silentAfter = 500 * time.Millisecond
+	// silentStreamsMax limits the silent streams that stay open: one for each first attempt that fits
+	// into the longest. Beyond it, the oldest closes.
+	silentStreamsMax = 1 << doublingsMax
 	// checksPerLimit is how often a waiting attempt looks at its stream within its limit.
 	checksPerLimit = 4
 )
@@ -216,16 +219,19 @@ func (n *node) leaveIfSilent(p *pipeline) bool {
 	defer n.mu.Unlock()
 	movedAt := max(p.owedSince, time.Duration(n.progress.ofPipeline.Load()))
 	isSilent := p.owedSince != 0 && instant()-movedAt >= silentAfter
-	if older := n.silent; isSilent && n.current == p {
-		n.current, n.silent = nil, p
-		n.closeIfUnused(older)
+	if isSilent && n.current == p {
+		n.current, n.silent = nil, append(n.silent, p)
+		if oldest := n.silent[0]; len(n.silent) > silentStreamsMax {
+			n.silent = slices.Delete(n.silent, 0, 1)
+			n.closeIfUnused(oldest)
+		}
 	}
 	return isSilent
 }
 
 // closeIfUnused needs the node's mutex.
 func (n *node) closeIfUnused(p *pipeline) {
-	if p != nil && p != n.current && p != n.silent && len(p.pending) == 0 {
+	if p != n.current && !slices.Contains(n.silent, p) && len(p.pending) == 0 {
 		p.cancel()
 	}
 }

@@ -128,7 +128,7 @@ func (c *cluster) retryWithin(ctx context.Context, call *call, attempt func(time
 			go c.probe(n)
 		}
 		// Another node would only forward such a write to the leader again, outside this client's window.
-		stays := call.isWrite && call.last.isHeavy && e.Kind == TimedOut && c.leads(n, call) && n.isUsable()
+		stays := call.isWrite && call.last.isHeavy && e.Kind == TimedOut && !isSilent && c.leads(n, call) && n.isUsable()
 		c.learn(call, &count, n, e, stays)
 		if e.Kind == Unauthenticated && c.renew(ctx, deadline, n, e) {
 			count.refusals = 0

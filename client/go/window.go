@@ -174,7 +174,7 @@ func (w *window) resize(size int) {
 }
 
 // record notes the end of an operation, before its slot leaves. It returns whether that has failed
-// late while its shard served others.
+// late while its shard still served others.
 func (w *window) record(shard *shardLoad, sentAt, now time.Duration, isServed bool) (isBusy bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -184,7 +184,8 @@ func (w *window) record(shard *shardLoad, sentAt, now time.Duration, isServed bo
 		shard.servedAt, shard.stalledUntil = now, 0
 	case took < lateAfter:
 	case shard.servedAt > sentAt:
-		return true
+		// A leader that is cut off serves reads for the rest of its lease.
+		return shard.servedAt > sentAt+took/2
 	default:
 		shard.stalledUntil = max(shard.stalledUntil, now+4*took)
 	}
