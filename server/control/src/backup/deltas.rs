@@ -47,7 +47,7 @@ const IDLE_MAX: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Longest time that a delta with changes covers. A backlog is cut into several.
 const SPAN_MS_MAX: u64 = 60_000;
-/// Interval between looks at what others have done to the series. Each costs four calls.
+/// Interval between looks at what others have done to the series. Each costs five calls.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which a new writer waits to see whether another continues a delta that the record
 /// lacks, once the next one is due: two rounds.
@@ -192,18 +192,18 @@ impl BackupControl {
             return Ok(());
         }
         let series = Series::new(to.bucket.clone(), &to.series, self.uploader.keys());
-        let newest = match to.looked_at {
-            Some(_) => timeout(LOOK_WAIT, series.newest()).await.unwrap_or(Ok(None)).or(Ok(None)),
-            None => match series.newest().await {
-                Ok(Some(delta)) if delta.from == entry.chain.cursor => {
-                    sleep(sequel_wait(delta, self.records.now_ms())).await;
-                    series.newest().await
-                }
-                newest => newest,
-            },
+        let recent = if to.looked_at.is_some() {
+            Ok(timeout(LOOK_WAIT, series.recent())
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or_default())
+        } else {
+            self.settled_deltas(&series, entry.chain.cursor).await
         };
-        match newest {
-            Ok(Some(delta)) if to.cursors.is_foreign(delta) => {
+        match recent {
+            // Not only the newest: the other cluster may have stopped, and readers link its deltas.
+            Ok(names) if names.iter().any(|name| to.cursors.is_foreign(*name)) => {
                 to.looked_at = None;
                 // A recovery of release 0.3.0 has left an older cursor in the same series.
                 self.leave_series_after_loss(entry).await?;
@@ -221,6 +221,16 @@ impl BackupControl {
         }
         to.looked_at = Some(Instant::now());
         Ok(())
+    }
+
+    /// Lists the recent deltas. If the newest begins at `cursor`, it first waits for a sequel.
+    async fn settled_deltas(&self, series: &Series, cursor: u64) -> Result<Vec<DeltaName>, Error> {
+        let names = series.recent().await?;
+        let Some(newest) = names.last().copied().filter(|name| name.from == cursor) else {
+            return Ok(names);
+        };
+        sleep(sequel_wait(newest, self.records.now_ms())).await;
+        series.recent().await
     }
 
     /// Returns whether no key, keyspace, erasure or grant has changed since the cursor.

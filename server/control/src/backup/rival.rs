@@ -7,7 +7,8 @@
 //! recorded, or a base above its last version, is another cluster's. The late delta of a deposed
 //! controller is not, nor one whose end was never recorded.
 //!
-//! Whichever cluster finds such an object stops. That is the copy, unless it was first to write.
+//! Whichever cluster finds such an object stops. That is the copy, unless it began to write before
+//! the original's next delta. Then the original stops too, because the series holds writes of both.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +30,8 @@ pub(super) const LOOK_WAIT: Duration = Duration::from_secs(3);
 /// Cursors that a writer remembers: over two minutes of a busy cluster. Beyond: a delta from
 /// before them counts as its own.
 const CURSORS_MAX: usize = 64;
+/// The start of [`message`].
+const RIVAL: &str = "another cluster with this id has written";
 
 /// The latest cursors of a chain, with none missing between them. Only the task that writes the
 /// deltas can know that, because it reads the cursor before each change of it.
@@ -61,10 +64,9 @@ impl Cursors {
 pub(super) fn message(entry: &Entry) -> String {
     let (name, url) = (&entry.settings.name, &entry.job.url);
     format!(
-        "another cluster with this id has written to {url}, so these nodes write nothing there: \
-         one of the two runs on copied or older disks. On the copy: coracle backup end {name}. If \
-         these nodes are the ones to go on, stop the others, end the backup here, and create it \
-         again"
+        "{RIVAL} to {url}, so these nodes write nothing there: one of the two runs on copied or \
+         older disks. On the copy: coracle backup end {name}. If these nodes are the ones to go \
+         on, stop the others, end the backup here, and create it again"
     )
 }
 
@@ -72,6 +74,11 @@ impl BackupControl {
     /// Refuses a series in which another cluster has gone beyond this one's record. Passes if the
     /// bucket cannot be listed.
     pub(super) async fn check_sole_writer(&self, entry: &Entry) -> Result<(), String> {
+        // If both clusters have stopped, either may have the higher cursor.
+        let delta_error = self.delta_errors.lock().get(&entry.settings.name).cloned();
+        if entry.chain.cursor != 0 && delta_error.is_some_and(|why| why.starts_with(RIVAL)) {
+            return Err(message(entry));
+        }
         let Some(map) = self.map.current() else { return Ok(()) };
         let Ok(bucket) = self.open_bucket(entry) else { return Ok(()) };
         let (series, is_continuous) = (entry.series(map.cluster_id()), entry.settings.continuous);

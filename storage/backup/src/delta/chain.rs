@@ -14,6 +14,9 @@ const LISTINGS_MAX: usize = 20;
 /// more, and so make no extra call.
 const UNCHECKED_HOURS_MAX: usize = 2;
 
+/// A minute, as versions.
+const MINUTE: u64 = 60_000 << COUNTER_BITS;
+
 /// How far a listing looks beyond its range for a delta that covers a hole: an hour, as versions.
 /// Writers cut a backlog into far shorter deltas. Beyond it, the hole counts as one.
 const LOOKAHEAD: u64 = 3_600_000 << COUNTER_BITS;
@@ -53,23 +56,40 @@ impl Series {
 
     /// Returns the newest delta, whose state has the newest erasures and policy.
     pub async fn newest(&self) -> Result<Option<DeltaName>, Error> {
-        let mut hours = self.hours().await?;
-        let Some(last) = hours.pop() else { return Ok(None) };
-        if let Some(name) = self.newest_in(&last).await? {
-            return Ok(Some(name));
-        }
-        for hour in self.without_pruned(hours).await?.into_iter().rev() {
-            if let Some(name) = self.newest_in(&hour).await? {
-                return Ok(Some(name));
-            }
-        }
-        Ok(None)
+        Ok(self.last_minute().await?.into_iter().max())
     }
 
-    async fn newest_in(&self, hour: &str) -> Result<Option<DeltaName>, Error> {
+    /// Returns all deltas that end in the newest one's minute or in the minute before, ascending.
+    /// Unlike a chain, it includes those that lie within others.
+    pub async fn recent(&self) -> Result<Vec<DeltaName>, Error> {
+        let mut names = self.last_minute().await?;
+        if let Some(earlier) = names.first().and_then(|name| name.to.checked_sub(MINUTE)) {
+            names.extend(self.names_in(&layout::delta_minute(&self.folder, earlier)).await?);
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Lists the last minute that has deltas.
+    async fn last_minute(&self) -> Result<Vec<DeltaName>, Error> {
+        let mut hours = self.hours().await?;
+        let Some(last) = hours.pop() else { return Ok(Vec::new()) };
+        if let Some(names) = self.last_minute_in(&last).await? {
+            return Ok(names);
+        }
+        for hour in self.without_pruned(hours).await?.into_iter().rev() {
+            if let Some(names) = self.last_minute_in(&hour).await? {
+                return Ok(names);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn last_minute_in(&self, hour: &str) -> Result<Option<Vec<DeltaName>>, Error> {
         for minute in self.subfolders(hour).await?.into_iter().rev() {
-            if let Some(name) = self.names_in(&minute).await?.into_iter().max() {
-                return Ok(Some(name));
+            let names = self.names_in(&minute).await?;
+            if !names.is_empty() {
+                return Ok(Some(names));
             }
         }
         Ok(None)

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use coracle_backup::delta::{DeltaName, DeltaWriter, NewDelta, Series};
 use coracle_backup::{Keys, layout};
+use coracle_raft::clock::HybridTime;
 
 use super::cluster::{Nodes, next_controller, start};
 use super::continuous::{backed_up, chain, check_chain, continuous, soon};
@@ -36,6 +37,24 @@ async fn a_copy_writes_neither_deltas_nor_bases_even_after_an_outage() {
         }
         error.contains(RIVAL)
     };
+    run_until(&controller, is_refused).await;
+    create(&controller, continuous("main")).await.unwrap();
+    run_until(&controller, async || latest(&controller).await.message.contains(RIVAL)).await;
+    assert_eq!(contents(&nodes, &series), before);
+}
+
+#[tokio::test]
+async fn deltas_of_a_copy_stop_the_original_although_they_are_not_the_newest() {
+    let (controller, nodes, _feed) = backed_up().await;
+    let (series, cursor) = (series_of(&controller, "main").await, chain(&controller).await.cursor);
+    let minute_later = cursor + HybridTime::at_ms(60_000).0;
+    put_delta(&nodes, &series, cursor, cursor + 1).await;
+    put_delta(&nodes, &series, cursor + 1, cursor + 2).await;
+    // The newest lies in the next folder, and begins at no unknown cursor.
+    put_delta(&nodes, &series, cursor - 1, minute_later).await;
+    let before = contents(&nodes, &series);
+
+    let is_refused = async || backup(&controller).await.deltas.unwrap().error.contains(RIVAL);
     run_until(&controller, is_refused).await;
     create(&controller, continuous("main")).await.unwrap();
     run_until(&controller, async || latest(&controller).await.message.contains(RIVAL)).await;
