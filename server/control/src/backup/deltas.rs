@@ -229,7 +229,11 @@ impl BackupControl {
         let Some(newest) = names.last().copied().filter(|name| name.from == cursor) else {
             return Ok(names);
         };
-        sleep(sequel_wait(newest, self.records.now_ms())).await;
+        let opened = timeout(LOOK_WAIT, series.open(newest)).await.ok().and_then(Result::ok);
+        // A chain's first delta is followed by a second, even if it is empty.
+        let is_idle =
+            opened.is_some_and(|it| it.inline.is_empty() && it.files.is_empty() && !it.begins);
+        sleep(sequel_wait(newest, is_idle, self.records.now_ms())).await;
         series.recent().await
     }
 
@@ -412,10 +416,12 @@ async fn read_piece(
     Ok(piece)
 }
 
-/// Returns the time within which the writer of `delta` adds another, if it keeps its pace.
-fn sequel_wait(delta: DeltaName, now_ms: u64) -> Duration {
+/// Returns the time within which the writer of `delta` adds another. It keeps its pace, unless the
+/// delta shows that it `is_idle` from now on.
+fn sequel_wait(delta: DeltaName, is_idle: bool, now_ms: u64) -> Duration {
     let (from_ms, to_ms) = (HybridTime(delta.from).ms(), HybridTime(delta.to).ms());
-    let pace = Duration::from_millis(to_ms.saturating_sub(from_ms)).min(IDLE_MAX);
+    let span = Duration::from_millis(to_ms.saturating_sub(from_ms));
+    let pace = if is_idle { IDLE_MAX } else { span.min(IDLE_MAX) };
     pace.saturating_sub(Duration::from_millis(now_ms.saturating_sub(to_ms))) + SEQUEL_WAIT
 }
 
@@ -467,13 +473,14 @@ mod tests {
 
     #[test]
     fn a_new_writer_waits_for_the_next_delta_of_an_idle_rival() {
-        let wait = |from_ms: u64, now_ms: u64| {
+        let wait = |from_ms: u64, is_idle: bool, now_ms: u64| {
             let (from, to) = (HybridTime::at_ms(from_ms).0, HybridTime::at_ms(60_000).0);
-            sequel_wait(DeltaName { to, from }, now_ms).as_secs()
+            sequel_wait(DeltaName { to, from }, is_idle, now_ms).as_secs()
         };
-        assert_eq!(wait(40_000, 65_000), 19, "it is idle");
-        assert_eq!(wait(58_000, 65_000), 4, "it is busy");
-        assert_eq!(wait(40_000, 600_000), 4, "it has stopped long ago");
-        assert_eq!(wait(0, 0), 24, "a wrong clock adds little");
+        assert_eq!(wait(40_000, false, 65_000), 19, "it is slow");
+        assert_eq!(wait(58_000, false, 65_000), 4, "it is busy");
+        assert_eq!(wait(58_000, true, 65_000), 19, "it has just become idle");
+        assert_eq!(wait(40_000, true, 600_000), 4, "it has stopped long ago");
+        assert_eq!(wait(0, false, 0), 24, "a wrong clock adds little");
     }
 }

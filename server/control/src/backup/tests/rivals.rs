@@ -1,7 +1,7 @@
 //! Tests a backup whose series another cluster writes, or whose bucket is emptied.
 
 use bytes::Bytes;
-use coracle_backup::delta::{DeltaName, DeltaWriter, NewDelta, Series};
+use coracle_backup::delta::{Change, DeltaName, DeltaWriter, NewDelta, Series, encode};
 use coracle_backup::{Keys, layout};
 use coracle_raft::clock::HybridTime;
 
@@ -12,10 +12,15 @@ use super::{backup, bases, complete, create, latest, run_until};
 
 const RIVAL: &str = "another cluster with this id has written";
 
-/// Puts a delta without changes.
+/// Puts a delta with one change, as a busy cluster does.
 async fn put_delta(nodes: &Nodes, series: &str, from: u64, to: u64) {
     let series = Series::new(bucket(nodes, "main"), series, Keys::default());
-    let delta = NewDelta { name: DeltaName { to, from }, ..NewDelta::default() };
+    let change =
+        Change { keyspace: 2, key: "k".into(), value: None, version: to, expires_at_ms: 0 };
+    let mut inline = Vec::new();
+    encode(&change, &mut inline);
+    let delta =
+        NewDelta { name: DeltaName { to, from }, inline: inline.into(), ..NewDelta::default() };
     DeltaWriter::new(series).put(&delta, [7; 32]).await.unwrap();
 }
 
