@@ -52,11 +52,11 @@ async fn a_copy_writes_neither_deltas_nor_bases_even_after_an_outage() {
 async fn deltas_of_a_copy_stop_the_original_although_they_are_not_the_newest() {
     let (controller, nodes, _feed) = backed_up().await;
     let (series, cursor) = (series_of(&controller, "main").await, chain(&controller).await.cursor);
-    let minute_later = cursor + HybridTime::at_ms(60_000).0;
-    put_delta(&nodes, &series, cursor, cursor + 1).await;
-    put_delta(&nodes, &series, cursor + 1, cursor + 2).await;
+    let later = soon(&nodes);
+    put_delta(&nodes, &series, cursor, later).await;
+    put_delta(&nodes, &series, later, later + 1).await;
     // The newest lies in the next folder, and begins at no unknown cursor.
-    put_delta(&nodes, &series, cursor - 1, minute_later).await;
+    put_delta(&nodes, &series, cursor - 1, later + HybridTime::at_ms(60_000).0).await;
     let before = contents(&nodes, &series);
 
     let is_refused = async || backup(&controller).await.deltas.unwrap().error.contains(RIVAL);
