@@ -189,9 +189,17 @@ fn leader_count(cluster: &ClusterState, node: NodeId) -> usize {
     cluster.map.shards.iter().filter(leads).count()
 }
 
-/// Returns a warning if the cluster needs `node` to tolerate the loss of a zone.
+/// Returns a warning if the cluster needs `node` to tolerate the loss of a zone, or for a second
+/// copy of its data.
 async fn decommission_warning(client: &Client, node: NodeId) -> Option<String> {
-    let (_, map) = client.admin().diagnosis().map_with_wire().await.ok()?;
+    let (known, map) = client.admin().diagnosis().map_with_wire().await.ok()?;
+    let members = known.nodes.iter();
+    let members =
+        members.filter(|it| !matches!(it.state, NodeState::Decommissioned | NodeState::Gone));
+    let members: Vec<NodeId> = members.map(|it| it.id).collect();
+    if members.len() == 2 && members.contains(&node) {
+        return Some(format!("warning: without n{node}, one node holds the only copy of the data"));
+    }
     zone_warning(map, node.0).map(|warning| printable(&format!("warning: {warning}")))
 }
 

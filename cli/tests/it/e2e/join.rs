@@ -14,7 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 impl Testbed {
     /// Prepares a new node that joins through one existing node.
     pub(super) fn joining_node(&mut self, data_dir: &Path) -> NodeProcess {
-        let other = self.cluster.process(1).spec().clone();
+        let seed = usize::from(self.cluster.nodes().len() > 1);
+        let other = self.cluster.process(seed).spec().clone();
         NodeProcess::new(NodeSpec {
             data_dir: data_dir.to_owned(),
             ports: free_ports(),

@@ -138,6 +138,32 @@ async fn the_number_of_voters_changes_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_node_is_replaced() {
+    let mut bench = Testbed::prepare(1, &[]).await;
+    bench.cluster.process(0).start().unwrap_or_else(|failure| panic!("{failure:?}"));
+    bench.expect(&["init", "--nodes", "1", "--shards", "2", "--timeout", "50s"], 0).await;
+    bench.expect(&["put", "a", "kept"], 0).await;
+    let seeds: Vec<String> = bench.cluster.nodes().iter().map(|node| node.address()).collect();
+    let client = Client::builder().seeds(seeds).connect_lazy().unwrap();
+    let dir = tempfile::tempdir().expect("a scratch directory");
+    let mut node = bench.joining_node(&dir.path().join("n2"));
+    node.start().unwrap_or_else(|failure| panic!("{failure:?}"));
+    until("every shard has two voters", TIMEOUT, async || {
+        voters(&client).await.iter().all(|voters| voters.len() == 2)
+    })
+    .await;
+    let wait = ["node", "decommission", "n1", "--wait", "--timeout", "50s"];
+    let (out, err) = bench.expect(&wait, 0).await;
+    assert!(out.contains("safe to stop") && err.contains("only copy"), "{out}{err}");
+    assert_eq!(holds(&client, 1).await, 0);
+    assert_eq!(bench.expect(&["get", "a"], 0).await.0, "kept");
+    client.close().await;
+    node.kill();
+    node.reap().await;
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_gets_replicas_automatically() {
     let mut bench = Testbed::start_with_shards(3, MANY_SHARDS).await;
     let ledger = Arc::new(Ledger::new("fills"));

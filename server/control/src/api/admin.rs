@@ -442,15 +442,15 @@ fn decommission(
     let request = v1::SetNodeStateRequest { node: id, state: NodeState::Decommissioning.into() };
     set_node_state(records, &request, true)?;
     let stalls = make_plan(records, observed, Goal::Repair, now).stalls;
-    if stalls.iter().any(|stall| matches!(stall, Stall::NotEmptied { node, .. } if node.0 == id)) {
+    // A plan has no place on a node that is still copying the shard. The decommission waits for it.
+    let mut replicas = records.map.shards.iter().flat_map(|shard| &shard.replicas);
+    let awaits_copies = planning::replaces_single_node(&records.map)
+        && replicas.any(|replica| replica.becomes_voter && replica.node != id)
+        && !stalls.iter().any(|stall| matches!(stall, Stall::DisksFull { .. }));
+    let stays = |stall: &Stall| matches!(stall, Stall::NotEmptied { node, .. } if node.0 == id);
+    if !awaits_copies && stalls.iter().any(stays) {
         let why: Vec<String> = stalls.iter().map(ToString::to_string).collect();
-        // The shards of a single node have taken its replacement as their second voter.
-        let leaves_one = |stall: &Stall| matches!(stall, Stall::TooFewNodes { possible: 1, .. });
-        let other_way = match stalls.iter().any(leaves_one) {
-            true => ", or keep only one copy of the data: coracle scale voters 1",
-            false => "",
-        };
-        return Err(conflict(format!("n{id} can't be emptied: {}{other_way}", why.join("; "))));
+        return Err(conflict(format!("n{id} can't be emptied: {}", why.join("; "))));
     }
     Ok(())
 }

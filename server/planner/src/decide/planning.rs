@@ -124,6 +124,29 @@ pub fn settings(records: &RecordSet, observed: &ObservedState, goal: Goal) -> Pl
     }
 }
 
+/// Returns whether one node is decommissioned in favour of the only other, and no shard has more
+/// than two voters. That is how a single node is replaced, whose shards take any newcomer as their
+/// second voter. Two voters tolerate no more failures than one.
+pub fn replaces_single_node(map: &v1::ShardMap) -> bool {
+    use v1::NodeState::{Active, Decommissioned, Decommissioning, Gone};
+    let states = map.nodes.iter().map(v1::Node::state);
+    let states: Vec<_> = states.filter(|it| !matches!(it, Decommissioned | Gone)).take(3).collect();
+    let voters = |shard: &v1::Shard| shard.replicas.iter().filter(|it| is_voter(it)).count();
+    matches!(states[..], [Active, Decommissioning] | [Decommissioning, Active])
+        && layout::of(map).is_empty()
+        && map.shards.iter().all(|shard| voters(shard) <= 2)
+}
+
+/// Returns the settings to plan with. The recorded number of voters stays while a single node is
+/// replaced, so that the shards take later nodes as voters.
+fn settings_now(records: &RecordSet, observed: &ObservedState, goal: Goal) -> PlanSettings {
+    let recorded = settings(records, observed, goal);
+    match replaces_single_node(&records.map) {
+        true => PlanSettings { replicas: 1, ..recorded },
+        false => recorded,
+    }
+}
+
 /// Plans from the records and the observed state. A large cluster reuses its latest plans.
 pub fn make_plan(
     records: &RecordSet,
@@ -142,7 +165,7 @@ pub fn make_plan(
     }
     let inputs = PlanInputs {
         view: view(records, observed, now, false),
-        settings: settings(records, observed, goal),
+        settings: settings_now(records, observed, goal),
         threshold: threshold(records),
     };
     observed.plans.get_or_plan(inputs, now, || plan_anew(records, observed, goal, now))
@@ -154,7 +177,7 @@ fn plan_anew(
     goal: Goal,
     now: Instant,
 ) -> PlacementPlan {
-    let settings = settings(records, observed, goal);
+    let settings = settings_now(records, observed, goal);
     let planned = plan_within(&view(records, observed, now, false), &settings, threshold(records));
     let shortages = |plan: &PlacementPlan| {
         let short = |stall: &Stall| {

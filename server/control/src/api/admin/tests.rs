@@ -127,3 +127,47 @@ fn a_decommission_needs_a_node_that_takes_the_replicas() {
     assert_eq!(verdict(3, 3), Err(Reason::Conflict));
     assert_eq!(verdict(4, 9), Err(Reason::UnknownNode));
 }
+
+/// Builds a cluster of two nodes, whose only shard has a voter on the first `voters` of them.
+fn pair(voters: usize) -> RecordSet {
+    let mut records = testing::records([1].into_iter().map(testing::shard), 2);
+    records.map.shards[0].replicas.truncate(voters);
+    records
+}
+
+/// Decommissions a node, and returns the sources and targets of the moves that are planned then.
+fn moves_after(records: &mut RecordSet, node: u64) -> Result<Vec<(u64, u64)>, Reason> {
+    let (observed, now) = (ObservedState::default(), Instant::now());
+    decommission(records, node, &observed, now).map_err(|(reason, _)| reason)?;
+    let plan = make_plan(records, &observed, Goal::Repair, now);
+    let ends = plan.moves().map(|it| (it.from.map_or(0, |from| from.node.0), it.to));
+    Ok(ends.map(|(from, to)| (from, to.map_or(0, |to| to.0))).collect())
+}
+
+#[test]
+fn a_single_node_is_replaced_before_during_and_after_the_copy() {
+    assert_eq!(moves_after(&mut pair(1), 1), Ok(vec![(1, 2)]));
+    let mut copying = pair(2);
+    let newcomer = &mut copying.map.shards[0].replicas[1];
+    newcomer.set_role(v1::ReplicaRole::Learner);
+    (newcomer.joining, newcomer.becomes_voter) = (true, true);
+    assert_eq!(moves_after(&mut copying, 1), Ok(Vec::new()), "n1 keeps the only voter");
+    for node in [1, 2] {
+        let mut records = pair(2);
+        assert_eq!(moves_after(&mut records, node), Ok(vec![(node, 0)]));
+        assert_eq!(settings(&records, &ObservedState::default(), Goal::Repair).voters(), 3);
+        assert_eq!(moves_after(&mut records, 3 - node), Err(Reason::Conflict), "the last node");
+    }
+}
+
+#[test]
+fn no_other_decommission_leaves_a_single_voter() {
+    let mut three = testing::records([1].into_iter().map(testing::shard), 3);
+    three.map.nodes[2].set_state(NodeState::Gone);
+    assert_eq!(moves_after(&mut three, 1), Err(Reason::Conflict));
+    let mut growing = testing::records(pair(2).map.shards.into_iter(), 3);
+    assert_eq!(moves_after(&mut growing, 1), Ok(vec![(1, 3)]));
+    let mut widowed = pair(2);
+    widowed.map.nodes[1].set_state(NodeState::Gone);
+    assert_eq!(moves_after(&mut widowed, 1), Err(Reason::Conflict));
+}
