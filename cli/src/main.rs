@@ -40,7 +40,7 @@ fn main() -> ExitCode {
         }
     };
     if let Command::Put(put) = &mut cli.command {
-        put.is_literal = slips::has_literal_value(&words);
+        put.is_literal |= slips::has_literal_value(&words);
     }
     let output = Output::new(&cli.global);
     match slips::check(&parser, &matches, &words, &cli.global, &EnvVars::read()) {

@@ -89,7 +89,7 @@ pub enum Command {
         coracle put hello world\n  \
         coracle put photo @cat.jpg --ttl 1h\n  \
         date | coracle put now -\n  \
-        coracle put -- \"$key\" \"$value\"\n  \
+        coracle put --literal -- \"$key\" \"$value\"\n  \
         coracle put lock/a me --if-absent"
     )]
     Put(Put),

@@ -427,8 +427,7 @@ fn read_value(put: &Put) -> Result<Bytes, Failure> {
         return read("standard input", &mut std::io::stdin().lock());
     }
     let mut file = std::fs::File::open(path).map_err(|error| {
-        let next =
-            named.map(|_| "@ names a file; for a literal @: coracle put [FLAGS] -- KEY VALUE");
+        let next = named.map(|_| "@ names a file; for a literal @, add --literal");
         Failure { next: next.map(str::to_owned), ..Failure::io("read", path, &error) }
     })?;
     read(&path.display().to_string(), &mut file)

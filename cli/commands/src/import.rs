@@ -79,6 +79,9 @@ pub struct ImportState {
     /// Records written with an expiry.
     #[serde(default)]
     pub expiring: u64,
+    /// Whether a record had expired so long ago that its column is in doubt.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_old_times: bool,
     /// The file that holds the bad records, if any.
     #[serde(default)]
     pub bad_file: Option<PathBuf>,
@@ -234,6 +237,10 @@ pub async fn import_all(
                 "warning: no record has a time in --expires-column {column}, so no key expires. If \
                  the column is wrong, delete the keys before you import them again"
             ));
+        } else if state.records == 0 && state.has_old_times && state.done {
+            let what =
+                format!("every time in --expires-column {column} has passed: nothing was imported");
+            return Err(Failure::failed(what).next("check that the column holds expiry times"));
         } else if state.records == 0 && state.expired > 0 {
             output.note(&format!(
                 "warning: every time in --expires-column {column} has passed, so nothing was \

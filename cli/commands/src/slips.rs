@@ -82,10 +82,11 @@ pub fn check(
     if name == "put"
         && let Some(value) = inner.get_one::<String>("value")
     {
-        warnings.extend(match has_literal_value(words) {
-            true => check_literal(value),
-            false => check_value(value)?,
-        });
+        if !has_literal_value(words) {
+            warnings.extend(check_value(value)?);
+        } else if !inner.get_flag("is_literal") {
+            check_unambiguous(value)?;
+        }
     }
     Ok(warnings)
 }
@@ -106,13 +107,17 @@ pub fn has_literal_value(words: &[OsString]) -> bool {
     false
 }
 
-/// Warns of a value after `--` that releases before 0.5.0 read from standard input or a file.
-fn check_literal(value: &str) -> Option<String> {
-    let names_file = value.strip_prefix('@').is_some_and(|path| Path::new(path).exists());
-    (value == "-" || names_file).then(|| {
-        let value = printable(value);
-        format!("{value} follows --, so it is the value itself; --value-file reads a file or pipe")
-    })
+/// Refuses a value after `--` that releases before 0.5.0 read from standard input or a file. Scripts
+/// mean either, and a wrong guess overwrites the key.
+fn check_unambiguous(value: &str) -> Result<(), Failure> {
+    let source = match value.strip_prefix('@') {
+        Some(path) if Path::new(path).exists() => "a file",
+        None if value == "-" => "standard input",
+        _ => return Ok(()),
+    };
+    let value = printable(value);
+    Err(Failure::usage(format!("after --, {value} may be text or {source}, so nothing was done"))
+        .next("add --literal to store the text, or name the source with --value-file"))
 }
 
 /// Warns of an empty variable that gives way to a context. A script that lost its value acts on its
@@ -297,9 +302,20 @@ mod tests {
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             assert_eq!(has_literal_value(&words), is_literal, "{line}");
-            assert_eq!(check_line(line).unwrap().len(), usize::from(is_literal), "{line}");
+            assert_eq!(check_line(line).is_err(), is_literal, "{line}");
         }
         assert_eq!(check_line("put --value-file - -- -a"), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_value_that_may_name_a_source_needs_a_flag_after_the_separator() {
+        for value in ["-", "@/dev/null"] {
+            let failure = check_line(&format!("put -- a {value}")).expect_err(value);
+            assert!(failure.next.unwrap().contains("--literal"), "{value}");
+            assert_eq!(check_line(&format!("put --literal -- a {value}")), Ok(Vec::new()));
+            assert_eq!(check_line(&format!("put a {value}")), Ok(Vec::new()));
+        }
+        assert_eq!(check_line("put -- a @no-such-file"), Ok(Vec::new()));
     }
 
     #[test]

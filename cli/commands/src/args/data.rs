@@ -45,11 +45,11 @@ pub struct SessionFile {
 pub struct Put {
     /// Key to write
     pub key: String,
-    /// Value; - reads standard input and @FILE reads a file, unless it follows --
+    /// Value; - reads standard input and @FILE reads a file, but not with --literal or after --
     #[arg(allow_hyphen_values = true, required_unless_present = "value_file")]
     pub value: Option<String>,
-    /// Whether the value follows `--`, which the parser does not report.
-    #[arg(skip)]
+    /// Store the value as it is, even if it is - or starts with @
+    #[arg(long = "literal", conflicts_with = "value_file")]
     pub is_literal: bool,
     /// Read the value from this file, or from standard input for -
     #[arg(long, value_name = "FILE", conflicts_with = "value")]

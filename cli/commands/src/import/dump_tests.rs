@@ -159,8 +159,24 @@ async fn the_json_lines_of_a_scan_are_records() {
 async fn a_column_of_past_times_is_doubted() {
     let mut bench = Testbed::new().await;
     bench.options.table.expires_column = column("created");
-    bench.import("key,value,created\na,1,1500000000000\n").await.unwrap();
+    let now_ms = bench.cluster.now_ms();
+    let (recent, old) = (now_ms - 86_400_000, now_ms - 35 * 86_400_000);
+    bench.import(&format!("key,value,created\na,1,{recent}\n")).await.unwrap();
     assert!(bench.notes().contains("--expires-column created has passed"), "{}", bench.notes());
+    for text in [
+        format!("key,value,created\na,1,{old}\nb,1,\n"),
+        format!("key\tvalue\tcreated\na\t1\t{old}\nb\t1\t\n"),
+    ] {
+        let what = bench.import(&text).await.expect_err(&text).what;
+        assert!(what.contains("dump:2") && what.contains("--expires-column holds"), "{what}");
+    }
+    // This table looks like an export, and a resumed import must fail again.
+    bench.options.table.expires_column = Some(Column::Number(3));
+    bench.options.resume = Some(bench.dir.path().join("state"));
+    for _ in 0..2 {
+        let what = bench.import(&format!("a\t1\t{old}\nb\t1\t{recent}\n")).await.unwrap_err().what;
+        assert!(what.contains("nothing was imported"), "{what}");
+    }
 }
 
 #[tokio::test]

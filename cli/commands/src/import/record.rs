@@ -23,9 +23,9 @@ pub const RECORD_BYTES_MAX: usize = 8 << 20;
 /// since the export, so that the record is skipped and counted.
 const EXPIRES_MS_MIN: u64 = 1_000_000_000_000;
 
-/// Maximum age of a DynamoDB item's time to live. DynamoDB deletes expired items, so an older time
-/// suggests an attribute that it does not use for that.
-const DYNAMODB_EXPIRED_MS_MAX: u64 = 30 * 86_400_000;
+/// Maximum age of an expiry time in a column that the user has selected. An older one suggests that
+/// the column holds another time, such as that of the record's creation.
+const EXPIRED_MS_MAX: u64 = 30 * 86_400_000;
 
 /// A key and its value.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -64,13 +64,17 @@ impl Lifetime {
             .ok_or_else(|| format!("{:?} is not a time in milliseconds since 1970", escape(text)))
     }
 
+    /// Returns whether the expiry time is older than `EXPIRED_MS_MAX`.
+    pub(super) fn is_long_past(self, now_ms: u64) -> bool {
+        matches!(self, Lifetime::UntilMs(ms) if ms < now_ms.saturating_sub(EXPIRED_MS_MAX))
+    }
+
     /// Rejects an expiry time far in the past or future, which indicates the wrong unit or column.
-    pub fn check(self, now_ms: u64, format: RecordFormat) -> Result<(), String> {
+    /// An export or a dump may have any age, since its format says where the expiry time is.
+    pub fn check(self, now_ms: u64, format: RecordFormat, is_dump: bool) -> Result<(), String> {
         let Lifetime::UntilMs(ms) = self else { return Ok(()) };
-        let is_past = match format {
-            RecordFormat::Dynamodb => ms < now_ms.saturating_sub(DYNAMODB_EXPIRED_MS_MAX),
-            _ => ms < EXPIRES_MS_MIN.min(now_ms),
-        };
+        let has_wrong_unit = ms < EXPIRES_MS_MIN.min(now_ms);
+        let is_past = has_wrong_unit || (!is_dump && self.is_long_past(now_ms));
         if !is_past && Duration::from_millis(ms.saturating_sub(now_ms)) <= TTL_MAX {
             return Ok(());
         }
@@ -84,8 +88,12 @@ impl Lifetime {
                 ms / 1_000
             ));
         }
-        let advice = if is_past { "multiply seconds" } else { "divide microseconds" };
-        Err(format!("the record would {when}, at {ms} milliseconds since 1970; {advice} by 1000"))
+        let advice = match (has_wrong_unit, is_past) {
+            (true, _) => "multiply seconds by 1000",
+            (false, true) => "check that --expires-column holds expiry times",
+            (false, false) => "divide microseconds by 1000",
+        };
+        Err(format!("the record would {when}, at {ms} milliseconds since 1970; {advice}"))
     }
 }
 
@@ -646,7 +654,7 @@ mod tests {
     #[test]
     fn a_time_long_past_or_far_ahead_is_refused() {
         let now = 1_800_000_000_000;
-        let check = |ms| Lifetime::UntilMs(ms).check(now, RecordFormat::Csv);
+        let check = |ms| Lifetime::UntilMs(ms).check(now, RecordFormat::Ndjson, true);
         for (ms, why) in [(42, "seconds"), (now / 1_000, "seconds"), (now * 1_000, "microseconds")]
         {
             assert!(check(ms).unwrap_err().contains(&format!(" {why} by 1000")), "{ms}");

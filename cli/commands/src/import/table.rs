@@ -166,10 +166,15 @@ fn is_tsv_export(name: &Path, text: &[u8], table: &Table) -> bool {
         let is_in_json = !fields[0].trim_ascii().is_empty() && !is_json(fields[0]) && is_json(line);
         has_shape && !line.contains(&b'\r') && !is_in_json
     };
-    let expires_column = table.expires_column.clone().filter(|it| *it == Column::Number(3));
-    *table == Table { expires_column, ..Table::default() }
+    has_export_columns(table)
         && !name.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv"))
         && first_lines(text).all(is_record)
+}
+
+/// Returns whether the flags select no other columns than those of an export as TSV.
+pub(super) fn has_export_columns(table: &Table) -> bool {
+    let expires_column = table.expires_column.clone().filter(|it| *it == Column::Number(3));
+    *table == Table { expires_column, ..Table::default() }
 }
 
 /// Returns the first lines without the last, which may be cut off, unless it is the only one.

@@ -19,6 +19,7 @@ use super::options::{ImportOptions, OnBad};
 use super::pace::Pace;
 use super::record::{Lifetime, Parsed, Position, Record};
 use super::repeats::SeenKeys;
+use super::table::has_export_columns;
 use crate::args::RecordFormat;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Progress, count, count_of};
@@ -165,7 +166,11 @@ impl<'a> ImportRun<'a> {
             self.output.note(&format!("warning: {location}: {warning}"));
         }
         let checked = record.and_then(|record| {
-            record.lifetime.check(now_ms(self.keyspace), self.format)?;
+            let (now_ms, table) = (now_ms(self.keyspace), &self.options.table);
+            let is_dump = table.expires_column.is_none()
+                || (self.format == RecordFormat::Tsv && has_export_columns(table));
+            record.lifetime.check(now_ms, self.format, is_dump)?;
+            self.state.has_old_times |= record.lifetime.is_long_past(now_ms);
             Ok(record)
         });
         let record = match checked {

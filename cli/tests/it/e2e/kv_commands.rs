@@ -135,11 +135,14 @@ async fn any_key_and_value_survive_a_shell_script() {
     let script = r#"
         put_all() {
             while IFS=$'\t' read -r key value; do
-                "$0" put -k "$1" --encoding escape -- "$key" "$value" >/dev/null
+                "$0" put -k "$1" --encoding escape --literal -- "$key" "$value" >/dev/null
             done
         }
         "$0" keyspace create copy >/dev/null
         put_all default
+        for value in @notes -; do
+            "$0" put -- --help "$value" </dev/null && exit 1
+        done
         "$0" scan | put_all copy
         "$0" get -- - | "$0" put -k copy --value-file - -- - >/dev/null
         "$0" scan -k copy"#;
