@@ -228,6 +228,15 @@ fn an_export_is_refused_while_another_writes_its_file() {
 }
 
 #[test]
+fn an_export_offers_only_the_formats_that_it_writes() {
+    let home = home();
+    for args in [&["export", "--help"][..], &["backup", "export", "--help"]] {
+        let help = text(&run(&home, args, 0).stdout);
+        assert!(help.contains("tsv") && !help.contains("dynamodb"), "{help}");
+    }
+}
+
+#[test]
 fn values_that_cannot_be_read_write_nothing() {
     let home = home();
     let missing = run(&home, &["put", "a", "@/no/such/file"], 1);

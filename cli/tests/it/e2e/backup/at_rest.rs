@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_server_base::net::http_get;
 use serde_json::Value;
 
 use super::site::{Encryption, Site, TIMEOUT, entries};
@@ -167,6 +168,8 @@ async fn only_the_right_key_starts_a_node_and_one_restart_changes_it() {
     site.init().await;
     site.expect("put k kept", 0).await;
     let old_id = listed(&site, 0).await["storageKeyId"].as_str().unwrap().to_owned();
+    let page = http_get(site.specs[0].ports.http, "/metrics").await.unwrap().into_body();
+    assert!(page.contains(&format!("coracle_storage_key_info{{key_id=\"{old_id}\"}} 1")), "{page}");
     let dir = site.specs[0].data_dir.clone();
     let pid = fs::read_to_string(dir.join("LOCK")).unwrap();
     let limits = fs::read_to_string(format!("/proc/{}/limits", pid.trim())).unwrap();
