@@ -110,7 +110,9 @@ pub(crate) async fn dial_one(
     to_node: u64,
     connection: Connection,
 ) -> Result<Link, LinkError> {
-    greet(hub, socket::open(hub, address).await?, to_node, connection).await
+    let began = Instant::now();
+    let link = async { greet(hub, socket::open(hub, address).await?, to_node, connection).await };
+    link.await.map_err(|why| socket::explain_late_close(why, began.elapsed()))
 }
 
 /// Exchanges Hellos on a dialled socket.

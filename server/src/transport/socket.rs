@@ -132,10 +132,34 @@ pub(crate) fn explain(error: LinkError) -> LinkError {
     refusal.map_or(error, LinkError::Refused)
 }
 
+/// Converts a close that comes after `elapsed` to a timeout, if it is one. The accepting node waits
+/// as long as the dialling one, but may have begun sooner.
+pub(crate) fn explain_late_close(error: LinkError, elapsed: Duration) -> LinkError {
+    let is_close = match &error {
+        LinkError::Refused(why) => why == SPEAKS_NO_TLS,
+        other => matches!(other, LinkError::Closed | LinkError::Io(_)),
+    };
+    if is_close && elapsed >= HELLO_TIMEOUT { LinkError::Slow("the handshake") } else { error }
+}
+
 /// Waits until the other node's certificate is no longer valid; forever for plain text.
 pub(crate) async fn until_invalid(hub: &Hub, session: Option<&PeerSession>) -> LinkError {
     match hub.tls.get().zip(session) {
         Some((tls, session)) => LinkError::Refused(tls.until_invalid(session).await),
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_prompt_close_shows_that_a_node_lacks_tls() {
+        let explained = |why: PeerError, after| explain_late_close(why.into(), after).to_string();
+        assert!(explained(PeerError::NoTls, HELLO_TIMEOUT / 2).contains("without speaking TLS"));
+        assert_eq!(explained(PeerError::NoTls, HELLO_TIMEOUT), "the handshake timed out");
+        let expired = PeerError::Refused("expired".to_owned());
+        assert_eq!(explained(expired, HELLO_TIMEOUT), "refused: expired");
     }
 }
