@@ -26,9 +26,6 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The delay for operations beyond a window. A refusal costs a fifth of a put, so a call with the
 /// default timeout should come back at most twice.
 const EXCESS_RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Window below which the node refuses the excess of callers that ignore it. Clients up to 0.4
-/// lower their own limit this far, and no further.
-const ENFORCED_WINDOW_MAX: usize = 16;
 /// Maximum number of active scans per node. Further scans get `OVERLOADED`.
 const SCANS_ACTIVE_MAX: usize = 256;
 /// Memory held by a scan whose reader has just stalled: one page in the connection's buffer and the
@@ -59,6 +56,8 @@ pub struct Admission {
     window: Mutex<Window>,
     /// The size of `window`, readable without the lock.
     window_size: AtomicUsize,
+    /// Likewise, [`Window::is_enforced`].
+    is_enforced: AtomicBool,
     /// Requests that have ended since the last tick.
     finished: AtomicUsize,
     /// Pipelines that have an operation in flight.
@@ -84,6 +83,7 @@ impl Admission {
             was_late: AtomicBool::new(false),
             window: Mutex::new(Window::new(PIPELINE_IN_FLIGHT_MAX)),
             window_size: AtomicUsize::new(PIPELINE_IN_FLIGHT_MAX),
+            is_enforced: AtomicBool::new(false),
             finished: AtomicUsize::new(0),
             pipelines: AtomicUsize::new(0),
             bytes_max,
@@ -127,7 +127,8 @@ impl Admission {
 
     /// Adapts the window of pipelines to the load, at a timer that fired `late`.
     pub fn follow_load(&self, late: Duration, timing: Timing) {
-        let size = self.window.lock().follow(Load {
+        let mut window = self.window.lock();
+        let size = window.follow(Load {
             elapsed: TICK + late,
             late,
             // A forwarded write takes three round trips.
@@ -137,6 +138,7 @@ impl Admission {
             pipelines: self.pipelines.load(Ordering::Relaxed),
         });
         self.window_size.store(size, Ordering::Relaxed);
+        self.is_enforced.store(window.is_enforced(), Ordering::Relaxed);
     }
 
     /// Returns the operations that each pipeline may have in flight, if the load limits them.
@@ -314,7 +316,8 @@ impl Share {
     /// Returns how many more operations to accept from a caller that ignores the window, and the
     /// error for the rest. `None` while such callers limit themselves well enough.
     pub fn room(&self) -> Option<(usize, Fault)> {
-        let window = self.admission.window().filter(|size| *size < ENFORCED_WINDOW_MAX)?;
+        let is_enforced = self.admission.is_enforced.load(Ordering::Relaxed);
+        let window = self.admission.window().filter(|_| is_enforced)?;
         let fault = overloaded(&format!("{window} operations of each pipeline"));
         let room = window.saturating_sub(self.operations.load(Ordering::Relaxed));
         Some((room, fault.with_retry_after(EXCESS_RETRY_AFTER)))
@@ -453,6 +456,8 @@ mod tests {
         assert!(admission.window().is_none() && shares[0].room().is_none());
         admission.follow_load(Duration::from_millis(20), Timing::default());
         assert_eq!(admission.window(), Some(3), "idle pipelines get no part");
+        assert!(shares[0].room().is_none(), "it may be only a failover");
+        admission.follow_load(Duration::from_secs(3), Timing::default());
         let (room, refusal) = shares[0].room().unwrap();
         assert_eq!((room, refusal.reason, refusal.retry_after_ms), (1, Reason::Overloaded, 2_000));
         drop(running);

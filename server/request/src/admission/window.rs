@@ -15,6 +15,12 @@ const REQUESTS_MIN: usize = 128;
 const DELAY_BUSY: Duration = Duration::from_millis(5);
 /// Ticks for which the processor counts as busy after such a timer.
 const BUSY_TICKS: u32 = 5;
+/// Window below which the node refuses the excess of callers that ignore it. Clients up to 0.4
+/// lower their own limit this far, and no further.
+const ENFORCED_SIZE_MAX: usize = 16;
+/// Time for which the window must be so small first. The requests that wait for a failover can
+/// shrink it too, and their callers must not be turned away from the other shards.
+const ENFORCED_AFTER: Duration = Duration::from_secs(3);
 /// Weight of the latest tick in the rate. Whole entries finish at once, so one tick says little.
 const RATE_WEIGHT: f64 = 0.25;
 
@@ -43,11 +49,19 @@ pub(super) struct Window {
     size_max: usize,
     finished_per_second: f64,
     busy_ticks: u32,
+    /// Time for which `size` has been below [`ENFORCED_SIZE_MAX`].
+    small_for: Duration,
 }
 
 impl Window {
     pub(super) fn new(size_max: usize) -> Window {
-        Window { size: size_max, size_max, finished_per_second: 0.0, busy_ticks: 0 }
+        let (size, small_for) = (size_max, Duration::ZERO);
+        Window { size, size_max, finished_per_second: 0.0, busy_ticks: 0, small_for }
+    }
+
+    /// Returns whether to refuse the excess of callers that ignore the window.
+    pub(super) fn is_enforced(&self) -> bool {
+        self.small_for >= ENFORCED_AFTER
     }
 
     /// Adapts the window to one tick, and returns it.
@@ -68,6 +82,8 @@ impl Window {
         } else if load.in_flight > capacity {
             self.size = share.clamp(1, self.size);
         }
+        let is_small = self.size < ENFORCED_SIZE_MAX;
+        self.small_for = if is_small { self.small_for + load.elapsed } else { Duration::ZERO };
         self.size
     }
 }
