@@ -47,7 +47,8 @@ pub struct Options {
     /// Binary of the servers and the commands (default: `coracle` next to this binary)
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// Binary of the previous release, whose client must follow both promotions too
+    /// Binary of the previous release, whose client must follow both promotions too, and whose
+    /// follower feeds the first standby
     #[arg(long, value_name = "FILE")]
     pub old: Option<PathBuf>,
 }
@@ -167,11 +168,13 @@ impl Testbed<West> {
         let started = Application::start(builder(&both)).await;
         let mut application = started.map_err(|error| format!("start the load: {error}"))?;
         application.start_drivers(&both).await?;
+        let mut reader = self.extras.operator.clone();
+        reader.program = old.map_or(reader.program, Path::to_owned);
         let mut old = old.map(|program| OldClient::start(program, &both)).transpose()?;
         self.check_old(old.as_mut(), &application.client, false).await?;
         let buckets = self.extras.buckets.clone();
         self.operator.run(&format!("backup create main --to {buckets}/1 --continuous")).await?;
-        self.switch_over(&mut application, &buckets).await?;
+        self.switch_over(&mut application, &buckets, &reader).await?;
         self.check_old(old.as_mut(), &application.client, false).await?;
         self.fail_over(&mut application, &buckets).await?;
         self.check_old(old.as_mut(), &application.client, true).await?;
@@ -193,13 +196,20 @@ impl Testbed<West> {
         Ok(())
     }
 
-    async fn switch_over(&mut self, app: &mut Application, buckets: &str) -> Result<(), String> {
+    /// Switches over to a standby. `reader` verifies the backup, and follows it.
+    async fn switch_over(
+        &mut self,
+        app: &mut Application,
+        buckets: &str,
+        reader: &Operator,
+    ) -> Result<(), String> {
         let (url, west) = (format!("{buckets}/1/main"), self.extras.operator.clone());
         let (standby, follower) = begin_standby(&west, &url, NODES, SHARDS[1]).await?;
         follower.kill().await?;
-        let follower = west.spawn(&format!("standby follow {url}"))?;
+        let follower = reader.spawn(&format!("standby follow {url}"))?;
         self.say("killed the follower, and started another");
         sleep(LOAD_TIME).await;
+        reader.run(&format!("backup verify {url}")).await?;
 
         let (began, east) = (Instant::now(), self.operator.endpoints.join(","));
         let options = format!("--from {east} --to {buckets}/2 --yes-i-mean {standby}");
