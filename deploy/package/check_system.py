@@ -55,6 +55,7 @@ FILES = (
     "lib/systemd/system/coracle-standby.service",
     "share/man/man1/coracle-server.1.gz",
     "share/coracle/monitoring/alerts.yml",
+    "share/coracle/proto/coracle/v1/kv.proto",
     f"{DOCUMENTS}/runbooks.md",
     f"{DOCUMENTS}/LICENSE-MIT",
     f"{DOCUMENTS}/THIRD-PARTY-LICENSES.txt",

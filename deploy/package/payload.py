@@ -16,6 +16,7 @@ COMPLETIONS = {
 }
 UNITS = ("lib/systemd/system/coracle.service", "lib/systemd/system/coracle-standby.service")
 DOCUMENTS = "share/doc/coracle"
+PROTOS = "share/coracle/proto/coracle/v1"
 NEEDRESTART = "etc/needrestart/conf.d/coracle.conf"
 
 
@@ -64,6 +65,8 @@ def lay_out(program: Path, tree: Path, prefix: Path, debug: Path | None) -> None
     write(prefix / "share/coracle/coracle.toml", (tree / "deploy/coracle.toml").read_text())
     for file in tree.glob("deploy/monitoring/*"):
         write(prefix / "share/coracle/monitoring" / file.name, file.read_text())
+    for file in tree.glob("proto/proto/coracle/v1/*.proto"):
+        write(prefix / PROTOS / file.name, file.read_text())
     for pattern in ("docs/*.md", "docs/coracle.toml", "CHANGELOG.md", "*LICENSE*"):
         for file in tree.glob(pattern):
             write(prefix / DOCUMENTS / file.name, file.read_text())
