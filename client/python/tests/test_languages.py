@@ -1,4 +1,4 @@
-"""Checks the table of docs/languages.md against the calls that each client declares."""
+"""Checks the tables of docs/languages.md and docs/grpc.md against the sources."""
 
 import re
 from pathlib import Path
@@ -45,3 +45,12 @@ def test_the_table_says_what_each_language_has():
         for row, calls in ROWS.items():
             missing = [call for call in calls.split() if not names & set(call.split("|"))]
             assert rows[row][column] == ("no" if missing else "yes"), (language, row, missing)
+
+
+def test_the_page_for_plain_grpc_lists_every_reason_with_its_code():
+    source = (CHECKOUT / "proto/src/reason.rs").read_text()
+    defined = re.findall(r'(?m)^    \w+ = "(\w+)", (\w+),', source)
+    reasons = [(name, re.sub(r"\B([A-Z])", r"_\1", code).upper()) for name, code in defined]
+    page = (CHECKOUT / "docs/grpc.md").read_text()
+    listed = re.findall(r"(?m)^\| `([A-Z_]+)` \| `([A-Z_]+)` \|", page)
+    assert reasons and sorted(listed) == sorted(reasons)

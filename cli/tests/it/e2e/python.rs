@@ -59,10 +59,10 @@ async fn example(python: &Path, bench: &Testbed) -> String {
     succeeded("run the example", output.unwrap())
 }
 
-/// Reads a key through the README's channel for several nodes.
+/// Reads a key through the manual's channel for several nodes.
 async fn get_through_a_list(python: &Path, bench: &Testbed) {
-    let readme = std::fs::read_to_string(example_dir().join("README.md")).unwrap();
-    let channel = readme.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
+    let page = std::fs::read_to_string(example_dir().join("../grpc.md")).unwrap();
+    let channel = page.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
     let listed = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
     assert!(channel.contains(listed), "{channel}");
     let channel = channel.replace(listed, &bench.endpoints());
