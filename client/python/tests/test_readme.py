@@ -1,4 +1,4 @@
-"""Runs and type-checks the examples of the README."""
+"""Runs and type-checks the Python examples of the README and the manual."""
 
 import os
 import re
@@ -10,8 +10,18 @@ import pytest
 from conftest import start_server
 from programs import PACKAGES, run
 
-README = (Path(__file__).parent.parent / "README.md").read_text()
-EXAMPLES = re.findall(r"^```python\n(.*?)^```", README, re.MULTILINE | re.DOTALL)
+CHECKOUT = Path(__file__).parents[3]
+
+
+def blocks(page):
+    """Returns a page's examples, with the README's address in place of the demo's."""
+    text = (CHECKOUT / page).read_text(encoding="utf-8").replace(":7401", ":7400")
+    return re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
+EXAMPLES = blocks("client/python/README.md") + blocks("docs/client-reference.md")
+# The pages whose examples form one program. Comments that begin with "prints" give its output.
+PROGRAMS = {name: "".join(blocks(f"docs/{name}.md")) for name in ["keys", "transactions", "feed"]}
 RELEASED = (Path(__file__).parent / "examples-0.2.0.txt").read_text().split("# ---\n")
 today_and_released = pytest.mark.parametrize("page", [EXAMPLES, RELEASED], ids=["today", "0.2.0"])
 
@@ -25,9 +35,6 @@ def example(word, page=EXAMPLES):
 OUTPUTS = {
     "seat/7": 'reserved\n1\nuser/42 {"name": "Ada", "admin": true}\n',
     "asyncio.run": "True ['7/events', '7/state']\n",
-    "def sell": "2\nTrue None\nb'host-1'\n",
-    "thumbnails": "order/1\nb'order/1' None\n",
-    "link/": "['link/b', 'link/c']\n",
     "except CoracleError": "",
     "after_write": "Entry(value=b'2 books'",
 }
@@ -43,6 +50,13 @@ def test_an_example_runs(server, word):
     assert OUTPUTS[word] in run(example(word).replace("127.0.0.1:7400", server.seeds))
 
 
+@pytest.mark.parametrize("page", PROGRAMS)
+def test_a_page_prints_what_its_comments_say(tmp_path, page):
+    with start_server(tmp_path, secured=False) as node:
+        output = run(PROGRAMS[page].replace("127.0.0.1:7400", node.seeds))
+    assert output and output.splitlines() == re.findall(r"# prints (.*)", PROGRAMS[page])
+
+
 def test_the_examples_of_the_last_release_still_run(tmp_path):
     examples = [source for source in RELEASED if not any(word in source for word in OTHERS)]
     # A node of their own, because today's examples use the same keys.
@@ -50,7 +64,8 @@ def test_the_examples_of_the_last_release_still_run(tmp_path):
         node.run("keyspace", "create", "orders", "--entity", "delimiter:/")
         output = "".join(run(source.replace("127.0.0.1:7400", node.seeds)) for source in examples)
     assert 'locked\n1\nuser/42 {"name": "Ada", "admin": true}\n' in output
-    assert all(OUTPUTS[word] in output for word in ["asyncio.run", "link/", "after_write"])
+    assert "['link/b', 'link/c']\n" in output
+    assert all(OUTPUTS[word] in output for word in ["asyncio.run", "after_write"])
 
 
 def test_the_tls_example_runs(secured_server):
@@ -103,7 +118,7 @@ print(SessionStore(session.session_key)["user"])
 
 @pytest.mark.parametrize("checker", [["mypy", "--strict", "."], ["pyright"]], ids=lambda c: c[0])
 def test_types_accept_the_examples_and_refuse_mistakes(tmp_path, checker):
-    for number, source in enumerate(EXAMPLES):
+    for number, source in enumerate([*EXAMPLES, *PROGRAMS.values()]):
         (tmp_path / f"example_{number}.py").write_text(source)
     mistakes = ['kv.set("k", "v")', 'kv.put("k", 1)', 'kv.put("k", "", if_version=None)']
     header = ["from coracle_kv import Client", 'kv = Client("")']

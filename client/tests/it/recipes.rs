@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/transactions.md`, and checks that the page shows this code.
+//! Runs the recipes of `docs/transactions.md` in Rust.
 
 use std::time::Duration;
 
@@ -132,17 +132,6 @@ async fn setup() -> (FakeCluster, Keyspace) {
 
 async fn balance(bank: &Keyspace, key: &'static str) -> i64 {
     bank.get(key).await.expect("a healthy cluster").map_or(0, |entry| number(&entry.value))
-}
-
-#[test]
-fn the_page_shows_this_code() {
-    let (page, code) = (include_str!("../../../docs/transactions.md"), include_str!("recipes.rs"));
-    let blocks: Vec<&str> = page.split("```rust\n").skip(1).collect();
-    assert_eq!(blocks.len(), 7);
-    for block in blocks {
-        let (recipe, _) = block.split_once("```").unwrap();
-        assert!(code.contains(recipe), "this recipe differs from its test:\n{recipe}");
-    }
 }
 
 #[tokio::test(start_paused = true)]
