@@ -161,8 +161,7 @@ pub enum Command {
         coracle import users.ndjson --resume users.state\n  \
         coracle import table.tsv --skip-bad\n  \
         coracle import people.csv --key-column id --value-column name\n  \
-        etcdctl get '' --prefix -w json | coracle import -\n  \
-        apt-cache dumpavail | coracle import - --format packages --keyspace packages\n\nTo move from etcd, \
+        etcdctl get '' --prefix -w json | coracle import -\n\nTo move from etcd, \
         Consul, DynamoDB or Redis, see docs/migrating.md")]
     Import(Import),
     /// Export keys to a file, at a consistent version
@@ -496,7 +495,7 @@ pub enum Script {
 }
 
 /// Headings under which the help lists the commands.
-const GROUPS: &[(&str, &[&str])] = &[
+pub const GROUPS: &[(&str, &[&str])] = &[
     ("Try it", &["demo"]),
     (
         "Key-value",

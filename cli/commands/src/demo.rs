@@ -364,7 +364,7 @@ fn print_help(demo: &Demo, screen: &Screen<'_>) {
         screen
             .line(&format!("   regions: :kill {home}, :partition {home}; also {second}, {third}"));
         screen.line(&format!(
-            "   to move the home: coracle ring set default --regions {second},{home},{third}"
+            "   to move the home: coracle ring set --regions {second},{home},{third}"
         ));
     }
 }

@@ -35,7 +35,7 @@ pub async fn init(init: args::Init, global: &Global, output: &Output) -> Result<
     let client = target.client_lazy(global)?;
     let args::Init { nodes, shards, replicas, closed, continues, standby_of, key_files, layout } =
         init;
-    let layout = layout.to_layout();
+    let (layout, replicas) = layout.for_init(replicas);
     let primary = match standby_of {
         Some(url) => Some(role::read_primary(url, key_files, output).await?),
         None => None,
@@ -441,7 +441,7 @@ fn status_text(view: &StatusView) -> String {
         lines.push(hint.to_owned());
     }
     if view.is_manual {
-        lines.push("balancing  off; to enable: coracle rebalance auto on".to_owned());
+        lines.push("balancing  off; to enable: coracle rebalance set --automatic on".to_owned());
     }
     let mut problems = view.health.problems();
     problems.extend_from_slice(&view.outlook);
@@ -529,7 +529,7 @@ mod tests {
         let on = status_text(&view);
         assert!(!on.contains("balancing") && on.ends_with("! n2 is silent"), "{on}");
         view.is_manual = true;
-        assert!(status_text(&view).contains("coracle rebalance auto on"));
+        assert!(status_text(&view).contains("coracle rebalance set --automatic on"));
         view.read_replicas = 1;
         assert!(status_text(&view).contains("16, 1 read replica\n"));
         view.closed_keyspaces.push("users".to_owned());

@@ -190,7 +190,7 @@ pub(super) async fn check_new_cluster(client: &Client, wanted: &Layout) -> Resul
     let regions = cluster.snapshot.map.as_ref().map(layout::of).unwrap_or_default();
     if regions.is_empty() {
         return Err(Failure::failed("the cluster is initialized, but without its layout")
-            .next("upgrade the nodes, then: coracle ring set default --regions A,B,C"));
+            .next("upgrade the nodes, then: coracle ring set --regions A,B,C"));
     }
     let is_named = |name: &str| regions.iter().any(|it| it.region == name);
     let Some((evidence, remedy)) = Regions::of(&cluster.snapshot).too_distant(is_named) else {

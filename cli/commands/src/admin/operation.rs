@@ -132,7 +132,7 @@ async fn cancel(client: &Client, selector: OperationArg, output: &Output) -> Res
 /// Notice printed after an undo or a cancelled balance operation. Both turn automatic balancing
 /// off.
 pub const AUTOMATIC_OFF: &str = "automatic balancing is now off, so that it does not repeat the moves. To enable it: \
-     coracle rebalance auto on";
+     coracle rebalance set --automatic on";
 
 /// Pauses, resumes or cancels an operation and prints the result.
 pub async fn control(

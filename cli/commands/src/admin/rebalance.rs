@@ -293,7 +293,7 @@ fn status_view(list: &Operations, now_ms: u64) -> StatusView {
 fn balancing_text(balancing: &Balancing) -> String {
     let automatic = match balancing.automatic {
         true => "moves replicas automatically",
-        false => "moves replicas only on request (see coracle rebalance auto on)",
+        false => "moves replicas only on request (see coracle rebalance set --automatic on)",
     };
     let percent = |permille: u32| format!("{} %", f64::from(permille) / 10.0);
     let threshold = match balancing.threshold {

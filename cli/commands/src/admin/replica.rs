@@ -237,7 +237,8 @@ async fn set(
         }
         lines.extend(zone_rules.iter().filter(|rule| !rule.zone.is_empty()).map(|rule| {
             let ReadReplicas { zone, learners } = rule;
-            format!("zone {zone} keeps {learners}: coracle replica set --learners 0 --zone {zone}")
+            let remove = format!("coracle replica set --read-replicas 0 --zone {zone}");
+            format!("zone {zone} keeps {learners}: {remove}")
         }));
         lines.join("\n")
     })

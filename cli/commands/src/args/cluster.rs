@@ -26,8 +26,8 @@ pub enum Node {
     },
     /// Add a running node that is not yet in a cluster
     #[command(after_help = "Example:\n  \
-         coracle node add n6:7500\n\nNot needed for a node started with --join, which joins \
-         automatically.")]
+         coracle node add n6:7500\n\nA node whose seeds (--join) lead to a member joins \
+         without this command.")]
     Add {
         /// Peer address of the node (its --peer-listen), as host:port
         #[arg(value_name = "ADDR")]
@@ -131,7 +131,7 @@ pub enum Shard {
         addressing: Addressing,
     },
     /// Draw the hash ring with its shards, leaders, replicas and moves
-    #[command(after_help = "Examples:\n  coracle shard ring\n  coracle shard ring --width 60")]
+    #[command(hide = true)]
     Ring {
         /// Width in columns (default: terminal width, or 80)
         #[arg(long, value_name = "N")]
@@ -268,15 +268,15 @@ pub enum Replica {
         yes: bool,
     },
     /// Set the number of read replicas per shard, which serve reads but never vote; without
-    /// --learners, show the current setting
+    /// --read-replicas, show the current setting
     #[command(after_help = "Examples:\n  \
         coracle replica set\n  \
-        coracle replica set --learners 1 --zone c --wait\n  \
-        coracle replica set --learners 0 --zone c\n  \
-        coracle replica set --learners 2 --dry-run")]
+        coracle replica set --read-replicas 1 --zone c --wait\n  \
+        coracle replica set --read-replicas 0 --zone c\n  \
+        coracle replica set --read-replicas 2 --dry-run")]
     Set {
         /// Read replicas per shard; 0 removes them
-        #[arg(long, value_name = "N")]
+        #[arg(long = "read-replicas", alias = "learners", value_name = "N")]
         learners: Option<u32>,
         /// Zone to place them in (default: any zone, in addition to the per-zone settings)
         #[arg(
@@ -334,14 +334,14 @@ pub enum Rebalance {
     /// Resume a paused operation
     #[command(after_help = "Example:\n  coracle rebalance resume")]
     Resume(OperationArg),
-    /// Cancel an operation: keep completed moves and roll back unfinished ones
-    #[command(after_help = "Example:\n  coracle rebalance cancel 7")]
+    /// Cancel an operation, as coracle operation cancel does
+    #[command(hide = true)]
     Cancel(OperationArg),
     /// Revert all moves of an operation
     #[command(after_help = "Examples:\n  \
              coracle rebalance undo\n  \
              coracle rebalance undo 7 --wait\n\nTurns automatic balancing off so that it \
-             does not repeat the moves.\nTo enable it again: coracle rebalance auto on")]
+             does not repeat the moves.\nTo enable it again: coracle rebalance set --automatic on")]
     Undo {
         /// The operation to undo.
         #[command(flatten)]
@@ -350,9 +350,8 @@ pub enum Rebalance {
         #[arg(long)]
         wait: bool,
     },
-    /// Turn automatic balancing on or off
-    #[command(after_help = "Example:\n  \
-         coracle rebalance auto off\n\nReplicas of lost nodes are replaced either way.")]
+    /// Turn automatic balancing on or off, as coracle rebalance set --automatic does
+    #[command(hide = true)]
     Auto {
         /// New state
         switch: Switch,
@@ -384,8 +383,8 @@ pub struct Apply {
 #[derive(Debug, Default, Args)]
 #[group(required = true, multiple = true)]
 pub struct BalancerArgs {
-    /// Balance automatically
-    #[arg(long, value_name = "ON")]
+    /// Balance automatically; replicas of lost nodes are replaced either way
+    #[arg(long, value_name = "on|off")]
     pub automatic: Option<Switch>,
     /// Maximum number of concurrent moves in the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -393,7 +392,8 @@ pub struct BalancerArgs {
     /// How long a node may be unreachable before its replicas are replaced
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub down_after: Option<Duration>,
-    /// Maximum disk usage after a move; 8 GiB free, or twice the largest shard, is always enough
+    /// Maximum disk usage after a move, unless the free space exceeds both 8 GiB and twice the
+    /// largest shard
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub disk_max: Option<u32>,
     /// Rebalance only if a node exceeds its share by this percentage

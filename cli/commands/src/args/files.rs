@@ -18,6 +18,7 @@ pub enum RecordFormat {
     /// Spreadsheet table with quoting, commas or semicolons, and a header
     Csv,
     /// Debian control records, keyed by package/version/architecture
+    #[value(hide = true)]
     Packages,
     /// Output of etcdctl get -w json
     Etcd,

@@ -2,20 +2,22 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use coracle_client::admin::{Layout, Survive};
+use coracle_proto::layout::DEFAULT_RING;
 
 /// See [`Command::Ring`](super::Command::Ring).
 #[derive(Debug, Subcommand)]
 pub enum Ring {
-    /// Show each ring's layout, its leaders at home, and what it survives now
+    /// Show the layout, its leaders at home, and what it survives now
     Ls,
-    /// Set the regions of a ring's replicas and leaders
+    /// Set the regions of replicas and leaders
     #[command(after_help = "Examples:\n  \
-         coracle ring set default --regions fra,ams,lon --survive region\n  \
-         coracle ring set default --regions ams,fra,lon\n  \
-         coracle ring set default --read-replicas sfo=1 --dry-run\n\nOptions that are not given \
+         coracle ring set --regions fra,ams,lon --survive region\n  \
+         coracle ring set --regions ams,fra,lon\n  \
+         coracle ring set --read-replicas sfo=1 --dry-run\n\nOptions that are not given \
          keep their value. Shows the plan first, and asks before it copies data.")]
     Set {
-        /// The ring: default
+        /// The ring. There is only one.
+        #[arg(default_value = DEFAULT_RING, hide = true)]
         ring: String,
         /// The changes.
         #[command(flatten)]
@@ -60,6 +62,13 @@ enum Domain {
 }
 
 impl LayoutArgs {
+    /// Returns the layout of a new cluster, and its voters if it has no regions. `replicas` is the
+    /// value of `--replicas`.
+    pub fn for_init(mut self, replicas: u32) -> (Layout, u32) {
+        let voters = if self.regions.is_empty() { self.voters.take() } else { None };
+        (self.to_layout(), voters.unwrap_or(replicas))
+    }
+
     /// Converts the options for the client.
     pub fn to_layout(&self) -> Layout {
         let layout = Layout::new(self.regions.clone()).voters(self.voters.unwrap_or(0));

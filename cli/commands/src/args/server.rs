@@ -76,6 +76,9 @@ pub struct Server {
 
 /// See [`Command::Init`](super::Command::Init).
 #[derive(Debug, Args)]
+#[command(mut_arg("voters", |arg| arg.help(
+    "Voters per shard (default 3, fewer in a smaller cluster, and 5 to survive a region)"
+)))]
 pub struct Init {
     /// Wait until this many nodes are discovered
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
@@ -83,9 +86,9 @@ pub struct Init {
     /// Number of shards (default: by nodes and cores)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub shards: u32,
-    /// Voters per shard (default 3, or fewer in a smaller cluster)
-    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
-    #[arg(conflicts_with = "regions")]
+    /// The same as `--voters`, in a cluster without regions.
+    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
+    #[arg(conflicts_with_all = ["regions", "voters"])]
     pub replicas: u32,
     /// The layout of the ring `default`.
     #[command(flatten)]

@@ -70,6 +70,46 @@ fn parse_line(line: &str) -> Result<Cli, clap::Error> {
 }
 
 #[test]
+fn hidden_spellings_work_but_are_not_shown() {
+    for (line, parent, hidden) in [
+        ("rebalance cancel 7", "rebalance", "\n  cancel "),
+        ("rebalance auto off", "rebalance", "\n  auto "),
+        ("shard ring", "shard", "\n  ring "),
+        ("init --replicas 3", "init", "--replicas"),
+        ("replica set --learners 1", "replica set", "--learners"),
+        ("import a --format packages", "import", "packages"),
+    ] {
+        assert!(parse_line(line).is_ok(), "{line}");
+        let help = parse_line(&format!("{parent} --help")).unwrap_err().to_string();
+        assert!(help.contains("Usage:") && !help.contains(hidden), "{help}");
+    }
+}
+
+#[test]
+fn the_ring_need_not_be_named() {
+    for line in ["ring set --regions a", "ring set default --regions a"] {
+        let Command::Ring(Ring::Set { ring, .. }) = parse_line(line).unwrap().command else {
+            panic!()
+        };
+        assert_eq!(ring, "default", "{line}");
+    }
+}
+
+#[test]
+fn voters_belong_to_a_layout_only_with_regions() {
+    use coracle_client::admin::Layout;
+    for (line, expected) in [
+        ("init --voters 1", (Layout::default(), 1)),
+        ("init --replicas 1", (Layout::default(), 1)),
+        ("init --voters 3 --regions a,b,c", (Layout::new(["a", "b", "c"]).voters(3), 0)),
+    ] {
+        let Command::Init(init) = parse_line(line).unwrap().command else { panic!() };
+        assert_eq!(init.layout.for_init(init.replicas), expected, "{line}");
+    }
+    assert!(parse_line("init --voters 1 --replicas 3").is_err());
+}
+
+#[test]
 fn roles_are_split_at_commas() {
     use coracle_client::admin::access::Role;
     for flag in ["--from", "--to"] {

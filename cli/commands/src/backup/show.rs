@@ -125,7 +125,7 @@ impl BaseView {
             grants: manifest.grants.iter().map(grant_view).collect(),
             erasures,
             init_command: format!(
-                "coracle init --nodes {}{} --replicas {} --closed --continues {}",
+                "coracle init --nodes {}{} --voters {} --closed --continues {}",
                 manifest.nodes,
                 shards_flag(manifest.arcs.len()),
                 manifest.replicas,

@@ -380,7 +380,7 @@ async fn show_prints_commands_that_parse() {
     let args = SourceArgs { location: backup.location(), ..SourceArgs::default() };
     let source = source::open(&args, &Output::new(&Global::default())).await.unwrap();
     let text = show::BaseView::of(&source, &args).text();
-    let init = format!("--nodes 5 --shards 1 --replicas 3 --closed --continues {CLUSTER}");
+    let init = format!("--nodes 5 --shards 1 --voters 3 --closed --continues {CLUSTER}");
     assert!(text.contains(&init) && text.contains("2020-01-02T00:00:00Z"), "{text}");
     let commands: Vec<&str> = text.lines().filter(|it| it.starts_with("  coracle")).collect();
     assert_eq!(commands.len(), 2, "{text}");

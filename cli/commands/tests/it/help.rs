@@ -1,11 +1,11 @@
 //! Compares the golden help text and `docs/cli.md` with the parser's help. Detects accidental
-//! changes to commands and an outdated reference page.
+//! changes to commands and an outdated index of the commands.
 //!
 //! `./x fix` regenerates both.
 
 use std::fs;
 
-use coracle_cli_commands::args::command;
+use coracle_cli_commands::args::{GROUPS, command};
 
 use crate::golden::{assert_golden, root};
 
@@ -22,15 +22,19 @@ fn top_level_help_matches_golden_file() {
 }
 
 #[test]
-fn reference_page_matches_help() {
+fn index_of_commands_matches_help() {
     let page = root().join("docs/cli.md");
     let text = fs::read_to_string(&page).unwrap();
     let (by_hand, _) = text.split_once(MARK).expect("the page contains the marker");
-    let mut reference = String::from("\n## Reference\n");
-    let mut commands = command().term_width(COLUMNS);
-    commands.build();
-    sections(&mut commands, &mut reference);
-    assert_golden(&page, &format!("{by_hand}{MARK}"), &reference);
+    let parser = command();
+    let mut index = String::new();
+    for (heading, names) in GROUPS {
+        index.push_str(&format!("\n### {heading}\n\n| Command | Purpose |\n|---|---|\n"));
+        for name in names.iter().filter(|name| **name != "help") {
+            rows(parser.find_subcommand(name).expect("a listed command exists"), name, &mut index);
+        }
+    }
+    assert_golden(&page, &format!("{by_hand}{MARK}"), &index);
 }
 
 #[test]
@@ -48,27 +52,13 @@ fn every_leaf_command_says_what_it_does() {
     check(&command(), "coracle");
 }
 
-fn sections(command: &mut clap::Command, out: &mut String) {
-    for sub in command.get_subcommands_mut() {
-        if sub.get_name() == "help" {
-            continue;
-        }
-        if sub.has_subcommands() {
-            sections(sub, out);
-            continue;
-        }
-        let name = sub.get_bin_name().unwrap_or(sub.get_name()).to_owned();
-        let help = sub.render_help().to_string();
-        // Global options are documented once, at the top of the page.
-        let (help, global, behind) = match help.split_once("\nGlobal options:\n") {
-            None => (help.as_str(), "", ""),
-            Some((before, rest)) => match rest.split_once("\n\n") {
-                Some((global, behind)) => (before, global, behind),
-                None => (before, rest, ""),
-            },
-        };
-        assert!(name.starts_with("coracle"), "{name}: {global}");
-        let text = format!("{}\n\n{}", help.trim_end(), behind.trim());
-        out.push_str(&format!("\n### {name}\n\n```text\n{}\n```\n", text.trim()));
+/// Appends a row for `command`, or for each of its subcommands that the help shows.
+fn rows(command: &clap::Command, path: &str, out: &mut String) {
+    if !command.has_subcommands() {
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        out.push_str(&format!("| `{path}` | {about} |\n"));
+    }
+    for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
+        rows(sub, &format!("{path} {}", sub.get_name()), out);
     }
 }

@@ -73,7 +73,7 @@ async fn voters_move_and_nodes_leave_without_a_loss() {
     let moved = &voters(&client).await[3];
     assert!(moved.contains(&to) && !moved.contains(&from) && moved.len() == 3, "{moved:?}");
     let (_, stderr) = bench.expect(&["rebalance", "undo"], 0).await;
-    assert!(stderr.contains("coracle rebalance auto on"), "{stderr}");
+    assert!(stderr.contains("coracle rebalance set --automatic on"), "{stderr}");
     until("the move is undone", TIMEOUT, async || voters(&client).await == before).await;
 
     // Decommission n5 and kill the controller midway.

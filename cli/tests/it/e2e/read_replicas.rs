@@ -124,7 +124,8 @@ async fn settings_are_shown(bench: &Testbed) {
     let (shown, _) = bench.expect(&["replica", "set"], 0).await;
     assert!(shown.lines().any(|line| line.split_whitespace().eq(["c", "1"])), "{shown}");
     let (kept, _) = bench.expect(&["replica", "set", "--learners", "0"], 0).await;
-    assert!(kept.contains("zone c keeps 1: coracle replica set --learners 0 --zone c"), "{kept}");
+    let hint = "zone c keeps 1: coracle replica set --read-replicas 0 --zone c";
+    assert!(kept.contains(hint), "{kept}");
     let mistyped = ["replica", "set", "--learners", "1", "--zone", "cc"];
     let (_, err) = bench.expect(&mistyped, 2).await;
     assert!(err.contains("no node is in zone cc; known zones: a, b, c"), "{err}");
