@@ -25,8 +25,8 @@ const PLAIN: &str = "unary overload";
 const ETCD: &str = "etcd overload";
 
 /// CPU quota of all nodes together, so low that the rest of two cores lets the load generator
-/// outrun them.
-const CORES: f64 = 0.25;
+/// outrun them. With half of it, the heartbeats alone can take half the quota of a slow machine.
+const CORES: f64 = 0.5;
 
 /// Clients, which share no connection and no limit. One alone would keep the excess to itself.
 const CLIENTS: usize = 100;
