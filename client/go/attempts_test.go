@@ -234,6 +234,47 @@ func TestACallWithoutATurnFailsUnsent(t *testing.T) {
 	equal(t, []any{e.Kind, e.Outcome, limited.Err(), node.arrivals.Load()}, []any{coracle.TimedOut, coracle.NotApplied, nil, 2})
 }
 
+func TestProbesOfANodeThatServesLateKeepToItsWindow(t *testing.T) {
+	var inFlight, excess atomic.Int64
+	_, kv := startPaced(t, func(a arrival) {
+		if inFlight.Add(1) > 1 {
+			excess.Add(1)
+		}
+		time.Sleep(300 * time.Millisecond)
+		inFlight.Add(-1)
+		if a.number != 2 {
+			a.answer(0, 1)
+			return
+		}
+		late := &v1.PipelineResponse_Error{Error: fault(codes.Unavailable, "NO_QUORUM", coracle.NotApplied)}
+		a.send(&v1.PipelineResponses{Responses: []*v1.PipelineResponse{{Id: a.Id, Result: late}}, Window: 1})
+	})
+	must(kv.Get(ctx, "k"))
+	read := make(chan error)
+	for range 4 {
+		go func() { read <- errorOf(kv.Get(ctx, "k")) }()
+	}
+	for range 4 {
+		equal(t, <-read, nil)
+	}
+	equal(t, excess.Load(), 0)
+}
+
+func TestAWindowExcusesOnlyOneSilentAttempt(t *testing.T) {
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	node, kv := startPaced(t, func(a arrival) {
+		if a.number == 1 {
+			a.answer(0, 1)
+		}
+	})
+	must(kv.Get(ctx, "k"))
+	go kv.Get(running, "k")
+	eventually(t, "the second attempt", func() bool { return node.arrivals.Load() > 2 })
+	equal(t, kv.Avoids(node.address), false)
+	eventually(t, "the avoidance", func() bool { return kv.Avoids(node.address) })
+}
+
 func TestAStalledShardLeavesTheWindowToOthers(t *testing.T) {
 	const stall = 600 * time.Millisecond
 	node, kv := startPaced(t, func(a arrival) {

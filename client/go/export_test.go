@@ -46,6 +46,9 @@ func (c *Client) NowMs() uint64 { return c.cluster.nowMs() }
 // Calls returns how many calls the client has sent over pipelines since its last charged retry.
 func (c *Client) Calls() int { return int(c.cluster.budget.calls.Load()) }
 
+// Avoids returns whether calls prefer other nodes to the one at this address.
+func (c *Client) Avoids(address string) bool { return !c.cluster.node(address).isUsable() }
+
 // SetWatchStall replaces watchStallMax.
 func (c *Client) SetWatchStall(span time.Duration) { c.cluster.stallMax = span }
 

@@ -114,9 +114,15 @@ func (c *cluster) exchange(
 	if e = n.await(ctx, call, p, x, limit); e != nil {
 		isLate := e.Kind == TimedOut && ctx.Err() != context.Canceled
 		// At an address that the map lacks there may be a proxy, whose next stream reaches another node.
-		// A node that has responded since may only have a stalled shard.
+		// A node that has responded since may only have a stalled shard. One with a window is overloaded,
+		// and the calls that others would forward to it have no window. But a node that hangs never lifts
+		// its window, so that excuses only one attempt.
 		took := instant() - sentAt
-		if isLate && n.leaveIfSilent(p) && took >= silentAfter && n.silence() >= took-time.Millisecond &&
+		proof := took - time.Millisecond
+		if n.window.isInForce() {
+			proof += c.attemptTimeout()
+		}
+		if isLate && n.leaveIfSilent(p) && took >= silentAfter && n.silence() >= proof &&
 			slices.Contains(c.routes.Load().addresses, n.address) {
 			until := time.Now().Add(avoidFor)
 			n.avoidUntil.Store(&until)
@@ -130,8 +136,9 @@ func (c *cluster) exchange(
 	}
 	// These two refusals come late on purpose, and say nothing about the shard.
 	if e == nil || e.Kind != RateLimited && e.Reason != "KEY_LOCKED" && ctx.Err() != context.Canceled {
-		isBusy := n.window.record(x.slot.shard, sentAt, instant(), e == nil)
-		call.last.isHeavy = isBusy || len(message) > detourBytesMax
+		isAnswered := e == nil || e.Reason != "" && e.Reason != "OVERLOADED"
+		isBusy := n.window.record(x.slot.shard, sentAt, instant(), e == nil, isAnswered)
+		call.last.isHeavy = isBusy || len(message) > detourBytesMax || e != nil && n.window.isInForce()
 	}
 	n.window.leave(&x.slot)
 	response := x.response

@@ -61,7 +61,7 @@ type call struct {
 // findings are what a failed attempt on a pipeline shows beside its error.
 type findings struct {
 	isSlow  bool // The node lives, and needs a longer limit.
-	isHeavy bool // The request is large, or its shard was busy with others.
+	isHeavy bool // The request is large, the node overloaded, or the shard busy with others.
 	isCut   bool // The call has no time for more.
 }
 

@@ -1,7 +1,8 @@
 // Keeps the operations in flight to a node within its window, so that excess load waits here.
 //
 // Calls to a shard without a quorum would soon hold every slot. So such a shard counts as stalled: two
-// calls at a time probe it, and the others wait without a slot.
+// calls at a time probe it, and the others wait without a slot. Two probes go beside the window, unless
+// the node answers nothing promptly: its shards then look stalled only because it is overloaded.
 
 package coracle
 
@@ -17,6 +18,8 @@ const (
 	probesMax = 2
 	// lateAfter is the time from which a failure says something about its shard.
 	lateAfter = 250 * time.Millisecond
+	// promptFor is how long a prompt answer vouches for its node: two attempts, of which one finds the stall.
+	promptFor = 2 * time.Second
 )
 
 // window has the slots of one node.
@@ -27,6 +30,8 @@ type window struct {
 	beside int       // The probes that do not count as used.
 	line   list.List // The slots that wait for room.
 	shards map[uint64]*shardLoad
+
+	promptUntil time.Duration // An instant: promptFor after the last answer within lateAfter.
 }
 
 // shardLoad is what a window knows of a shard.
@@ -107,7 +112,7 @@ func (w *window) place(s *windowSlot) {
 			return
 		}
 		s.shard.probes++
-		if s.isProbe = true; w.beside < probesMax {
+		if s.isProbe = true; w.beside < probesMax && instant() < w.promptUntil {
 			s.grant(&w.beside)
 			return
 		}
@@ -173,12 +178,23 @@ func (w *window) resize(size int) {
 	w.admit(nil)
 }
 
-// record notes the end of an operation, before its slot leaves. It returns whether that has failed
-// late while its shard still served others.
-func (w *window) record(shard *shardLoad, sentAt, now time.Duration, isServed bool) (isBusy bool) {
+// isInForce returns whether the node's latest message has named a window, so that it is overloaded.
+func (w *window) isInForce() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	switch took := now - sentAt; {
+	return w.size != 0
+}
+
+// record notes the end of an operation, before its slot leaves. It returns whether that has failed
+// late while its shard still served others. A refusal for overload counts as no answer.
+func (w *window) record(shard *shardLoad, sentAt, now time.Duration, isServed, isAnswered bool) (isBusy bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	took := now - sentAt
+	if isAnswered && took < lateAfter {
+		w.promptUntil = now + promptFor
+	}
+	switch {
 	case shard == nil:
 	case isServed:
 		shard.servedAt, shard.stalledUntil = now, 0

@@ -95,6 +95,10 @@ impl AdaptiveLimit {
         self.permits.available_permits() == 0
     }
 
+    pub(crate) fn has_window(&self) -> bool {
+        self.state.lock().window != usize::MAX
+    }
+
     /// Returns whether the node's window is what limits the operations.
     pub(crate) fn is_shared(&self) -> bool {
         let state = self.state.lock();

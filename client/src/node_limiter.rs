@@ -6,10 +6,13 @@
 //! counts as unresponsive when a call fails late and no other call to it succeeded meanwhile. Two
 //! calls at a time then probe it, and the rest wait without a slot. Calls admitted before the shard
 //! was marked, or after the mark expired, still hold slots. A node's window may be a single
-//! slot, so while it is the limit, two probes go beside it.
+//! slot, so while it is the limit, two probes go beside it. A node that answers nothing promptly
+//! gets no such probes: its shards look unresponsive because it is overloaded, and the probes of
+//! many clients would keep it so.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -21,6 +24,9 @@ use crate::topology::ShardId;
 /// Concurrent probes of an unresponsive shard. With only one, a single slow call would block all
 /// others.
 const PROBES_MAX: usize = 2;
+
+/// Time for which a prompt answer vouches for its node: two attempts, of which one finds the stall.
+const PROMPT_FOR: Duration = Duration::from_secs(2);
 
 /// Maximum tracked shards, far more than a node leads. Beyond it the oldest shard is evicted, as
 /// the most likely to be gone; at worst it must be detected as unresponsive again.
@@ -39,6 +45,8 @@ pub(crate) struct NodeLimiter {
 struct NodeActivity {
     /// The last success on any shard.
     last_success: Option<Instant>,
+    /// The last answer within [`LATE_AFTER`], other than `OVERLOADED`.
+    last_prompt: Option<Instant>,
     shards: BTreeMap<ShardId, ShardActivity>,
 }
 
@@ -105,6 +113,11 @@ impl NodeLimiter {
         self.limit.follow_window(window);
     }
 
+    /// Returns whether the node's latest message has named a window, so that it is overloaded.
+    pub(crate) fn has_window(&self) -> bool {
+        self.limit.has_window()
+    }
+
     /// Acquires a slot in FIFO order. `shard` is the shard whose quorum the operation needs.
     pub(crate) async fn acquire(&self, shard: Option<ShardId>) -> Slot {
         let queued_at = Instant::now();
@@ -158,7 +171,9 @@ impl NodeLimiter {
 
     fn probe(&self, of_shard: OwnedSemaphorePermit) -> Box<Probe> {
         let beside = || self.beside_window.clone().try_acquire_owned().ok();
-        let beside_window = self.limit.is_shared().then(beside).flatten();
+        let is_prompt =
+            self.activity.lock().last_prompt.is_some_and(|at| at.elapsed() < PROMPT_FOR);
+        let beside_window = (is_prompt && self.limit.is_shared()).then(beside).flatten();
         Box::new(Probe { _of_shard: of_shard, beside_window })
     }
 
@@ -195,6 +210,11 @@ impl NodeLimiter {
                 slot.shard.is_some_and(|shard| activity.record(shard, sent_at, now, outcome));
             if outcome == SlotOutcome::Served {
                 activity.last_success = Some(now);
+            }
+            if matches!(outcome, SlotOutcome::Served | SlotOutcome::Refused)
+                && now.saturating_duration_since(sent_at) < LATE_AFTER
+            {
+                activity.last_prompt = Some(now);
             }
             is_unresponsive && activity.last_success.is_some_and(|last| last > sent_at)
         };
@@ -253,8 +273,6 @@ impl Drop for Unresponsive {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::time::advance;
 
     use super::*;
@@ -279,6 +297,19 @@ mod tests {
         assert!(limiter.try_acquire(Some(ShardId(2))).is_some());
         advance(LATE_AFTER * 4).await;
         assert!(limiter.try_acquire(SHARD).is_some(), "the restriction expires");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probes_go_beside_the_window_only_after_a_prompt_answer() {
+        for (pause, expected) in [(Duration::ZERO, (2, false)), (PROMPT_FOR, (1, true))] {
+            let (limiter, now) = (NodeLimiter::new(8), Instant::now());
+            limiter.follow_window(1);
+            limiter.record(&limiter.acquire(SHARD).await, now, now, SlotOutcome::Served);
+            advance(pause).await;
+            end_late(&limiter, SlotOutcome::NoResponse).await;
+            let probes: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(SHARD)).collect();
+            assert_eq!((probes.len(), limiter.is_full()), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

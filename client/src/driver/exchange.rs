@@ -247,11 +247,17 @@ impl RetryLoop<'_> {
         let (watcher, connection) = (&self.driver.watcher, in_flight.pipeline().connection());
         // A short caller deadline is no evidence against the node.
         let span = UNREACHABLE_AFTER.min(watcher.attempt_timeout());
+        // A window may leave a client a single call, whose lateness shows no failure. If all clients
+        // then avoided the node, their forwarded calls would have no window at all. But a node that
+        // hangs never lifts its window, so that excuses only one attempt.
+        let has_window = in_flight.pipeline().limiter().has_window();
+        let earlier = started.checked_sub(watcher.attempt_timeout());
+        let since = earlier.filter(|_| has_window).unwrap_or(started);
         if in_flight.leave_if_silent(span)
             && started.elapsed() >= span
             // A node that has responded since may only have a stalled shard, whose calls would fill
             // the other nodes' slots. The response that freed this call's slot does not count.
-            && connection.is_silent_since(started + Duration::from_millis(1))
+            && connection.is_silent_since(since + Duration::from_millis(1))
             // At any other address there may be a proxy, whose next stream reaches another node.
             && watcher.routes.table().has_address(connection.address())
         {

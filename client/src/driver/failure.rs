@@ -75,15 +75,16 @@ impl RetryLoop<'_> {
     }
 
     /// Returns whether a write has merely outlasted an attempt on the leader, because it is large or
-    /// the leader is busy with other calls to its shard. Another replica would only forward it
-    /// there again, outside this client's window.
+    /// the leader is overloaded or busy with other calls to its shard. Another replica would only
+    /// forward it there again, outside this client's window.
     fn stays_with_leader(&self, route: &Route, failed: &AttemptError) -> bool {
         let is_late =
             failed.failure == Failure::TimedOut || failed.fault.reason == Reason::OutcomeUnknown;
         let is_serving = || {
             let (watcher, table) = (&self.driver.watcher, self.driver.watcher.routes.table());
             let pipeline = failed.node.and_then(|node| watcher.pool.get(table.address(node)?));
-            pipeline.is_some_and(|it| it.limiter().is_busy(route.shard))
+            pipeline
+                .is_some_and(|it| it.limiter().has_window() || it.limiter().is_busy(route.shard))
         };
         is_late
             && failed.node == route.leader.node

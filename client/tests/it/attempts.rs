@@ -286,6 +286,49 @@ async fn a_late_write_returns_to_a_leader_that_serves_its_shard() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn late_calls_stay_with_an_overloaded_leader() {
+    let cluster = start(3, 1);
+    cluster.set_window(1);
+    let kv = cluster.client().await;
+    kv.put("warm", "1").await.expect("a put");
+    cluster.script(N1, [refuse("OUTCOME_UNKNOWN"), Act::Serve, Act::LoseRequest]);
+    cluster.take_requests();
+    for _ in 0..3 {
+        kv.put("a", "1").await.expect("a put");
+    }
+    // Only the attempt that met silence is repeated elsewhere.
+    let at_leader: Vec<_> = cluster.take_requests().iter().map(|seen| seen.node == N1).collect();
+    assert_eq!(at_leader[..4], [true, true, true, false]);
+    assert_eq!(at_leader.last(), Some(&true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_frozen_leader_is_left_although_it_was_overloaded() {
+    let cluster = start(2, 1);
+    cluster.set_window(1);
+    let kv = cluster.client().await;
+    kv.put("warm", "1").await.expect("a put");
+    cluster.freeze(N1);
+    elect(&cluster, Some(N2));
+    let started = Instant::now();
+    try_join_all((0..20).map(|_| kv.put("a", "1").into_future())).await.expect("the puts");
+    assert!(started.elapsed() < 1_500 * MS, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_do_not_wait_in_the_window_of_a_leader_whose_pipelines_hang() {
+    let cluster = FakeCluster::shape().nodes(2).shards(1).led_by(N1).start();
+    cluster.set_window(1);
+    let kv = cluster.client().await;
+    kv.put("warm", "1").await.expect("a put");
+    // It still leads, answers probes, and serves what the other node forwards.
+    cluster.script(N1, vec![Act::LoseRequest; 100]);
+    let started = Instant::now();
+    try_join_all((0..20).map(|_| kv.put("a", "1").into_future())).await.expect("the puts");
+    assert!(started.elapsed() < 2_500 * MS, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_excess_of_a_hundred_clients_waits_in_them() {
     let cluster = start(3, 1);
     cluster.set_window(1);
