@@ -210,10 +210,11 @@ impl Admin {
             layout: layout.to_wire(),
             ..Default::default()
         };
-        let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| {
+        let call = |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().init(request).await }
-        });
+        };
+        let response = self.call_any_within(INIT_TIMEOUT, INIT_TIMEOUT, Effect::Change, call);
         let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
         Ok(Initialized { cluster_id, shards, replicas, warnings })
     }
@@ -225,7 +226,7 @@ impl Admin {
 
     /// Fetches the shard map from any node.
     pub async fn map(&self) -> Result<ClusterMap, Error> {
-        let map = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         parse_map(map.await?.map)
@@ -252,7 +253,7 @@ impl Admin {
 
     /// Like [`Admin::keyspaces`], and says which ones are closed.
     pub async fn keyspace_states(&self) -> Result<Vec<KeyspaceState>, Error> {
-        let list = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let list = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().list_keyspaces(v1::ListKeyspacesRequest {}).await
         });
         Ok(supported_keyspaces(&list.await?.keyspaces))
@@ -276,7 +277,7 @@ impl Admin {
             change_log_off,
         };
         let deadline = Instant::now() + self.timeout();
-        let created = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let created = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().create_keyspace(request).await }
         });
@@ -310,7 +311,7 @@ impl Admin {
             change_log_off: None,
             validate_only,
         };
-        let changed = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let changed = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().update_keyspace(request).await }
         });
@@ -327,7 +328,7 @@ impl Admin {
     ) -> Result<(), Error> {
         let (name, id) = (keyspace.name.clone(), keyspace.id);
         let request = v1::DeleteKeyspaceRequest { name, id, validate_only };
-        let deleted = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let deleted = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().delete_keyspace(request).await }
         });

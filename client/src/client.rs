@@ -19,6 +19,7 @@ use crate::scan::{KeyRange, Scan};
 use crate::session::{Consistency, SessionMark};
 use crate::snapshot::Snapshot;
 use crate::stats::Stats;
+use crate::topology::ShardId;
 use crate::watch::Watch;
 
 mod builder;
@@ -288,6 +289,18 @@ impl Keyspace {
     /// Yields [`BatchOutcome`](crate::BatchOutcome). See [`Batch`] for the costs.
     pub fn batch(&self, operations: impl IntoIterator<Item = Operation>) -> Batch {
         Batch::new(self.context.clone(), operations)
+    }
+
+    /// Returns whether the cluster accepts [`Batch::one_shard`]. It also waits for a shard map that
+    /// has this keyspace, which [`Keyspace::shard_of`] needs.
+    pub async fn supports_one_shard(&self) -> Result<bool, Error> {
+        Batch::supports_one_shard(&self.context).await
+    }
+
+    /// Returns a key's shard according to the client's shard map, which a split or merge may have
+    /// outdated. `None` while the client has no map with this keyspace.
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> Option<ShardId> {
+        self.context.driver.shard_of(&self.context.keyspace, key.as_ref())
     }
 
     /// Deletes a range: `delete_range("a".."b")`, `delete_range(..).prefix("user/7/").atomic()`.

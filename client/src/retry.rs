@@ -103,7 +103,9 @@ impl Failure {
 pub(crate) fn is_stored_rejection(fault: &Fault) -> bool {
     match fault.reason {
         Reason::TransactionAborted => true,
-        Reason::TooLarge | Reason::InvalidArgument => fault.number(metadata::INDEX).is_some(),
+        Reason::TooLarge | Reason::InvalidArgument | Reason::CrossEntity => {
+            fault.number(metadata::INDEX).is_some()
+        }
         _ => false,
     }
 }

@@ -91,10 +91,10 @@ fn decode_token(
 impl Asked {
     /// Returns a single step's token, which has one arc and a fixed version. `None` for an atomic
     /// request.
-    pub fn lane(&self, request: &v1::DeleteRangeRequest) -> Result<Option<DeleteToken>, Fault> {
+    pub fn open_arc(&self, request: &v1::DeleteRangeRequest) -> Result<Option<DeleteToken>, Fault> {
         match &self.token {
             _ if request.atomic => Ok(None),
-            Some(token) if token.lanes.len() == 1 && token.rest.is_none() => {
+            Some(token) if token.open_arcs.len() == 1 && token.rest.is_none() => {
                 Ok(Some(token.clone()))
             }
             Some(_) => {

@@ -15,8 +15,10 @@ pub const CHANGE_LOG: u32 = 3;
 /// Adds fields to the cluster's records that release 0.2.0 would ignore or drop, and batches
 /// over several entities.
 pub const FULLER_RECORDS: u32 = 4;
+/// Adds the commit that writes several entities of a shard in one log entry, and its result.
+pub const SHARD_COMMITS: u32 = 5;
 /// The newest version that this program knows.
-pub const NEWEST: u32 = FULLER_RECORDS;
+pub const NEWEST: u32 = SHARD_COMMITS;
 
 /// Reads a version from a message. The first release sends none, which arrives as 0.
 pub fn from_wire(version: u32) -> u32 {

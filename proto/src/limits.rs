@@ -47,7 +47,8 @@ pub const BATCH_BYTES_MAX: usize = 4 * MIB;
 pub const BATCH_TOUCHES_MAX: usize = BATCH_BYTES_MAX / VALUE_BYTES_MAX;
 
 /// Maximum entities per `Commit`. Each costs two log entries, and stays locked until the slowest has
-/// answered. Beyond: `TOO_LARGE`.
+/// answered. It holds wherever the keys lie, so that no split makes a batch too large. Beyond:
+/// `TOO_LARGE`, unless the request sets `one_shard`.
 pub const COMMIT_ENTITIES_MAX: usize = 128;
 
 /// Maximum total of current values returned for a batch's failed conditions. Without it, 1,000
@@ -121,8 +122,8 @@ pub const DELETE_RANGE_EXAMINED_BYTES_MAX: usize = 64 * MIB;
 pub const DELETE_RANGE_SKIPPED_BYTES_MAX: usize = 1024 * MIB;
 
 /// Maximum active arcs in a delete token: four times the step concurrency, to allow for splits.
-/// Beyond: adjacent lanes merge and resume from the lower key.
-pub const DELETE_RANGE_LANES_MAX: usize = 64;
+/// Beyond: adjacent arcs merge and resume from the lower key.
+pub const DELETE_RANGE_ARCS_MAX: usize = 64;
 
 // --- time --------------------------------------------------------------------------------------
 
@@ -241,8 +242,8 @@ pub const SESSION_TOKEN_BYTES_MAX: usize = SESSION_SHARDS_MAX * 24 + 32;
 /// Maximum encoded scan token: one key plus framing. Beyond: `TOO_LARGE`.
 pub const SCAN_TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + 64;
 
-/// Maximum encoded delete token: a key and an arc per lane, plus framing. Beyond: `TOO_LARGE`.
-pub const DELETE_TOKEN_BYTES_MAX: usize = DELETE_RANGE_LANES_MAX * (KEY_BYTES_MAX + 24) + 72;
+/// Maximum encoded delete token: each open arc with its key, plus framing. Beyond: `TOO_LARGE`.
+pub const DELETE_TOKEN_BYTES_MAX: usize = DELETE_RANGE_ARCS_MAX * (KEY_BYTES_MAX + 24) + 72;
 
 /// Maximum error message. It appears three times in the trailers, which HTTP/2 peers commonly limit
 /// to 16 KiB. Beyond: truncated.

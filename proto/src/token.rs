@@ -19,7 +19,7 @@ use crate::v1;
 
 mod delete;
 
-pub use delete::{DeleteToken, Lane};
+pub use delete::{ArcCursor, DeleteToken};
 
 const FORMAT: u8 = 1;
 const KIND_SESSION: u8 = b's';

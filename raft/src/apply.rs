@@ -6,7 +6,7 @@
 //!
 //! Operations are evaluated in `evaluate`, delete-ranges in `delete_range`, splits in `reshape`,
 //! merges in `merge`, a standby's imports in `import`, and the steps of batches over several
-//! entities in `transaction`.
+//! entities in `transaction`. If those share a shard, `shard_commit` writes them in one step.
 //!
 //! # Applying a write
 //!
@@ -43,6 +43,7 @@ mod group_state;
 mod evaluate;
 mod values;
 mod transaction;
+mod shard_commit;
 mod delete_range;
 mod import;
 mod reshape;
@@ -299,6 +300,7 @@ fn apply_request(
         IdStatus::New => {}
         IdStatus::Known(bytes)
             if Mutant::SkipsDedupAfterReshape.enabled() && is_inherited(state, &bytes) => {}
+        IdStatus::Known(bytes) if recommits(state, &bytes) => {}
         IdStatus::Known(bytes) => return retry_reply(batch, state, (request, action), bytes),
         IdStatus::Expired => return refused(Outcome::RetryWindowPassed),
         IdStatus::CreatedInFuture => return refused(Outcome::CreatedInFuture),
@@ -306,8 +308,12 @@ fn apply_request(
             return refused(Outcome::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         }
     }
+    // After the lookup, so that a retry finds its result although a split has parted its entities.
+    if !shard_commit::is_in_arc(state, action.others()) {
+        return refused(Outcome::StaleRoute { descriptor: state.descriptor.clone() });
+    }
     state.clock = version;
-    let verdict = match decide(batch, changes, state, (request, action), version)? {
+    let verdict = match decide(batch, changes, state, context, (request, action), version)? {
         Ok(verdict) => verdict,
         Err(entity) => return refused(Outcome::Locked { entity }),
     };
@@ -319,15 +325,24 @@ fn apply_request(
 }
 
 /// Evaluates a write or commit whose id is new and, if it succeeds, adds it to the batch. A write
-/// that meets a lock has no verdict, but yields the locked entity.
+/// or a commit within a shard that meets a lock has no verdict, but yields the locked entity.
 fn decide(
     batch: &mut IndexedBatch,
     changes: &mut EntryChanges,
     state: &mut GroupState,
+    context: &EntryContext,
     (request, action): (&Write, &Action),
     version: u64,
 ) -> Result<Result<Verdict, Entity>, ApplyError> {
-    if let Action::Commit { votes } = action {
+    if let others @ [_, ..] = action.others() {
+        if let Some(entity) = shard_commit::find_locked(state, request, others, version) {
+            return Ok(Err(entity));
+        }
+        let parts = (request, others);
+        let decision = shard_commit::apply(batch, changes, state, context, parts, version)?;
+        return Ok(Ok(Verdict::Decided(decision)));
+    }
+    if let Action::Commit { votes, .. } = action {
         let decision = transaction::commit(batch, changes, state, request, votes, version)?;
         return Ok(Ok(Verdict::Decided(decision)));
     }
@@ -364,6 +379,15 @@ fn is_inherited(state: &GroupState, result: &Bytes) -> bool {
     stored.is_ok_and(|stored| state.lineage.record().inherited_at(stored.version).is_some())
 }
 
+/// Returns whether a mutant overlooks this result of a commit within a shard.
+fn recommits(state: &GroupState, result: &Bytes) -> bool {
+    let has_others =
+        |it: StoredResult| matches!(it.verdict, Verdict::Decided(Ok(it)) if it.others_at.is_some());
+    Mutant::RecommitsAfterSplit.enabled()
+        && is_inherited(state, result)
+        && StoredResult::decode(result.clone()).is_ok_and(has_others)
+}
+
 /// Validates a write or step independently of the state, before its id is looked up.
 fn invalid_reason(request: &Write, action: &Action) -> Option<&'static str> {
     if request.operations.is_empty() && !action.is_cleanup() {
@@ -374,6 +398,7 @@ fn invalid_reason(request: &Write, action: &Action) -> Option<&'static str> {
         Some(ID_INCONSISTENT)
     } else {
         transaction::invalid_reason(request, action)
+            .or_else(|| shard_commit::invalid_reason(action))
             .or_else(|| delete_range::invalid_reason(request))
     }
 }
@@ -391,7 +416,7 @@ pub(crate) fn stored_reply(
     if !serves || state.is_frozen() || invalid_reason(request, action).is_some() {
         return Ok(None);
     }
-    let Some(bytes) = dedup::known_result(batch, &id)? else {
+    let Some(bytes) = dedup::known_result(batch, &id)?.filter(|it| !recommits(state, it)) else {
         return Ok(None);
     };
     retry_reply(batch, state, (request, action), bytes).map(Some)

@@ -24,8 +24,8 @@ pub use import::{Import, ImportRecord};
 pub use reshape::{AbsorbShard, AnnounceMerge, EndMerge, FreezeShard, PlannedState, SplitShard};
 pub use retention::{Hold, Pin, Settings};
 pub use transaction::{
-    Action, Cause, Committed, Decision, Entity, FailedCondition, Prepared, RangeCheck, Refusal,
-    Step, StepOutcome, TransactionRecord, Vote,
+    Action, Cause, Committed, Decision, Entity, FailedCondition, LogPlace, Prepared, RangeCheck,
+    Refusal, Step, StepOutcome, TransactionRecord, Vote,
 };
 
 const KIND_WRITES: u8 = 1;
@@ -466,8 +466,12 @@ fn put_write(out: &mut BytesMut, write: &Write) {
     out.put_u32(write.keyspace);
     out.put_u64(write.position);
     out.put_u64(write.epoch);
-    put_len(out, write.operations.len());
-    write.operations.iter().for_each(|operation| put_operation(out, operation));
+    put_operations(out, &write.operations);
+}
+
+fn put_operations(out: &mut BytesMut, operations: &[Operation]) {
+    put_len(out, operations.len());
+    operations.iter().for_each(|operation| put_operation(out, operation));
 }
 
 pub(crate) fn put_operation(out: &mut BytesMut, operation: &Operation) {
@@ -540,12 +544,16 @@ fn get_write(reader: &mut Reader) -> Result<Write, DecodeError> {
     let id = RequestId::get(reader)?;
     let keyspace = reader.u32()?;
     let (position, epoch) = (reader.u64()?, reader.u64()?);
+    Ok(Write { id, keyspace, position, epoch, operations: get_operations(reader)? })
+}
+
+fn get_operations(reader: &mut Reader) -> Result<Vec<Operation>, DecodeError> {
     let count = reader.count(OPERATION_OVERHEAD_BYTES)?;
     let mut operations = Vec::with_capacity(count);
     for _ in 0..count {
         operations.push(get_operation(reader)?);
     }
-    Ok(Write { id, keyspace, position, epoch, operations })
+    Ok(operations)
 }
 
 fn get_operation(reader: &mut Reader) -> Result<Operation, DecodeError> {

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::log_store::LogStore;
 use crate::network::snapshot::{CheckpointDir, SnapshotData};
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
+use crate::testing::NoopObserver;
 use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -87,14 +88,6 @@ impl RaftStateMachine<TypeConfig> for LocalMachine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         self.machine.get_current_snapshot().await
     }
-}
-
-struct NoopObserver;
-
-impl crate::observer::Observer for NoopObserver {
-    fn stage(&self, _: crate::observer::Stage, _: std::time::Duration) {}
-
-    fn elected(&self) {}
 }
 
 struct Builder;

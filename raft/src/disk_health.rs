@@ -33,7 +33,7 @@ pub enum DiskHealth {
 }
 
 /// Probes the log's disk, one probe at a time.
-pub(crate) struct Probe {
+pub(crate) struct DiskProbe {
     log: Log,
     in_flight: Arc<AtomicBool>,
     /// The log's completed syncs at the last tick.
@@ -43,7 +43,7 @@ pub(crate) struct Probe {
     waited: Duration,
 }
 
-impl Probe {
+impl DiskProbe {
     pub(crate) fn new(log: Log) -> Self {
         Self { log, in_flight: Arc::default(), syncs: 0, waited: Duration::ZERO }
     }

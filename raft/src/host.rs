@@ -46,7 +46,7 @@ use tokio_util::sync::CancellationToken;
 use crate::batch_interval::BatchInterval;
 use crate::clock::{Clock, HostServices, HybridTime};
 use crate::command::descriptor::Descriptor;
-use crate::disk_health::{DiskHealth, PROBE_INTERVAL, Probe};
+use crate::disk_health::{DiskHealth, DiskProbe, PROBE_INTERVAL};
 use crate::error::GroupError;
 use crate::group::{Group, GroupSpec, Reclaimed, bootstrap_entry};
 use crate::host_context::HostContext;
@@ -563,7 +563,7 @@ impl Host {
     }
 
     async fn watch_health(self: Arc<Self>) {
-        let mut probe = Probe::new(self.context.log.clone());
+        let mut probe = DiskProbe::new(self.context.log.clone());
         loop {
             tokio::select! {
                 () = self.context.stop.cancelled() => return,

@@ -37,6 +37,7 @@ mod proposer;
 mod reader;
 pub mod group;
 pub mod host;
+pub mod testing;
 
 #[cfg(test)]
 mod conformance;

@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use crate::apply::history::REVISION_DELETED;
 use crate::batch_interval::Pacer;
 use crate::clock::{CEILING_AHEAD, CEILING_AHEAD_MIN, Clock, HostServices, HybridTime};
-use crate::command::{Action, Change, Command, TimestampedCommand};
+use crate::command::{Action, Change, Command, TimestampedCommand, Write};
 use crate::error::GroupError;
 use crate::observer::{Observer, Stage};
 use crate::raft_status::{Raft, RaftStatus};
@@ -473,7 +473,8 @@ impl ProposerTask {
         let is_step = |change: &Change| matches!(change, Change::DeleteRange(it) if !it.atomic);
         let is_cleanup =
             action.is_cleanup() || write.operations.iter().any(|it| is_step(&it.change));
-        !is_cleanup && self.state.settings_revision(write.keyspace) == REVISION_DELETED
+        let is_deleted = |it: &Write| self.state.settings_revision(it.keyspace) == REVISION_DELETED;
+        !is_cleanup && (is_deleted(write) || action.others().iter().any(is_deleted))
     }
 
     /// Returns the term if this replica leads and may assign timestamps. It must have applied its

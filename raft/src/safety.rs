@@ -31,20 +31,12 @@ use crate::log_store::{LogStore, READ_BYTES_MAX};
 use crate::network::message::{PeerRequest, PeerResponse};
 use crate::network::snapshot::{CheckpointDir, Snapshot, SnapshotData, SnapshotSlots, Snapshots};
 use crate::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
-use crate::observer::{Observer, Stage};
 use crate::room::SnapshotRoom;
 use crate::state_machine::{AppliedState, MachineParts, Startup, StateMachine};
+use crate::testing::NoopObserver;
 use crate::types::{
     EncodedCommand, Entry, NodeId, Position, ShardId, SnapshotMeta, TypeConfig, Vote, log_id,
 };
-
-struct NoopObserver;
-
-impl Observer for NoopObserver {
-    fn stage(&self, _: Stage, _: Duration) {}
-
-    fn elected(&self) {}
-}
 
 fn exec() -> Arc<dyn Exec> {
     Arc::new(RealExec::new(tokio::runtime::Handle::current(), 4))

@@ -50,7 +50,8 @@ type KvServiceClient interface {
 	// Applies a batch of operations within one entity atomically.
 	Write(ctx context.Context, in *WriteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
-	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper.
+	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
+	// version 5, a batch whose keys share a shard is one write.
 	//
 	// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
 	// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.
@@ -255,7 +256,8 @@ type KvServiceServer interface {
 	// Applies a batch of operations within one entity atomically.
 	Write(context.Context, *WriteRequest) (*WriteResponse, error)
 	// Applies a batch over any keys and keyspaces atomically, at one version. Needs the cluster's
-	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper.
+	// active version 4, or fails with UNSUPPORTED. Within one entity, Write is cheaper. From active
+	// version 5, a batch whose keys share a shard is one write.
 	//
 	// TRANSACTION_ABORTED is the stored result of the request id: nothing was applied, and only a new
 	// id can succeed. KEY_LOCKED refuses one attempt, so the retry keeps its id.

@@ -207,7 +207,7 @@ impl Access {
         &self,
         call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
-        self.admin.call_any(self.admin.timeout(), false, call).await
+        self.admin.call_any(Effect::Read, call).await
     }
 
     /// Sends a request that one node answers after it has heard from the others.

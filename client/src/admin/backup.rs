@@ -213,7 +213,7 @@ impl BackupAdmin {
     /// Lists the recorded backups by name.
     pub async fn list(&self) -> Result<Vec<Backup>, Error> {
         let admin = &self.admin;
-        let response = admin.call_any(admin.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = admin.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().backup().list_backups(v1::ListBackupsRequest {}).await
         });
         Ok(response.await?.backups.into_iter().map(Backup::from_wire).collect())
@@ -222,10 +222,11 @@ impl BackupAdmin {
     /// Cancels a backup's running base and removes its record; the bucket keeps its objects.
     /// Returns the backup as it was, or `None` if there is none or an earlier attempt removed it.
     pub async fn end(&self, name: &str) -> Result<Option<Backup>, Error> {
-        let response = self.admin.call_any_idempotent(|node: Arc<Pipeline>| async move {
-            let request = v1::EndBackupRequest { name: name.to_owned() };
-            node.connection().backup().end_backup(request).await
-        });
+        let response =
+            self.admin.call_any(Effect::IdempotentChange, |node: Arc<Pipeline>| async move {
+                let request = v1::EndBackupRequest { name: name.to_owned() };
+                node.connection().backup().end_backup(request).await
+            });
         Ok(response.await?.backup.map(Backup::from_wire))
     }
 
@@ -255,7 +256,7 @@ impl BackupAdmin {
         };
         let response = match update.step {
             RestoreStep::Progress | RestoreStep::Pause => {
-                self.admin.call_any_idempotent(call).await?
+                self.admin.call_any(Effect::IdempotentChange, call).await?
             }
             RestoreStep::Finish | RestoreStep::Abandon => {
                 self.on_all_nodes(Effect::IdempotentChange, call).await?
@@ -280,7 +281,7 @@ impl BackupAdmin {
     /// [`Admin::access`] is for all other uses.
     pub async fn policy_message(&self) -> Result<v1::Policy, Error> {
         let admin = &self.admin;
-        let response = admin.call_any(admin.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = admin.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().access().get_policy(v1::GetPolicyRequest {}).await
         });
         Ok(response.await?.policy.unwrap_or_default())

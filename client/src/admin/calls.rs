@@ -102,33 +102,23 @@ impl Admin {
         })
     }
 
-    /// Tries the nodes in turn until one answers. A change moves on to the next node only if it was
-    /// definitely not applied.
+    /// Tries the nodes in turn until one answers. A change moves on to the next node only if it is
+    /// idempotent or was definitely not applied. If it fails, its outcome covers all attempts.
     pub(super) async fn call_any<T: Any + Send, F: RpcFuture<T>>(
         &self,
-        timeout: Duration,
-        is_write: bool,
+        effect: Effect,
         call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         // An unresponsive node must not use up the whole timeout. A change cannot be sent twice,
         // though, so its one attempt gets all of it.
-        let (node_timeout, effect) = match is_write {
-            true => (timeout, Effect::Change),
-            false => (self.driver.watcher.attempt_timeout(), Effect::Read),
+        let node_timeout = match effect {
+            Effect::Change => self.timeout(),
+            Effect::Read | Effect::IdempotentChange => self.driver.watcher.attempt_timeout(),
         };
-        self.call_any_within(timeout, node_timeout, effect, call).await
+        self.call_any_within(self.timeout(), node_timeout, effect, call).await
     }
 
-    /// Retries an idempotent change like a read. If it fails, its outcome covers all attempts.
-    pub(super) async fn call_any_idempotent<T: Any + Send, F: RpcFuture<T>>(
-        &self,
-        call: impl Fn(Arc<Pipeline>) -> F + Send + Sync,
-    ) -> Result<T, Error> {
-        let node_timeout = self.driver.watcher.attempt_timeout();
-        self.call_any_within(self.timeout(), node_timeout, Effect::IdempotentChange, call).await
-    }
-
-    /// Like `call_any`, with a timeout of `node_timeout` per node.
+    /// Like `call_any`, with its own timeouts: in all, and per node.
     pub(super) async fn call_any_within<T: Any + Send, F: RpcFuture<T>>(
         &self,
         timeout: Duration,

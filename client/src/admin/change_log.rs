@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_proto::reason::{Fault, Outcome, Reason};
 use coracle_proto::{limits, v1};
 
-use super::{Admin, KeyspaceState, NewKeyspace};
+use super::{Admin, Effect, KeyspaceState, NewKeyspace};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 
@@ -42,7 +42,7 @@ impl Admin {
             validate_only,
             ..Default::default()
         };
-        let changed = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let changed = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().cluster().update_keyspace(request).await }
         });

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_proto::v1;
 
-use super::Admin;
+use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{NodeId, ReplicaId, ShardId};
@@ -76,7 +76,7 @@ impl Admin {
         let (mut sequence, mut pause) = (0, POLL_MIN);
         let comparison = loop {
             let request = v1::CompareReplicasRequest { shard: shard.0, sequence };
-            let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+            let response = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
                 node.connection().admin().compare_replicas(request).await
             });
             let response = response.await?;
@@ -108,7 +108,7 @@ impl Admin {
             replica: 0,
             validate_only: true,
         };
-        let response = self.call_any(self.timeout(), false, |via: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Read, |via: Arc<Pipeline>| async move {
             via.connection().admin().rebuild_replica(request).await
         });
         let response = response.await?;
@@ -130,7 +130,7 @@ impl Admin {
             replica: plan.replica.0,
             validate_only: false,
         };
-        let response = self.call_any(self.timeout(), true, |via: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Change, |via: Arc<Pipeline>| async move {
             via.connection().admin().rebuild_replica(request).await
         });
         response.await.map(drop)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 
-use super::{Admin, RpcFuture, parse_map};
+use super::{Admin, Effect, RpcFuture, parse_map};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{ClusterMap, NodeId, ShardId};
@@ -137,7 +137,7 @@ impl DiagnosisAdmin {
     #[doc(hidden)]
     pub async fn map_with_wire(&self) -> Result<(ClusterMap, v1::ShardMap), Error> {
         let admin = &self.admin;
-        let response = admin.call_any(admin.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = admin.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let wire = response.await?.map.unwrap_or_default();

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use coracle_proto::v1;
 
-use super::Admin;
 use super::plan::{self, Plan, PlannedTransfer};
 use super::reshape_progress::{ShardMerge, ShardSplit};
+use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{Node, NodeId, NodeState, ReplicaId, ShardId};
@@ -225,7 +225,7 @@ pub struct Operations {
 impl Admin {
     /// Starts executing a plan. Returns once the operation is recorded; it runs in the background.
     pub async fn start_rebalance(&self, plan: &Plan) -> Result<ClusterOperation, Error> {
-        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| {
+        let response = self.call_any(Effect::Change, |node: Arc<Pipeline>| {
             let request = v1::StartRebalanceRequest { plan: Some(plan.to_wire()) };
             async move { node.connection().admin().start_rebalance(request).await }
         });
@@ -240,7 +240,7 @@ impl Admin {
         to: NodeId,
     ) -> Result<ClusterOperation, Error> {
         let request = v1::MoveReplicaRequest { shard: shard.0, from_node: from.0, to_node: to.0 };
-        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Change, |node: Arc<Pipeline>| async move {
             node.connection().admin().move_replica(request).await
         });
         Ok(ClusterOperation::from_wire(response.await?.operation.unwrap_or_default()))
@@ -262,7 +262,7 @@ impl Admin {
         id: u64,
     ) -> Result<v1::ListOperationsResponse, Error> {
         let request = v1::ListOperationsRequest { id };
-        let list = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let list = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().admin().list_operations(request).await
         });
         list.await
@@ -301,7 +301,7 @@ impl Admin {
         control: v1::OperationControl,
     ) -> Result<v1::ControlOperationResponse, Error> {
         let request = v1::ControlOperationRequest { id, control: control.into() };
-        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Change, |node: Arc<Pipeline>| async move {
             node.connection().admin().control_operation(request).await
         });
         response.await
@@ -320,7 +320,7 @@ impl Admin {
             split_load: change.split_load,
             split_pause_ms: change.split_pause.map(ms),
         };
-        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Change, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_balancing(request).await
         });
         Ok(Balancing::from_wire(response.await?.balancing.unwrap_or_default()))
@@ -340,8 +340,8 @@ impl Admin {
         // The call is idempotent, but only the first response names the operation, which the caller
         // may want to wait for.
         let v1::SetNodeStateResponse { node, operation } = match state {
-            NodeState::Decommissioning => self.call_any(self.timeout(), true, call).await?,
-            _ => self.call_any_idempotent(call).await?,
+            NodeState::Decommissioning => self.call_any(Effect::Change, call).await?,
+            _ => self.call_any(Effect::IdempotentChange, call).await?,
         };
         let operation = operation.map(ClusterOperation::from_wire);
         Ok((Node::from_wire(node.unwrap_or_default()), operation))
@@ -352,8 +352,7 @@ impl Admin {
     /// without this call.
     pub async fn add_node(&self, peer_address: &str) -> Result<Node, Error> {
         // The serving node waits for the new one, so the attempt timeout would retry too early.
-        let full_timeout = true;
-        let added = self.call_any(self.timeout(), full_timeout, |node: Arc<Pipeline>| async move {
+        let added = self.call_any(Effect::Change, |node: Arc<Pipeline>| async move {
             let request = v1::AddNodeRequest { peer_address: peer_address.to_owned() };
             node.connection().admin().add_node(request).await
         });
@@ -364,7 +363,7 @@ impl Admin {
     /// updated node.
     pub async fn set_node_weight(&self, node: NodeId, weight: u32) -> Result<Node, Error> {
         let weight = Some(v1::NodeWeight { node: node.0, weight });
-        let response = self.call_any_idempotent(|node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::IdempotentChange, |node: Arc<Pipeline>| async move {
             node.connection().admin().set_node_weight(v1::SetNodeWeightRequest { weight }).await
         });
         Ok(Node::from_wire(response.await?.node.unwrap_or_default()))

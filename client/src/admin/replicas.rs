@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 
-use super::Admin;
+use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::{NodeId, ReplicaId, ShardId};
@@ -72,7 +72,7 @@ pub struct ReadReplicasSet {
 impl Admin {
     /// Fetches all replicas and the read replica settings from any node.
     pub async fn replicas(&self) -> Result<Replicas, Error> {
-        let map = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let map = map.await?.map.unwrap_or_default();
@@ -111,8 +111,8 @@ impl Admin {
             async move { node.connection().admin().set_read_replicas(request).await }
         };
         let response = match validate_only {
-            true => self.call_any(self.timeout(), false, call).await?,
-            false => self.call_any_idempotent(call).await?,
+            true => self.call_any(Effect::Read, call).await?,
+            false => self.call_any(Effect::IdempotentChange, call).await?,
         };
         Ok(ReadReplicasSet {
             made: response.made.iter().map(ReplicaChange::from_wire).collect(),

@@ -7,7 +7,7 @@ use coracle_proto::v1;
 
 use super::operations::ClusterOperation;
 use super::plan::PlannedMove;
-use super::{Admin, invalid_map};
+use super::{Admin, Effect, invalid_map};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 use crate::topology::ShardId;
@@ -67,7 +67,8 @@ impl Admin {
         };
         let (shard, by, validate_only) = (shard.0, by.into(), dry_run);
         let request = v1::SplitShardRequest { shard, at, by, validate_only };
-        let response = self.call_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
+        let effect = if dry_run { Effect::Read } else { Effect::Change };
+        let response = self.call_any(effect, |node: Arc<Pipeline>| async move {
             node.connection().admin().split_shard(request).await
         });
         let response = response.await?;
@@ -90,7 +91,8 @@ impl Admin {
     ) -> Result<Merge, Error> {
         let (left, right, validate_only) = (left.0, right.0, dry_run);
         let request = v1::MergeShardsRequest { left, right, validate_only };
-        let response = self.call_any(self.timeout(), !dry_run, |node: Arc<Pipeline>| async move {
+        let effect = if dry_run { Effect::Read } else { Effect::Change };
+        let response = self.call_any(effect, |node: Arc<Pipeline>| async move {
             node.connection().admin().merge_shards(request).await
         });
         let response = response.await?;
@@ -104,7 +106,7 @@ impl Admin {
 
     /// Returns the ring position of a key's entity, or `None` if the keyspace does not exist.
     pub async fn position(&self, keyspace: &str, key: &[u8]) -> Result<Option<u64>, Error> {
-        let map = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let map = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         let map = ShardMap::for_client(&map.await?.map.unwrap_or_default());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_proto::v1;
 
-use super::Admin;
+use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 
@@ -106,8 +106,8 @@ impl Admin {
             async move { node.connection().admin().set_ring(request).await }
         };
         let response = match validate_only {
-            true => self.call_any(self.timeout(), false, call).await?,
-            false => self.call_any_idempotent(call).await?,
+            true => self.call_any(Effect::Read, call).await?,
+            false => self.call_any(Effect::IdempotentChange, call).await?,
         };
         let regions = response.ring.unwrap_or_default().regions.into_iter();
         let regions = regions.map(|v1::RegionReplicas { region, voters, read_replicas }| {

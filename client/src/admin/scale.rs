@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_proto::v1;
 pub use v1::{Scale, SetScaleResponse as ScaleChange, SetVotersResponse as VotersChange};
 
-use super::Admin;
+use super::{Admin, Effect};
 use crate::error::Error;
 use crate::pipeline::Pipeline;
 
@@ -15,7 +15,7 @@ impl Admin {
         let call = |node: Arc<Pipeline>| async move {
             node.connection().admin().get_scale(v1::GetScaleRequest {}).await
         };
-        Ok(self.call_any(self.timeout(), false, call).await?.scales)
+        Ok(self.call_any(Effect::Read, call).await?.scales)
     }
 
     /// Keeps a region between `min` and `max` nodes; with 0 for both, stops managing its size.
@@ -34,8 +34,8 @@ impl Admin {
             async move { node.connection().admin().set_scale(request).await }
         };
         match validate_only {
-            true => self.call_any(self.timeout(), false, call).await,
-            false => self.call_any_idempotent(call).await,
+            true => self.call_any(Effect::Read, call).await,
+            false => self.call_any(Effect::IdempotentChange, call).await,
         }
     }
 
@@ -51,8 +51,8 @@ impl Admin {
             async move { node.connection().admin().set_voters(request).await }
         };
         match validate_only {
-            true => self.call_any(self.timeout(), false, call).await,
-            false => self.call_any_idempotent(call).await,
+            true => self.call_any(Effect::Read, call).await,
+            false => self.call_any(Effect::IdempotentChange, call).await,
         }
     }
 }

@@ -51,10 +51,11 @@ impl Admin {
             standby_of: primary.to_owned(),
             hash_seed,
         };
-        let response = self.call_any(INIT_TIMEOUT, true, |node: Arc<Pipeline>| {
+        let call = |node: Arc<Pipeline>| {
             let request = request.clone();
             async move { node.connection().admin().init(request).await }
-        });
+        };
+        let response = self.call_any_within(INIT_TIMEOUT, INIT_TIMEOUT, Effect::Change, call);
         let v1::InitResponse { cluster_id, shards, replicas, warnings } = response.await?;
         Ok(Initialized { cluster_id, shards, replicas, warnings })
     }
@@ -62,7 +63,7 @@ impl Admin {
     /// Returns the cluster's role, from any node's map. Needs no quorum. Not a stable API.
     #[doc(hidden)]
     pub async fn role(&self) -> Result<v1::ClusterRole, Error> {
-        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().cluster().get_map(v1::GetMapRequest {}).await
         });
         Ok(response.await?.map.unwrap_or_default().role())
@@ -84,7 +85,7 @@ impl Admin {
     /// Returns the cluster's role and its record as a standby. Not a stable API.
     #[doc(hidden)]
     pub async fn standby(&self) -> Result<v1::StandbyState, Error> {
-        let response = self.call_any(self.timeout(), false, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Read, |node: Arc<Pipeline>| async move {
             node.connection().standby().get_standby(v1::GetStandbyRequest {}).await
         });
         Ok(response.await?.state.unwrap_or_default())
@@ -121,7 +122,7 @@ impl Admin {
             async move { node.connection().standby().change_standby(request).await }
         };
         if is_quick {
-            return self.call_any_idempotent(call).await;
+            return self.call_any(Effect::IdempotentChange, call).await;
         }
         let (nodes, timeout) =
             (self.responsive_first().await, self.timeout().max(STEP_TIMEOUT_MIN));

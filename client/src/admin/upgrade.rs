@@ -72,7 +72,7 @@ impl Admin {
     /// does not know the version. After any failure it is safe to call again.
     pub async fn finalize_upgrade(&self, version: u32) -> Result<u32, Error> {
         let request = v1::FinalizeUpgradeRequest { version };
-        let response = self.call_any(self.timeout(), true, |node: Arc<Pipeline>| async move {
+        let response = self.call_any(Effect::Change, |node: Arc<Pipeline>| async move {
             node.connection().admin().finalize_upgrade(request).await
         });
         Ok(response.await?.active_version)

@@ -22,19 +22,31 @@ impl Driver {
     }
 
     /// Refuses `what` unless all nodes know `Commit` and `unchanged_since`. An older node would
-    /// ignore the latter. Fetches a map before it refuses: the cached one may predate the upgrade.
+    /// ignore the latter.
     pub(crate) async fn require_transactions(
         &self,
         what: &str,
         keyspace: &str,
         deadline: Instant,
     ) -> Result<(), Error> {
+        self.require_version(formats::FULLER_RECORDS, what, keyspace, deadline).await
+    }
+
+    /// Refuses `what` below the active version `needed`. Fetches a map before it refuses: the
+    /// cached one may predate the upgrade.
+    pub(crate) async fn require_version(
+        &self,
+        needed: u32,
+        what: &str,
+        keyspace: &str,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let mut active = self.any_route(keyspace, deadline).await?.map.active_version();
-        if formats::require(active, formats::FULLER_RECORDS, what).is_err() {
+        if active < needed {
             Box::pin(self.refresh_map(deadline)).await;
             active = self.any_route(keyspace, deadline).await?.map.active_version();
         }
-        let required = formats::require(active, formats::FULLER_RECORDS, what);
+        let required = formats::require(active, needed, what);
         required.map_err(|fault| Error::from_fault(fault, 0, false))
     }
 

@@ -53,11 +53,11 @@ const JITTER_MS_MAX: u64 = 20;
 pub(super) struct Worker {
     pub(super) tasks: Tasks,
     pub(super) visibility_timeout: Duration,
-    position: Arc<Mutex<Position>>,
+    position: Arc<Mutex<WorkerPosition>>,
 }
 
 #[derive(Default)]
-struct Position {
+struct WorkerPosition {
     /// The due time at which the next scan begins.
     from_ms: u64,
     /// When to try for the next sweep; `None` before the first scan, which begins at the start.

@@ -11,7 +11,7 @@ use coracle_proto::v1::commit_item::Kind as ItemKind;
 use coracle_proto::v1::operation::Kind;
 use coracle_proto::v1::pipeline_request::Operation as WireOperation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{limits, v1};
+use coracle_proto::{formats, limits, v1};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
@@ -27,11 +27,14 @@ const PAUSE_FIRST: Duration = Duration::from_millis(10);
 /// That pause doubles up to this, which is about one election.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// What needs the active version [`formats::SHARD_COMMITS`], for the error.
+const ONE_SHARD: &str = "a batch for one shard";
+
 /// Builder of an atomic batch. Awaiting it yields [`BatchOutcome`].
 ///
-/// Within one entity it costs one write. Otherwise it takes about three times as long, and locks
-/// all entities but its home meanwhile. The home is the first queue pushed to, or else the first
-/// entity, so name the busiest one first.
+/// If its keys share a shard, it costs one write. Otherwise it takes about three times as long, and
+/// locks all entities but its home meanwhile. The home is the first queue pushed to, or else the
+/// first entity, so name the busiest one first.
 ///
 /// An aborted batch is repeated until the timeout. It then fails with
 /// [`ErrorKind::TransactionConflict`], or with [`ErrorKind::Unavailable`] if a shard has not
@@ -43,6 +46,7 @@ pub struct Batch {
     operations: Vec<Operation>,
     /// A transaction's range checks. Their results follow those of the operations.
     pub(crate) ranges: Vec<v1::CommitItem>,
+    one_shard: bool,
 }
 
 impl Batch {
@@ -50,13 +54,37 @@ impl Batch {
         context: CallContext,
         operations: impl IntoIterator<Item = Operation>,
     ) -> Batch {
-        Batch { context, operations: operations.into_iter().collect(), ranges: Vec::new() }
+        let operations = operations.into_iter().collect();
+        Batch { context, operations, ranges: Vec::new(), one_shard: false }
     }
 
     /// Sets the call's timeout, retries included.
     pub fn timeout(mut self, timeout: Duration) -> Batch {
         self.context.timeout = Some(timeout);
         self
+    }
+
+    /// Lifts the limit of 128 entities, for a bulk writer that has grouped its keys by
+    /// [`Keyspace::shard_of`](crate::Keyspace::shard_of). The batch is then always one write.
+    ///
+    /// If the keys do not share a shard, as after a split, it fails with [`ErrorKind::CrossEntity`]
+    /// and is never applied: group them again. The client has then fetched a map, but a split
+    /// reaches the map with a delay, so pause if the groups stay the same. Before an upgrade from
+    /// 0.4.0 is finalized, it fails with [`ErrorKind::Unsupported`].
+    pub fn one_shard(mut self) -> Batch {
+        self.one_shard = true;
+        self
+    }
+
+    /// Returns whether the cluster accepts [`Batch::one_shard`].
+    pub(crate) async fn supports_one_shard(context: &CallContext) -> Result<bool, Error> {
+        let CallContext { driver, keyspace, timeout, .. } = context;
+        let deadline =
+            Instant::now() + timeout.unwrap_or(driver.operation_timeout()).min(TIMEOUT_MAX);
+        match driver.require_version(formats::SHARD_COMMITS, ONE_SHARD, keyspace, deadline).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 
     pub(super) async fn send(self) -> Result<BatchOutcome, Error> {
@@ -67,6 +95,11 @@ impl Batch {
             let began = Instant::now();
             let aborted = match self.send_once(deadline).await {
                 Err(error) if error.is_abort() => error,
+                // Retries take up a split's epoch without its arcs, which the caller needs now.
+                Err(error) if self.one_shard && error.kind() == ErrorKind::CrossEntity => {
+                    Box::pin(driver.refresh_map(deadline)).await;
+                    return Err(error);
+                }
                 result => return result.map(|(outcome, _)| outcome),
             };
             // An attempt that the timeout cuts short has an unknown outcome, so leave it room.
@@ -133,6 +166,11 @@ impl Batch {
         deadline: Instant,
     ) -> Result<WireOperation, Error> {
         let (driver, keyspace) = (&self.context.driver, items[0].keyspace.clone());
+        if self.one_shard {
+            driver.require_version(formats::SHARD_COMMITS, ONE_SHARD, &keyspace, deadline).await?;
+            let request = v1::CommitRequest { items, one_shard: true, ..Default::default() };
+            return Ok(WireOperation::Commit(request));
+        }
         let entities = match items.len() {
             1 => 1,
             _ => self.count_entities(&items, deadline).await?,

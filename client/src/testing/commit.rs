@@ -8,7 +8,7 @@ use coracle_proto::reason::{AbortCause, Fault, Reason, metadata};
 use coracle_proto::shard_map::KeyspaceId;
 use coracle_proto::v1::commit_item::Kind;
 use coracle_proto::v1::pipeline_response::Result as Answer;
-use coracle_proto::{entity, limits, v1};
+use coracle_proto::{entity, formats, limits, v1};
 use tokio::time::Instant;
 
 use super::group::{Verdict, reused_id_fault};
@@ -34,12 +34,21 @@ impl Model {
         let group = self.groups.get_mut(&home.shard).expect("the shard exists");
         group.clock = group.clock.max(clock);
         let stored = self.apply_once(home, request.request_id.as_ref(), |model, version| {
-            model.evaluate_items(&request.items, &locations, &others, version)
+            match others.first() {
+                Some(&outside) if request.one_shard => Verdict::Aborted(outside),
+                _ => model.evaluate_items(&request.items, &locations, &others, version),
+            }
         })?;
         let (applied, version, failed_at, results) = match stored.verdict {
             Verdict::Applied(results) => (true, stored.version, 0, results),
             Verdict::ConditionFailed(results) => (false, 0, stored.version, results),
             Verdict::Invalid(why) => return Err(Fault::new(Reason::InvalidArgument, why)),
+            Verdict::Aborted(shard) if request.one_shard => {
+                let message = format!("the batch is for one shard, but has a key of shard {shard}");
+                let fault = Fault::new(Reason::CrossEntity, message);
+                let fault = fault.with(metadata::SHARD, home.shard);
+                return Err(fault.with(metadata::INDEX, stored.position.index));
+            }
             Verdict::Aborted(shard) => {
                 let message = format!("shard {shard} did not prepare the batch in time");
                 let fault = Fault::aborted(AbortCause::Unavailable, message);
@@ -60,6 +69,10 @@ impl Model {
     /// Validates the request, and locates each of its items.
     fn locate_items(&self, request: &v1::CommitRequest) -> Result<Vec<KeyLocation>, Fault> {
         limits::check_commit(&request.items)?;
+        if request.one_shard {
+            let active = self.map.active_version();
+            formats::require(active, formats::SHARD_COMMITS, "a batch for one shard")?;
+        }
         let (mut locations, mut entities) = (Vec::new(), BTreeSet::new());
         for item in &request.items {
             let keyspace = self.requested_keyspace(&item.keyspace)?;
@@ -72,6 +85,10 @@ impl Model {
                     return Err(Fault::invalid("operation.get", message));
                 }
                 Some(Kind::Operation(operation)) => check_operation(operation)?,
+                Some(Kind::RangeCheck(_)) if request.one_shard => {
+                    let message = "a batch for one shard holds no range check";
+                    return Err(Fault::invalid("one_shard", message));
+                }
                 Some(Kind::RangeCheck(range)) => {
                     let (start, end) =
                         entity::bounds(&range.start, &range.end, &range.prefix).unwrap_or_default();
@@ -86,7 +103,9 @@ impl Model {
             locations.push(self.locate(&item.keyspace, &key, route.as_ref())?);
             entities.insert((keyspace.id, keyspace.rule.entity(&key).to_vec()));
         }
-        limits::check_commit_entities(entities.len())?;
+        if !request.one_shard {
+            limits::check_commit_entities(entities.len())?;
+        }
         Ok(locations)
     }
 

@@ -18,7 +18,7 @@ use super::model::{KeyLocation, KeyVersion, Model};
 use crate::topology::{NodeId, ShardId};
 
 /// Arcs that a delete-range processes concurrently, as on servers.
-const ACTIVE_LANES_MAX: usize = 16;
+const ACTIVE_ARCS_MAX: usize = 16;
 
 /// A delete-range in progress.
 pub(super) struct DeleteCursor {
@@ -46,7 +46,7 @@ struct DeleteStep {
     /// The shard's arc, which filters the keys of a multi-entity range.
     arc: Option<Arc>,
     /// `None` for an atomic delete.
-    lane: Option<DeleteToken>,
+    open_arc: Option<DeleteToken>,
 }
 
 impl Model {
@@ -87,8 +87,8 @@ impl Model {
     /// Fixes the delete-range's version on every shard that it may touch, so that later writes get
     /// higher versions.
     fn fix_fence(&mut self, receiver: NodeId, token: &DeleteToken) -> Result<u64, Fault> {
-        let shards: Vec<ShardId> = match token.lanes.first() {
-            Some(lane) => vec![self.map.locate(lane.arc.start()).id],
+        let shards: Vec<ShardId> = match token.open_arcs.first() {
+            Some(open_arc) => vec![self.map.locate(open_arc.arc.start()).id],
             None => self.map.shards().iter().map(|shard| shard.id).collect(),
         };
         let mut version = self.now_version();
@@ -121,27 +121,28 @@ impl Model {
             cursor.done = true;
             return Ok(first);
         }
-        while cursor.token.lanes.len() < ACTIVE_LANES_MAX
+        while cursor.token.open_arcs.len() < ACTIVE_ARCS_MAX
             && let Some(rest) = cursor.token.rest
         {
             let arc = self.map.locate(Position(rest)).arc;
-            cursor.token.open_lane(arc.expect("a shard of the ring has an arc"));
+            cursor.token.open_next_arc(arc.expect("a shard of the ring has an arc"));
         }
         let (mut steps, mut failed) = (Vec::new(), None);
-        for lane in cursor.token.lanes.clone() {
-            let at = lane.arc.start();
+        for open_arc in cursor.token.open_arcs.clone() {
+            let at = open_arc.arc.start();
             let shard = self.map.locate(at).id;
             // A multi-shard request reaches the leaders even if forwarding is off.
-            let is_one_entity = delete_range::arc_of(at) == lane.arc;
+            let is_one_entity = delete_range::arc_of(at) == open_arc.arc;
             let receiver = self.leader(shard).filter(|_| !is_one_entity).unwrap_or(cursor.receiver);
-            let token = DeleteToken { lanes: vec![lane], rest: None, ..cursor.token.clone() };
+            let token =
+                DeleteToken { open_arcs: vec![open_arc], rest: None, ..cursor.token.clone() };
             let request = v1::DeleteRangeRequest {
                 resume_token: token.encode(),
                 only_shard: None,
                 ..cursor.request.clone()
             };
             match self.delete_step(receiver, &request) {
-                Ok(step) => steps.extend(cursor.advance_lane(at, step)?),
+                Ok(step) => steps.extend(cursor.advance_open_arc(at, step)?),
                 Err(fault) if fault.retry() == Retry::Never => {
                     return Err(cursor.with_outcome(fault));
                 }
@@ -182,12 +183,14 @@ impl Model {
         let Some(requested) = delete_range::read(&self.map, keyspace, request)? else {
             return Err(Fault::invalid("end", "the range is empty"));
         };
-        let lane = requested.lane(request)?;
-        let position = lane.as_ref().map(|token| token.lanes[0].arc.start()).or(requested.position);
+        let open_arc = requested.open_arc(request)?;
+        let position =
+            open_arc.as_ref().map(|token| token.open_arcs[0].arc.start()).or(requested.position);
         let shard = self.map.locate(position.expect("an atomic delete has an entity"));
         let route = request.only_shard.filter(|route| route.shard != 0);
         self.check_route(shard, route.as_ref())?;
-        let from = lane.as_ref().map_or_else(Bytes::new, |token| token.lanes[0].from.clone());
+        let from =
+            open_arc.as_ref().map_or_else(Bytes::new, |token| token.open_arcs[0].from.clone());
         let limit = match request.step_keys as usize {
             _ if request.atomic => DELETE_RANGE_KEYS_MAX,
             0 => DELETE_RANGE_STEP_KEYS.min(self.shape.page_entries),
@@ -200,8 +203,8 @@ impl Model {
             limit,
             atomic: request.atomic,
             arc: shard.arc.filter(|_| requested.position.is_none()),
-            fence: lane.as_ref().map_or(u64::MAX, |token| token.version),
-            lane,
+            fence: open_arc.as_ref().map_or(u64::MAX, |token| token.version),
+            open_arc,
         })
     }
 
@@ -261,13 +264,13 @@ impl Model {
             Verdict::RangeTooLarge => return Err(too_large(step.location.shard)),
             _ => return Err(reused_id_fault()),
         };
-        let mut remaining = step.lane.clone();
+        let mut remaining = step.open_arc.clone();
         if let Some(token) = &mut remaining {
             let resume_key = &deleted.resume_key;
             let is_done =
                 resume_key.is_empty() || step.end.as_ref().is_some_and(|end| resume_key >= end);
-            let lane_start = token.lanes[0].arc.start().0;
-            if !token.settle(lane_start, deleted.arc, (!is_done).then(|| resume_key.clone())) {
+            let open_arc_start = token.open_arcs[0].arc.start().0;
+            if !token.settle(open_arc_start, deleted.arc, (!is_done).then(|| resume_key.clone())) {
                 let message = "a step covered a different arc than requested";
                 return Err(Fault::new(Reason::Internal, message));
             }
@@ -297,8 +300,8 @@ impl Model {
 }
 
 impl DeleteCursor {
-    /// Advances a lane past a completed step.
-    fn advance_lane(
+    /// Advances an open arc past a completed step.
+    fn advance_open_arc(
         &mut self,
         at: Position,
         step: v1::DeleteRangeResponse,
@@ -307,7 +310,7 @@ impl DeleteCursor {
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
         self.may_have_deleted = true;
-        self.token.replace(at.0, remaining.lanes);
+        self.token.replace(at.0, remaining.open_arcs);
         Ok(step.served)
     }
 

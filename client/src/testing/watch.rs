@@ -24,13 +24,13 @@ pub(super) struct WatchCursor {
     /// The position of the range, if it lies within one entity.
     entity: Option<Position>,
     /// The watched arcs, in ring order.
-    lanes: Vec<Lane>,
+    arcs: Vec<WatchedArc>,
     /// The highest check that was received and not answered; 0 for none.
     pub(super) check: u64,
 }
 
 /// A watched arc within one shard.
-struct Lane {
+struct WatchedArc {
     arc: Arc,
     shard: ShardId,
     /// All changes below it have been sent.
@@ -64,7 +64,7 @@ impl Model {
         let entity = keyspace.rule.entity_of_prefix(&request.prefix).or_else(by_range);
         let ring = [v1::ArcVersion::default()];
         let arcs = if request.arcs.is_empty() { &ring[..] } else { &request.arcs };
-        let lane = |arc: &v1::ArcVersion| Lane {
+        let part = |arc: &v1::ArcVersion| WatchedArc {
             arc: Arc::new(arc.start, arc.end).expect("the arcs were checked"),
             shard: ShardId(0),
             next: after(arc.version.max(request.after_version)),
@@ -74,17 +74,17 @@ impl Model {
             keyspace: keyspace.id,
             bounds: bounds.ok_or_else(feed::empty_range)?,
             entity: entity.map(|entity| self.map.position_of(keyspace, entity)),
-            lanes: arcs.iter().map(lane).collect(),
+            arcs: arcs.iter().map(part).collect(),
             check: request.check,
             request,
         };
-        self.locate_lanes(&mut cursor, silent);
+        self.locate_arcs(&mut cursor, silent);
         let now = self.fix_version(silent);
-        for lane in &mut cursor.lanes {
-            let location = KeyLocation { keyspace: cursor.keyspace, shard: lane.shard };
-            match lane.upto() {
-                0 if lane.is_stuck => return Err(no_quorum(lane.shard)),
-                0 => lane.next = after(now),
+        for part in &mut cursor.arcs {
+            let location = KeyLocation { keyspace: cursor.keyspace, shard: part.shard };
+            match part.upto() {
+                0 if part.is_stuck => return Err(no_quorum(part.shard)),
+                0 => part.next = after(now),
                 version => self.check_readable(location, version)?,
             }
         }
@@ -102,10 +102,10 @@ impl Model {
             return Err(Fault::new(Reason::UnknownKeyspace, "the watched keyspace was deleted"));
         }
         self.requested_keyspace(&cursor.request.keyspace)?.check_change_log()?;
-        self.locate_lanes(cursor, silent);
+        self.locate_arcs(cursor, silent);
         let fixed = self.fix_version(silent);
-        let flowing = cursor.lanes.iter().filter(|lane| !lane.is_stuck);
-        let first = flowing.map(|lane| lane.next.clone()).min().unwrap_or_else(|| after(fixed));
+        let flowing = cursor.arcs.iter().filter(|part| !part.is_stuck);
+        let first = flowing.map(|part| part.next.clone()).min().unwrap_or_else(|| after(fixed));
         if first.0 <= self.changes.dropped(cursor.keyspace) {
             let message = "the watch has fallen behind the keyspace's history";
             let oldest =
@@ -116,14 +116,14 @@ impl Model {
         }
         let (changes, rest) = self.read_page(cursor, first);
         let next = rest.clone().unwrap_or_else(|| after(fixed));
-        for lane in cursor.lanes.iter_mut().filter(|lane| !lane.is_stuck && lane.next < next) {
-            lane.next = next.clone();
+        for part in cursor.arcs.iter_mut().filter(|part| !part.is_stuck && part.next < next) {
+            part.next = next.clone();
         }
         let mut response = cursor.response(changes);
         if rest.is_none() && cursor.check != 0 {
             response.checked = std::mem::take(&mut cursor.check);
-            let stuck = cursor.lanes.iter().filter(|lane| lane.is_stuck);
-            response.unchecked = stuck.map(|lane| lane.to_wire(0)).collect();
+            let stuck = cursor.arcs.iter().filter(|part| part.is_stuck);
+            response.unchecked = stuck.map(|part| part.to_wire(0)).collect();
         }
         Ok(response)
     }
@@ -143,10 +143,10 @@ impl Model {
         (page, None)
     }
 
-    /// Cuts the lanes at the present shard boundaries, and marks those that are stuck.
-    fn locate_lanes(&self, cursor: &mut WatchCursor, silent: &BTreeSet<ShardId>) {
-        for lane in std::mem::take(&mut cursor.lanes) {
-            let mut rest = Some(lane.arc);
+    /// Cuts the arcs at the present shard boundaries, and marks those that are stuck.
+    fn locate_arcs(&self, cursor: &mut WatchCursor, silent: &BTreeSet<ShardId>) {
+        for part in std::mem::take(&mut cursor.arcs) {
+            let mut rest = Some(part.arc);
             while let Some(whole) = rest {
                 let shard = self.map.locate(whole.start());
                 let end = shard.arc.expect("a shard of the ring has an arc").end();
@@ -155,7 +155,12 @@ impl Model {
                 rest = halves.map(|(_, right)| right);
                 let has_keys = cursor.entity.is_none_or(|position| arc.contains(position));
                 let is_stuck = has_keys && !self.has_quorum(shard.id, silent);
-                cursor.lanes.push(Lane { arc, shard: shard.id, next: lane.next.clone(), is_stuck });
+                cursor.arcs.push(WatchedArc {
+                    arc,
+                    shard: shard.id,
+                    next: part.next.clone(),
+                    is_stuck,
+                });
             }
         }
     }
@@ -182,10 +187,10 @@ impl WatchCursor {
     /// Returns whether the change is watched, unsent, and on a shard that can be read.
     fn wants(&self, change: &v1::Change) -> bool {
         let ((start, end), key) = (&self.bounds, &change.key[..]);
-        let index = self.lanes.partition_point(|lane| lane.arc.last().0 < change.position);
-        let is_due = self.lanes.get(index).is_some_and(|lane| {
-            let is_unsent = (change.version, &change.key) >= (lane.next.0, &lane.next.1);
-            lane.arc.contains(Position(change.position)) && !lane.is_stuck && is_unsent
+        let index = self.arcs.partition_point(|part| part.arc.last().0 < change.position);
+        let is_due = self.arcs.get(index).is_some_and(|part| {
+            let is_unsent = (change.version, &change.key) >= (part.next.0, &part.next.1);
+            part.arc.contains(Position(change.position)) && !part.is_stuck && is_unsent
         });
         is_due && key >= &start[..] && end.as_ref().is_none_or(|end| key < &end[..])
     }
@@ -206,15 +211,15 @@ impl WatchCursor {
     }
 
     fn response(&self, changes: Vec<v1::Change>) -> v1::WatchResponse {
-        let resolved_version = self.lanes.iter().map(Lane::upto).min().unwrap_or_default();
+        let resolved_version = self.arcs.iter().map(WatchedArc::upto).min().unwrap_or_default();
         let far = resolved_version + version_at(ARC_AHEAD_MS);
-        let ahead = self.lanes.iter().filter(|lane| lane.upto() >= far);
-        let arcs = ahead.map(|lane| lane.to_wire(lane.upto())).collect();
+        let ahead = self.arcs.iter().filter(|part| part.upto() >= far);
+        let arcs = ahead.map(|part| part.to_wire(part.upto())).collect();
         v1::WatchResponse { changes, resolved_version, arcs, ..Default::default() }
     }
 }
 
-impl Lane {
+impl WatchedArc {
     /// Returns the version up to which all changes have been sent.
     fn upto(&self) -> u64 {
         self.next.0 - 1

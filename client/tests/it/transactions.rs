@@ -254,6 +254,34 @@ async fn only_a_batch_over_several_entities_needs_a_commit_and_the_upgrade() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_batch_for_one_shard_has_many_entities_but_never_spans_shards() {
+    let (fake, shop) = setup().await;
+    assert!(shop.supports_one_shard().await.unwrap());
+    let shard = shop.shard_of("0/a").expect("the client has a map");
+    let (inside, outside): (Vec<String>, Vec<String>) =
+        (0..2_000).map(|n| format!("{n}/a")).partition(|key| shop.shard_of(key) == Some(shard));
+    let puts = |keys: &[String]| -> Vec<Operation> {
+        keys.iter().map(|key| Operation::put(key.clone(), "x")).collect()
+    };
+    let many = puts(&inside[..200]);
+    assert_eq!(shop.batch(many.clone()).await.unwrap_err().kind(), ErrorKind::TooLarge);
+    assert!(shop.batch(many.clone()).one_shard().await.unwrap().applied.is_some());
+    assert!(shop.get(inside[199].clone()).await.unwrap().is_some());
+
+    // The stored refusal settles the attempt whose answer is lost.
+    fake.lose_answers(1);
+    let spread = puts(&[inside[200].clone(), outside[0].clone()]);
+    let error = shop.batch(spread).one_shard().await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::CrossEntity, Outcome::NotApplied));
+    assert!(shop.get(inside[200].clone()).await.unwrap().is_none());
+
+    fake.set_active_version(4);
+    let shop = fake.client().await.keyspace("shop");
+    assert!(!shop.supports_one_shard().await.unwrap());
+    assert_eq!(shop.batch(many).one_shard().await.unwrap_err().kind(), ErrorKind::Unsupported);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lock_keeps_the_request_id_and_an_abort_ends_it() {
     let (fake, shop) = setup().await;
     for (reason, keeps_id) in [("KEY_LOCKED", true), ("TRANSACTION_ABORTED", false)] {

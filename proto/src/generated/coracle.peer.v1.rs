@@ -239,7 +239,7 @@ pub struct Forward {
     /// True for a response.
     #[prost(bool, tag = "2")]
     pub answer: bool,
-    /// A coracle.v1.PipelineRequest or PipelineResponse, or a FeedRequest or FeedResponse.
+    /// A coracle.v1.PipelineRequest, a FeedRequest or a StepsRequest, or the response to one.
     #[prost(bytes = "bytes", tag = "3")]
     pub body: ::prost::bytes::Bytes,
     /// In a response: why the request could not be delivered.
@@ -1747,6 +1747,47 @@ pub struct ChangedKey {
     /// The version of the change.
     #[prost(uint64, tag = "3")]
     pub version: u64,
+}
+/// Steps of batches for the leader of one shard, in Forward.body. As with a FeedRequest, the first
+/// two bytes identify it. It is sent only from active version 5.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StepsRequest {
+    /// At least one. They are independent of each other.
+    #[prost(message, repeated, tag = "110")]
+    pub steps: ::prost::alloc::vec::Vec<ListedStep>,
+    /// The shard.
+    #[prost(uint64, tag = "111")]
+    pub shard: u64,
+    /// The time until the earliest deadline of the steps.
+    #[prost(uint64, tag = "112")]
+    pub timeout_ms: u64,
+}
+/// A step in a StepsRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListedStep {
+    /// The step with its entity, encoded as in the log.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub step: ::prost::bytes::Bytes,
+    /// For a prepare: the keyspace's name with its fence.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+/// The response to a StepsRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StepsResponse {
+    /// One for each step, or none if the receiver does not lead the shard.
+    #[prost(message, repeated, tag = "110")]
+    pub results: ::prost::alloc::vec::Vec<StepResult>,
+}
+/// The result of a ListedStep. If it is empty, the sender repeats the step alone.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepResult {
+    /// The step's outcome, encoded as in the store.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub outcome: ::prost::bytes::Bytes,
+    /// A coracle.v1.PipelineError with the reason OVERLOADED.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub error: ::prost::bytes::Bytes,
 }
 /// The purpose of one of the four connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -9,15 +9,15 @@ use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{KIND_DELETE, TokenError, begin_frame, finish_frame, open_frame};
-use crate::limits::{DELETE_RANGE_LANES_MAX, DELETE_TOKEN_BYTES_MAX, KEY_BYTES_MAX};
+use crate::limits::{DELETE_RANGE_ARCS_MAX, DELETE_TOKEN_BYTES_MAX, KEY_BYTES_MAX};
 use crate::ring::Arc;
 use crate::shard_map::KeyspaceId;
 use crate::v1;
 
 /// Progress of a delete-range.
 ///
-/// Invariants: `lanes` are in ring order, disjoint, below `rest`, and at most
-/// [`DELETE_RANGE_LANES_MAX`].
+/// Invariants: `open_arcs` are in ring order, disjoint, below `rest`, and at most
+/// [`DELETE_RANGE_ARCS_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteToken {
     /// The keyspace to delete from.
@@ -28,14 +28,14 @@ pub struct DeleteToken {
     /// for a step or encoded.
     pub version: u64,
     /// The arcs in progress.
-    pub lanes: Vec<Lane>,
+    pub open_arcs: Vec<ArcCursor>,
     /// Start of the untouched part of the ring; `None` if there is none.
     pub rest: Option<u64>,
 }
 
 /// An arc in progress, whose keys below `from` are done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lane {
+pub struct ArcCursor {
     /// The arc.
     pub arc: Arc,
     /// Key to resume from; empty means the first key.
@@ -46,72 +46,73 @@ impl DeleteToken {
     /// Returns the initial token for the whole ring.
     pub fn begin(request: &v1::DeleteRangeRequest, keyspace: KeyspaceId) -> DeleteToken {
         let digest = digest(request);
-        DeleteToken { keyspace, digest, version: 0, lanes: Vec::new(), rest: Some(0) }
+        DeleteToken { keyspace, digest, version: 0, open_arcs: Vec::new(), rest: Some(0) }
     }
 
     /// Returns the initial token for one arc.
     pub fn of_arc(request: &v1::DeleteRangeRequest, keyspace: KeyspaceId, arc: Arc) -> DeleteToken {
-        let lanes = vec![Lane { arc, from: Bytes::new() }];
-        DeleteToken { keyspace, digest: digest(request), version: 0, lanes, rest: None }
+        let open_arcs = vec![ArcCursor { arc, from: Bytes::new() }];
+        DeleteToken { keyspace, digest: digest(request), version: 0, open_arcs, rest: None }
     }
 
     /// Returns whether the delete-range is complete.
     pub fn is_done(&self) -> bool {
-        self.lanes.is_empty() && self.rest.is_none()
+        self.open_arcs.is_empty() && self.rest.is_none()
     }
 
-    /// Opens a lane from `rest` to the end of `shard_arc`, which must contain `rest`.
-    pub fn open_lane(&mut self, shard_arc: Arc) {
+    /// Opens an arc from `rest` to the end of `shard_arc`, which must contain `rest`.
+    pub fn open_next_arc(&mut self, shard_arc: Arc) {
         let Some(rest) = self.rest else { return };
         let end = shard_arc.end();
         self.rest = (end != 0).then_some(end);
-        let arc = Arc::new(rest, end).expect("the arc contains the lane's start");
-        self.lanes.push(Lane { arc, from: Bytes::new() });
+        let arc = Arc::new(rest, end).expect("the shard's arc contains `rest`");
+        self.open_arcs.push(ArcCursor { arc, from: Bytes::new() });
     }
 
-    /// Records a step on the lane at `start` that covered the arc `covered`, up to the key `next`
-    /// or completely. The part of the lane beyond that arc is unchanged. Returns false, changing
-    /// nothing, if no such lane exists or `covered` does not contain its start.
+    /// Records a step on the open arc at `start` that covered the arc `covered`, up to the key
+    /// `next` or completely. The part of the open arc beyond that arc is unchanged. Returns false,
+    /// changing nothing, if no such open arc exists or `covered` does not contain its start.
     pub fn settle(&mut self, start: u64, covered: Arc, next: Option<Bytes>) -> bool {
-        let at = self.lanes.iter().position(|lane| lane.arc.start().0 == start);
-        let Some(at) = at.filter(|at| covered.contains(self.lanes[*at].arc.start())) else {
+        let at = self.open_arcs.iter().position(|open_arc| open_arc.arc.start().0 == start);
+        let Some(at) = at.filter(|at| covered.contains(self.open_arcs[*at].arc.start())) else {
             return false;
         };
-        let lane = self.lanes.remove(at);
-        let beyond = lane.arc.split(crate::ring::Position(covered.end()));
+        let open_arc = self.open_arcs.remove(at);
+        let beyond = open_arc.arc.split(crate::ring::Position(covered.end()));
         let (done, beyond) = match beyond.filter(|_| covered.end() != 0) {
             Some((done, beyond)) => (done, Some(beyond)),
-            None => (lane.arc, None),
+            None => (open_arc.arc, None),
         };
         if let Some(beyond) = beyond {
-            self.lanes.insert(at, Lane { arc: beyond, from: lane.from });
+            self.open_arcs.insert(at, ArcCursor { arc: beyond, from: open_arc.from });
         }
         if let Some(next) = next {
-            self.lanes.insert(at, Lane { arc: done, from: next });
+            self.open_arcs.insert(at, ArcCursor { arc: done, from: next });
         }
-        self.merge_excess_lanes();
+        self.merge_excess_open_arcs();
         true
     }
 
-    /// Replaces the lane at `start` with the lanes that a step left. Returns false, changing
-    /// nothing, if no such lane exists.
-    pub fn replace(&mut self, start: u64, remaining: Vec<Lane>) -> bool {
-        let Some(at) = self.lanes.iter().position(|lane| lane.arc.start().0 == start) else {
+    /// Replaces the open arc at `start` with the open arcs that a step left. Returns false,
+    /// changing nothing, if no such open arc exists.
+    pub fn replace(&mut self, start: u64, remaining: Vec<ArcCursor>) -> bool {
+        let Some(at) = self.open_arcs.iter().position(|open_arc| open_arc.arc.start().0 == start)
+        else {
             return false;
         };
-        self.lanes.splice(at..=at, remaining);
-        self.merge_excess_lanes();
+        self.open_arcs.splice(at..=at, remaining);
+        self.merge_excess_open_arcs();
         true
     }
 
-    /// Enforces the lane limit by merging neighbours, which resume from the lower key.
-    fn merge_excess_lanes(&mut self) {
-        while self.lanes.len() > DELETE_RANGE_LANES_MAX {
-            let last = self.lanes.pop().expect("more than the limit");
-            let previous = self.lanes.last_mut().expect("more than the limit");
+    /// Enforces the open arc limit by merging neighbours, which resume from the lower key.
+    fn merge_excess_open_arcs(&mut self) {
+        while self.open_arcs.len() > DELETE_RANGE_ARCS_MAX {
+            let last = self.open_arcs.pop().expect("more than the limit");
+            let previous = self.open_arcs.last_mut().expect("more than the limit");
             // The gap between them is done; repeating it finds no keys at or below the version.
             let arc = Arc::new(previous.arc.start().0, last.arc.end());
-            previous.arc = arc.expect("lanes are in ring order");
+            previous.arc = arc.expect("arcs are in ring order");
             previous.from = previous.from.clone().min(last.from);
         }
     }
@@ -137,19 +138,19 @@ impl DeleteToken {
     /// If a resume key is more than one byte over the key size limit, or no version is fixed.
     pub fn encode(&self) -> Bytes {
         assert!(self.version > 0, "a delete token needs a fixed version");
-        let keys: usize = self.lanes.iter().map(|lane| 20 + lane.from.len()).sum();
+        let keys: usize = self.open_arcs.iter().map(|open_arc| 20 + open_arc.from.len()).sum();
         let mut out = begin_frame(KIND_DELETE, 29 + keys);
         out.put_u32(self.keyspace.0);
         out.put_u64(self.digest);
         out.put_u64(self.version);
         out.put_u8(self.rest.is_some().into());
         out.put_u64(self.rest.unwrap_or(0));
-        for lane in &self.lanes {
-            assert!(lane.from.len() <= RESUME_KEY_BYTES_MAX, "a lane's resume key is too long");
-            out.put_u64(lane.arc.start().0);
-            out.put_u64(lane.arc.end());
-            out.put_u32(lane.from.len() as u32);
-            out.extend_from_slice(&lane.from);
+        for open_arc in &self.open_arcs {
+            assert!(open_arc.from.len() <= RESUME_KEY_BYTES_MAX, "an arc's resume key is too long");
+            out.put_u64(open_arc.arc.start().0);
+            out.put_u64(open_arc.arc.end());
+            out.put_u32(open_arc.from.len() as u32);
+            out.extend_from_slice(&open_arc.from);
         }
         finish_frame(out, DELETE_TOKEN_BYTES_MAX)
     }
@@ -167,8 +168,8 @@ impl DeleteToken {
         if !has_rest && rest != 0 {
             return Err(TokenError::Damaged("rest position without its flag"));
         }
-        let mut lanes: Vec<Lane> = Vec::new();
-        // Lowest allowed start of the next lane; `None` past the end of the ring.
+        let mut open_arcs: Vec<ArcCursor> = Vec::new();
+        // Lowest allowed start of the next open arc; `None` past the end of the ring.
         let mut start_min = Some(0);
         while !body.0.is_empty() {
             let (start, end) = (body.u64()?, body.u64()?);
@@ -179,16 +180,16 @@ impl DeleteToken {
             let len = body.u32()? as usize;
             let (key, tail) =
                 body.0.split_at_checked(len).ok_or(TokenError::Damaged("too short"))?;
-            if len > RESUME_KEY_BYTES_MAX || lanes.len() == DELETE_RANGE_LANES_MAX {
-                return Err(TokenError::Damaged("too many lanes, or a key too long"));
+            if len > RESUME_KEY_BYTES_MAX || open_arcs.len() == DELETE_RANGE_ARCS_MAX {
+                return Err(TokenError::Damaged("too many arcs, or a key too long"));
             }
-            lanes.push(Lane { arc, from: Bytes::copy_from_slice(key) });
+            open_arcs.push(ArcCursor { arc, from: Bytes::copy_from_slice(key) });
             body.0 = tail;
         }
         if has_rest && start_min.is_none_or(|start_min| rest < start_min) {
             return Err(TokenError::Damaged("arcs out of order"));
         }
-        Ok(DeleteToken { keyspace, digest, version, lanes, rest: has_rest.then_some(rest) })
+        Ok(DeleteToken { keyspace, digest, version, open_arcs, rest: has_rest.then_some(rest) })
     }
 }
 
@@ -219,59 +220,65 @@ mod tests {
         Arc::new(start, end).unwrap()
     }
 
-    fn lane(start: u64, end: u64, from: &str) -> Lane {
-        Lane { arc: arc(start, end), from: Bytes::copy_from_slice(from.as_bytes()) }
+    fn open_arc(start: u64, end: u64, from: &str) -> ArcCursor {
+        ArcCursor { arc: arc(start, end), from: Bytes::copy_from_slice(from.as_bytes()) }
     }
 
-    fn token(lanes: Vec<Lane>, rest: Option<u64>) -> DeleteToken {
-        DeleteToken { version: 9, lanes, rest, ..DeleteToken::begin(&request(), KeyspaceId(7)) }
+    fn token(open_arcs: Vec<ArcCursor>, rest: Option<u64>) -> DeleteToken {
+        DeleteToken { version: 9, open_arcs, rest, ..DeleteToken::begin(&request(), KeyspaceId(7)) }
     }
 
     #[test]
-    fn lanes_open_arc_by_arc() {
+    fn the_ring_opens_arc_by_arc() {
         let mut token = DeleteToken::begin(&request(), KeyspaceId(7));
-        token.open_lane(arc(0, 10));
-        token.open_lane(arc(5, 20));
+        token.open_next_arc(arc(0, 10));
+        token.open_next_arc(arc(5, 20));
         assert_eq!(
-            (token.lanes.clone(), token.rest),
-            (vec![lane(0, 10, ""), lane(10, 20, "")], Some(20))
+            (token.open_arcs.clone(), token.rest),
+            (vec![open_arc(0, 10, ""), open_arc(10, 20, "")], Some(20))
         );
-        token.open_lane(arc(20, 0));
-        token.open_lane(arc(20, 0));
-        assert_eq!((token.lanes.len(), token.rest), (3, None));
+        token.open_next_arc(arc(20, 0));
+        token.open_next_arc(arc(20, 0));
+        assert_eq!((token.open_arcs.len(), token.rest), (3, None));
         assert!(token.settle(10, arc(10, 20), None));
         assert!(token.settle(0, arc(0, 10), Some("k".into())));
         assert!(token.settle(20, arc(0, 0), None));
-        assert_eq!(token.lanes, [lane(0, 10, "k")]);
+        assert_eq!(token.open_arcs, [open_arc(0, 10, "k")]);
         assert!(!token.is_done() && token.settle(0, arc(0, 10), None) && token.is_done());
     }
 
     #[test]
-    fn a_step_on_part_of_a_lane_leaves_the_rest_as_it_was() {
-        let mut split = token(vec![lane(0, 10, "c"), lane(10, 0, "")], None);
-        assert!(!split.settle(0, arc(1, 10), None), "the arc misses the lane's start");
-        assert!(!split.settle(1, arc(0, 10), None), "no lane begins there");
+    fn a_step_on_part_of_an_open_arc_leaves_the_rest_as_it_was() {
+        let mut split = token(vec![open_arc(0, 10, "c"), open_arc(10, 0, "")], None);
+        assert!(!split.settle(0, arc(1, 10), None), "the step misses the arc's start");
+        assert!(!split.settle(1, arc(0, 10), None), "no arc begins there");
         assert!(split.settle(0, arc(0, 4), Some("m".into())));
-        assert_eq!(split.lanes, [lane(0, 4, "m"), lane(4, 10, "c"), lane(10, 0, "")]);
+        assert_eq!(
+            split.open_arcs,
+            [open_arc(0, 4, "m"), open_arc(4, 10, "c"), open_arc(10, 0, "")]
+        );
         assert!(split.settle(10, arc(2, 20), None));
-        assert_eq!(split.lanes, [lane(0, 4, "m"), lane(4, 10, "c"), lane(20, 0, "")]);
+        assert_eq!(
+            split.open_arcs,
+            [open_arc(0, 4, "m"), open_arc(4, 10, "c"), open_arc(20, 0, "")]
+        );
     }
 
     #[test]
-    fn excess_lanes_merge_at_the_lower_key() {
-        let max = DELETE_RANGE_LANES_MAX as u64;
-        let mut lanes: Vec<_> = (0..max - 1).map(|at| lane(at, at + 1, "x")).collect();
-        lanes.push(lane(max, max + 9, "k"));
-        let mut token = token(lanes, Some(1 << 20));
+    fn excess_open_arcs_merge_at_the_lower_key() {
+        let max = DELETE_RANGE_ARCS_MAX as u64;
+        let mut open_arcs: Vec<_> = (0..max - 1).map(|at| open_arc(at, at + 1, "x")).collect();
+        open_arcs.push(open_arc(max, max + 9, "k"));
+        let mut token = token(open_arcs, Some(1 << 20));
         assert!(token.settle(max, arc(max, max + 1), Some("z".into())));
-        assert_eq!(token.lanes.len(), DELETE_RANGE_LANES_MAX);
-        assert_eq!(token.lanes.last(), Some(&lane(max, max + 9, "k")));
+        assert_eq!(token.open_arcs.len(), DELETE_RANGE_ARCS_MAX);
+        assert_eq!(token.open_arcs.last(), Some(&open_arc(max, max + 9, "k")));
         assert_eq!(DeleteToken::decode(&token.encode()), Ok(token));
     }
 
     #[test]
     fn golden_bytes() {
-        let token = token(vec![lane(1, 2, "k")], Some(2));
+        let token = token(vec![open_arc(1, 2, "k")], Some(2));
         let head = b"d\x01\0\0\0\x07";
         let version = b"\0\0\0\0\0\0\0\x09";
         let tail = b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\x01k";
@@ -283,16 +290,16 @@ mod tests {
 
     #[test]
     fn a_token_of_another_range_or_out_of_order_is_refused() {
-        let good = token(vec![lane(0, 4, "")], Some(4));
+        let good = token(vec![open_arc(0, 4, "")], Some(4));
         assert_eq!(good.check(&request(), KeyspaceId(7)), Ok(()));
         let other = v1::DeleteRangeRequest { end: "z".into(), ..request() };
         assert_eq!(good.check(&other, KeyspaceId(7)), Err(TokenError::OtherDelete("range")));
         assert_eq!(good.check(&request(), KeyspaceId(8)), Err(TokenError::OtherDelete("keyspace")));
         for bad in [
-            token(vec![lane(4, 8, ""), lane(0, 4, "")], None),
-            token(vec![lane(0, 8, ""), lane(4, 9, "")], None),
-            token(vec![lane(0, 0, "")], Some(9)),
-            token(vec![lane(0, 8, "")], Some(7)),
+            token(vec![open_arc(4, 8, ""), open_arc(0, 4, "")], None),
+            token(vec![open_arc(0, 8, ""), open_arc(4, 9, "")], None),
+            token(vec![open_arc(0, 0, "")], Some(9)),
+            token(vec![open_arc(0, 8, "")], Some(7)),
         ] {
             assert!(DeleteToken::decode(&bad.encode()).is_err(), "{bad:?}");
         }

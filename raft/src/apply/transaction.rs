@@ -208,7 +208,7 @@ pub(super) fn commit(
         let record = TransactionRecord { id: request.id, home, version, participants };
         state.locks.record(batch, Arc::new(record));
     }
-    Ok(Ok(Committed { version, counters: effects.counters, participants }))
+    Ok(Ok(Committed { version, counters: effects.counters, participants, others_at: None }))
 }
 
 /// Writes a lock's keys at the commit version, and ends it.
@@ -224,7 +224,7 @@ fn resolve(batch: &mut IndexedBatch, state: &mut GroupState, lock: &Lock, commit
     state.locks.unlock(batch, lock);
 }
 
-fn cause(failure: Failure) -> Cause {
+pub(super) fn cause(failure: Failure) -> Cause {
     match failure {
         Failure::Conditions(failed) => {
             let failed = failed.into_iter().map(|(operation, found)| FailedCondition {

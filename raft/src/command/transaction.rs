@@ -3,7 +3,8 @@
 //!
 //! The first entity of a batch is its *home entity*, and every other one a *participant*.
 //! Participants prepare, the home commits, and then participants resolve. No step may be proposed
-//! below the active version `formats::FULLER_RECORDS`.
+//! below the active version `formats::FULLER_RECORDS`. A batch whose entities share a shard needs
+//! only the commit, which then carries all their operations.
 
 use bytes::Bytes;
 use coracle_storage_env::Mutant;
@@ -54,11 +55,14 @@ pub enum Action {
         span_ms: u64,
     },
     /// Decides the batch at its home, and stores that as the id's result. Yields
-    /// [`StepOutcome::Decided`], or any refusal of a write but `Locked`.
+    /// [`StepOutcome::Decided`], or any refusal of a write; `Locked` only if it has `others`.
     Commit {
         /// One per participant. The first refusal, or the first failed condition among them, is the
         /// batch's failure. A coordinator aborts for a reason of its own by adding a refusal.
         votes: Vec<Vote>,
+        /// Instead of votes: the operations on each other entity, with the step's id and epoch 0.
+        /// Must be empty below the active version `formats::SHARD_COMMITS`.
+        others: Vec<Write>,
     },
     /// Writes a participant's provisional write and unlocks it. Yields [`StepOutcome::Done`], also
     /// if the lock is gone.
@@ -129,10 +133,27 @@ pub struct Prepared {
 pub struct Committed {
     /// The version of all its changes.
     pub version: u64,
-    /// The index among the home's operations and the new value of each increment.
+    /// The index and the new value of each increment. The index runs through the operations of the
+    /// home, and then through those of the commit's `others`.
     pub counters: Vec<(u32, i64)>,
     /// The participants, in the order of the votes.
     pub participants: Vec<Prepared>,
+    /// The entry that wrote the commit's `others`, if it had any. After a split, the position in
+    /// the home's log says nothing about them.
+    pub others_at: Option<LogPlace>,
+}
+
+/// An entry in the log of a shard.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct LogPlace {
+    /// The shard.
+    pub shard: u64,
+    /// Its epoch at that entry.
+    pub epoch: u64,
+    /// The entry's term.
+    pub term: u64,
+    /// The entry's index.
+    pub index: u64,
 }
 
 /// The reason why a batch is not applied.
@@ -210,13 +231,26 @@ impl Step {
 }
 
 impl Action {
+    /// Returns the commit of a batch whose other entities have voted.
+    pub fn commit(votes: Vec<Vote>) -> Action {
+        Action::Commit { votes, others: Vec::new() }
+    }
+
+    /// Returns the operations that a commit carries for other entities than its home.
+    pub fn others(&self) -> &[Write] {
+        match self {
+            Action::Commit { others, .. } => others,
+            _ => &[],
+        }
+    }
+
     /// Returns the version that the step's own must exceed.
     pub fn above(&self) -> u64 {
         match self {
             Action::Commit { .. } if Mutant::CommitsBelowPrepares.enabled() => 0,
             Action::Resolve { .. } if Mutant::ResolvesBelowCommit.enabled() => 0,
             Action::Inquire { .. } if Mutant::InquiresBelowDeadline.enabled() => 0,
-            Action::Commit { votes } => {
+            Action::Commit { votes, .. } => {
                 votes.iter().flatten().map(|prepared| prepared.version).max().unwrap_or(0)
             }
             Action::Resolve { committed, .. } => *committed,

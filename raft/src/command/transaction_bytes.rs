@@ -4,11 +4,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::encoding::{DecodeError, FORMAT_VERSION, put_bytes, put_len};
 use super::transaction::{
-    Action, Cause, Committed, Decision, Entity, FailedCondition, Prepared, Refusal, Step,
+    Action, Cause, Committed, Decision, Entity, FailedCondition, LogPlace, Prepared, Refusal, Step,
     StepOutcome, TransactionRecord, Vote,
 };
-use super::{RequestId, get_write, put_write};
+use super::{Operation, RequestId, Write, get_operations, get_write, put_operations, put_write};
 use crate::wire::{Malformed, Reader};
+
+/// The keyspace, position and number of operations of each other entity in a commit.
+const OTHER_OVERHEAD_BYTES: usize = 4 + 8 + 4;
 
 impl Step {
     /// Encodes the step for another node.
@@ -23,7 +26,11 @@ impl Step {
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
         put_write(out, &self.write);
-        self.action.put(out);
+        self.action.put_head(out);
+        for other in self.action.others() {
+            other.entity().put(out);
+            put_operations(out, &other.operations);
+        }
     }
 
     pub(super) fn get(reader: &mut Reader) -> Result<Step, DecodeError> {
@@ -31,11 +38,15 @@ impl Step {
         let action = match reader.u8()? {
             0 => Action::Write,
             1 => Action::Prepare { home: Entity::get(reader)?, span_ms: reader.u64()? },
-            2 => Action::Commit { votes: get_list(reader, get_vote)? },
+            2 => Action::commit(get_list(reader, get_vote)?),
             3 => Action::Resolve { prepared: reader.u64()?, committed: reader.u64()? },
             4 => Action::Discard { prepared: reader.u64()? },
             5 => Action::Inquire { deadline: reader.u64()? },
             6 => Action::Forget,
+            7 => Action::Commit {
+                votes: get_list(reader, get_vote)?,
+                others: get_others(reader, write.id)?,
+            },
             found => return Err(DecodeError::UnknownKind { what: "step", found }),
         };
         Ok(Step { write, action })
@@ -46,11 +57,20 @@ impl Action {
     /// Returns the encoded size.
     pub(crate) fn size(&self) -> usize {
         let mut out = BytesMut::new();
-        self.put(&mut out);
-        out.len()
+        self.put_head(&mut out);
+        let operations = self.others().iter().flat_map(|other| &other.operations);
+        let bytes: usize = operations.map(Operation::size).sum();
+        out.len() + self.others().len() * OTHER_OVERHEAD_BYTES + bytes
     }
 
-    fn put(&self, out: &mut BytesMut) {
+    /// Returns the cost in bytes, as [`Write::weight`] does.
+    pub(crate) fn weight(&self) -> usize {
+        let extra = self.others().iter().map(|other| other.weight() - other.size());
+        self.size() + extra.sum::<usize>()
+    }
+
+    /// Writes all that precedes the operations on other entities.
+    fn put_head(&self, out: &mut BytesMut) {
         match self {
             Action::Write => out.put_u8(0),
             Action::Prepare { home, span_ms } => {
@@ -58,9 +78,14 @@ impl Action {
                 home.put(out);
                 out.put_u64(*span_ms);
             }
-            Action::Commit { votes } => {
+            Action::Commit { votes, others } if others.is_empty() => {
                 out.put_u8(2);
                 put_list(out, votes, put_vote);
+            }
+            Action::Commit { votes, others } => {
+                out.put_u8(7);
+                put_list(out, votes, put_vote);
+                put_len(out, others.len());
             }
             Action::Resolve { prepared, committed } => {
                 out.put_u8(3);
@@ -238,6 +263,17 @@ impl Refusal {
     }
 }
 
+fn get_others(reader: &mut Reader, id: RequestId) -> Result<Vec<Write>, DecodeError> {
+    let count = reader.count(OTHER_OVERHEAD_BYTES)?;
+    let mut others = Vec::with_capacity(count);
+    for _ in 0..count {
+        let Entity { keyspace, position } = Entity::get(reader)?;
+        let operations = get_operations(reader)?;
+        others.push(Write { id, keyspace, position, epoch: 0, operations });
+    }
+    Ok(others)
+}
+
 fn put_vote(vote: &Vote, out: &mut BytesMut) {
     out.put_u8(u8::from(vote.is_ok()));
     match vote {
@@ -251,23 +287,39 @@ fn get_vote(reader: &mut Reader) -> Result<Vote, Malformed> {
 }
 
 pub(crate) fn put_decision(decision: &Decision, out: &mut BytesMut) {
-    out.put_u8(u8::from(decision.is_ok()));
     match decision {
         Ok(committed) => {
+            out.put_u8(if committed.others_at.is_some() { 2 } else { 1 });
             out.put_u64(committed.version);
             put_counters(out, &committed.counters);
             put_list(out, &committed.participants, Prepared::put);
+            if let Some(LogPlace { shard, epoch, term, index }) = committed.others_at {
+                for number in [shard, epoch, term, index] {
+                    out.put_u64(number);
+                }
+            }
         }
-        Err(refusal) => refusal.put(out),
+        Err(refusal) => {
+            out.put_u8(0);
+            refusal.put(out);
+        }
     }
 }
 
 pub(crate) fn get_decision(reader: &mut Reader) -> Result<Decision, Malformed> {
-    if !reader.bool()? {
-        return Ok(Err(Refusal::get(reader)?));
-    }
+    let has_others = match reader.u8()? {
+        0 => return Ok(Err(Refusal::get(reader)?)),
+        1 => false,
+        2 => true,
+        _ => return Err(Malformed("unknown kind of decision")),
+    };
     let (version, counters) = (reader.u64()?, get_counters(reader)?);
-    Ok(Ok(Committed { version, counters, participants: get_list(reader, Prepared::get)? }))
+    let (participants, mut others_at) = (get_list(reader, Prepared::get)?, None);
+    if has_others {
+        let (shard, epoch) = (reader.u64()?, reader.u64()?);
+        others_at = Some(LogPlace { shard, epoch, term: reader.u64()?, index: reader.u64()? });
+    }
+    Ok(Ok(Committed { version, counters, participants, others_at }))
 }
 
 pub(crate) fn put_counters(out: &mut BytesMut, counters: &[(u32, i64)]) {

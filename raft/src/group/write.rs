@@ -60,6 +60,7 @@ impl Group {
         }
         if !step.action.is_cleanup() {
             self.count_writes(slice::from_ref(&step.write));
+            self.count_writes(step.action.others());
         }
         self.proposer.step(step, propose_by, deadline).await
     }
@@ -70,7 +71,7 @@ impl Group {
         if self.state.is_surely_new(&home.id) {
             return None;
         }
-        self.stored_reply(home, Action::Commit { votes: Vec::new() }, deadline).await
+        self.stored_reply(home, Action::commit(Vec::new()), deadline).await
     }
 
     /// Returns the locks and transaction records that this replica has applied.

@@ -44,7 +44,7 @@ impl Proposer {
     ) -> Result<Written, GroupError> {
         let (id, now, is_cleanup) = (step.write.id, Instant::now(), step.action.is_cleanup());
         let (mut write, receiver) = pending(step.write, now, propose_by);
-        write.bytes += step.action.size();
+        write.bytes += step.action.weight();
         write.action = step.action;
         // A refused cleanup would keep others waiting, and add to the load.
         let admits = |queue: &Queue| is_cleanup || self.admits(queue, now);

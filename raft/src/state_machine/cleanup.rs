@@ -59,12 +59,12 @@ fn rewrite_files<'a>(
     members: impl Iterator<Item = (usize, &'a AppliedState)>,
     room: &Room,
 ) -> Outcomes {
-    let mut members: BTreeMap<usize, io::Result<Member<'a>>> =
-        members.map(|(at, state)| (at, Member::begin(state))).collect();
+    let mut members: BTreeMap<usize, io::Result<RewrittenReplica<'a>>> =
+        members.map(|(at, state)| (at, RewrittenReplica::begin(state))).collect();
     loop {
         let old_files = members
             .iter_mut()
-            .filter_map(|(at, member)| Some((*at, attempt(member, Member::old_files)?)));
+            .filter_map(|(at, member)| Some((*at, attempt(member, RewrittenReplica::old_files)?)));
         let Some(step) = next_step(&old_files.collect()) else { break };
         if let Err(error) = room.check(step.need) {
             members.values_mut().filter(|it| it.is_ok()).for_each(|it| *it = Err(copy_of(&error)));
@@ -77,13 +77,16 @@ fn rewrite_files<'a>(
             });
         }
     }
-    members.into_iter().map(|(at, member)| (at, member.and_then(Member::finish))).collect()
+    members
+        .into_iter()
+        .map(|(at, member)| (at, member.and_then(RewrittenReplica::finish)))
+        .collect()
 }
 
 /// Runs `act` on a member that has not failed. The others continue without one that fails.
 fn attempt<'a, T>(
-    member: &mut io::Result<Member<'a>>,
-    act: impl FnOnce(&Member<'a>) -> io::Result<T>,
+    member: &mut io::Result<RewrittenReplica<'a>>,
+    act: impl FnOnce(&RewrittenReplica<'a>) -> io::Result<T>,
 ) -> Option<T> {
     act(member.as_ref().ok()?).map_err(|error| *member = Err(error)).ok()
 }
@@ -121,7 +124,7 @@ fn next_step(family: &Files) -> Option<Step> {
 
 /// A replica whose files are being rewritten. It holds no handle of its store, which would keep
 /// that from closing while the other members work.
-struct Member<'a> {
+struct RewrittenReplica<'a> {
     state: &'a AppliedState,
     open_marker: Weak<()>,
     /// See [`Compacted`].
@@ -131,11 +134,17 @@ struct Member<'a> {
     newest: u64,
 }
 
-impl<'a> Member<'a> {
+impl<'a> RewrittenReplica<'a> {
     fn begin(state: &'a AppliedState) -> io::Result<Self> {
         let Compacted { store, group, pause_count } = state.begin_cleanup()?;
         let newest = store.engine().begin_rewrites().map_err(io::Error::other)?;
-        Ok(Member { state, open_marker: store.engine().open_marker(), group, pause_count, newest })
+        Ok(RewrittenReplica {
+            state,
+            open_marker: store.engine().open_marker(),
+            group,
+            pause_count,
+            newest,
+        })
     }
 
     /// Returns the store, unless a snapshot has replaced it or its arc has changed.

@@ -123,7 +123,9 @@ impl Probe<'_> {
             return false;
         }
         match *action {
-            Action::Write | Action::Commit { .. } => self.write(write, now_ms),
+            Action::Write | Action::Commit { .. } => {
+                self.write(write, now_ms) && action.others().iter().all(|it| self.operations(it))
+            }
             Action::Prepare { .. } => self.operations(write),
             // Its keys are not in the entry. If its prepare is in this batch, they have counted.
             Action::Resolve { prepared, .. } => locks

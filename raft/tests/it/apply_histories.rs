@@ -146,6 +146,41 @@ proptest! {
         prop_assert_eq!(compacts.crash().hash(), keeps.hash());
     }
 
+    /// One replica has no row cache, one fills it by conditions, and one also by reads, and loses
+    /// it at times. Their rows outlast compactions.
+    #[test]
+    fn replicas_with_different_caches_store_the_same_records(
+        steps in prop::collection::vec(steps(), 1..120),
+        rounds in prop::collection::vec((1..6usize, 0..8u8), 1..20),
+    ) {
+        let (mut warm, mut reading) = (Store::with_rows(BOUNDS), Store::with_rows(BOUNDS));
+        let mut plain = Store::from_raw(&warm.raw(), BOUNDS);
+        let rows = reading.cached.clone().expect("it has a cache");
+        let log = LogBuilder::log(&steps);
+        let (mut rest, mut rounds) = (&log[..], rounds.iter().cycle());
+        while !rest.is_empty() {
+            let &(entries, event) = rounds.next().expect("a cycle has no end");
+            let (batch, tail) = rest.split_at(rest.len().min(entries));
+            rest = tail;
+            let overtaken = rows.data_reader().expect("a view");
+            let wanted = plain.apply(batch).expect("valid entries");
+            for store in [&mut warm, &mut reading] {
+                prop_assert_eq!(&store.apply(batch).expect("valid entries"), &wanted);
+                prop_assert_eq!(store.raw(), plain.raw());
+            }
+            match event {
+                0..4 => {
+                    for reader in [overtaken, rows.data_reader().expect("a view")] {
+                        reader.get_recent(1, &[b'k', event], 1).expect("a read");
+                    }
+                }
+                4 | 5 => rows.invalidate_rows(),
+                6 => [&plain, &warm, &reading].into_iter().for_each(Store::compact),
+                _ => {}
+            }
+        }
+    }
+
     /// Batch boundaries, snapshots and crashes do not affect the state.
     #[test]
     fn replicas_agree_to_the_byte(

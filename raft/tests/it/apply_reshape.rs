@@ -442,7 +442,7 @@ fn all_commands(group: &TestGroup) -> Vec<Command> {
         Command::EndImports,
         Command::Steps(vec![Step {
             write: Write { position: AT, ..request(group.id(5, 2), vec![put("u", "late")]) },
-            action: Action::Commit { votes: Vec::new() },
+            action: Action::commit(Vec::new()),
         }]),
     ];
     for merge in [7, 8] {

@@ -10,7 +10,7 @@ use coracle_raft::apply::dedup::Bounds;
 use coracle_raft::apply::{ApplyError, GroupState, Reply, apply, state_hash};
 use coracle_raft::types::Position;
 use coracle_storage::state::{
-    Batch, Engine, Engines, FilterState, IndexedBatch, Kind, MapEngines, OpenState,
+    Batch, Engine, Engines, FilterState, IndexedBatch, Kind, MapEngines, OpenState, ReplicaState,
 };
 use coracle_storage_env::fs::faulty::FaultyFs;
 
@@ -32,6 +32,8 @@ pub(crate) struct Store {
     engines: Box<dyn Engines>,
     /// The only holder of unflushed data.
     engine: Arc<dyn Engine>,
+    /// The same engine with a row cache, if apply uses one. A crash ends that.
+    pub(crate) cached: Option<ReplicaState>,
     bounds: Bounds,
     /// Whether the group state is kept between batches, as in a running replica, or reloaded for
     /// each.
@@ -47,7 +49,16 @@ impl Store {
     pub(crate) fn on(engines: Box<dyn Engines>, bounds: Bounds) -> Store {
         let engine = engines.open(Path::new(DIR), OpenState { create: true });
         let engine = engine.expect("an empty disk");
-        Store { engine, engines, bounds, keeps_state: false, running: None }
+        Store { engine, engines, cached: None, bounds, keeps_state: false, running: None }
+    }
+
+    /// Creates a store with a row cache. Unlike the others, it begins with a format record.
+    pub(crate) fn with_rows(bounds: Bounds) -> Store {
+        let engines = Box::new(MapEngines::new(Arc::new(FaultyFs::new(0))));
+        let state = ReplicaState::open(&*engines, Path::new(DIR), OpenState { create: true });
+        let state = state.expect("an empty disk");
+        let engine = state.engine().clone();
+        Store { engine, engines, cached: Some(state), bounds, keeps_state: false, running: None }
     }
 
     pub(crate) fn flush(&self) {
@@ -87,9 +98,9 @@ impl Store {
 
     /// Discards unflushed data.
     pub(crate) fn crash(self) -> Store {
-        drop(self.engine);
+        drop((self.engine, self.cached));
         let engine = self.engines.open(Path::new(DIR), OpenState { create: false });
-        Store { engine: engine.expect("a healthy disk"), running: None, ..self }
+        Store { engine: engine.expect("a healthy disk"), cached: None, running: None, ..self }
     }
 
     /// Copies another replica's records, as a snapshot would.
@@ -117,7 +128,17 @@ impl Store {
     }
 
     pub(crate) fn overlay(&self) -> IndexedBatch {
-        IndexedBatch::new(self.engine.clone())
+        match &self.cached {
+            Some(state) => state.indexed_batch(),
+            None => IndexedBatch::new(self.engine.clone()),
+        }
+    }
+
+    fn write_batch(&self, batch: Batch) -> Result<(), coracle_storage::Error> {
+        match &self.cached {
+            Some(state) => state.write(batch),
+            None => self.engine.write(batch),
+        }
     }
 
     pub(crate) fn state(&self) -> GroupState {
@@ -135,7 +156,7 @@ impl Store {
     /// Writes a batch that the test applied itself.
     pub(crate) fn write(&self, state: &mut GroupState, mut overlay: IndexedBatch) {
         state.store(&mut overlay);
-        self.engine.write(overlay.into_batch()).expect("a healthy disk");
+        self.write_batch(overlay.into_batch()).expect("a healthy disk");
     }
 
     /// Applies entries as one batch; an error changes nothing.
@@ -154,7 +175,7 @@ impl Store {
             }
         }
         state.store(&mut overlay);
-        self.engine.write(overlay.into_batch())?;
+        self.write_batch(overlay.into_batch())?;
         self.running = self.keeps_state.then_some(state);
         Ok(replies)
     }

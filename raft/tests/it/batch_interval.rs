@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_raft::group::Group;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::raft_status::RaftRole;
+use coracle_raft::testing::NoPeers;
 use coracle_raft::types::NodeId;
 use coracle_storage_env::testing::VirtualExec;
 use futures_util::future::join_all;
@@ -23,15 +22,6 @@ use crate::virtual_host::{put_request, start_replica};
 const AT_ONCE: Duration = Duration::from_millis(5);
 /// A timeout that is far from any interval.
 const LONG: Duration = Duration::from_secs(10);
-
-struct NoPeers;
-
-impl Transport for NoPeers {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        let error = TransportError::Unreachable("a group of one replica".to_owned());
-        Box::pin(std::future::ready(Err(error)))
-    }
-}
 
 struct Harness {
     group: Arc<Group>,

@@ -6,7 +6,7 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -18,16 +18,15 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
-use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
+use coracle_raft::host::{Host, HostOptions};
 use coracle_raft::network::transport::{
     Address, Lane, LinkTest, ResponseFuture, SlowLink, Transport, TransportError,
 };
 use coracle_raft::observer::{Observer, Stage};
 use coracle_raft::raft_status::RaftRole;
+use coracle_raft::testing::host_options_with;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::log::Log;
-use coracle_storage::state::MapEngines;
 use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::RealExec;
 use coracle_storage_env::failpoint::{FailAction, Failpoint};
@@ -193,20 +192,6 @@ impl Transport for TestTransport {
     }
 }
 
-/// The system's clock, which ignores virtual time.
-pub(crate) struct WallClock;
-
-impl Clock for WallClock {
-    fn now_ms(&self) -> u64 {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        now.expect("after 1970").as_millis() as u64
-    }
-
-    fn check(&self) -> Result<(), GroupError> {
-        Ok(())
-    }
-}
-
 /// A node's clock, which follows the runtime's and which a test can put out of bounds.
 struct NodeClock {
     node: NodeId,
@@ -242,14 +227,6 @@ impl Observer for TestNet {
     fn deposed(&self) {
         self.deposed.fetch_add(1, Ordering::Relaxed);
     }
-}
-
-pub(crate) struct NoopObserver;
-
-impl Observer for NoopObserver {
-    fn stage(&self, _: Stage, _: Duration) {}
-
-    fn elected(&self) {}
 }
 
 /// A hook called at every failpoint. Returning false halts the caller, as if the node had crashed.
@@ -310,18 +287,12 @@ async fn start(
         Log::open(fs.clone(), exec.clone(), &dir, options).expect("the log opens");
     let stop = CancellationToken::new();
     let host = Host::new(HostOptions {
-        shards: PathBuf::from("/shards"),
-        timing: Timing::default(),
-        log: log.clone(),
-        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
-        engines: Arc::new(MapEngines::new(fs)),
-        exec: exec.clone(),
         clock: Arc::new(NodeClock { node: id, net: net.clone() }),
         transport: Arc::new(TestTransport { from: id, net: net.clone() }),
         observer: net.clone(),
         incarnation: start,
         stop: stop.clone(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
+        ..host_options_with(log.clone(), fs, exec.clone(), Path::new("/"))
     });
     host.open_all(&recovery).await.expect("all replicas open");
     net.hosts.lock().insert(id, host.clone());

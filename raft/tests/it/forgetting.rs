@@ -17,9 +17,9 @@ use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
 use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::state_machine::ReadView;
+use coracle_raft::testing::{WallClock, host_options_with};
 use coracle_raft::types::NodeId;
 use coracle_storage::log::Log;
 use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions, key};
@@ -32,7 +32,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, SHARD, WallClock};
+use crate::cluster::SHARD;
 use crate::learners::{soon, until};
 
 const FORGET_AFTER: Duration = Duration::from_secs(2);
@@ -134,18 +134,13 @@ impl Cluster {
         }
         self.sequence += 1;
         let host = Host::new(HostOptions {
-            shards: dir.join("shards"),
-            timing: Timing::default(),
-            log: log.clone(),
             log_budget: LogBudget { disk_bytes: 64 << 20, index_bytes: 8 << 20 },
             engines,
-            exec: exec.clone(),
             clock: self.world.clone(),
             transport: Arc::new(Link(NodeId(node), self.world.clone())),
-            observer: Arc::new(NoopObserver),
             incarnation: self.sequence,
             stop: stop.clone(),
-            on_hang: Arc::new(|| panic!("the disk hangs")),
+            ..host_options_with(log.clone(), Arc::new(RealFs), exec.clone(), &dir)
         });
         host.open_all(&recovery).await.expect("all replicas open");
         self.world.hosts.lock().insert(NodeId(node), host);

@@ -163,7 +163,7 @@ async fn commit(leader: &Group, lock: &Lock, deadline: u64) -> Decision {
     let vote =
         Prepared { entity, version, deadline, counters, shard: 0, epoch: 0, term: 0, index: 0 };
     let write = Write { id: lock.id, position: lock.home.position, ..put_request(0) };
-    let step = Step { write, action: Action::Commit { votes: vec![Ok(vote)] } };
+    let step = Step { write, action: Action::commit(vec![Ok(vote)]) };
     match leader.step(step, soon()).await.expect("a healthy group").reply.outcome {
         Outcome::Step(StepOutcome::Decided(decision)) => decision,
         other => panic!("{other:?}"),

@@ -17,19 +17,18 @@ use coracle_raft::command::{Change, Operation, RequestId, Settings, Write};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
 use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::raft_status::RaftRole;
+use coracle_raft::testing::{WallClock, host_options};
 use coracle_raft::types::NodeId;
+use coracle_storage::ReplicaId;
 use coracle_storage::log::Log;
 use coracle_storage::state::{RocksEngines, StateOptions, key};
-use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::{Exec, RealExec};
 use coracle_storage_env::fs::RealFs;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, SHARD, WallClock};
+use crate::cluster::SHARD;
 
 const KEYS: u64 = 300;
 const ROUNDS: u64 = 6;
@@ -48,15 +47,6 @@ impl Clock for ManualClock {
     }
 }
 
-struct NoPeers;
-
-impl Transport for NoPeers {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        let error = TransportError::Unreachable("a group of one replica".to_owned());
-        Box::pin(std::future::ready(Err(error)))
-    }
-}
-
 struct Harness {
     host: Arc<Host>,
     group: Arc<Group>,
@@ -68,26 +58,17 @@ struct Harness {
 
 async fn start(dir: &Path) -> Harness {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 4));
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let (log, recovery) =
-        Log::open(Arc::new(RealFs), exec.clone(), &dir.join("log"), options).expect("a new log");
+    let (options, recovery) = host_options(Arc::new(RealFs), exec, dir);
     let on_fatal = Arc::new(|error: &coracle_storage::Error| panic!("background error: {error}"));
     let engines =
         RocksEngines::on_disk(&StateOptions::test_min(), on_fatal).expect("valid options");
-    let (clock, stop) = (Arc::new(ManualClock::default()), CancellationToken::new());
+    let clock = Arc::new(ManualClock::default());
+    let (log, stop) = (options.log.clone(), options.stop.clone());
     let host = Host::new(HostOptions {
-        shards: dir.join("shards"),
-        timing: Timing::default(),
-        log: log.clone(),
         log_budget: LogBudget { disk_bytes: 64 << 20, index_bytes: 8 << 20 },
         engines: Arc::new(engines),
-        exec,
         clock: clock.clone(),
-        transport: Arc::new(NoPeers),
-        observer: Arc::new(NoopObserver),
-        incarnation: 1,
-        stop: stop.clone(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
+        ..options
     });
     host.open_all(&recovery).await.expect("the host opens");
     let initial = Descriptor { shard: SHARD.0, arc: Some((0, 0)), epoch: 1 };

@@ -12,9 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::group::Group;
-use coracle_raft::host::{Host, HostOptions, LogBudget, ReplicaCondition};
-use coracle_raft::lease::Timing;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::host::{Host, HostOptions, ReplicaCondition};
+use coracle_raft::testing::host_options_with;
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::log::{Log, Recovery};
 use coracle_storage::state::{
@@ -28,19 +27,10 @@ use parking_lot::{Condvar, Mutex};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Env, NoopObserver, SHARD, TestCluster, WallClock};
+use crate::cluster::{Env, SHARD, TestCluster};
 
 /// Timeout that is ample for quick steps, yet ends a hung test soon.
 const SOON: Duration = Duration::from_secs(20);
-
-struct NoPeers;
-
-impl Transport for NoPeers {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        let error = TransportError::Unreachable("replicas without a group".to_owned());
-        Box::pin(std::future::ready(Err(error)))
-    }
-}
 
 /// Stores whose compactions run until cancelled, and to which the test holds references.
 struct EndlessEngines {
@@ -178,21 +168,12 @@ impl Harness {
         let recovery = Recovery { lossy, ..recovery };
         let (stop, compacting) = (CancellationToken::new(), Arc::new(AtomicBool::new(false)));
         let held = StoreRefs::default();
-        let below = MapEngines::new(fs);
+        let below = MapEngines::new(fs.clone());
         let engines = EndlessEngines { below, compacting: compacting.clone(), held: held.clone() };
         let host = Host::new(HostOptions {
-            shards: PathBuf::from("/shards"),
-            timing: Timing::default(),
-            log: log.clone(),
-            log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
             engines: Arc::new(engines),
-            exec,
-            clock: Arc::new(WallClock),
-            transport: Arc::new(NoPeers),
-            observer: Arc::new(NoopObserver),
-            incarnation: 1,
             stop: stop.clone(),
-            on_hang: Arc::new(|| panic!("the disk hangs")),
+            ..host_options_with(log.clone(), fs, exec, Path::new("/"))
         });
         host.open_all(&recovery).await.expect("the host opens");
         Harness { host, disk, compacting, held, log, stop }

@@ -15,29 +15,18 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
 use coracle_raft::state_machine::ReadView;
+use coracle_raft::testing::{WallClock, host_options};
 use coracle_raft::types::{NodeId, ShardId};
+use coracle_storage::ReplicaId;
 use coracle_storage::log::Log;
 use coracle_storage::state::{Engines, Kind, OpenState, RocksEngines, StateOptions};
-use coracle_storage::{LogOptions, ReplicaId};
 use coracle_storage_env::exec::{Exec, RealExec};
-use coracle_storage_env::fs::{Fs, RealFs};
+use coracle_storage_env::fs::RealFs;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, WallClock};
 use crate::learners::{soon, until};
 use crate::ring_harness::{AT, CHILD, KEYSPACE, position, rules};
-
-struct NoPeers;
-
-impl Transport for NoPeers {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        let error = TransportError::Unreachable("there are no peers".to_owned());
-        Box::pin(std::future::ready(Err(error)))
-    }
-}
 
 struct Node {
     host: Arc<Host>,
@@ -47,25 +36,10 @@ struct Node {
 
 async fn start(dir: &Path, engines: Arc<dyn Engines>, count: u64) -> Node {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
-    let fs: Arc<dyn Fs> = Arc::new(RealFs);
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let (log, recovery) =
-        Log::open(fs, exec.clone(), &dir.join("log"), options).expect("the log opens");
-    let stop = CancellationToken::new();
-    let host = Host::new(HostOptions {
-        shards: dir.join("shards"),
-        timing: Timing::default(),
-        log: log.clone(),
-        log_budget: LogBudget { disk_bytes: 64 << 20, index_bytes: 8 << 20 },
-        engines,
-        exec,
-        clock: Arc::new(WallClock),
-        transport: Arc::new(NoPeers),
-        observer: Arc::new(NoopObserver),
-        incarnation: count,
-        stop: stop.clone(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
-    });
+    let (options, recovery) = host_options(Arc::new(RealFs), exec, dir);
+    let (log, stop) = (options.log.clone(), options.stop.clone());
+    let log_budget = LogBudget { disk_bytes: 64 << 20, index_bytes: 8 << 20 };
+    let host = Host::new(HostOptions { log_budget, engines, incarnation: count, ..options });
     host.open_all(&recovery).await.expect("all replicas open");
     Node { host, log, stop }
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_raft::apply::Outcome;
 use coracle_raft::clock::Clock;
 use coracle_raft::command::Write;
@@ -16,7 +15,7 @@ use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::entity_rules::EntityRules;
 use coracle_raft::group::{Group, SplitPlan};
 use coracle_raft::host::{Host, Rebuild};
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
+use coracle_raft::testing::{NoPeers, WallClock};
 use coracle_raft::types::{NodeId, ShardId};
 use coracle_storage::ReplicaId;
 use coracle_storage_env::fs::faulty::{FaultyFs, FsOp, Loss};
@@ -24,7 +23,7 @@ use coracle_storage_env::testing::VirtualExec;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::cluster::{SHARD, WallClock};
+use crate::cluster::SHARD;
 use crate::commit_notices::Harness;
 use crate::learners::{soon, until};
 use crate::lock_waits::prepare;
@@ -32,18 +31,9 @@ use crate::virtual_host::{new_host, put_request};
 
 const REBUILT: ShardId = ShardId(1_000);
 
-/// The transport of a node without peers.
-struct Alone;
-
-impl Transport for Alone {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        Box::pin(std::future::ready(Err(TransportError::Unreachable("down".to_owned()))))
-    }
-}
-
 /// Starts a host as a node does, with these replicas stopped.
 pub(crate) async fn boot(disk: &FaultyFs, stopped: &[ReplicaId]) -> Arc<Host> {
-    let (host, recovery) = new_host(disk.clone(), VirtualExec::default(), Arc::new(Alone));
+    let (host, recovery) = new_host(disk.clone(), VirtualExec::default(), Arc::new(NoPeers));
     host.quarantine(stopped, "a recovery replaces its group").await;
     host.open_all(&recovery).await.expect("the host opens");
     host

@@ -1,6 +1,7 @@
 //! Runs random batches over several entities on the real apply, with lost, late and repeated steps,
-//! wrong clocks, expiry, recovery, splits and merges. Catches any history that is not serial in the
-//! order of its commits. `transaction_rules` has the sequences that random runs rarely reach.
+//! wrong clocks, expiry, recovery, splits and merges. Any attempt of a batch may take one entry or
+//! two phases. Catches any history that is not serial in the order of its commits.
+//! `transaction_rules` has the sequences that random runs rarely reach.
 
 use bytes::Bytes;
 use coracle_raft::command::{
@@ -31,7 +32,8 @@ struct Run {
     batches: Vec<Batch>,
     /// Steps that may arrive at any later time, and more than once.
     in_flight: Vec<Step>,
-    commits: usize,
+    /// Commits that report success, after two phases and in one entry.
+    commits: [usize; 2],
 }
 
 impl Run {
@@ -80,7 +82,17 @@ impl Run {
         };
         let votes = parts[1..].iter().map(unanswered).collect();
         self.batches.push(Batch { parts, votes });
-        self.prepare(self.batches.len() - 1);
+        let batch = self.batches.len() - 1;
+        if self.below(4) > 0 || !self.commit_at_once(batch) {
+            self.prepare(batch);
+        }
+    }
+
+    /// Returns whether the batch is decided.
+    fn commit_at_once(&mut self, batch: usize) -> bool {
+        let decision = self.world.commit_at_once(&self.batches[batch].parts);
+        self.commits[1] += usize::from(matches!(&decision, Ok(Ok(it)) if it.others_at.is_some()));
+        decision.is_ok()
     }
 
     fn prepare(&mut self, batch: usize) {
@@ -95,7 +107,7 @@ impl Run {
     fn commit(&mut self, batch: usize) {
         let Batch { parts, votes } = &self.batches[batch];
         let decision = self.world.commit(parts, votes.clone());
-        self.commits += usize::from(decision.is_ok() && parts.len() > 1);
+        self.commits[0] += usize::from(matches!(&decision, Ok(it) if !it.participants.is_empty()));
         if decision.is_err() && self.rng.random_range(0..5) > 0 {
             for prepared in votes.iter().flatten() {
                 let action = Action::Discard { prepared: prepared.version };
@@ -123,7 +135,7 @@ impl Run {
         let age = [0, 0, 0, 1, 2, 5][self.below(6)];
         let recent = (self.batches.len() - 1).saturating_sub(age);
         let position = self.rng.random_range(0..ENTITIES);
-        match self.below(32) {
+        match self.below(34) {
             0..6 => self.begin(),
             6..8 => self.prepare(recent),
             8..17 => self.commit(recent),
@@ -143,6 +155,9 @@ impl Run {
                 let at = self.below(self.world.shards.len() - 1);
                 self.world.merge(at);
             }
+            32..34 => {
+                self.commit_at_once(recent);
+            }
             _ => {
                 let deletes = self.below(4) == 0;
                 let operations =
@@ -155,17 +170,19 @@ impl Run {
 
 #[test]
 fn random_batches_are_atomic_and_serial() {
-    let mut commits = 0;
+    let (mut in_two_phases, mut at_once) = (0, 0);
     for seed in 0..SEEDS {
         println!("seed {seed}");
         let (mut world, rng) = (World::new(), SmallRng::seed_from_u64(seed));
         world.split(2);
         let (true_ms, batches, in_flight) = (world.now_ms, Vec::new(), Vec::new());
-        let mut run = Run { world, rng, true_ms, batches, in_flight, commits: 0 };
+        let mut run = Run { world, rng, true_ms, batches, in_flight, commits: [0; 2] };
         run.begin();
         (0..EVENTS).for_each(|_| run.event());
-        commits += run.commits;
+        in_two_phases += run.commits[0];
+        at_once += run.commits[1];
         run.world.check();
     }
-    assert!(commits > SEEDS as usize, "only {commits} batches over several entities committed");
+    assert!(in_two_phases > SEEDS as usize, "only {in_two_phases} batches committed in two phases");
+    assert!(at_once > SEEDS as usize / 4, "only {at_once} batches committed in one entry");
 }

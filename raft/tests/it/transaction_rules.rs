@@ -5,8 +5,8 @@ use bytes::Bytes;
 use coracle_proto::entity::EntityRule;
 use coracle_raft::apply::Outcome;
 use coracle_raft::command::{
-    Action, Cause, Change, Condition, DeleteRange, KeyHashing, Operation, Refusal, Step, Vote,
-    Write,
+    Action, Cause, Change, Command, Condition, DeleteRange, KeyHashing, Operation, Refusal, Step,
+    StepOutcome, TimestampedCommand, Vote, Write,
 };
 use coracle_raft::locks::{LOCKS_MAX, PROVISIONAL_BYTES_MAX};
 use coracle_storage::state::{MetaName, key};
@@ -153,6 +153,106 @@ fn locks_and_records_follow_splits_and_merges() {
     world.check();
 }
 
+fn count(key: &str) -> Operation {
+    operation(key, Change::IncrementKeepTtl { by: 1, ttl_ms: 0 })
+}
+
+#[test]
+fn a_commit_within_a_shard_writes_all_entities_or_none() {
+    let mut world = World::new();
+    let parts =
+        vec![vec![put("0/0", "1"), count("0/1")], vec![put_for("1/0", "2", 50), count("1/1")]];
+    let batch = world.batch(parts);
+    let committed = world.commit_at_once(&batch).expect("unlocked").expect("no condition");
+    assert_eq!(committed.counters, [(1, 1), (3, 1)]);
+    assert!(world.locks().is_empty() && world.records().is_empty());
+    let is_absent = || vec![check("1/0", Condition::IfAbsent)];
+    let batch = world.batch(vec![vec![count("0/1")], is_absent(), vec![count("2/0")]]);
+    let refusal = world.commit_at_once(&batch).expect("unlocked").expect_err("the key is live");
+    assert!(refusal.entity == entity(1) && matches!(refusal.cause, Cause::Conditions(_)));
+    world.now_ms += 50;
+    assert_eq!(world.commit_at_once(&batch), Ok(Err(refusal)), "the stored result");
+    let batch = world.batch(vec![vec![count("0/1")], is_absent()]);
+    world.commit_at_once(&batch).expect("unlocked").expect("the key has expired");
+    let batch = batch_with(&mut world, delete_entity(1));
+    assert!(matches!(*world.commit_at_once(&batch).unwrap_err(), Outcome::Invalid { .. }));
+    world.check();
+}
+
+#[test]
+fn a_commit_within_a_shard_needs_every_entity_in_the_arc() {
+    let mut world = two_shards();
+    let batch = batch_with(&mut world, count("1/0"));
+    assert!(matches!(*world.commit_at_once(&batch).unwrap_err(), Outcome::StaleRoute { .. }));
+    let committed = world.run(&batch).expect("the refusal has stored nothing");
+    world.merge(0);
+    assert_eq!(world.commit_at_once(&batch), Ok(Ok(committed)), "a delayed attempt");
+    world.check();
+}
+
+#[test]
+fn a_commit_within_a_shard_waits_for_the_lock_on_any_entity() {
+    let mut world = World::new();
+    let holder = batch_with(&mut world, count("1/0"));
+    let vote = world.prepare(&holder, 1);
+    let locked = Err(Box::new(Outcome::Locked { entity: entity(1) }));
+    let batches = [["2/0", "1/0"], ["1/0", "2/0"]]
+        .map(|keys| world.batch(keys.map(|key| vec![count(key)]).into()));
+    for batch in batches.iter().chain([&holder]) {
+        assert_eq!(world.commit_at_once(batch), locked);
+    }
+    world.commit(&holder, vec![vote]).expect("in time");
+    let record = world.records().remove(0);
+    world.finish(&record);
+    for batch in &batches {
+        world.commit_at_once(batch).expect("unlocked").expect("no condition");
+    }
+    world.check();
+}
+
+#[test]
+fn a_commit_within_a_shard_keeps_its_result_when_its_entities_part() {
+    // The home stays with the parent, or moves to the child.
+    for keys in [["0/0", "1/0"], ["1/0", "0/0"]] {
+        let mut world = World::new();
+        let batch = world.batch(keys.map(|key| vec![count(key)]).into());
+        let decision = world.commit_at_once(&batch).expect("unlocked");
+        assert!(decision.is_ok());
+        world.split(1);
+        assert_eq!(world.commit_at_once(&batch), Ok(decision.clone()));
+        assert_eq!(world.run(&batch), decision, "a retry in two phases");
+        let lock = world.locks().remove(0);
+        assert_eq!(world.inquire(&lock, 0).action, Action::Discard { prepared: lock.version });
+        world.merge(0);
+        assert_eq!(world.commit_at_once(&batch), Ok(decision));
+        world.check();
+    }
+}
+
+#[test]
+fn golden_bytes_of_a_commit_within_a_shard_and_its_decision() {
+    let mut world = World::new();
+    let batch = world.batch(vec![vec![operation("0/0", Change::Delete)], vec![count("1/0")]]);
+    let numbers = |all: &[u64]| all.iter().flat_map(|it| it.to_be_bytes()).collect::<Vec<u8>>();
+    let at = |position| [&KEYSPACE.to_be_bytes()[..], &numbers(&[position])[..]].concat();
+    let action = Action::Commit { votes: Vec::new(), others: batch[1..].to_vec() };
+    let (step, id) = (Step { write: batch[0].clone(), action }, batch[0].id);
+    let head = [vec![1], numbers(&[1, id.sequence, id.created_ms, 0]), at(0), numbers(&[0])];
+    let home = b"\0\0\0\x01\0\0\0\x030/0\0\x02\x07\0\0\0\0\0\0\0\x01".to_vec();
+    let other = [at(1), b"\0\0\0\x01\0\0\0\x031/0\0\x06".to_vec(), numbers(&[1, 0])];
+    assert_eq!(step.encode(), [head.concat(), home, other.concat()].concat());
+    let entry =
+        TimestampedCommand { timestamp: 1, ceiling: 1, command: Command::Steps(vec![step]) };
+    assert_eq!(entry.encode().len(), entry.command.size());
+
+    let committed = world.commit_at_once(&batch).expect("unlocked").expect("no condition");
+    let index = committed.others_at.expect("it has written another entity").index;
+    let counters = [vec![0, 0, 0, 1, 0, 0, 0, 1], numbers(&[1]), vec![0; 4]].concat();
+    let bytes =
+        [vec![1, 2, 2], numbers(&[committed.version]), counters, numbers(&[1, 1, 1, index])];
+    assert_eq!(StepOutcome::Decided(Ok(committed)).encode(), bytes.concat());
+}
+
 #[test]
 fn a_range_check_notices_new_replaced_and_missing_keys() {
     let mut world = two_shards();
@@ -253,7 +353,7 @@ fn records_are_limited() {
     let votes = vec![world.prepare(&refused, 1)];
     let commit = |_| Step {
         write: world.batch(vec![vec![check("3/0", Condition::IfAbsent)]]).remove(0),
-        action: Action::Commit { votes: votes.clone() },
+        action: Action::commit(votes.clone()),
     };
     let commits: Vec<Step> = (0..LOCKS_MAX).map(commit).collect();
     world.fill(&commits);

@@ -131,7 +131,7 @@ impl World {
     /// Creates one shard that owns the whole ring and logs its changes.
     pub(crate) fn new() -> World {
         enable_mutant();
-        let store = Store::new(Bounds::DEFAULT);
+        let store = Store::with_rows(Bounds::DEFAULT);
         let shards = vec![Shard { state: store.state(), store }];
         let (results, reference, expired) = Default::default();
         let mut world = World { shards, now_ms: START_MS, counter: 1, results, reference, expired };
@@ -210,18 +210,35 @@ impl World {
     }
 
     pub(crate) fn commit(&mut self, batch: &[Write], votes: Vec<Vote>) -> Decision {
-        let outcome = self.send(Step { write: batch[0].clone(), action: Action::Commit { votes } });
-        let is_first = self.note_result(&batch[0], &outcome);
-        let Outcome::Step(StepOutcome::Decided(decision)) = outcome else {
-            panic!("no decision: {outcome:?}")
+        self.decide(batch, Action::commit(votes)).expect("a decision")
+    }
+
+    /// Sends the whole batch to its home's shard. Fails with the outcome if no result is stored.
+    pub(crate) fn commit_at_once(&mut self, batch: &[Write]) -> Result<Decision, Box<Outcome>> {
+        self.decide(batch, Action::Commit { votes: Vec::new(), others: batch[1..].to_vec() })
+    }
+
+    fn decide(&mut self, batch: &[Write], action: Action) -> Result<Decision, Box<Outcome>> {
+        let outcome = self.send(Step { write: batch[0].clone(), action });
+        let Outcome::Step(StepOutcome::Decided(decision)) = outcome.clone() else {
+            assert!(!self.results.contains_key(&batch[0].id.sequence), "a result is lost");
+            return Err(Box::new(outcome));
         };
-        if is_first && let Ok(committed) = &decision {
-            let mut counters = vec![committed.counters.clone()];
-            counters.extend(committed.participants.iter().map(|it| it.counters.clone()));
-            let executed = batch.iter().map(|part| self.execute(part, committed.version));
-            assert_eq!(executed.collect::<Vec<_>>(), counters);
+        if self.note_result(&batch[0], &outcome)
+            && let Ok(committed) = &decision
+        {
+            let (mut expected, mut first) = (Vec::new(), 0);
+            for part in batch {
+                let counters = self.execute(part, committed.version);
+                match committed.participants.iter().find(|it| it.entity == part.entity()) {
+                    Some(prepared) => assert_eq!(prepared.counters, counters),
+                    None => expected.extend(counters.iter().map(|it| (first + it.0, it.1))),
+                }
+                first += part.operations.len() as u32;
+            }
+            assert_eq!(committed.counters, expected);
         }
-        decision
+        Ok(decision)
     }
 
     /// Prepares all participants and commits.

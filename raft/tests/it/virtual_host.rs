@@ -1,7 +1,7 @@
 //! Starts replicas on single hosts, for tests on a paused clock. Their wall clock is the
 //! system's, so a wait in virtual time passes no deadline of a lock.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,19 +9,16 @@ use coracle_raft::clock::Clock;
 use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Change, Operation, RequestId, Write};
 use coracle_raft::group::Group;
-use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
+use coracle_raft::host::{Host, HostOptions};
 use coracle_raft::network::transport::Transport;
+use coracle_raft::testing::{WallClock, host_options};
 use coracle_raft::types::NodeId;
-use coracle_storage::log::{Log, Recovery};
-use coracle_storage::state::MapEngines;
-use coracle_storage::{LogOptions, ReplicaId};
+use coracle_storage::ReplicaId;
+use coracle_storage::log::Recovery;
 use coracle_storage_env::exec::Exec;
-use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::FaultyFs;
-use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{NoopObserver, SHARD, WallClock};
+use crate::cluster::SHARD;
 
 /// Starts a host with an uninitialized replica of [`SHARD`], which has the same id as its node.
 pub(crate) async fn start_replica(
@@ -42,26 +39,8 @@ pub(crate) fn new_host(
     exec: impl Exec,
     transport: Arc<dyn Transport>,
 ) -> (Arc<Host>, Recovery) {
-    let exec: Arc<dyn Exec> = Arc::new(exec);
-    let fs: Arc<dyn Fs> = Arc::new(disk);
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let (log, recovery) =
-        Log::open(fs.clone(), exec.clone(), Path::new("/log"), options).expect("the log opens");
-    let host = Host::new(HostOptions {
-        shards: PathBuf::from("/shards"),
-        timing: Timing::default(),
-        log,
-        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
-        engines: Arc::new(MapEngines::new(fs)),
-        exec,
-        clock: Arc::new(WallClock),
-        transport,
-        observer: Arc::new(NoopObserver),
-        incarnation: 1,
-        stop: CancellationToken::new(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
-    });
-    (host, recovery)
+    let (options, recovery) = host_options(Arc::new(disk), Arc::new(exec), Path::new("/"));
+    (Host::new(HostOptions { transport, ..options }), recovery)
 }
 
 /// Returns a put of an empty value. Puts with different sequence numbers may overlap.

@@ -17,6 +17,7 @@ const KNOWN_VERSIONS: &[(Release, u32)] = &[
     (Release::FIRST, formats::FIRST),
     (Release { major: 0, minor: 2, patch: 0 }, formats::CHANGE_LOG),
     (Release { major: 0, minor: 3, patch: 0 }, formats::FULLER_RECORDS),
+    (Release { major: 0, minor: 4, patch: 0 }, formats::FULLER_RECORDS),
 ];
 
 /// A software version. Not to be confused with the version of a value.
@@ -159,6 +160,7 @@ mod tests {
         let claims = ["0.1.0", "0.2.0", "0.2.7", "0.3.0", "0.4.0", "0.5.0"];
         let known = claims.map(|claimed| newest_version(parse(claimed), parse("0.4.0")));
         assert_eq!(known, [1, 3, 3, 4, formats::NEWEST, formats::NEWEST]);
+        assert_eq!(newest_version(parse("0.4.0"), parse("0.5.0")), 4);
         assert_eq!(Release::CURRENT.newest_version(), formats::NEWEST);
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::Fault;
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, FIRST_FENCE, META_SHARD, NodeId, ShardId, ShardMap,
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::controller::{COMMAND_TIMEOUT, Controller, FORMING_STALL_MAX, RECONCILE_INTERVAL};
 use super::interfaces::{CommandTarget, IdentityStore, PeerCommands};
-use super::reply::{encode, refused_for};
+use super::reply::{conflict, encode};
 
 /// Default shard count if a node runs a release up to 0.3. It may write the first records, and
 /// a smaller count would then never rise.
@@ -361,15 +361,15 @@ impl Controller {
     /// join ([`join_cluster`]).
     pub(super) async fn handle_add_node(
         &self,
-        request: Result<v1::AddNodeRequest, peer::CommandDone>,
-    ) -> Result<Bytes, peer::CommandDone> {
-        let address = request?.peer_address;
+        request: v1::AddNodeRequest,
+    ) -> Result<Bytes, Fault> {
+        let address = request.peer_address;
         let deadline = Instant::now() + self.host.timing().stretch(ADD_TIMEOUT, 10);
         let (mut initial_ids, mut is_empty) = (None, true);
         loop {
             // While the node there has no cluster, a record with its address may be a dead member's.
             is_empty = is_empty && self.has_no_cluster(&address).await;
-            let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+            let records = self.records.load().await?;
             let nodes = &records.map.nodes;
             let before: &BTreeSet<u64> =
                 initial_ids.get_or_insert_with(|| nodes.iter().map(|node| node.id).collect());
@@ -391,7 +391,7 @@ impl Controller {
                     Err(why) => format!("no node without a cluster answers at {address}: {why}"),
                     Ok(_) => format!("the node at {address} did not ask to join: see its log"),
                 };
-                return Err(refused_for(Reason::Conflict, &why));
+                return Err(conflict(why));
             }
             tokio::time::sleep(RECONCILE_INTERVAL).await;
         }

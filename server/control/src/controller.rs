@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{DEFAULT_KEYSPACE, META_SHARD, Node, NodeId, ShardMapError};
 use coracle_proto::{formats, layout, peer, v1};
 use coracle_raft::command::descriptor::Descriptor;
@@ -48,7 +48,7 @@ use super::nodes::run_on_peer;
 use super::parts::ControllerParts;
 use super::publisher::{Publisher, receive_delta, receive_map};
 use super::records::Records;
-use super::reply::{records_failure, refused, refused_for};
+use super::reply::{fault_reply, records_failure, refused, refused_for};
 use super::reporter::Reporter;
 use super::restore::RestoreControl;
 use super::standby::StandbyWatch;
@@ -167,30 +167,34 @@ impl Controller {
             Kind::MapDelta(bytes) => receive_delta(&self.map, bytes),
             Kind::FirstMap(bytes) => return self.reply(self.handle_first_map(bytes).await),
             Kind::Join(join) => return self.handle_join(join).await,
-            Kind::CreateKeyspace(bytes) => return self.handle_create_keyspace(bytes).await,
-            Kind::UpdateKeyspace(bytes) => return self.handle_update_keyspace(bytes).await,
-            Kind::DeleteKeyspace(bytes) => return self.handle_delete_keyspace(bytes).await,
-            Kind::SetReadReplicas(bytes) => match v1::SetReadReplicasRequest::decode(bytes) {
-                Ok(request) => return self.handle_set_read_replicas(request).await,
-                Err(error) => Err(format!("not a request: {error}")),
-            },
+            Kind::CreateKeyspace(bytes) => {
+                return self.respond(self.handle_create_keyspace(bytes).await);
+            }
+            Kind::UpdateKeyspace(bytes) => {
+                return self.respond(self.handle_update_keyspace(bytes).await);
+            }
+            Kind::DeleteKeyspace(bytes) => {
+                return self.respond(self.handle_delete_keyspace(bytes).await);
+            }
+            Kind::SetReadReplicas(bytes) => {
+                return self.respond(self.handle_set_read_replicas(bytes).await);
+            }
             Kind::ChangeMembers(request) => return self.change_members(request).await,
             Kind::DestroyReplica(request) => {
                 self.handle_destroy(request).await.map(|()| Bytes::new())
             }
             Kind::HandOver(request) => self.handle_transfer(request).await.map(|()| Bytes::new()),
-            Kind::Elastic(request) => return self.handle_admin(request).await,
+            Kind::Elastic(request) => return self.respond(self.handle_admin(request).await),
             Kind::Probe(probe) => return self.handle_probe(probe),
             Kind::Reshape(request) => return self.handle_reshape(request).await,
             Kind::Compare(command) => return Box::pin(self.handle_compare(command)).await,
             Kind::AccessUpdate(update) => {
                 self.access.handle_access_update(update).await.map(|it| it.encode_to_vec().into())
             }
-            Kind::AccessCall(call) => match Box::pin(self.access.handle_access_call(call)).await {
-                Ok(body) => Ok(body),
-                Err(refusal) => return refusal,
-            },
-            Kind::BackupCall(call) => return self.handle_backup_call(call).await,
+            Kind::AccessCall(call) => {
+                return self.respond(Box::pin(self.access.handle_access_call(call)).await);
+            }
+            Kind::BackupCall(call) => return self.respond(self.handle_backup_call(call).await),
             Kind::UploadUpdate(update) => Ok(self.uploader.update(update).encode_to_vec().into()),
             Kind::CheckBucket(check) => {
                 self.uploader.check(check).await.map(|it| it.encode_to_vec().into())
@@ -209,6 +213,14 @@ impl Controller {
         match result {
             Ok(body) => peer::CommandDone { body, ..Default::default() },
             Err(error) => peer::CommandDone { error, ..Default::default() },
+        }
+    }
+
+    /// Converts the result of an operator's request to a reply.
+    pub(super) fn respond(&self, result: Result<Bytes, Fault>) -> peer::CommandDone {
+        match result {
+            Ok(body) => peer::CommandDone { body, ..Default::default() },
+            Err(fault) => fault_reply(fault, self.meta_leader()),
         }
     }
 

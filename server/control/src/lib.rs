@@ -43,6 +43,8 @@ mod api;
 mod reconcile;
 mod scale;
 #[cfg(test)]
+mod fake_cluster;
+#[cfg(test)]
 mod reshape_tests;
 
 pub use access::AccessControl;
@@ -55,5 +57,4 @@ pub use interfaces::{
     CommandError, CommandTarget, DataPlane, FixedArc, FixedRing, IdentityStore, PeerCommands,
 };
 pub use parts::ControllerParts;
-pub use reply::is_unknown_command;
 pub use scale::SlotReport;

@@ -27,7 +27,7 @@ use super::records::Records;
 /// must not delay the caller for long.
 pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body with which a node acknowledges a map if it takes deltas. That of 0.2.0 is empty.
+/// The body with which a node acknowledges a map. A controller of 0.4.0 sends no deltas without it.
 const TAKES_DELTAS: &[u8] = &[1];
 
 /// The part of a controller that distributes the shard map.
@@ -47,7 +47,6 @@ struct AckedMap {
     /// The node's start count at that time.
     start: u64,
     epoch: u64,
-    takes_deltas: bool,
     /// Names by keyspace id.
     keyspaces: Arc<BTreeMap<u32, String>>,
 }
@@ -123,8 +122,7 @@ impl Publisher {
                 if let Ok(done) = result
                     && done.error.is_empty()
                 {
-                    let takes_deltas = done.body == TAKES_DELTAS;
-                    let sent = AckedMap { start, epoch, takes_deltas, keyspaces };
+                    let sent = AckedMap { start, epoch, keyspaces };
                     let mut acked_maps = self.acked_maps.lock();
                     // An older map may still be in flight.
                     let acked = acked_maps.entry(id).or_default();
@@ -143,7 +141,7 @@ impl Publisher {
     /// `None` if it needs the whole map.
     fn delta_for(&self, node: u64, start: u64, marked: &MarkedMap) -> Option<Bytes> {
         let acked = self.acked_maps.lock().get(&node).cloned();
-        let acked = acked.filter(|acked| acked.start == start && acked.takes_deltas)?;
+        let acked = acked.filter(|acked| acked.start == start)?;
         Some(marked.since_epoch(acked.epoch)?.encode_to_vec().into())
     }
 

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{Keyspace, KeyspaceId, META_SHARD, SYSTEM_KEYSPACE};
 use coracle_proto::{peer, v1};
 use coracle_raft::apply::Outcome;
@@ -181,6 +182,19 @@ impl Records {
             }
         }
         Err(RecordsError::Unavailable("too many concurrent updates of the records".to_owned()))
+    }
+
+    /// Like [`Records::change_all`], for a request that `change` may refuse.
+    pub(crate) async fn change_or_refuse(
+        &self,
+        mut change: impl FnMut(&mut RecordSet) -> Result<bool, Fault> + Send,
+    ) -> Result<RecordSet, Fault> {
+        let mut refusal: Option<Fault> = None;
+        let changed = self.change_all(|records| {
+            change(records).map_err(|fault| refusal.insert(fault).message.clone())
+        });
+        let changed = changed.await;
+        changed.map_err(|error| refusal.unwrap_or_else(|| error.into()))
     }
 
     /// Takes an id for a job from the operations' counter. The map keeps its epoch, so that a

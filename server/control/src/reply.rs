@@ -1,17 +1,44 @@
 //! Builds and interprets the replies to cluster commands.
+//!
+//! The handler of an operator's request returns a [`Fault`]. A reply names the fault's reason only
+//! if it is final: without a reason, the calling node tries again.
 
 use bytes::Bytes;
 use coracle_proto::peer;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason, Retry};
 use coracle_proto::shard_map::NodeId;
 use coracle_server_planner::record_set::RecordsError;
 use prost::Message;
 
-/// Reason code and message of a refused request.
-pub(super) type Refusal = (Reason, String);
+pub(super) fn conflict(why: impl Into<String>) -> Fault {
+    Fault::new(Reason::Conflict, why)
+}
 
-pub(super) fn conflict(why: impl Into<String>) -> Refusal {
-    (Reason::Conflict, why.into())
+pub(super) fn invalid(why: impl Into<String>) -> Fault {
+    Fault::new(Reason::InvalidArgument, why)
+}
+
+/// Creates a refusal that the calling node retries until its deadline.
+pub(super) fn try_again(why: impl Into<String>) -> Fault {
+    Fault::new(Reason::NoQuorum, why)
+}
+
+/// Creates the refusal of a later release's request.
+pub(super) fn unknown_request() -> Fault {
+    Fault::new(Reason::Unsupported, "the controller's release does not know this request")
+}
+
+/// Converts a refusal of the planner.
+pub(super) fn planner_fault((reason, why): (Reason, String)) -> Fault {
+    Fault::new(reason, why)
+}
+
+pub(super) fn decode<M: Message + Default>(body: Bytes) -> Result<M, Fault> {
+    M::decode(body).map_err(|error| invalid(format!("not a request: {error}")))
+}
+
+pub(super) fn encode(message: &impl Message) -> Result<Bytes, Fault> {
+    Ok(message.encode_to_vec().into())
 }
 
 pub(super) fn refused(error: String) -> peer::CommandDone {
@@ -36,12 +63,37 @@ pub(super) fn records_failure(
     }
 }
 
-pub(super) fn encode(message: &impl Message) -> Result<Bytes, peer::CommandDone> {
-    Ok(message.encode_to_vec().into())
+/// Converts a handler's error to a reply. A transient one redirects the caller to `meta_leader`.
+pub(super) fn fault_reply(fault: Fault, meta_leader: Option<NodeId>) -> peer::CommandDone {
+    if fault.reason.retry() == Retry::Never {
+        return refused_for(fault.reason, &fault.message);
+    }
+    peer::CommandDone {
+        error: fault.message,
+        ask_node: meta_leader.map_or(0, |node| node.0),
+        unknown: fault.reason == Reason::OutcomeUnknown,
+        ..Default::default()
+    }
 }
 
-/// Returns whether this is the error of a node that predates a command. Release 431e8ab uses the
-/// first wording.
-pub fn is_unknown_command(error: &str) -> bool {
-    matches!(error, "this command is not known here" | "unknown cluster command")
+/// Converts the last refusal of a call to the error for its client.
+pub(super) fn fault_of(refusal: peer::CommandDone) -> Fault {
+    Fault::new(Reason::parse(&refusal.reason).unwrap_or(Reason::NoQuorum), refusal.error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_transient_fault_is_retried_and_an_unanswered_write_stays_unknown() {
+        let reply = |fault| {
+            let done = fault_reply(fault, Some(NodeId(3)));
+            (done.reason, done.ask_node, done.unknown)
+        };
+        assert_eq!(reply(conflict("busy")), ("CONFLICT".to_owned(), 0, false));
+        assert_eq!(reply(try_again("soon")), (String::new(), 3, false));
+        assert_eq!(reply(RecordsError::NotLeader.into()), (String::new(), 3, false));
+        assert_eq!(reply(RecordsError::Unknown("late".into()).into()), (String::new(), 3, true));
+    }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::peer::{self, elastic};
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::Fault;
 use coracle_proto::v1;
 use coracle_server_planner::decide::scale::{self, Inputs};
 use coracle_server_planner::decide::voters;
@@ -16,9 +16,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::admin::{decode, pack_refusal};
 use crate::controller::Controller;
-use crate::reply::{encode, refused_for};
+use crate::reply::{conflict, decode, encode, planner_fault};
 
 /// Shortest pause between decisions.
 const DECIDE_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,13 +56,10 @@ impl Controller {
         let (_, id) = self.identity_store.identity().ok_or("the node has not joined a cluster")?;
         let query = peer::ScaleQuery { node: id.0, default_nodes };
         let ask = elastic::Kind::GetScale(query.encode_to_vec().into());
-        let body = self.admin_request(ask, Instant::now() + SIGNAL_TIMEOUT).await;
-        let response = v1::GetScaleResponse::decode(body.map_err(|done| done.error)?);
-        let scales = response.map_err(|error| error.to_string())?.scales;
-        // A controller of 0.3.0 answers with the sizes of all regions.
-        let region = self.map.current().and_then(|map| Some(map.node(id)?.region.clone()));
-        let own = scales.into_iter().find(|it| Some(&it.region) == region.as_ref());
-        own.ok_or_else(|| "no size is set: run coracle scale to, or coracle scale auto".to_owned())
+        let deadline = Instant::now() + SIGNAL_TIMEOUT;
+        let response = self.admin_request::<v1::GetScaleResponse>(ask, deadline).await;
+        let scales = response.map_err(|fault| fault.message)?.scales;
+        scales.into_iter().next().ok_or_else(|| "the controller has sent no size".to_owned())
     }
 
     /// Decides the sizes while this node is the controller.
@@ -124,15 +120,15 @@ impl Controller {
         Ok(is_written.then_some(map))
     }
 
-    pub(crate) async fn handle_get_scale(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    pub(crate) async fn handle_get_scale(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let query: peer::ScaleQuery = decode(bytes)?;
-        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let records = self.records.load().await?;
         if query.node != 0 {
             let observed = self.observed.lock().clone();
             let (now, now_ms) = (Instant::now(), self.records.now_ms());
             let inputs = Inputs { observed: &observed, has_job: true, now, now_ms };
             let own = scale::signal(&records, query, inputs);
-            let own = own.map_err(|why| refused_for(Reason::Conflict, &why))?;
+            let own = own.map_err(conflict)?;
             return encode(&v1::GetScaleResponse { scales: vec![own] });
         }
         let decided = self.scales();
@@ -145,34 +141,34 @@ impl Controller {
         encode(&v1::GetScaleResponse { scales: scales.collect() })
     }
 
-    pub(crate) async fn handle_set_scale(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    pub(crate) async fn handle_set_scale(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetScaleRequest = decode(bytes)?;
         let observed = self.observed.lock().clone();
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         // Automatic steps are left to the loop, which knows the jobs.
         let inputs = Inputs { observed: &observed, has_job: true, now, now_ms };
         let mut response = v1::SetScaleResponse::default();
-        let changed = self.records.change_all(|records| {
-            response = scale::set_size(records, &request, inputs).map_err(pack_refusal)?;
+        let changed = self.records.change_or_refuse(|records| {
+            response = scale::set_size(records, &request, inputs).map_err(planner_fault)?;
             Ok(!request.validate_only)
         });
-        let map = changed.await.map_err(|error| self.error_reply(error))?.map;
+        let map = changed.await?.map;
         if !request.validate_only {
             self.publisher.publish(&map).await;
         }
         encode(&response)
     }
 
-    pub(crate) async fn handle_set_voters(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    pub(crate) async fn handle_set_voters(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetVotersRequest = decode(bytes)?;
         let observed = self.observed.lock().clone();
         let mut response = v1::SetVotersResponse::default();
-        let changed = self.records.change_all(|records| {
+        let changed = self.records.change_or_refuse(|records| {
             let set = voters::set_voters(records, &observed, request.voters, Instant::now());
-            response = set.map_err(pack_refusal)?;
+            response = set.map_err(planner_fault)?;
             Ok(!request.validate_only)
         });
-        let map = changed.await.map_err(|error| self.error_reply(error))?.map;
+        let map = changed.await?.map;
         if !request.validate_only {
             self.publisher.publish(&map).await;
         }

@@ -32,7 +32,7 @@ pub(super) fn find(view: &View<'_>, findings: &mut Findings) {
             |it: &&Region| format!("no node of {} answers: {}", it.name, node_list(&it.nodes));
         let evidence = down.iter().map(describe).collect::<Vec<_>>().join("; ");
         let advice = "bring the nodes or their network back; if the region is lost for good, name \
-                      another with coracle ring set default --regions";
+                      another with coracle ring set --regions";
         findings.add(Draft::new(Problem::RegionDown, CLUSTER, evidence).advice(advice));
     }
     if !layout::of(map).is_empty() {

@@ -1,21 +1,24 @@
-//! Serves batches over any keys, by two-phase commit between shards.
+//! Serves batches over any keys: as one write within a shard, or else by two-phase commit.
 //!
 //! 1. `authorize` checks, charges and audits each keyspace on the node that the batch enters.
 //! 2. `batch` divides it by entity. The router sends it to the leader of the first, the *home
 //!    entity*.
-//! 3. `coordinator` has `ballot` prepare the other entities, and then proposes the commit.
+//! 3. If that shard owns all entities, `one_entry` proposes them as one commit. Otherwise
+//!    `coordinator` has `ballot` prepare the other entities, and then proposes the commit.
 //! 4. `recovery` resolves the participants of every record, and ends entity locks past their
 //!    deadline.
 //!
 //! `step` carries the messages between leaders, `pace` sets their timeouts, and `decision` builds
 //! the response. `locked` lets writes wait for a lock. The effects of the steps are in
-//! `coracle_raft::apply`.
+//! `coracle_raft::apply`. `step_list` lets small steps for one shard travel together.
 
 pub(crate) mod batch;
 mod decision;
 pub(crate) mod step;
+pub(crate) mod step_list;
 mod pace;
 mod ballot;
+mod one_entry;
 mod coordinator;
 mod recovery;
 pub(crate) mod locked;
@@ -26,7 +29,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_proto::limits::CLOCK_BOUND;
-use coracle_raft::command::{Entity, RequestId};
+use coracle_proto::shard_map::ShardId;
+use coracle_raft::command::{Entity, RequestId, TransactionRecord};
 use coracle_raft::group::Group;
 use coracle_storage_env::failpoint::Failpoint;
 use parking_lot::Mutex;
@@ -48,6 +52,10 @@ pub(crate) struct Transactions {
     running: Mutex<BTreeMap<BatchName, coordinator::Pending>>,
     /// The records and locks that have a task. The shards' limits on those bound it.
     tended: Mutex<BTreeSet<recovery::Chore>>,
+    /// The steps that are about to be sent, by their shard.
+    steps: step_list::OpenLists<ShardId, step_list::PendingStep>,
+    /// The records that are about to be resolved, by the shards of home and participant.
+    records: step_list::OpenLists<[ShardId; 2], Arc<TransactionRecord>>,
     pace: Mutex<pace::Pace>,
     /// The start of the first period at whose end records are deleted.
     started: Instant,
@@ -55,8 +63,8 @@ pub(crate) struct Transactions {
 
 impl Transactions {
     pub(crate) fn new(router: Weak<Router>) -> Transactions {
-        let (running, tended, pace) = Default::default();
-        Transactions { router, running, tended, pace, started: Instant::now() }
+        let (running, tended, steps, records, pace) = Default::default();
+        Transactions { router, running, tended, steps, records, pace, started: Instant::now() }
     }
 }
 

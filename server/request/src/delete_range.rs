@@ -33,7 +33,7 @@ use bytes::Bytes;
 use coracle_proto::reason::{Fault, Outcome, Reason, Retry};
 use coracle_proto::ring::{self, Position};
 use coracle_proto::shard_map::ShardId;
-use coracle_proto::token::{DeleteToken, Lane};
+use coracle_proto::token::{ArcCursor, DeleteToken};
 use coracle_proto::v1::pipeline_request::Operation;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_proto::{delete_range, limits, v1};
@@ -52,7 +52,7 @@ pub use stream::{DeleteStream, IDLE_MAX, RELEASE_AFTER, open};
 
 /// Maximum arcs that one delete-range processes concurrently, so that one caller cannot saturate
 /// all leaders' disks. The rest follow in ring order.
-const LANE_CONCURRENCY: usize = 16;
+const ARC_CONCURRENCY: usize = 16;
 /// Maximum lead of a token's version over this node's clock. A leader fixes versions at most a
 /// quarter of this ahead of its own clock, and two clocks differ by at most half of it.
 const VERSION_AHEAD_MS: u64 = 4 * limits::CLOCK_BOUND.as_millis() as u64;
@@ -65,9 +65,9 @@ pub struct DeleteRange {
     request: v1::DeleteRangeRequest,
     ctx: RequestContext,
     token: DeleteToken,
-    /// Steps that may have been applied, with the lane as sent. Only an identical step may reuse a
-    /// request id.
-    open_steps: BTreeMap<u64, (Lane, IssuedId)>,
+    /// Steps that may have been applied, with the open arc as sent. Only an identical step may
+    /// reuse a request id.
+    open_steps: BTreeMap<u64, (ArcCursor, IssuedId)>,
     deleted: u64,
     /// Version of the last applied step.
     version: u64,
@@ -186,7 +186,7 @@ impl DeleteRange {
     }
 
     fn token_bytes(&self) -> usize {
-        self.token.lanes.iter().map(|lane| lane.from.len()).sum()
+        self.token.open_arcs.iter().map(|open_arc| open_arc.from.len()).sum()
     }
 
     fn progress(&mut self) -> v1::DeleteRangeResponse {
@@ -207,31 +207,32 @@ impl DeleteRange {
     async fn run_round(&mut self, ctx: &RequestContext) -> Result<Option<Fault>, Fault> {
         let token = &mut self.token;
         let map = self.router.current_map()?;
-        while token.lanes.len() < LANE_CONCURRENCY
+        while token.open_arcs.len() < ARC_CONCURRENCY
             && let Some(rest) = token.rest
         {
             let arc = map.locate(Position(rest)).arc;
-            token.open_lane(arc.expect("a shard of the ring has an arc"));
+            token.open_next_arc(arc.expect("a shard of the ring has an arc"));
         }
-        if token.lanes.is_empty() {
+        if token.open_arcs.is_empty() {
             return Ok(None);
         }
         let mut steps = Vec::new();
-        for lane in &token.lanes {
-            let start = lane.arc.start().0;
-            let is_retry = self.open_steps.get(&start).is_some_and(|(sent, _)| sent == lane);
+        for open_arc in &token.open_arcs {
+            let start = open_arc.arc.start().0;
+            let is_retry = self.open_steps.get(&start).is_some_and(|(sent, _)| sent == open_arc);
             if !is_retry {
-                let shard = map.locate(lane.arc.start()).id;
-                self.open_steps.insert(start, (lane.clone(), self.router.ids().issue(shard)));
+                let shard = map.locate(open_arc.arc.start()).id;
+                self.open_steps.insert(start, (open_arc.clone(), self.router.ids().issue(shard)));
             }
-            let (lane, issued) = &self.open_steps[&start];
-            let step_token = DeleteToken { lanes: vec![lane.clone()], rest: None, ..token.clone() };
+            let (open_arc, issued) = &self.open_steps[&start];
+            let step_token =
+                DeleteToken { open_arcs: vec![open_arc.clone()], rest: None, ..token.clone() };
             steps.push((
                 start,
                 v1::DeleteRangeRequest {
                     request_id: Some(issued.id),
                     resume_token: step_token.encode(),
-                    // The router looks up the owner of the lane's start on every attempt.
+                    // The router looks up the owner of the open arc's start on every attempt.
                     only_shard: None,
                     ..self.request.clone()
                 },
@@ -242,7 +243,7 @@ impl DeleteRange {
             (start, router.execute(Operation::DeleteRange(request), ctx).await)
         };
         let responses: Vec<_> = futures_util::stream::iter(steps.into_iter().map(send))
-            .buffer_unordered(LANE_CONCURRENCY)
+            .buffer_unordered(ARC_CONCURRENCY)
             .collect()
             .await;
         // Check all steps first: a permanent error returns before the remaining responses are
@@ -264,17 +265,17 @@ impl DeleteRange {
         Ok(failed.filter(|_| !applied))
     }
 
-    /// Advances a lane past an applied step.
+    /// Advances an open arc past an applied step.
     fn record_step(&mut self, start: u64, step: v1::DeleteRangeResponse) -> Result<(), Fault> {
         let remaining = DeleteToken::decode(&step.resume_token).map_err(|_| mismatched())?;
-        let sent = self.open_steps.remove(&start).map(|(lane, _)| lane);
+        let sent = self.open_steps.remove(&start).map(|(open_arc, _)| open_arc);
         self.deleted += step.deleted;
         (self.version, self.served) = (step.version, step.served);
         self.positions.extend(step.served);
-        // A lane that was merged with its neighbour meanwhile covers more than this step did. It is
-        // not advanced; repeating the step is harmless.
-        if sent.is_some_and(|sent| self.token.lanes.contains(&sent)) {
-            self.token.replace(start, remaining.lanes);
+        // An open arc that was merged with its neighbour meanwhile covers more than this step did.
+        // It is not advanced; repeating the step is harmless.
+        if sent.is_some_and(|sent| self.token.open_arcs.contains(&sent)) {
+            self.token.replace(start, remaining.open_arcs);
         }
         Ok(())
     }

@@ -93,8 +93,8 @@ pub(crate) struct RangeSpec {
 enum RangeScope {
     /// An atomic delete within the entity at this position.
     Entity(Position),
-    /// A step on the only lane of this token.
-    Lane(DeleteToken),
+    /// A step on the only open arc of this token.
+    OpenArc(DeleteToken),
 }
 
 impl RangeSpec {
@@ -107,13 +107,13 @@ impl RangeSpec {
         let Some(requested) = delete_range::read(map, keyspace, request)? else {
             return Err(Fault::invalid("end", "the range is empty: no key can be in it"));
         };
-        let scope = match (requested.lane(request)?, requested.position) {
-            (Some(lane), _) => RangeScope::Lane(lane),
+        let scope = match (requested.open_arc(request)?, requested.position) {
+            (Some(open_arc), _) => RangeScope::OpenArc(open_arc),
             (None, Some(position)) => RangeScope::Entity(position),
             (None, None) => unreachable!("an atomic delete-range has one entity"),
         };
         let start = match &scope {
-            RangeScope::Lane(token) => token.lanes[0].from.clone().max(requested.start),
+            RangeScope::OpenArc(token) => token.open_arcs[0].from.clone().max(requested.start),
             RangeScope::Entity(_) => requested.start,
         };
         let limit = match request.step_keys as usize {
@@ -140,7 +140,7 @@ impl RangeSpec {
     pub(crate) fn position(&self) -> Position {
         match &self.scope {
             RangeScope::Entity(position) => *position,
-            RangeScope::Lane(token) => token.lanes[0].arc.start(),
+            RangeScope::OpenArc(token) => token.open_arcs[0].arc.start(),
         }
     }
 
@@ -149,7 +149,7 @@ impl RangeSpec {
         match &self.scope {
             // The request id already makes an atomic delete apply only once.
             RangeScope::Entity(_) => NO_FENCE,
-            RangeScope::Lane(token) => token.version,
+            RangeScope::OpenArc(token) => token.version,
         }
     }
 
@@ -164,11 +164,11 @@ impl RangeSpec {
         let arc = Arc::new(start, end)?;
         let mut token = match &self.scope {
             RangeScope::Entity(position) => return arc.contains(*position).then_some(None),
-            RangeScope::Lane(token) => token.clone(),
+            RangeScope::OpenArc(token) => token.clone(),
         };
         let is_done = next.is_empty() || self.end.as_ref().is_some_and(|end| next >= *end);
-        let lane_start = token.lanes[0].arc.start().0;
-        token.settle(lane_start, arc, (!is_done).then_some(next)).then_some(Some(token))
+        let open_arc_start = token.open_arcs[0].arc.start().0;
+        token.settle(open_arc_start, arc, (!is_done).then_some(next)).then_some(Some(token))
     }
 
     /// Builds the write to propose, with the end key that the leader chose.

@@ -422,7 +422,7 @@ impl KeyQuery {
             if !view.descriptor.as_ref().is_some_and(owns) {
                 return Err(ServeError::StaleRoute(view.descriptor.clone()));
             }
-            let found = view.reader.get_at(self.keyspace, key, version)?;
+            let found = view.reader.get_recent(self.keyspace, key, version)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());
             limits::check_batch_get_answer(bytes).map_err(Fault::from)?;
             entries.push(found);

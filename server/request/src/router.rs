@@ -28,7 +28,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::admission::{Admission, Permit};
-use super::commit::{Transactions, step};
+use super::commit::{Transactions, step, step_list};
 use super::context::{Origin, RequestContext};
 use super::error::{self, LeaderHint};
 use super::forward_gets::ForwardedGets;
@@ -136,13 +136,16 @@ pub struct Router {
 
 /// The request path, in call order.
 impl Router {
-    /// Serves an encoded `PipelineRequest` forwarded by another node.
+    /// Serves an encoded `PipelineRequest` or `StepsRequest` from another node.
     pub fn serve_forwarded(
         self: &Arc<Self>,
         from: NodeId,
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let router = self.clone();
+        if step_list::is_steps_request(&body) {
+            return Box::pin(async move { router.serve_steps_request(from, body).await });
+        }
         Box::pin(async move {
             let size = body.len() as u64;
             let request = v1::PipelineRequest::decode(body);

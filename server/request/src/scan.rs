@@ -48,7 +48,7 @@ use super::context::RequestContext;
 use super::router::Router;
 use super::scan_page::{PAGE_BYTES_MIN, PageSpec, entry_bytes, page_entries};
 use super::shard_request::open_keyspace;
-use lanes::{Lanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
+use lanes::{ScanLanes, fetch_page, fix, open_lanes, out_of_order, page_memory, token_of};
 
 pub use stream::{IDLE_MAX, RELEASE_AFTER, ScanStream, open};
 
@@ -91,7 +91,7 @@ enum ScanScope {
     /// The range is on one shard, whose pages are returned unchanged.
     OneShard,
     /// The range spans all shards; `None` until the lanes are opened.
-    AllShards(Option<Lanes>),
+    AllShards(Option<ScanLanes>),
 }
 
 impl Scan {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, KnownNode};
-use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::reason::Fault;
 use coracle_proto::v1;
 use coracle_raft::network::transport::{
     Address, Lane, LinkTest, ResponseFuture, SlowLink, Transport, TransportError,
@@ -245,7 +245,7 @@ impl Keyspaces for ControllerKeyspaces {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let controller = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.create_keyspace(request, deadline).await.map_err(to_fault) }.boxed()
+        async move { controller.create_keyspace(request, deadline).await }.boxed()
     }
 
     fn update(
@@ -255,7 +255,7 @@ impl Keyspaces for ControllerKeyspaces {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let controller = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.update_keyspace(request, deadline).await.map_err(to_fault) }.boxed()
+        async move { controller.update_keyspace(request, deadline).await }.boxed()
     }
 
     fn delete(
@@ -265,10 +265,6 @@ impl Keyspaces for ControllerKeyspaces {
     ) -> BoxFuture<'static, Result<v1::Keyspace, Fault>> {
         let controller = self.0.clone();
         let deadline = Instant::now() + ctx.remaining();
-        async move { controller.delete_keyspace(request, deadline).await.map_err(to_fault) }.boxed()
+        async move { controller.delete_keyspace(request, deadline).await }.boxed()
     }
-}
-
-fn to_fault(done: peer::CommandDone) -> Fault {
-    Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
 }

@@ -18,7 +18,6 @@ use coracle_server_diagnosis::{Problem, Snapshot, diagnose};
 use futures_util::FutureExt;
 use futures_util::future::{Shared, join, join_all};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -195,7 +194,7 @@ impl NodeContext {
             let has_left = matches!(node.state(), NodeState::Gone | NodeState::Decommissioned);
             let is_asked = !has_left || commands.has_contact_with(NodeId(node.id));
             if is_asked && Some(node.id) != snapshot.observer {
-                let answer = peer_statuses::ask(&*commands, &map.cluster_id, node);
+                let answer = peer_statuses::ask(&*commands, NodeId(node.id));
                 asked.push(async move { (node.id, answer.await) });
             }
         }
@@ -218,8 +217,8 @@ impl NodeContext {
     /// Asks the controller for operations and balancing. They are unknown without a meta quorum.
     async fn list_operations(&self) -> Option<v1::ListOperationsResponse> {
         let all = elastic::Kind::Operations(Bytes::new());
-        let body = self.admin_request(all, Instant::now() + ANSWER_TIMEOUT).await.ok()?;
-        v1::ListOperationsResponse::decode(body).ok()
+        let controller = self.controller().ok()?;
+        controller.admin_request(all, Instant::now() + ANSWER_TIMEOUT).await.ok()
     }
 }
 

@@ -1,14 +1,13 @@
-//! Answers the admin service: bootstraps a cluster, reports the node's status, and passes other
-//! requests to the controller.
+//! Answers the admin service: bootstraps a cluster, reports the node's status, and provides the
+//! controller for other requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::ShardId;
-use coracle_proto::{peer, v1};
+use coracle_proto::v1;
 use coracle_raft::host::Host;
 use coracle_raft::types::NodeId;
 use coracle_server_base::identity::ClusterId;
@@ -61,32 +60,6 @@ impl Operator for NodeContext {
         let member =
             member.map_err(|_| InitError::TimedOut("for this node to start".to_owned()))?;
         member.controller.bootstrap(&plan, &options, deadline).await
-    }
-
-    async fn set_read_replicas(
-        &self,
-        request: v1::SetReadReplicasRequest,
-        deadline: Instant,
-    ) -> Result<v1::SetReadReplicasResponse, Fault> {
-        let member = self.member().ok_or_else(self.not_serving())?;
-        let result = member.controller.set_read_replicas(request, deadline).await;
-        result.map_err(|done| {
-            let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
-            Fault::new(reason, done.error)
-        })
-    }
-
-    async fn admin_request(
-        &self,
-        request: peer::elastic::Kind,
-        deadline: Instant,
-    ) -> Result<Bytes, Fault> {
-        let member = self.member().ok_or_else(self.not_serving())?;
-        let result = member.controller.admin_request(request, deadline).await;
-        result.map_err(|done| {
-            let reason = Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum);
-            Fault::new(reason, done.error)
-        })
     }
 
     fn controller(&self) -> Result<Arc<Controller>, Fault> {

@@ -177,9 +177,6 @@ impl AccessApi {
         let _permit = self.router.admission().admit(request.encoded_len() as u64)?;
         let kind = Some(kind(request.encode_to_vec().into()));
         let call = peer::AccessCall { kind, within_keyspace };
-        let body = self.controller.access_call(call, Instant::now() + CONTROLLER_TIMEOUT).await?;
-        A::decode(body).map_err(|error| {
-            Fault::new(Reason::Internal, format!("invalid response from the controller: {error}"))
-        })
+        self.controller.access_call(call, Instant::now() + CONTROLLER_TIMEOUT).await
     }
 }

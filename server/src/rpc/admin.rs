@@ -42,16 +42,6 @@ pub(crate) trait Operator: Send + Sync + 'static {
         deadline: Instant,
     ) -> Result<(v1::ShardMap, Vec<String>), InitError>;
 
-    /// Sets how many read replicas every shard has in a zone.
-    async fn set_read_replicas(
-        &self,
-        request: v1::SetReadReplicasRequest,
-        deadline: Instant,
-    ) -> Result<v1::SetReadReplicasResponse, Fault>;
-
-    /// Sends a request about replicas or nodes to the controller. Returns the encoded response.
-    async fn admin_request(&self, args: elastic::Kind, deadline: Instant) -> Result<Bytes, Fault>;
-
     /// Returns the node's control plane, or why it does not serve yet.
     fn controller(&self) -> Result<Arc<Controller>, Fault>;
 
@@ -126,7 +116,8 @@ impl AdminService for Admin {
         let args = request.get_ref();
         let act = async {
             coracle_proto::limits::check_learners(args.learners.into())?;
-            self.0.set_read_replicas(args.clone(), Instant::now() + CONTROLLER_TIMEOUT).await
+            let controller = self.0.controller()?;
+            controller.set_read_replicas(args.clone(), Instant::now() + CONTROLLER_TIMEOUT).await
         };
         administer(&request, role_for(args.validate_only), act).await
     }
@@ -350,11 +341,8 @@ impl Admin {
     ) -> Result<Response<A>, Status> {
         let act = async {
             let args = kind(request.get_ref().encode_to_vec().into());
-            let body = self.0.admin_request(args, Instant::now() + CONTROLLER_TIMEOUT).await?;
-            A::decode(body).map_err(|error| {
-                let message = format!("invalid response from the controller: {error}");
-                Fault::new(Reason::Internal, message)
-            })
+            let controller = self.0.controller()?;
+            controller.admin_request::<A>(args, Instant::now() + CONTROLLER_TIMEOUT).await
         };
         administer(&request, role, act).await
     }

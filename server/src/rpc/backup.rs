@@ -168,10 +168,7 @@ impl BackupApi {
     ) -> Result<A, Fault> {
         let _permit = self.router.admission().admit(request.encoded_len() as u64)?;
         let call = BackupCall { kind: Some(kind(request.encode_to_vec().into())), ..call };
-        let body = self.controller.backup_call(call, Instant::now() + CONTROLLER_TIMEOUT).await?;
-        A::decode(body).map_err(|error| {
-            Fault::new(Reason::Internal, format!("invalid response from the controller: {error}"))
-        })
+        self.controller.backup_call(call, Instant::now() + CONTROLLER_TIMEOUT).await
     }
 }
 

@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::directory::Access;
+use super::directory::LinkAccess;
 use super::frame::{Activity, LinkError};
 use super::gate::Gate;
 use super::handshake::{self, Link, Reader};
@@ -76,7 +76,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, mut guest
         }
     };
     match link.access {
-        Access::Guest => {
+        LinkAccess::Guest => {
             let serve = async {
                 match handshake::send_hello(hub, &mut link).await {
                     Ok(()) => run_connection(hub, None, &mut link).await,
@@ -90,7 +90,7 @@ async fn serve(hub: &Arc<Hub>, stream: Box<dyn Stream>, address: &str, mut guest
             };
             tracing::debug!(address, %why, "guest disconnected");
         }
-        Access::Member(node) => {
+        LinkAccess::Member(node) => {
             drop(guest);
             let Some(peer) = hub.peer(node) else { return };
             serve_member(hub, &peer, link).await;

@@ -14,11 +14,11 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::directory::Access;
+use super::directory::LinkAccess;
 use super::frame::{Activity, LinkError};
 use super::handshake::{self, DialError, Link, Reader, Writer};
 use super::hub::Hub;
-use super::lane::Lane;
+use super::lane::LaneQueue;
 use super::message::Connection;
 use super::padding::Padder;
 use super::peer::Peer;
@@ -70,7 +70,7 @@ fn spawn(hub: &Arc<Hub>, peer: &Arc<Peer>) {
 }
 
 /// Guard that closes the lane however its task exits.
-struct CloseGuard<'a>(&'a Lane);
+struct CloseGuard<'a>(&'a LaneQueue);
 
 impl Drop for CloseGuard<'_> {
     fn drop(&mut self) {
@@ -79,7 +79,7 @@ impl Drop for CloseGuard<'_> {
 }
 
 /// Keeps a lane connected, in most cases from its first use on.
-async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &Lane) {
+async fn keep_connected(hub: &Arc<Hub>, peer: &Arc<Peer>, lane: &LaneQueue) {
     let connection = lane.connection();
     // A separate RNG per lane keeps its backoffs independent of other lanes' draws.
     let mut rng = StdRng::seed_from_u64(
@@ -184,7 +184,7 @@ fn check_link(
     link: &Link,
     address: &str,
 ) -> Result<CancellationToken, LinkError> {
-    if link.access != Access::Member(peer.node) {
+    if link.access != LinkAccess::Member(peer.node) {
         let why = format!("{address} and this node are not both members of the cluster yet");
         return Err(LinkError::Refused(why));
     }
@@ -204,7 +204,7 @@ fn check_link(
 async fn run_and_renew(
     hub: &Arc<Hub>,
     peer: &Peer,
-    lane: &Lane,
+    lane: &LaneQueue,
     mut link: Link,
     rng: &mut StdRng,
 ) -> LinkError {
@@ -236,7 +236,12 @@ async fn run_and_renew(
 }
 
 /// Runs the connection until it breaks.
-async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Link) -> LinkError {
+async fn run_connection(
+    hub: &Arc<Hub>,
+    peer: &Peer,
+    lane: &LaneQueue,
+    link: &mut Link,
+) -> LinkError {
     let Link { reader, writer, activity, gossip_version, from, session, .. } = link;
     lane.begin_connection(hub.started);
     let read = async {
@@ -263,7 +268,7 @@ async fn run_connection(hub: &Arc<Hub>, peer: &Peer, lane: &Lane, link: &mut Lin
 async fn read_responses(
     hub: &Arc<Hub>,
     (peer, from): (&Peer, &KnownNode),
-    lane: &Lane,
+    lane: &LaneQueue,
     reader: &mut Reader,
     activity: &Activity,
 ) -> Result<Infallible, LinkError> {
@@ -277,7 +282,7 @@ async fn read_responses(
 async fn write_requests(
     hub: &Arc<Hub>,
     peer: &Peer,
-    lane: &Lane,
+    lane: &LaneQueue,
     writer: &mut Writer,
     activity: &Activity,
     mut gossip_version: u64,

@@ -26,7 +26,7 @@ const DISCOVERY_TTL: Duration = Duration::from_secs(10);
 
 /// Access level of a connection.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum LinkAccess {
     /// Both ends are identified members of the same cluster: all messages are allowed.
     Member(NodeId),
     /// One end has no cluster yet, or was dialled by address: only gossip and cluster commands are
@@ -226,7 +226,11 @@ impl Directory {
 
     /// Decides whether to accept the sender of a Hello. `expected` is the dialled node's id, or 0
     /// if only its address was known.
-    pub(crate) fn check_hello(&self, hello: &Hello, expected: u64) -> Result<Access, LinkError> {
+    pub(crate) fn check_hello(
+        &self,
+        hello: &Hello,
+        expected: u64,
+    ) -> Result<LinkAccess, LinkError> {
         let refuse = |why: String| Err(LinkError::Refused(why));
         let Some(from) = &hello.from else {
             return refuse("a Hello without a sender".into());
@@ -248,7 +252,7 @@ impl Directory {
         }
         check_releases(&self.local, from).map_err(LinkError::Refused)?;
         if hello.cluster_id.is_empty() || self.cluster_id.is_empty() {
-            return Ok(Access::Guest);
+            return Ok(LinkAccess::Guest);
         }
         if hello.cluster_id != self.cluster_id {
             return refuse(format!(
@@ -258,7 +262,7 @@ impl Directory {
         }
         let access =
             self.check_member(from, hello.to_node, expected).map_err(LinkError::Refused)?;
-        Ok(if hello.copied { Access::Guest } else { access })
+        Ok(if hello.copied { LinkAccess::Guest } else { access })
     }
 
     /// Checks a sender from the same cluster.
@@ -267,7 +271,7 @@ impl Directory {
         from: &KnownNode,
         to_node: u64,
         expected: u64,
-    ) -> Result<Access, String> {
+    ) -> Result<LinkAccess, String> {
         if to_node != 0 && to_node != self.local.node {
             return Err(format!("this is node {}, not {to_node}", self.local.node));
         }
@@ -300,7 +304,7 @@ impl Directory {
             }
         }
         // A connection dialled by address is a guest connection on both ends.
-        Ok(if to_node == 0 { Access::Guest } else { Access::Member(NodeId(from.node)) })
+        Ok(if to_node == 0 { LinkAccess::Guest } else { LinkAccess::Member(NodeId(from.node)) })
     }
 
     /// Records the sender and the gossip of a Hello. Call it after `check_hello`, under the same
@@ -491,7 +495,7 @@ mod tests {
         }
     }
 
-    fn refusal(result: Result<Access, LinkError>) -> String {
+    fn refusal(result: Result<LinkAccess, LinkError>) -> String {
         match result {
             Err(LinkError::Refused(why)) => why,
             other => panic!("not refused: {other:?}"),
@@ -502,11 +506,14 @@ mod tests {
     fn handshake_admission_rules() {
         let directory = directory(1);
         let from_2 = hello(node(2, 1, 7), 1);
-        assert_eq!(directory.check_hello(&from_2, 0).expect("a member"), Access::Member(NodeId(2)));
+        assert_eq!(
+            directory.check_hello(&from_2, 0).expect("a member"),
+            LinkAccess::Member(NodeId(2))
+        );
         let by_address = hello(node(2, 1, 7), 0);
-        assert_eq!(directory.check_hello(&by_address, 0).expect("a guest"), Access::Guest);
+        assert_eq!(directory.check_hello(&by_address, 0).expect("a guest"), LinkAccess::Guest);
         let unjoined = hello(node(0, 1, 7), 0);
-        assert_eq!(directory.check_hello(&unjoined, 0).expect("a guest"), Access::Guest);
+        assert_eq!(directory.check_hello(&unjoined, 0).expect("a guest"), LinkAccess::Guest);
 
         let other_cluster = Hello { cluster_id: "d".into(), ..from_2.clone() };
         assert!(refusal(directory.check_hello(&other_cluster, 0)).contains("cluster c, not d"));
@@ -670,7 +677,7 @@ mod tests {
         let mut directory = directory(0);
         let mut from = hello(node(2, 5, 7), 0);
         from.known = vec![node(3, 1, 8), node(0, 1, 9)];
-        assert_eq!(directory.check_hello(&from, 0).expect("a guest"), Access::Guest);
+        assert_eq!(directory.check_hello(&from, 0).expect("a guest"), LinkAccess::Guest);
         let now = Instant::now();
         let changes = directory.learn_hello(&from, true, now);
         assert!(changes.changed.is_empty() && directory.nodes().next().is_none(), "no peers");

@@ -14,7 +14,7 @@ use coracle_server_security::tls::PeerSession;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, timeout};
 
-use super::directory::Access;
+use super::directory::LinkAccess;
 use super::frame::{
     Activity, FRAME_BYTES_MAX, FrameReader, FrameWriter, HELLO_BYTES_MAX, LinkError,
 };
@@ -37,7 +37,7 @@ pub(crate) struct Link {
     pub(crate) writer: Writer,
     pub(crate) activity: Activity,
     pub(crate) from: KnownNode,
-    pub(crate) access: Access,
+    pub(crate) access: LinkAccess,
     pub(crate) connection: Connection,
     /// Directory version sent in this node's Hello.
     pub(crate) gossip_version: u64,
@@ -141,7 +141,7 @@ pub(crate) async fn greet(
             hub.handlers().events.on_shut_out(NodeId(by));
         }
         let access = hub.admit(&reply, to_node)?;
-        if let Access::Member(node) = access {
+        if let LinkAccess::Member(node) = access {
             hub.leases.record(node, &reply);
         }
         reader.set_bytes_max(FRAME_BYTES_MAX);
@@ -209,8 +209,8 @@ pub(crate) async fn receive(
 /// Replies to the Hello of an accepted connection.
 pub(crate) async fn send_hello(hub: &Arc<Hub>, link: &mut Link) -> Result<(), LinkError> {
     let to_node = match link.access {
-        Access::Member(node) => node.0,
-        Access::Guest => 0,
+        LinkAccess::Member(node) => node.0,
+        LinkAccess::Guest => 0,
     };
     let mut hello = hub.directory(|directory| {
         directory.hello(to_node, link.connection.to_wire(), Instant::now(), String::new())

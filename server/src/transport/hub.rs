@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::directory::{Access, Directory, DirectoryChanges};
+use super::directory::{Directory, DirectoryChanges, LinkAccess};
 use super::frame::LinkError;
 use super::gate::Gates;
 use super::leases::Leases;
@@ -249,7 +249,7 @@ impl Hub {
         self: &Arc<Self>,
         hello: &Hello,
         expected: u64,
-    ) -> Result<Access, LinkError> {
+    ) -> Result<LinkAccess, LinkError> {
         if hello.from.as_ref().is_some_and(|from| self.is_partitioned(NodeId(from.node))) {
             return Err(LinkError::Cut);
         }
@@ -268,7 +268,7 @@ impl Hub {
         self.report_start_history(hello);
         // An unverified copy is a guest, whichever side dialled.
         let is_copy = self.started() && self.handlers().events.is_copy();
-        access.map(|access| if is_copy { Access::Guest } else { access })
+        access.map(|access| if is_copy { LinkAccess::Guest } else { access })
     }
 
     /// Processes the gossip and status in a member's envelope.

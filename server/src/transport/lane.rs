@@ -96,14 +96,14 @@ enum Idle {
 }
 
 /// Request queue of one outbound connection.
-pub(crate) struct Lane {
+pub(crate) struct LaneQueue {
     connection: Connection,
     state: Mutex<LaneState>,
     wake: Notify,
     sent: Mutex<Meter>,
 }
 
-impl Lane {
+impl LaneQueue {
     pub(crate) fn new(connection: Connection) -> Self {
         let state = LaneState {
             phase: Phase::Connecting,
@@ -349,7 +349,7 @@ impl Lane {
 }
 
 /// A pause in sending, during which a lane changes its connection.
-pub(crate) struct Hold<'a>(&'a Lane);
+pub(crate) struct Hold<'a>(&'a LaneQueue);
 
 impl Hold<'_> {
     /// Returns whether a sent request awaits its response.
@@ -540,7 +540,7 @@ impl LaneState {
 
 /// Handle for the response to an enqueued request.
 pub(crate) struct ResponseHandle {
-    lane: Arc<Lane>,
+    lane: Arc<LaneQueue>,
     call: u64,
     response: oneshot::Receiver<CallResult>,
     deadline: Instant,

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::lane::Lane;
+use super::lane::LaneQueue;
 use super::message::Connection;
 use super::outage::Outage;
 
@@ -43,7 +43,7 @@ pub struct PeerStatus {
 
 pub(crate) struct Peer {
     pub(crate) node: NodeId,
-    lanes: [Arc<Lane>; Connection::ALL.len()],
+    lanes: [Arc<LaneQueue>; Connection::ALL.len()],
     /// Ends the tasks of the lanes: the node was forgotten, or the transport ends.
     pub(crate) stop: CancellationToken,
     /// Closes the current connections; the lanes' tasks then redial.
@@ -71,7 +71,7 @@ impl Peer {
     pub(crate) fn new(node: NodeId, stop: CancellationToken, starts: Vec<Start>) -> Self {
         Self {
             node,
-            lanes: Connection::ALL.map(|connection| Arc::new(Lane::new(connection))),
+            lanes: Connection::ALL.map(|connection| Arc::new(LaneQueue::new(connection))),
             close_token: Mutex::new(stop.child_token()),
             stop,
             created: Instant::now(),
@@ -86,11 +86,11 @@ impl Peer {
         }
     }
 
-    pub(crate) fn lane(&self, connection: Connection) -> &Arc<Lane> {
+    pub(crate) fn lane(&self, connection: Connection) -> &Arc<LaneQueue> {
         &self.lanes[connection as usize]
     }
 
-    pub(crate) fn lanes(&self) -> &[Arc<Lane>] {
+    pub(crate) fn lanes(&self) -> &[Arc<LaneQueue>] {
         &self.lanes
     }
 

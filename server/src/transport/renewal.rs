@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use super::hub::Hub;
-use super::lane::{Hold, Lane};
+use super::lane::{Hold, LaneQueue};
 use super::peer::Peer;
 use super::socket::{self, Socket};
 
@@ -52,7 +52,7 @@ impl Renewal {
     pub(crate) async fn prepare<'a>(
         &mut self,
         hub: &Hub,
-        (peer, lane): (&Peer, &'a Lane),
+        (peer, lane): (&Peer, &'a LaneQueue),
         rng: &mut StdRng,
     ) -> (Socket, Hold<'a>) {
         let Some(tls) = hub.tls.get() else { return std::future::pending().await };

@@ -15,9 +15,11 @@ use coracle_server_base::identity::{
 use coracle_server_control::IdentityStore;
 use coracle_storage_env::fs::faulty::{FaultyFs, Loss};
 use coracle_storage_env::fs::{read_file, write_file_atomic};
-use coracle_storage_env::{File, Fs, OpenMode, RealFs, Space};
+use coracle_storage_env::{Fs, OpenMode, RealFs};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+
+use crate::hooked_fs::{FsCall, hooked};
 
 const DIR: &str = "/srv/data";
 
@@ -351,7 +353,7 @@ fn unwritable_directory_is_reported() {
         (io::ErrorKind::ReadOnlyFilesystem, "remount it writable"),
         (io::ErrorKind::PermissionDenied, "(chown)"),
     ] {
-        let fs: Arc<dyn Fs> = Arc::new(FailingFs(FaultyFs::new(1), "", kind));
+        let fs = failing_fs(FaultyFs::new(1), "", kind);
         let error = Identity::open(fs, Path::new(DIR), Locking::None).expect_err("not writable");
         assert!(matches!(error, Error::ReadOnly { .. }), "{error}");
         assert!(error.to_string().contains(says), "{error}");
@@ -363,53 +365,17 @@ fn unwritable_directory_is_reported() {
 #[test]
 fn io_error_is_not_treated_as_a_missing_file() {
     for name in ["IDENTITY", "REFUSED", "STARTS"] {
-        let fs: Arc<dyn Fs> = Arc::new(FailingFs(adopted(), name, io::ErrorKind::Other));
+        let fs = failing_fs(adopted(), name, io::ErrorKind::Other);
         let error = Identity::open(fs, Path::new(DIR), Locking::None).expect_err("an I/O error");
         assert!(matches!(&error, Error::Io { path, .. } if path.ends_with(name)), "{error}");
     }
 }
 
-/// A file system that cannot create files, and fails the existence check for one name.
-struct FailingFs(FaultyFs, &'static str, io::ErrorKind);
-
-impl Fs for FailingFs {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        match mode {
-            OpenMode::Read => self.0.open(path, mode),
-            OpenMode::ReadWrite | OpenMode::CreateNew => Err(self.2.into()),
-        }
-    }
-    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.create_dir_all(path)
-    }
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_file(path)
-    }
-    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_dir_all(path)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.hard_link(from, to)
-    }
-    fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.sync_dir(path)
-    }
-    fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.0.read_dir(path)
-    }
-    fn exists(&self, path: &Path) -> bool {
-        self.try_exists(path).unwrap_or(false)
-    }
-    fn try_exists(&self, path: &Path) -> io::Result<bool> {
-        match !self.1.is_empty() && path.ends_with(self.1) {
-            true => Err(self.2.into()),
-            false => self.0.try_exists(path),
-        }
-    }
-    fn space(&self, path: &Path) -> io::Result<Space> {
-        self.0.space(path)
-    }
+/// Returns a file system that cannot create files, and fails the existence check for one name.
+fn failing_fs(disk: FaultyFs, name: &'static str, kind: io::ErrorKind) -> Arc<dyn Fs> {
+    hooked(disk, move |call, path| match call {
+        FsCall::OpenToWrite => Err(kind.into()),
+        FsCall::Exists if !name.is_empty() && path.ends_with(name) => Err(kind.into()),
+        _ => Ok(()),
+    })
 }

@@ -6,6 +6,7 @@
 
 mod backup_harness;
 mod backup_upload;
+mod hooked_fs;
 mod http;
 mod identity_copies;
 mod identity_moved;

@@ -1,8 +1,6 @@
 //! Tests an in-process node from start to shutdown: its health reports, and how it drains clients.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,7 +18,7 @@ use coracle_server_base::identity::Locking;
 use coracle_server_base::net::{QUIET_PORTS, RealNet, free_addresses};
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::fs::faulty::FaultyFs;
-use coracle_storage_env::{File, Fs, OpenMode, RealExec, Space};
+use coracle_storage_env::{Fs, RealExec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -30,6 +28,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::backup_harness::until;
+use crate::hooked_fs::{FsCall, hooked};
 use crate::node_pods::Pods;
 use crate::service_harness::{get, put};
 
@@ -310,61 +309,33 @@ async fn draining_node_serves_open_connections() {
     stopping.await.unwrap();
 }
 
-/// A file system whose free space has no answer while the flag is set. After [`LONG`] it clears the
-/// flag, so that a frozen node fails its test.
-struct HangingSpace(FaultyFs, AtomicBool);
-
-impl Fs for HangingSpace {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-        self.0.open(path, mode)
-    }
-    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.create_dir_all(path)
-    }
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_file(path)
-    }
-    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_dir_all(path)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.hard_link(from, to)
-    }
-    fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.sync_dir(path)
-    }
-    fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.0.read_dir(path)
-    }
-    fn exists(&self, path: &Path) -> bool {
-        self.0.exists(path)
-    }
-    fn space(&self, path: &Path) -> io::Result<Space> {
+/// Returns a file system whose free space has no answer while `hangs` is set. After [`LONG`] it
+/// clears the flag, so that a frozen node fails its test.
+fn hanging_space(disk: FaultyFs, hangs: Arc<AtomicBool>) -> Arc<dyn Fs> {
+    hooked(disk, move |call, _| {
         let began = Instant::now();
-        while self.1.load(Ordering::SeqCst) {
+        while matches!(call, FsCall::Space) && hangs.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(5));
-            self.1.fetch_and(began.elapsed() < LONG, Ordering::SeqCst);
+            hangs.fetch_and(began.elapsed() < LONG, Ordering::SeqCst);
         }
-        self.0.space(path)
-    }
+        Ok(())
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn node_stays_live_while_the_free_space_has_no_answer() {
     let machine = Machine::new();
     machine.start().await.stop().await;
-    let fs = Arc::new(HangingSpace(machine.files.clone(), AtomicBool::new(false)));
+    let hangs = Arc::new(AtomicBool::new(false));
+    let fs = hanging_space(machine.files.clone(), hangs.clone());
     let engines = Arc::new(MapEngines::new(fs.clone()));
-    let node = Node::start(NodeParts { fs: fs.clone(), engines, ..machine.parts() }).await.unwrap();
+    let node = Node::start(NodeParts { fs, engines, ..machine.parts() }).await.unwrap();
     assert_eq!(machine.until("/readyz?verbose", "[+] caught up").await, OK);
-    fs.1.store(true, Ordering::SeqCst);
+    hangs.store(true, Ordering::SeqCst);
     // The log's purge asks once a second.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     assert_eq!(machine.until("/livez", "").await, OK);
     machine.until("/readyz?verbose", "[+] disk: enough free space").await;
-    assert!(fs.1.swap(false, Ordering::SeqCst), "the node was frozen");
+    assert!(hangs.swap(false, Ordering::SeqCst), "the node was frozen");
     node.stop().await;
 }

@@ -147,6 +147,12 @@ mutants! {
     PreparesPastLocks = "prepares-past-locks",
     /// A commit ignores the lock on its home.
     CommitsPastLocks = "commits-past-locks",
+    /// A commit over several entities of a shard checks only that its home lies in the arc.
+    ChecksOnlyHomeArc = "checks-only-home-arc",
+    /// A commit over several entities of a shard checks only the locks on its home.
+    ChecksOnlyHomeLocks = "checks-only-home-locks",
+    /// A commit over several entities of a shard is applied again by a retry after a split.
+    RecommitsAfterSplit = "recommits-after-split",
     /// An entity that a batch only checks can be written before the batch ends.
     ChecksDoNotLock = "checks-do-not-lock",
     /// A check lock admits other checks after one of its keys has expired.
@@ -263,6 +269,9 @@ impl Mutant {
         Mutant::DeletesPastLocks,
         Mutant::PreparesPastLocks,
         Mutant::CommitsPastLocks,
+        Mutant::ChecksOnlyHomeArc,
+        Mutant::ChecksOnlyHomeLocks,
+        Mutant::RecommitsAfterSplit,
         Mutant::ChecksDoNotLock,
         Mutant::SharesExpiredChecks,
         Mutant::DeadlineIgnoresExpiry,
@@ -300,6 +309,7 @@ impl Mutant {
         [ForgetsRequestIds, SkipsDedupWithOlderCall, SkipsDedupAfterReshape]
             .iter()
             .any(|it| it.enabled())
+            || Mutant::RecommitsAfterSplit.enabled()
     }
 
     /// Looks up a mutant by name.

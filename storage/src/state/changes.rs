@@ -145,6 +145,17 @@ impl Changes {
         })
     }
 
+    /// Returns the first changed key at or after `from` with this prefix, and its pending value.
+    pub(crate) fn first_change(
+        &self,
+        from: &[u8],
+        prefix: &[u8],
+    ) -> Option<(&PhysicalKey, Option<&Bytes>)> {
+        let (key, change) =
+            self.changes.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)).next()?;
+        key.starts_with(prefix).then(|| (key, change.value()))
+    }
+
     /// Returns the first entry at or after `from` with this prefix, with the changes overlaid on
     /// `base`.
     pub(crate) fn first(

@@ -12,6 +12,7 @@ use crate::state::engine::{Engine, View};
 use crate::state::key::{self, MetaName};
 use crate::state::physical::PhysicalKey;
 use crate::state::read::Reader;
+use crate::state::row_cache::ViewedRows;
 use crate::state::value;
 use crate::state::versioned::{Versioned, versioned};
 
@@ -23,6 +24,8 @@ const OPS_CAPACITY: usize = 16;
 /// Only the store's single writer uses it, so the store does not change underneath.
 pub struct IndexedBatch {
     engine: Arc<dyn Engine>,
+    /// The store's row cache, if used.
+    rows: Option<ViewedRows>,
     /// Operations before the last read, indexed by key.
     indexed: Changes,
     /// Operations since the last read. Indexed lazily, since most batches are never read.
@@ -34,15 +37,20 @@ pub struct IndexedBatch {
 }
 
 impl IndexedBatch {
-    /// Creates an empty batch over a store.
+    /// Creates an empty batch over a store, without its row cache.
     pub fn new(engine: Arc<dyn Engine>) -> IndexedBatch {
         let (indexed, unindexed) = (Changes::default(), Vec::with_capacity(OPS_CAPACITY));
-        IndexedBatch { engine, indexed, unindexed, bytes: 0, is_cached: false }
+        IndexedBatch { engine, rows: None, indexed, unindexed, bytes: 0, is_cached: false }
+    }
+
+    /// Creates an empty batch whose reads of data keys use and fill the row cache.
+    pub(crate) fn with_rows(engine: Arc<dyn Engine>, rows: ViewedRows) -> IndexedBatch {
+        IndexedBatch { rows: Some(rows), ..IndexedBatch::new(engine) }
     }
 
     /// Creates an empty batch whose reads fail instead of blocking.
-    pub(crate) fn cached(engine: Arc<dyn Engine>) -> IndexedBatch {
-        IndexedBatch { is_cached: true, ..IndexedBatch::new(engine) }
+    pub(crate) fn cached(engine: Arc<dyn Engine>, rows: ViewedRows) -> IndexedBatch {
+        IndexedBatch { is_cached: true, ..IndexedBatch::with_rows(engine, rows) }
     }
 
     /// Makes space for `ops` more operations.
@@ -70,7 +78,7 @@ impl IndexedBatch {
     }
 
     /// Returns the newest version at or below `version_max`, including tombstones and expired
-    /// values.
+    /// values. A cached row may outlast a dead version that compaction has dropped.
     pub fn get_at(
         &mut self,
         keyspace: u32,
@@ -84,8 +92,19 @@ impl IndexedBatch {
             true => self.engine.first_cached(from, &prefix)?.ok_or_else(cache_miss),
             false => self.engine.first(from, &prefix),
         };
-        let first = self.indexed.first(&from, &prefix, base)?;
-        first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
+        let decode = |first: Option<(Bytes, Bytes)>| {
+            first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
+        };
+        let (rows, pending) = match (&self.rows, self.indexed.first_change(&from, &prefix)) {
+            (Some(rows), None) => (rows, None),
+            (Some(rows), Some((physical, Some(put)))) => (rows, Some(versioned(physical, put)?)),
+            // Removing a version may uncover an older one, which no row holds.
+            _ => return decode(self.indexed.first(&from, &prefix, base)?),
+        };
+        let seek = |version: u64| decode(base(&key::data_at(&prefix, version))?);
+        let stored = rows.get_or_seek(&prefix, version_max, seek)?;
+        // Of equal versions this returns the last, which is the pending one.
+        Ok(stored.into_iter().chain(pending).max_by_key(|found| found.version))
     }
 
     /// Puts a version of a key. An `expires_at_version` of 0 means no expiry.

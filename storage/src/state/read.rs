@@ -123,12 +123,31 @@ impl<'a> Reader<'a> {
         if row.is_some() {
             return Ok(row);
         }
-        let first = self.view.first(&key::data_at(&prefix, version_max), &prefix)?;
-        let found = first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()?;
+        let found = self.seek(&prefix, version_max)?;
         if let (Some(rows), Some(found), u64::MAX) = (&self.rows, &found, version_max) {
             rows.insert(&prefix, found);
         }
         Ok(found)
+    }
+
+    /// Like [`Reader::get_at`], for a key that has probably not changed above `version_max`. Caches
+    /// its row at any version, and may do two seeks.
+    pub fn get_recent(
+        &self,
+        keyspace: u32,
+        user_key: &[u8],
+        version_max: u64,
+    ) -> Result<Option<Versioned>, Error> {
+        let prefix = key::data_prefix(keyspace, user_key);
+        match &self.rows {
+            Some(rows) => rows.get_or_seek(&prefix, version_max, |at| self.seek(&prefix, at)),
+            None => self.seek(&prefix, version_max),
+        }
+    }
+
+    fn seek(&self, prefix: &[u8], version_max: u64) -> Result<Option<Versioned>, Error> {
+        let first = self.view.first(&key::data_at(prefix, version_max), prefix)?;
+        first.map(|(physical, stored)| versioned(&physical, &stored)).transpose()
     }
 
     /// Returns exactly this version of a key, which may be a tombstone or expired. A seek consults

@@ -97,21 +97,19 @@ impl ReplicaState {
 
     /// Starts a write batch that can read its own writes.
     pub fn indexed_batch(&self) -> IndexedBatch {
-        IndexedBatch::new(self.engine.clone())
+        IndexedBatch::with_rows(self.engine.clone(), self.rows.for_next_view())
     }
 
     /// Starts a batch whose reads fail instead of blocking. Of the store, it reads only data keys.
     pub fn cached_batch(&self) -> IndexedBatch {
-        IndexedBatch::cached(self.engine.clone())
+        IndexedBatch::cached(self.engine.clone(), self.rows.for_next_view())
     }
 
     /// Returns whether a cached read finds that a key is absent or has a small newest value.
+    /// Caches its row, so that a batch need not seek it again.
     pub fn is_small_and_cached(&self, keyspace: u32, user_key: &[u8]) -> bool {
-        let prefix = key::data_prefix(keyspace, user_key);
-        match self.engine.first_cached(&key::data_at(&prefix, u64::MAX), &prefix) {
-            Ok(Some(first)) => first.is_none_or(|(_, value)| value.len() <= SMALL_VALUE_BYTES_MAX),
-            Ok(None) | Err(_) => false,
-        }
+        let newest = self.cached_reads().reader(u64::MAX, 1).get_at(keyspace, user_key, u64::MAX);
+        newest.is_ok_and(|found| found.is_none_or(|it| it.value.len() <= SMALL_VALUE_BYTES_MAX))
     }
 
     /// Runs [`ReplicaState::write`] unless it would block.

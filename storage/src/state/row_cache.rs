@@ -16,6 +16,8 @@
 //! Partial compactions invalidate nothing, so a row may outlive a dead or out-of-range entry. That
 //! is safe: readers treat dead versions as absent and check the arc first, and a merge runs a full
 //! compaction before keys can return.
+//!
+//! Apply evaluates conditions from rows too, so a wrong row would make replicas diverge.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -223,9 +225,35 @@ impl ViewedRows {
     /// Returns the view's newest version at or below `version_max` for a data `prefix`; `None` on a
     /// cache miss.
     pub(crate) fn get(&self, prefix: &[u8], version_max: u64) -> Option<Versioned> {
-        let Row { batch, newest } = self.rows.cache.rows.get(&self.rows.key_ref(prefix))?;
-        let is_valid = batch <= self.batch && batch >= self.rows.valid_from.load(Ordering::Acquire);
-        (is_valid && newest.version <= version_max.min(self.version_max)).then_some(newest)
+        self.valid_row(prefix).filter(|row| self.answers(row, version_max)).map(|row| row.newest)
+    }
+
+    /// Like [`ViewedRows::get`], but a miss calls `seek`, which returns the view's newest version
+    /// at or below its argument. A key without a row gets one, which costs a second seek if the key
+    /// has changed above `version_max`.
+    pub(crate) fn get_or_seek(
+        &self,
+        prefix: &[u8],
+        version_max: u64,
+        seek: impl Fn(u64) -> Result<Option<Versioned>, Error>,
+    ) -> Result<Option<Versioned>, Error> {
+        if let Some(row) = self.valid_row(prefix) {
+            let is_hit = self.answers(&row, version_max);
+            return if is_hit { Ok(Some(row.newest)) } else { seek(version_max) };
+        }
+        let Some(newest) = seek(u64::MAX)? else { return Ok(None) };
+        self.insert(prefix, &newest);
+        if newest.version <= version_max { Ok(Some(newest)) } else { seek(version_max) }
+    }
+
+    fn valid_row(&self, prefix: &[u8]) -> Option<Row> {
+        let row = self.rows.cache.rows.get(&self.rows.key_ref(prefix))?;
+        (row.batch >= self.rows.valid_from.load(Ordering::Acquire)).then_some(row)
+    }
+
+    /// Returns whether a valid row is what the view reads at `version_max`.
+    fn answers(&self, row: &Row, version_max: u64) -> bool {
+        row.batch <= self.batch && row.newest.version <= version_max.min(self.version_max)
     }
 
     /// Caches the newest version of a key, as read through the view.

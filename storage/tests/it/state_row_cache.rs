@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coracle_storage::state::{Batch, KeyRange, Reader, ReplicaState, key, value};
+use coracle_storage::state::{Batch, IndexedBatch, KeyRange, Reader, ReplicaState, key, value};
 use proptest::prelude::*;
 
 use crate::state_harness::{ALL, EngineKind, StoreHarness};
@@ -27,6 +27,8 @@ enum CacheOp {
     /// Makes the current state the one that cached reads use.
     Publish,
     ReadCached(u8),
+    /// Reads a key through a batch that first puts (true) or removes versions of this age.
+    ReadInBatch(u8, Vec<(u64, bool)>),
     Compact,
 }
 
@@ -40,6 +42,8 @@ fn steps() -> impl Strategy<Value = Vec<CacheOp>> {
         12 => (0..3usize, key()).prop_map(|(view, key)| CacheOp::Read(view, key)),
         2 => Just(CacheOp::Publish),
         8 => key().prop_map(CacheOp::ReadCached),
+        6 => (key(), prop::collection::vec((0..8u64, any::<bool>()), 0..3))
+            .prop_map(|(key, changes)| CacheOp::ReadInBatch(key, changes)),
         1 => Just(CacheOp::Compact),
     ];
     prop::collection::vec(step, 1..120)
@@ -55,7 +59,24 @@ fn check(reader: &Reader<'_>, user_key: &[u8], version_max: u64) {
         (version, value::Value::decode(&stored).expect("a value").bytes)
     });
     let got = reader.get_at(1, user_key, version_max).expect("a read");
+    assert_eq!(reader.get_recent(1, user_key, version_max).expect("a read"), got);
     assert_eq!(got.map(|found| (found.version, found.value)), below, "{user_key:?}");
+}
+
+/// Compares the reads of a batch that uses the row cache with those of one that does not.
+fn check_batch(state: &ReplicaState, user_key: &[u8], changes: &[(u64, bool)], clock: u64) {
+    let batches = [state.indexed_batch(), IndexedBatch::new(state.engine().clone())];
+    let [got, wanted] = batches.map(|mut batch| {
+        for &(age, is_put) in changes {
+            let version = (clock + 1).saturating_sub(age);
+            match is_put {
+                true => batch.put(1, user_key, version, b"pending", 0),
+                false => batch.delete_raw(key::data(1, user_key, version)),
+            }
+        }
+        [clock / 2, clock, u64::MAX].map(|at| batch.get_at(1, user_key, at).expect("a read"))
+    });
+    assert_eq!(got, wanted, "{user_key:?}");
 }
 
 fn run(kind: EngineKind, steps: &[CacheOp]) {
@@ -95,8 +116,8 @@ fn run(kind: EngineKind, steps: &[CacheOp]) {
             }
             CacheOp::Read(at, user_key) => {
                 if let Some(reader) = views.get(at) {
-                    check(reader, &[*user_key], u64::MAX);
                     check(reader, &[*user_key], clock / 2);
+                    check(reader, &[*user_key], u64::MAX);
                 }
             }
             CacheOp::Publish => {
@@ -111,6 +132,7 @@ fn run(kind: EngineKind, steps: &[CacheOp]) {
                     assert_eq!(&found, then, "{user_key:?}");
                 }
             }
+            CacheOp::ReadInBatch(key, changes) => check_batch(&state, &[*key], changes, clock),
             CacheOp::Compact => state.compact(None).expect("a compaction"),
         }
         if !batch.is_empty() {
@@ -226,6 +248,26 @@ fn repeated_read_hits_the_row_cache() {
         assert_eq!((read(&state, 1), read(&other, 1)), (Some(7), Some(9)));
         assert_eq!(rows(), kept, "one row per key and store");
     }
+}
+
+#[test]
+fn conditions_and_recent_reads_share_their_rows() {
+    let harness = StoreHarness::new(EngineKind::RocksOnDisk);
+    let state = harness.state("1");
+    (1..=3).for_each(|user_key| put(&state, user_key, 7));
+    state.flush().expect("a healthy disk");
+    drop(state);
+    let state = harness.state("1");
+    state.indexed_batch().get_at(1, &[1], 8).expect("a read");
+    state.data_reader().expect("a view").get_recent(1, &[2], 8).expect("a read");
+    let has_row = |key: u8| state.cached_reads().reader(8, 0).get_at(1, &[key], 8).is_ok();
+    assert_eq!([1, 2, 3].map(has_row), [true, true, false]);
+    // Only a batch that uses the row misses a write that bypasses the cache.
+    let mut bypass = IndexedBatch::new(state.engine().clone());
+    bypass.delete(1, &[2], 8);
+    state.engine().write(bypass.into_batch()).expect("a write");
+    let found = state.cached_batch().get_at(1, &[2], 9).expect("the row is cached");
+    assert_eq!(found.map(|found| found.version), Some(7));
 }
 
 #[test]

@@ -202,8 +202,8 @@ impl Snapshots {
             match call(transport, to, offer, OFFER_TIMEOUT).await {
                 Ok(PeerResponse::SnapshotAccepted) => {}
                 Ok(other) => return Err(refusal_reason(other)),
-                // Older releases do not understand offers. Probe liveness with a request that they
-                // support.
+                // The answer to an offer waits for the follower's disk, which may only be slow.
+                // Probe liveness with a request that needs none.
                 Err(why) => {
                     let probe = call(transport, to, PeerRequest::MayLead, OFFER_TIMEOUT).await;
                     probe.map_err(|_| why)?;

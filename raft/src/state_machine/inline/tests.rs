@@ -125,7 +125,7 @@ fn steps_are_applied_inline_unless_they_resolve_a_large_write() {
         let (id, entity) = (part.id, part.entity());
         let voted = run(Step { write: part, action: Action::Prepare { home, span_ms: 3_000 } });
         let Outcome::Step(StepOutcome::Voted(Ok(vote))) = voted.0 else { panic!("{voted:?}") };
-        let (prepared, action) = (vote.version, Action::Commit { votes: vec![Ok(vote)] });
+        let (prepared, action) = (vote.version, Action::commit(vec![Ok(vote)]));
         let own = Write { position: home.position, ..write(1, sequence, None, put(1)) };
         let decided = run(Step { write: own, action });
         let Outcome::Step(StepOutcome::Decided(Ok(done))) = decided.0 else { panic!("aborted") };

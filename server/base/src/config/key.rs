@@ -97,8 +97,11 @@ pub(super) const SECTIONS: &[(&str, &str)] = &[
     ("backup", "Base backups. Use the same URLs and keys on all nodes of a cluster."),
     ("limits", "Limits on concurrent work. Requests over a limit are rejected with OVERLOADED."),
     ("observability", "Logs."),
-    ("test", "For tests and demos only."),
+    (TEST_SECTION, "For tests and demos only."),
 ];
+
+/// The section that the sample file omits.
+pub(super) const TEST_SECTION: &str = "test";
 
 /// The settings that `coracle doctor` compares between nodes. `cluster.join` and `backup.keys` name
 /// seeds and files, which can differ without harm.
@@ -127,7 +130,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Directory,
         default_value: DefaultValue::Fixed("coracle-data"),
         doc: "Directory for this node's identity, log and shards. It belongs to this node \
-             permanently: never copy it or use it for another node.",
+             permanently. To move the node, stop it, copy the directory, and start only the copy.",
     },
     Key {
         name: "node.zone",

@@ -2,14 +2,15 @@
 
 use std::fmt::Write;
 
-use super::key::{DefaultValue, KEYS, Key, SECTIONS};
+use super::key::{DefaultValue, KEYS, Key, SECTIONS, TEST_SECTION};
 use super::source::Setting;
 use super::value::Value;
 
 /// Columns of the sample file's comments.
 const COLUMNS: usize = 100;
 
-/// Renders a file with every key, its documentation and its default, all commented out.
+/// Renders a file with every key, its documentation and its default, all commented out. It omits
+/// the keys for tests.
 pub(super) fn sample() -> String {
     let mut out = String::from(
         "# Coracle: every setting with its default. Generated from the program's own table:\n\
@@ -18,7 +19,7 @@ pub(super) fn sample() -> String {
          # this file, this file over the defaults. Unknown keys are errors.\n\
          #   coracle config check FILE      coracle config show --origin      coracle config explain KEY\n",
     );
-    for (section, description) in SECTIONS {
+    for (section, description) in SECTIONS.iter().filter(|(name, _)| *name != TEST_SECTION) {
         let _ = write!(out, "\n# {description}\n[{section}]\n");
         for key in KEYS.iter().filter(|key| key.section() == *section) {
             out.push('\n');

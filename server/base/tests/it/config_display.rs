@@ -37,7 +37,7 @@ fn every_key_of_the_sample_can_be_switched_on() {
             _ => format!("{line}\n"),
         })
         .collect();
-    assert_eq!(keys, Config::keys().count());
+    assert_eq!(keys, Config::keys().filter(|key| !key.starts_with("test.")).count());
     assert_eq!(
         load(&text).show(false, true),
         "[node]\nregion = \"fra\"\nslot = 0\n\
@@ -48,6 +48,13 @@ fn every_key_of_the_sample_can_be_switched_on() {
          compaction_rate = \"512MiB\"\nsnapshot_rate = \"512MiB\"\ncompare_rate = \"512MiB\"\n\
          \n[limits]\nrequest_bytes_in_flight = \"1638MiB\"\n"
     );
+}
+
+#[test]
+fn settings_for_tests_are_hidden_and_work() {
+    let text = "[test]\nin_memory = true\n";
+    assert!(!Config::sample().contains("[test]"));
+    assert_eq!(load(text).show(false, true), text);
 }
 
 #[test]

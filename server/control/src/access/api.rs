@@ -11,36 +11,22 @@ use coracle_proto::shard_map::DELETED_KEYSPACE_PREFIX;
 use coracle_proto::v1::AccessMode;
 use coracle_proto::v1::change_policy_request::Change;
 use coracle_proto::{peer, v1};
-use coracle_server_planner::record_set::RecordsError;
 use coracle_server_security::access::change::{self, Circumstances};
 use coracle_server_security::jwt;
 use coracle_storage_env::Mutant;
-use prost::Message;
 use tokio::time::timeout;
 
 use super::round::Ask;
 use super::state::AccessControl;
-use crate::nodes::meta_leader;
-use crate::reply::{encode, records_failure, refused, refused_for};
+use crate::reply::{decode, encode, try_again, unknown_request};
 
 /// How long setting an issuer waits for its keys. After it, they are fetched in the background.
 const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Reply<T> = Result<T, peer::CommandDone>;
-
-fn refusal(fault: Fault) -> peer::CommandDone {
-    refused_for(fault.reason, &fault.message)
-}
-
-fn decode<T: Message + Default>(body: Bytes) -> Reply<T> {
-    T::decode(body).map_err(|error| refused_for(Reason::InvalidArgument, &error.to_string()))
-}
-
 impl AccessControl {
     /// Answers a request on the controller.
-    pub(crate) async fn handle_access_call(&self, call: peer::AccessCall) -> Reply<Bytes> {
-        let failed = |error: RecordsError| self.failure(&error);
-        let (mut policy, _) = self.records.load_policy().await.map_err(failed)?;
+    pub(crate) async fn handle_access_call(&self, call: peer::AccessCall) -> Result<Bytes, Fault> {
+        let (mut policy, _) = self.records.load_policy().await?;
         match call.kind {
             Some(Call::GetPolicy(_)) => {
                 let is_live = self.live_keyspaces().await?;
@@ -61,7 +47,7 @@ impl AccessControl {
             }
             Some(Call::RecordErasure(body)) => {
                 let erasure = v1::Erasure { erased_at_ms: self.records.now_ms(), ..decode(body)? };
-                self.records.put_erasure(&erasure).await.map_err(failed)?;
+                self.records.put_erasure(&erasure).await?;
                 let nodes = self.usage_of_nodes(&policy).await;
                 let silent = nodes.iter().filter(|node| !node.error.is_empty());
                 encode(&v1::RecordErasureResponse {
@@ -71,7 +57,7 @@ impl AccessControl {
             }
             Some(Call::ListErasures(body)) => {
                 let token = decode::<v1::ListErasuresRequest>(body)?.resume_token;
-                encode(&self.records.list_erasures(token).await.map_err(failed)?)
+                encode(&self.records.list_erasures(token).await?)
             }
             None => Err(unknown_request()),
         }
@@ -131,8 +117,7 @@ impl AccessControl {
         before: &v1::Policy,
         mut change: Change,
         within_keyspace: u32,
-    ) -> Reply<v1::ChangePolicyResponse> {
-        let failed = |error: RecordsError| self.failure(&error);
+    ) -> Result<v1::ChangePolicyResponse, Fault> {
         let mut warnings = self.prepare_change(before, &mut change).await?;
         let is_live = self.live_keyspaces().await?;
         let now_ms = self.records.now_ms();
@@ -144,7 +129,7 @@ impl AccessControl {
             warnings.map(|warnings| (change::settings(&old, &change), warnings))
         };
         let changing = self.records.change_policy_unless_retired(apply);
-        let result = changing.await.map_err(failed)?.map_err(refusal)?;
+        let result = changing.await??;
         let (old_settings, advice) = result.output;
         warnings.extend(advice);
         let revision = result.policy.revision;
@@ -162,8 +147,8 @@ impl AccessControl {
     }
 
     /// Returns a test of whether a keyspace id exists and is not deleted.
-    async fn live_keyspaces(&self) -> Reply<impl Fn(u32) -> bool + Send + Sync> {
-        let records = self.records.load().await.map_err(|error| self.failure(&error))?;
+    async fn live_keyspaces(&self) -> Result<impl Fn(u32) -> bool + Send + Sync, Fault> {
+        let records = self.records.load().await?;
         let keyspaces = records.map.keyspaces.iter();
         let live = keyspaces.filter(|it| !it.name.starts_with(DELETED_KEYSPACE_PREFIX));
         let live: BTreeSet<u32> = live.map(|keyspace| keyspace.id).collect();
@@ -173,21 +158,24 @@ impl AccessControl {
     }
 
     /// Checks a change against the nodes, and completes it. Returns warnings.
-    async fn prepare_change(&self, before: &v1::Policy, change: &mut Change) -> Reply<Vec<String>> {
+    async fn prepare_change(
+        &self,
+        before: &v1::Policy,
+        change: &mut Change,
+    ) -> Result<Vec<String>, Fault> {
         let enforced = i32::from(AccessMode::Enforced);
         if let Change::SetIssuer(issuer) = &*change {
             let active = self.map.current().map_or(0, |map| map.active_version());
-            jwt::check_issuer_version(issuer, active).map_err(refusal)?;
+            jwt::check_issuer_version(issuer, active)?;
         }
         match change {
             Change::Mode(mode) if *mode == enforced && before.mode != enforced => {
-                check_enforceable(&self.usage_of_nodes(before).await).map_err(refusal)?;
+                check_enforceable(&self.usage_of_nodes(before).await)?;
             }
             Change::RevokeKey(key) => {
                 let nodes = self.usage_of_nodes(before).await;
-                check_unused(&nodes, key).map_err(refusal)?;
-                // Without a reason, the calling node retries this.
-                check_replaced(&nodes, key).map_err(refused)?;
+                check_unused(&nodes, key)?;
+                check_replaced(&nodes, key).map_err(try_again)?;
                 if nodes.iter().any(|node| node.trusted.contains(&key.key_hash)) {
                     let warning = "this is the key of a CA, whose certificates stay valid: replace \
                                    it with coracle cert rotate";
@@ -209,17 +197,6 @@ impl AccessControl {
         }
         Ok(Vec::new())
     }
-
-    fn failure(&self, error: &RecordsError) -> peer::CommandDone {
-        match error {
-            RecordsError::Refused(why) => refused_for(Reason::Conflict, why),
-            _ => records_failure(error, meta_leader(&self.host, &self.map)),
-        }
-    }
-}
-
-fn unknown_request() -> peer::CommandDone {
-    refused_for(Reason::Unsupported, "the controller's release does not know this request")
 }
 
 /// Refuses enforcement while a node would let callers bypass it, or may do so.

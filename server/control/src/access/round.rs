@@ -12,13 +12,10 @@ use prost::Message;
 use super::state::AccessControl;
 use crate::interfaces::CommandTarget;
 use crate::nodes::serving_nodes;
-use crate::reply::is_unknown_command;
 
 /// Timeout of one node's report. A change of the policy waits for two rounds, which must fit the
 /// timeout of a command.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The error of a node of release 0.1.0.
-const OLD_RELEASE: &str = "it runs a release without access control";
 
 /// What a round asks the nodes for.
 pub(crate) enum Ask {
@@ -56,12 +53,11 @@ impl AccessControl {
         reports
     }
 
-    /// Records whether a round updated every node that it could. Nodes that are down or too old
-    /// have their own findings.
+    /// Records whether a round updated every node that it could. Nodes that are down have their
+    /// own findings.
     pub(super) fn note_access_round(&self, nodes: &[NodeAccess]) {
         let failed = nodes.iter().map(|node| &node.usage).find(|usage| {
-            !matches!(usage.error.as_str(), "" | OLD_RELEASE)
-                && self.commands.has_contact_with(NodeId(usage.node))
+            !usage.error.is_empty() && self.commands.has_contact_with(NodeId(usage.node))
         });
         let result = failed.map_or(Ok(()), |it| Err(format!("n{}: {}", it.node, it.error)));
         self.rounds.record("send the access policy and the limits to every node", &result);
@@ -103,7 +99,6 @@ impl AccessControl {
         let done = self.commands.command(target, command, REPORT_TIMEOUT).await?;
         match done.error.as_str() {
             "" => peer::AccessReport::decode(done.body).map_err(|error| error.to_string()),
-            error if is_unknown_command(error) => Err(OLD_RELEASE.to_owned()),
             _ => Err(done.error),
         }
     }

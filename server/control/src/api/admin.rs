@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{layout, peer, v1};
 use coracle_server_planner::decide::balancer::{balancer_status, schedule};
@@ -19,7 +19,7 @@ use coracle_server_planner::observed::{ObservedState, UNREACHABLE_AFTER};
 use coracle_server_planner::operations_record::is_active;
 use coracle_server_planner::placement::model::{Goal, Stall};
 use coracle_server_planner::placement::truncate_plan;
-use coracle_server_planner::record_set::{RecordSet, RecordsError};
+use coracle_server_planner::record_set::RecordSet;
 use peer::cluster_command::Kind;
 use peer::elastic::Kind as Asked;
 use prost::Message;
@@ -28,26 +28,23 @@ use v1::{NodeState, OperationControl, OperationKind, OperationState};
 
 use crate::controller::Controller;
 use crate::failpoints::Failpoint;
-use crate::reply::{Refusal, conflict, encode, refused, refused_for};
+use crate::reply::{conflict, decode, encode, invalid, planner_fault, try_again};
 
 impl Controller {
     /// Sends an operator's request to the controller. Callable on any node.
-    pub async fn admin_request(
+    pub async fn admin_request<A: Message + Default>(
         &self,
         command: Asked,
         deadline: Instant,
-    ) -> Result<Bytes, peer::CommandDone> {
+    ) -> Result<A, Fault> {
         let request = self.records.new_request_id();
         let command = peer::Elastic { kind: Some(command), request };
         self.call_controller(Kind::Elastic(command), deadline).await
     }
 
-    pub(crate) async fn handle_admin(&self, command: peer::Elastic) -> peer::CommandDone {
-        let Some(kind) = command.kind else {
-            return refused("request has no kind".to_owned());
-        };
+    pub(crate) async fn handle_admin(&self, command: peer::Elastic) -> Result<Bytes, Fault> {
         let request = command.request;
-        let result = match kind {
+        match command.kind.ok_or_else(|| try_again("request has no kind"))? {
             Asked::Plan(bytes) => self.handle_plan(bytes).await,
             Asked::Operations(bytes) => self.handle_operations(bytes).await,
             Asked::Start(bytes) => self.handle_start(bytes, request).await,
@@ -55,29 +52,24 @@ impl Controller {
             Asked::NodeState(bytes) => self.handle_node_state(bytes).await,
             Asked::Control(bytes) => self.handle_control(bytes, request).await,
             Asked::Balancing(bytes) => self.handle_balancing(bytes).await,
-            Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)).await,
+            Asked::AddNode(bytes) => self.handle_add_node(decode(bytes)?).await,
             Asked::NodeWeight(bytes) => self.handle_node_weight(bytes).await,
             Asked::SetRing(bytes) => self.handle_set_ring(bytes).await,
             Asked::GetScale(bytes) => self.handle_get_scale(bytes).await,
             Asked::SetScale(bytes) => self.handle_set_scale(bytes).await,
             Asked::SetVoters(bytes) => self.handle_set_voters(bytes).await,
-            Asked::Split(bytes) => self.handle_split(decode(bytes), request).await,
-            Asked::Merge(bytes) => self.handle_merge(decode(bytes), request).await,
-            Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)).await,
-        };
-        match result {
-            Ok(body) => peer::CommandDone { body, ..Default::default() },
-            Err(refusal) => refusal,
+            Asked::Split(bytes) => self.handle_split(decode(bytes)?, request).await,
+            Asked::Merge(bytes) => self.handle_merge(decode(bytes)?, request).await,
+            Asked::FinalizeUpgrade(bytes) => self.handle_finalize(decode(bytes)?).await,
         }
     }
 
-    async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_plan(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::PlanRebalanceRequest = decode(bytes)?;
-        let mut records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let mut records = self.records.load().await?;
         let (observed, now) = (self.observed.lock().clone(), Instant::now());
         if request.decommission != 0 {
-            let checked = decommission(&mut records, request.decommission, &observed, now);
-            checked.map_err(|(reason, why)| refused_for(reason, &why))?;
+            decommission(&mut records, request.decommission, &observed, now)?;
             return encode(&v1::PlanRebalanceResponse { plan: None });
         }
         let mut view = view(&records, &observed, now, false);
@@ -97,13 +89,13 @@ impl Controller {
         encode(&v1::PlanRebalanceResponse { plan })
     }
 
-    async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_operations(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::ListOperationsRequest = decode(bytes)?;
-        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+        let records = self.records.load().await?;
         let wanted =
             |operation: &&v1::ClusterOperation| request.id == 0 || operation.id == request.id;
         let operations = records.operations.list.iter().rev().filter(wanted).cloned().collect();
-        let jobs = self.jobs(request.id).await.map_err(|fault| self.fault_reply(fault))?;
+        let jobs = self.jobs(request.id).await?;
         let observed = self.observed.lock().clone();
         let (is_long, now) = (coracle_server_planner::size::is_large(&records.map), Instant::now());
         let deleting: BTreeSet<u64> = records.leaving.iter().map(|it| it.node).collect();
@@ -112,7 +104,7 @@ impl Controller {
             let repairs = lists_all.then(|| repairs(&records, &observed, now));
             (balancer_status(&records, &observed, now), repairs.unwrap_or_default())
         });
-        let (balancing, repairs) = status.await.map_err(|error| self.reply(Err(error)))?;
+        let (balancing, repairs) = status.await?;
         encode(&v1::ListOperationsResponse {
             operations,
             balancing: Some(balancing),
@@ -122,13 +114,9 @@ impl Controller {
         })
     }
 
-    async fn handle_start(
-        &self,
-        bytes: Bytes,
-        request_id: u64,
-    ) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_start(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
         let request: v1::StartRebalanceRequest = decode(bytes)?;
-        let plan = request.plan.ok_or_else(|| refused_for(Reason::InvalidArgument, "no plan"))?;
+        let plan = request.plan.ok_or_else(|| invalid("no plan"))?;
         let now_ms = self.records.now_ms();
         let started = self.change_once(request_id, |records| {
             let map = &records.map;
@@ -153,7 +141,7 @@ impl Controller {
         encode(&v1::StartRebalanceResponse { operation })
     }
 
-    async fn handle_move(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_move(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
         let request: v1::MoveReplicaRequest = decode(bytes)?;
         let now_ms = self.records.now_ms();
         let shard_bytes = self.observed.lock().bytes.get(&request.shard).copied().unwrap_or(0);
@@ -161,16 +149,12 @@ impl Controller {
         let started = self.change_once(request_id, |records| {
             let shard = records.map.shards.iter().find(|shard| shard.id == request.shard);
             let Some(shard) = shard else {
-                return Err((
-                    Reason::UnknownShard,
-                    format!("there is no shard s{}", request.shard),
-                ));
+                let why = format!("there is no shard s{}", request.shard);
+                return Err(Fault::new(Reason::UnknownShard, why));
             };
             let node = records.map.nodes.iter().find(|node| node.id == request.to_node);
             match node.map(v1::Node::state) {
-                None => {
-                    return Err((Reason::UnknownNode, format!("there is no n{}", request.to_node)));
-                }
+                None => return Err(unknown_node(request.to_node)),
                 Some(NodeState::Active) => {}
                 Some(_) => return Err(conflict(format!("n{} takes no replicas", request.to_node))),
             }
@@ -200,7 +184,7 @@ impl Controller {
         encode(&v1::MoveReplicaResponse { operation })
     }
 
-    async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_node_state(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetNodeStateRequest = decode(bytes)?;
         let (now, now_ms) = (Instant::now(), self.records.now_ms());
         let observed = self.observed.lock().clone();
@@ -208,29 +192,24 @@ impl Controller {
         let is_reachable = age.is_some_and(|age| age < UNREACHABLE_AFTER);
         let mut node = v1::Node::default();
         let mut started = None;
-        let changed = self.records.change_all(|records| {
-            let set = match request.state() {
-                NodeState::Decommissioning => decommission(records, request.node, &observed, now),
-                _ => set_node_state(records, &request, is_reachable),
-            };
-            set.map_err(pack_refusal)?;
+        let changed = self.records.change_or_refuse(|records| {
+            match request.state() {
+                NodeState::Decommissioning => decommission(records, request.node, &observed, now)?,
+                _ => set_node_state(records, &request, is_reachable)?,
+            }
             schedule(records, &observed, now, now_ms);
             node = find_node(records, request.node).cloned().unwrap_or_default();
             started = records.operations.active().find(|it| it.node == request.node).cloned();
             Ok(true)
         });
-        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let records = changed.await?;
         self.publisher.publish(&records.map).await;
         encode(&v1::SetNodeStateResponse { node: Some(node), operation: started })
     }
 
-    async fn handle_control(
-        &self,
-        bytes: Bytes,
-        request_id: u64,
-    ) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_control(&self, bytes: Bytes, request_id: u64) -> Result<Bytes, Fault> {
         let request: v1::ControlOperationRequest = decode(bytes)?;
-        let job = self.control_job(&request).await.map_err(|fault| self.fault_reply(fault))?;
+        let job = self.control_job(&request).await?;
         if job.is_some() {
             return encode(&v1::ControlOperationResponse { operation: None, job });
         }
@@ -240,26 +219,26 @@ impl Controller {
         encode(&v1::ControlOperationResponse { operation, job: None })
     }
 
-    async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_balancing(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetBalancingRequest = decode(bytes)?;
         if request.moves_at_a_time == Some(0) || request.down_after_ms.is_some_and(|ms| ms < 10_000)
         {
             let why = "allow at least one move at a time, and 10 s before a node counts as lost";
-            return Err(refused_for(Reason::InvalidArgument, why));
+            return Err(invalid(why));
         }
         if request.split_bytes == Some(0) || request.split_load == Some(0) {
             let why = "size and load thresholds of automatic splits must be above 0";
-            return Err(refused_for(Reason::InvalidArgument, why));
+            return Err(invalid(why));
         }
         if request.split_pause_ms.is_some_and(|ms| ms > reshape::PAUSE_MAX_MS) {
             let why = "the pause between splits or merges on a node must be at most 10 s";
-            return Err(refused_for(Reason::InvalidArgument, why));
+            return Err(invalid(why));
         }
         if request.disk_fill_max.is_some_and(|fill| !(1..=1_000).contains(&fill)) {
             let why = "the disk fill limit must be above 0 and at most 100 %";
-            return Err(refused_for(Reason::InvalidArgument, why));
+            return Err(invalid(why));
         }
-        let changed = self.records.change_all(|records| {
+        let changed = self.records.change_or_refuse(|records| {
             let operations = &mut records.operations;
             operations.balancing_off = request.automatic.map_or(operations.balancing_off, |on| !on);
             operations.moves_at_a_time =
@@ -272,37 +251,35 @@ impl Controller {
             operations.split_pause_ms = request.split_pause_ms.or(operations.split_pause_ms);
             Ok(true)
         });
-        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let records = changed.await?;
         let observed = self.observed.lock().clone();
         let balancing = Some(balancer_status(&records, &observed, Instant::now()));
         encode(&v1::SetBalancingResponse { balancing })
     }
 
-    async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_node_weight(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetNodeWeightRequest = decode(bytes)?;
         let weight = request.weight.unwrap_or_default();
         check_weight(&weight)?;
-        let changed = self.records.change_all(|records| {
+        let changed = self.records.change_or_refuse(|records| {
             let node = records.map.nodes.iter_mut().find(|node| node.id == weight.node);
-            let node = node.ok_or_else(|| {
-                pack_refusal((Reason::UnknownNode, format!("there is no n{}", weight.node)))
-            })?;
+            let node = node.ok_or_else(|| unknown_node(weight.node))?;
             Ok(std::mem::replace(&mut node.weight, weight.weight) != weight.weight)
         });
-        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let records = changed.await?;
         self.publisher.publish(&records.map).await;
         let node = find_node(&records, weight.node).cloned();
         encode(&v1::SetNodeWeightResponse { node })
     }
 
-    async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, peer::CommandDone> {
+    async fn handle_set_ring(&self, bytes: Bytes) -> Result<Bytes, Fault> {
         let request: v1::SetRingRequest = decode(bytes)?;
         let observed = self.observed.lock().clone();
         let mut response = v1::SetRingResponse::default();
-        let changed = self.records.change_all(|records| {
+        let changed = self.records.change_or_refuse(|records| {
             let before = records.map.rings.clone();
             let set = ring::set_layout(records, &observed, &request, Instant::now());
-            response = set.map_err(pack_refusal)?;
+            response = set.map_err(planner_fault)?;
             if request.validate_only || before == records.map.rings {
                 return Ok(false);
             }
@@ -315,7 +292,7 @@ impl Controller {
             }
             Ok(true)
         });
-        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let records = changed.await?;
         if !request.validate_only {
             self.publisher.publish(&records.map).await;
         }
@@ -327,59 +304,36 @@ impl Controller {
     pub(crate) async fn change_once(
         &self,
         request: u64,
-        mut change: impl FnMut(&mut RecordSet) -> Result<u64, Refusal> + Send,
-    ) -> Result<v1::ClusterOperation, peer::CommandDone> {
+        mut change: impl FnMut(&mut RecordSet) -> Result<u64, Fault> + Send,
+    ) -> Result<v1::ClusterOperation, Fault> {
         let mut id = 0;
-        let changed = self.records.change_all(|records| {
+        let changed = self.records.change_or_refuse(|records| {
             if let Some(existing) = records.operations.find_request(request) {
                 id = existing;
                 return Ok(false);
             }
-            id = change(records).map_err(pack_refusal)?;
+            id = change(records)?;
             records.operations.record_request(request, id);
             Ok(true)
         });
-        let records = changed.await.map_err(|error| self.error_reply(error))?;
+        let records = changed.await?;
         self.failpoints.at(Failpoint::OperationRecorded, 0, 0).await;
         self.publisher.publish(&records.map).await;
         let operation = records.operations.find(id).cloned();
-        operation.ok_or_else(|| refused_for(Reason::Internal, "the operation is not recorded"))
-    }
-
-    pub(crate) fn error_reply(&self, error: RecordsError) -> peer::CommandDone {
-        if let RecordsError::Refused(packed) = &error
-            && let Some((reason, why)) = packed.split_once('\n')
-        {
-            let (reason, error) = (reason.to_owned(), why.to_owned());
-            return peer::CommandDone { error, reason, ..Default::default() };
-        }
-        if let RecordsError::Invalid(why) = &error {
-            return refused_for(Reason::InvalidArgument, why);
-        }
-        self.reply(Err(error))
+        operation.ok_or_else(|| Fault::new(Reason::Internal, "the operation is not recorded"))
     }
 }
 
-/// Encodes a refusal as a string, the only error type of a records change.
-pub(crate) fn pack_refusal((reason, why): Refusal) -> String {
-    format!("{}\n{why}", reason.as_str())
-}
-
-fn unknown_node(id: u64) -> peer::CommandDone {
-    refused_for(Reason::UnknownNode, &format!("there is no n{id}"))
+fn unknown_node(id: u64) -> Fault {
+    Fault::new(Reason::UnknownNode, format!("there is no n{id}"))
 }
 
 /// Checks that a weight fits 16 bits, which lets shares be compared exactly.
-fn check_weight(weight: &v1::NodeWeight) -> Result<(), peer::CommandDone> {
+fn check_weight(weight: &v1::NodeWeight) -> Result<(), Fault> {
     match weight.weight {
         1..=0xffff => Ok(()),
-        _ => Err(refused_for(Reason::InvalidArgument, "weight must be between 0.001 and 65.535")),
+        _ => Err(invalid("weight must be between 0.001 and 65.535")),
     }
-}
-
-pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, peer::CommandDone> {
-    M::decode(bytes)
-        .map_err(|error| refused_for(Reason::InvalidArgument, &format!("not a request: {error}")))
 }
 
 fn find_node(records: &RecordSet, id: u64) -> Option<&v1::Node> {
@@ -391,14 +345,14 @@ fn set_node_state(
     records: &mut RecordSet,
     request: &v1::SetNodeStateRequest,
     is_reachable: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), Fault> {
     use NodeState::{Active, Decommissioned, Decommissioning, Draining, Gone};
     let id = request.node;
     if matches!(request.state(), Active | Draining) {
         scale::check_return(records, id).map_err(conflict)?;
     }
     let Some(node) = records.map.nodes.iter_mut().find(|node| node.id == id) else {
-        return Err((Reason::UnknownNode, format!("there is no n{id}")));
+        return Err(unknown_node(id));
     };
     match (node.state(), request.state()) {
         (Gone, wanted) if wanted != Gone => {
@@ -414,7 +368,7 @@ fn set_node_state(
         (_, Gone) => {}
         (_, other) => {
             let why = format!("node state cannot be set to {}", other.as_str_name());
-            return Err((Reason::InvalidArgument, why));
+            return Err(invalid(why));
         }
     }
     let is_emptied = node.state() == Decommissioned && request.state() == Decommissioning;
@@ -438,7 +392,7 @@ fn decommission(
     id: u64,
     observed: &ObservedState,
     now: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), Fault> {
     let request = v1::SetNodeStateRequest { node: id, state: NodeState::Decommissioning.into() };
     set_node_state(records, &request, true)?;
     let stalls = make_plan(records, observed, Goal::Repair, now).stalls;
@@ -460,7 +414,7 @@ fn begin_undo(
     records: &mut RecordSet,
     found: &v1::ClusterOperation,
     now_ms: u64,
-) -> Result<u64, Refusal> {
+) -> Result<u64, Fault> {
     if is_active(found) {
         let why = format!("operation {} is in progress: cancel it first", found.id);
         return Err(conflict(why));
@@ -486,7 +440,7 @@ pub(crate) fn control(
     records: &mut RecordSet,
     request: &v1::ControlOperationRequest,
     now_ms: u64,
-) -> Result<u64, Refusal> {
+) -> Result<u64, Fault> {
     let undo = request.control() == OperationControl::Undo;
     let list = &records.operations.list;
     let is_match = |operation: &&v1::ClusterOperation| match request.id {
@@ -510,7 +464,7 @@ pub(crate) fn control(
         OperationControl::Pause => OperationState::Paused,
         OperationControl::Resume | OperationControl::Cancel => OperationState::Running,
         OperationControl::Unspecified => {
-            return Err((Reason::InvalidArgument, "no control action given".to_owned()));
+            return Err(invalid("no control action given"));
         }
     };
     if found.kind() == OperationKind::Decommission && request.control() == OperationControl::Cancel

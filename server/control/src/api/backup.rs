@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_proto::peer::backup_call::Kind as Call;
 use coracle_proto::peer::cluster_command::Kind;
-use coracle_proto::reason::{Fault, Reason, Retry};
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{peer, v1};
 use coracle_server_planner::record_set::RecordsError;
 use futures_util::FutureExt;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use v1::{OperationControl, OperationState};
 
 use crate::controller::Controller;
-use crate::reply::{is_unknown_command, refused_for};
+use crate::reply::{decode, unknown_request};
 
 /// Time to ask for the cursor of continuous backups. Beyond it, the holds stay for another round.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,52 +26,34 @@ impl Controller {
     /// such backup. Callable on any node.
     pub async fn backup_cursor(&self) -> Result<Option<u64>, Fault> {
         let call = peer::BackupCall { kind: Some(Call::Cursor(true)), ..Default::default() };
-        let body = self
-            .backup_call(call, Instant::now() + self.host.timing().stretch(CURSOR_TIMEOUT, 3))
-            .await?;
-        let peer::BackupCursor { version } = decode(body)?;
-        Ok((version != 0).then_some(version))
+        let deadline = Instant::now() + self.host.timing().stretch(CURSOR_TIMEOUT, 3);
+        let cursor: peer::BackupCursor = self.backup_call(call, deadline).await?;
+        Ok((cursor.version != 0).then_some(cursor.version))
     }
 
-    /// Sends a request to the controller, and returns the encoded response. Callable on any node.
-    pub async fn backup_call(
+    /// Sends a request to the controller. Callable on any node.
+    pub async fn backup_call<A: Message + Default>(
         &self,
         call: peer::BackupCall,
         deadline: Instant,
-    ) -> Result<Bytes, Fault> {
+    ) -> Result<A, Fault> {
         let call = peer::BackupCall { received_ms: self.records.checked_now_ms(), ..call };
-        self.call_controller(Kind::BackupCall(call), deadline).await.map_err(|done| {
-            if is_unknown_command(&done.error) {
-                let message = "the controller runs a release without backups: finish the upgrade \
-                               of the cluster first";
-                return Fault::new(Reason::Unsupported, message);
-            }
-            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
-        })
+        self.call_controller(Kind::BackupCall(call), deadline).await
     }
 
     /// Answers a request on the controller. Boxed, because its future is large.
     pub(crate) fn handle_backup_call(
         &self,
         call: peer::BackupCall,
-    ) -> BoxFuture<'_, peer::CommandDone> {
-        let handle = async move {
-            match self.dispatch_backup_call(call).await {
-                Ok(body) => peer::CommandDone { body: body.into(), ..Default::default() },
-                Err(fault) => self.fault_reply(fault),
-            }
-        };
-        handle.boxed()
+    ) -> BoxFuture<'_, Result<Bytes, Fault>> {
+        async move { self.dispatch_backup_call(call).await.map(Bytes::from) }.boxed()
     }
 
     async fn dispatch_backup_call(&self, mut call: peer::BackupCall) -> Result<Vec<u8>, Fault> {
         if !self.leads_meta() && !matches!(call.kind, Some(Call::RenewHolds(_))) {
             return Err(RecordsError::NotLeader.into());
         }
-        let Some(kind) = call.kind.take() else {
-            let message = "the controller's release does not know this request";
-            return Err(Fault::new(Reason::Unsupported, message));
-        };
+        let kind = call.kind.take().ok_or_else(unknown_request)?;
         Ok(match kind {
             Call::Create(body) => self.backup.create_backup(decode(body)?).await?.encode_to_vec(),
             Call::List(_) => self.backup.list_backups().await?.encode_to_vec(),
@@ -93,19 +75,6 @@ impl Controller {
                 self.restore.set_keyspace_closed(decode(body)?, &call).await?.encode_to_vec()
             }
         })
-    }
-
-    /// Converts an error to a reply. A transient one gets no reason, so the calling node retries.
-    pub(crate) fn fault_reply(&self, fault: Fault) -> peer::CommandDone {
-        if fault.reason.retry() == Retry::Never {
-            return refused_for(fault.reason, &fault.message);
-        }
-        peer::CommandDone {
-            error: fault.message,
-            ask_node: self.meta_leader().map_or(0, |node| node.0),
-            unknown: fault.reason == Reason::OutcomeUnknown,
-            ..Default::default()
-        }
     }
 
     /// Lists the job with this id, or for 0 all jobs, newest first.
@@ -160,9 +129,4 @@ fn check_control(job: &v1::Job, control: OperationControl) -> Result<(), Fault> 
         ),
     };
     Err(Fault::new(Reason::Conflict, message))
-}
-
-fn decode<M: Message + Default>(body: Bytes) -> Result<M, Fault> {
-    M::decode(body)
-        .map_err(|error| Fault::new(Reason::InvalidArgument, format!("not a request: {error}")))
 }

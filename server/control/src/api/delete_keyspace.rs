@@ -5,19 +5,19 @@
 //! are never reused, so a removed keyspace stays unreachable.
 
 use bytes::Bytes;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::Fault;
 use coracle_proto::shard_map::{Keyspace, KeyspaceId};
 use coracle_proto::{peer, v1};
-use coracle_server_planner::record_set::RecordsError;
+use coracle_server_planner::record_set::{RecordSet, RecordsError};
 use futures_util::future::BoxFuture;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::keyspaces::decode_keyspace;
+use super::keyspaces::unknown_keyspace;
 use crate::controller::Controller;
 use crate::records::mark_deleted;
-use crate::reply::refused;
+use crate::reply::decode;
 
 impl Controller {
     /// Deletes a keyspace through the controller. Callable on any node.
@@ -25,38 +25,33 @@ impl Controller {
         &self,
         mut request: v1::DeleteKeyspaceRequest,
         deadline: Instant,
-    ) -> Result<v1::Keyspace, peer::CommandDone> {
+    ) -> Result<v1::Keyspace, Fault> {
         if request.id == 0 && !request.validate_only {
             // Without the id, a retried or delayed attempt could delete a new keyspace of the same
             // name.
             let lookup = v1::DeleteKeyspaceRequest { validate_only: true, ..request.clone() };
             let kind = Kind::DeleteKeyspace(Bytes::from(lookup.encode_to_vec()));
-            request.id = decode_keyspace(self.call_controller(kind, deadline).await?)?.id;
+            request.id = self.call_controller::<v1::Keyspace>(kind, deadline).await?.id;
         }
         let kind = Kind::DeleteKeyspace(Bytes::from(request.encode_to_vec()));
-        decode_keyspace(self.call_controller(kind, deadline).await?)
+        self.call_controller(kind, deadline).await
     }
 
-    pub(crate) async fn handle_delete_keyspace(&self, body: Bytes) -> peer::CommandDone {
-        let request = match v1::DeleteKeyspaceRequest::decode(body) {
-            Ok(request) => request,
-            Err(error) => return refused(format!("not a request: {error}")),
-        };
-        let mut deleted = None;
-        let changed = self.records.change(|map, ids| {
+    pub(crate) async fn handle_delete_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
+        let request: v1::DeleteKeyspaceRequest = decode(body)?;
+        let mut deleted = v1::Keyspace::default();
+        let changed = self.records.change_or_refuse(|RecordSet { map, ids, .. }| {
             let previous = delete(map, ids.next_keyspace, &request)?;
             let is_change = previous.is_some() && !request.validate_only;
             let gone = || v1::Keyspace { id: request.id, ..Default::default() };
-            deleted = Some(previous.unwrap_or_else(gone));
+            deleted = previous.unwrap_or_else(gone);
             Ok(is_change)
         });
-        let changed = changed.await;
-        if changed.is_ok() && !request.validate_only {
+        let map = changed.await?.map;
+        if !request.validate_only {
             self.restore.end_orphaned_restores().await;
         }
-        let why = format!("there is no keyspace named {}", request.name);
-        let map = changed.map(|records| records.map);
-        self.keyspace_reply(map, deleted, request.validate_only, why).await
+        self.keyspace_reply(&map, &deleted, request.validate_only).await
     }
 
     /// Removes a deleted, emptied keyspace from the map. Runs on the controller.
@@ -81,7 +76,7 @@ fn delete(
     map: &mut v1::ShardMap,
     next_id: u32,
     request: &v1::DeleteKeyspaceRequest,
-) -> Result<Option<v1::Keyspace>, String> {
+) -> Result<Option<v1::Keyspace>, Fault> {
     let is_match = |keyspace: &&mut v1::Keyspace| {
         keyspace.name == request.name && [0, keyspace.id].contains(&request.id)
     };
@@ -93,7 +88,7 @@ fn delete(
         return match request.id {
             // Already deleted: this may be a retry after a lost reply.
             1.. if request.id < next_id && !map.keyspaces.iter().any(is_live) => Ok(None),
-            _ => Err(Reason::UnknownKeyspace.as_str().to_owned()),
+            _ => Err(unknown_keyspace(&request.name)),
         };
     };
     let previous = keyspace.clone();
@@ -120,10 +115,10 @@ mod tests {
             name: name.to_owned(),
             validate_only: false,
         };
-        let unknown = Err(Reason::UnknownKeyspace.as_str().to_owned());
-        assert_eq!(delete(&mut map, 9, &request(0, "nothing")), unknown);
-        assert_eq!(delete(&mut map, 9, &request(8, "orders")), unknown, "another keyspace's id");
-        assert_eq!(delete(&mut map, 9, &request(9, "orders")), unknown, "unassigned id");
+        let unknown = |name| Err(unknown_keyspace(name));
+        assert_eq!(delete(&mut map, 9, &request(0, "nothing")), unknown("nothing"));
+        assert_eq!(delete(&mut map, 9, &request(8, "orders")), unknown("orders"), "another's id");
+        assert_eq!(delete(&mut map, 9, &request(9, "orders")), unknown("orders"), "unassigned id");
         assert_eq!(delete(&mut map, 9, &request(7, "orders")), Ok(Some(keyspace(7, "orders"))));
         assert_eq!(map.keyspaces[0].name, "_deleted-7");
         assert_eq!(map.keyspaces[1], keyspace(8, "users"));

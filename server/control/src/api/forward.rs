@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::controller::{COMMAND_TIMEOUT, Controller, RECONCILE_INTERVAL};
 use crate::interfaces::{CommandError, CommandTarget};
 use crate::nodes;
-use crate::reply::is_unknown_command;
+use crate::reply::fault_of;
 
 /// Time after which a node that cannot reach the controller returns a refusal, so that the client
 /// can try another node within its timeout. A node that is silent for as long gets no command.
@@ -27,15 +27,26 @@ const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 impl Controller {
     /// Retries a command on the controller until it succeeds or fails permanently. The error says
     /// if the change may have been applied.
-    pub(crate) fn call_controller(
+    pub(crate) async fn call_controller<A: Message + Default>(
+        &self,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<A, Fault> {
+        let body = self.forward(kind, deadline).await.map_err(fault_of)?;
+        A::decode(body).map_err(|error| {
+            Fault::new(Reason::Internal, format!("invalid response from the controller: {error}"))
+        })
+    }
+
+    fn forward(
         &self,
         kind: Kind,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, peer::CommandDone>> {
-        Box::pin(self.call_controller_unboxed(kind, deadline))
+        Box::pin(self.forward_unboxed(kind, deadline))
     }
 
-    async fn call_controller_unboxed(
+    async fn forward_unboxed(
         &self,
         kind: Kind,
         deadline: Instant,
@@ -117,21 +128,13 @@ impl Controller {
         nodes::meta_leader(&self.host, &self.map)
     }
 
-    /// Sends a request about access control to the controller, and returns the encoded response.
-    /// Callable on any node.
-    pub async fn access_call(
+    /// Sends a request about access control to the controller. Callable on any node.
+    pub async fn access_call<A: Message + Default>(
         &self,
         call: peer::AccessCall,
         deadline: Instant,
-    ) -> Result<Bytes, Fault> {
-        self.call_controller(Kind::AccessCall(call), deadline).await.map_err(|done| {
-            if is_unknown_command(&done.error) {
-                let message = "the controller runs a release without access control: finish the \
-                               upgrade of the cluster first";
-                return Fault::new(Reason::Unsupported, message);
-            }
-            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
-        })
+    ) -> Result<A, Fault> {
+        self.call_controller(Kind::AccessCall(call), deadline).await
     }
 }
 
@@ -191,6 +194,8 @@ impl CommandOutcome {
 
 #[cfg(test)]
 mod tests {
+    use coracle_proto::reason::Outcome;
+
     use super::*;
 
     fn transport_error(was_sent: bool) -> peer::CommandDone {
@@ -236,6 +241,7 @@ mod tests {
         let reply = outcome.annotate(conflict());
         assert_eq!(reply.reason, "OUTCOME_UNKNOWN", "a retry may conflict with itself");
         assert!(reply.error.contains("operation 3 is in progress"), "{}", reply.error);
+        assert_eq!(fault_of(reply).outcome, Outcome::Unknown);
         let list = Kind::Elastic(peer::Elastic {
             kind: Some(Elastic::Operations(Bytes::new())),
             ..Default::default()

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::limits::HISTORY_DEFAULT;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::{
     DEFAULT_KEYSPACE, DELETED_KEYSPACE_PREFIX, META_SHARD, NodeId, SYSTEM_KEYSPACE_NAME, ShardMap,
 };
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::HybridTime;
-use coracle_server_planner::record_set::RecordsError;
+use coracle_server_planner::record_set::RecordSet;
 use futures_util::future::{join, join_all};
 use peer::cluster_command::Kind;
 use prost::Message;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use crate::controller::Controller;
 use crate::keyspace_settings::adopt_settings;
 use crate::nodes::run_on_peer;
-use crate::reply::refused;
+use crate::reply::{decode, encode, invalid, try_again};
 
 /// Wait for a node to propose changed settings.
 const PROPAGATE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -38,9 +38,9 @@ impl Controller {
         &self,
         request: v1::CreateKeyspaceRequest,
         deadline: Instant,
-    ) -> Result<v1::Keyspace, peer::CommandDone> {
+    ) -> Result<v1::Keyspace, Fault> {
         let kind = Kind::CreateKeyspace(Bytes::from(request.encode_to_vec()));
-        decode_keyspace(self.call_controller(kind, deadline).await?)
+        self.call_controller(kind, deadline).await
     }
 
     /// Updates a keyspace's settings through the controller. Callable on any node.
@@ -48,33 +48,27 @@ impl Controller {
         &self,
         request: v1::UpdateKeyspaceRequest,
         deadline: Instant,
-    ) -> Result<v1::Keyspace, peer::CommandDone> {
+    ) -> Result<v1::Keyspace, Fault> {
         let kind = Kind::UpdateKeyspace(Bytes::from(request.encode_to_vec()));
-        decode_keyspace(self.call_controller(kind, deadline).await?)
+        self.call_controller(kind, deadline).await
     }
 
-    pub(crate) async fn handle_create_keyspace(&self, body: Bytes) -> peer::CommandDone {
-        let request = match v1::CreateKeyspaceRequest::decode(body) {
-            Ok(request) => request,
-            Err(error) => return refused(format!("not a request: {error}")),
-        };
+    pub(crate) async fn handle_create_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
+        let request: v1::CreateKeyspaceRequest = decode(body)?;
         // A client's keys in a new keyspace would block the restore. The cached map may lag.
-        let records = match self.records.load().await {
-            Ok(records) => records,
-            Err(error) => return self.reply(Err(error)),
-        };
+        let records = self.records.load().await?;
         if ShardMap::from_proto(&records.map).is_ok_and(|map| map.awaits_restore()) {
             let why = "the cluster is closed until its restore: run `coracle restore`, or `coracle \
                        keyspace open default` to use it empty";
-            return crate::reply::refused_for(Reason::KeyspaceClosed, why);
+            return Err(Fault::new(Reason::KeyspaceClosed, why));
         }
         let validate_only = request.validate_only;
-        if !validate_only && let Err(error) = self.publisher.publish_deletions().await {
-            return self.reply(Err(error));
+        if !validate_only {
+            self.publisher.publish_deletions().await?;
         }
         let fixed = if validate_only { None } else { self.fix_first_version(&request.name).await };
-        let (mut created, mut unaware) = (None, None);
-        let changed = self.records.change(|map, ids| {
+        let mut created = v1::Keyspace::default();
+        let changed = self.records.change_or_refuse(|RecordSet { map, ids, .. }| {
             let requested = requested_history(request.has_history, request.history_ms);
             let whole =
                 v1::EntityRule { kind: Some(v1::entity_rule::Kind::Whole(v1::WholeKey {})) };
@@ -94,15 +88,16 @@ impl Controller {
                 let settings =
                     |it: &v1::Keyspace| (it.entity_rule, it.history_ms, it.change_log_off);
                 if settings(existing) == settings(&keyspace) {
-                    created = Some(existing.clone());
+                    created = existing.clone();
                     return Ok(false);
                 }
-                return Err(Reason::KeyspaceExists.as_str().to_owned());
+                let why = format!("a keyspace named {} exists, with other settings", request.name);
+                return Err(Fault::new(Reason::KeyspaceExists, why));
             }
             // Check the map that this change replaces: a deletion may have been recorded just now.
-            unaware = self.publisher.unaware_node(map, &request.name).filter(|_| !validate_only);
-            if unaware.is_some() {
-                return Ok(false);
+            if !validate_only && let Some(node) = self.publisher.unaware_node(map, &request.name) {
+                let why = format!("n{node} has not yet acknowledged a keyspace deletion");
+                return Err(try_again(why));
             }
             let now_ms = self.records.checked_now_ms();
             (keyspace.readable_from, keyspace.retries_from_ms) =
@@ -115,16 +110,11 @@ impl Controller {
             }
             ids.next_keyspace += 1;
             map.keyspaces.push(keyspace.clone());
-            created = Some(keyspace);
+            created = keyspace;
             Ok(!validate_only)
         });
-        let changed = changed.await;
-        if let Some(node) = unaware {
-            return refused(format!("n{node} has not yet acknowledged a keyspace deletion"));
-        }
-        let why = format!("a keyspace named {} exists, with other settings", request.name);
-        let map = changed.map(|records| records.map);
-        self.keyspace_reply(map, created, validate_only, why).await
+        let map = changed.await?.map;
+        self.keyspace_reply(&map, &created, validate_only).await
     }
 
     /// Fixes a version on all shards, if a keyspace may be about to get a deleted one's name.
@@ -141,25 +131,22 @@ impl Controller {
         Some(timeout(self.host.timing().stretch(FIX_TIMEOUT, 6), fixing).await.ok()?.ok()?.version)
     }
 
-    pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> peer::CommandDone {
-        let request = match v1::UpdateKeyspaceRequest::decode(body) {
-            Ok(request) => request,
-            Err(error) => return refused(format!("not a request: {error}")),
-        };
+    pub(crate) async fn handle_update_keyspace(&self, body: Bytes) -> Result<Bytes, Fault> {
+        let request: v1::UpdateKeyspaceRequest = decode(body)?;
         if request.change_log_off == Some(true) && self.is_unguarded_subscribed(&request.name) {
             let error = format!(
                 "keyspace {} has a subscription, which needs its change log: remove it with \
                  `coracle subscription rm`, and try again some seconds later",
                 request.name
             );
-            return crate::reply::refused_for(Reason::InvalidArgument, &error);
+            return Err(invalid(error));
         }
-        let mut updated = None;
-        let changed = self.records.change(|map, _| {
+        let mut updated = v1::Keyspace::default();
+        let changed = self.records.change_or_refuse(|RecordSet { map, .. }| {
             let named = |existing: &&mut v1::Keyspace| existing.name == request.name;
             let named = map.keyspaces.iter_mut().find(named);
             let Some(existing) = named.filter(|existing| may_change(existing)) else {
-                return Err(Reason::UnknownKeyspace.as_str().to_owned());
+                return Err(unknown_keyspace(&request.name));
             };
             let requested = requested_history(request.has_history, request.history_ms);
             let history_ms = requested.unwrap_or(existing.history_ms);
@@ -169,18 +156,14 @@ impl Controller {
                 (existing.history_ms, existing.change_log_off) = (history_ms, is_off);
                 existing.revision += 1;
             }
-            updated = Some(existing.clone());
+            updated = existing.clone();
             Ok(is_change && !request.validate_only)
         });
-        let changed = changed.await;
-        let why = format!("there is no keyspace named {}", request.name);
-        let map = changed.map(|records| records.map);
+        let map = changed.await?.map;
+        let reply = self.keyspace_reply(&map, &updated, request.validate_only).await;
         let switches_on = request.change_log_off == Some(false) && !request.validate_only;
-        // Below that version no log is off, and a node may not know the command that propagates.
-        let may_be_off = |map: &&v1::ShardMap| map.active_version >= formats::CHANGE_LOG;
-        let switched_on = map.as_ref().ok().filter(|_| switches_on).filter(may_be_off).cloned();
-        let reply = self.keyspace_reply(map, updated, request.validate_only, why).await;
-        if let Some(map) = switched_on {
+        // Below that version no log is off.
+        if switches_on && map.active_version >= formats::CHANGE_LOG {
             // A watch that follows the reply would fail on a shard whose log is still off.
             self.propagate_settings(&map).await;
         }
@@ -198,34 +181,18 @@ impl Controller {
         holds.iter().any(|hold| Some(hold.keyspace) == id && !hold.is_for_watches())
     }
 
-    /// Builds the reply to a keyspace change. `why` is the message if the change itself was
-    /// refused.
-    pub(crate) async fn keyspace_reply(
+    /// Publishes the map after a keyspace change, and builds the reply.
+    pub(super) async fn keyspace_reply(
         &self,
-        changed: Result<v1::ShardMap, RecordsError>,
-        keyspace: Option<v1::Keyspace>,
+        map: &v1::ShardMap,
+        keyspace: &v1::Keyspace,
         validate_only: bool,
-        why: String,
-    ) -> peer::CommandDone {
-        match changed {
-            Ok(map) => {
-                // A validate-only change is not recorded and must not reach any cached map.
-                if !validate_only {
-                    self.publisher.publish(&map).await;
-                }
-                let body = keyspace.expect("set by the accepted change").encode_to_vec();
-                peer::CommandDone { body: body.into(), ..Default::default() }
-            }
-            Err(RecordsError::Refused(reason)) => {
-                peer::CommandDone { error: why, reason, ..Default::default() }
-            }
-            Err(error @ RecordsError::Invalid(_)) => peer::CommandDone {
-                error: error.to_string(),
-                reason: Reason::InvalidArgument.as_str().to_owned(),
-                ..Default::default()
-            },
-            Err(error) => self.reply(Err(error)),
+    ) -> Result<Bytes, Fault> {
+        // A validate-only change is not recorded and must not reach any cached map.
+        if !validate_only {
+            self.publisher.publish(map).await;
         }
+        encode(keyspace)
     }
 
     /// Has the reachable nodes propose the keyspace settings of `map`, and waits a short time for
@@ -266,8 +233,8 @@ fn may_change(keyspace: &v1::Keyspace) -> bool {
     keyspace.name != SYSTEM_KEYSPACE_NAME && !keyspace.name.starts_with(DELETED_KEYSPACE_PREFIX)
 }
 
-pub(crate) fn decode_keyspace(body: Bytes) -> Result<v1::Keyspace, peer::CommandDone> {
-    v1::Keyspace::decode(body).map_err(|error| refused(error.to_string()))
+pub(super) fn unknown_keyspace(name: &str) -> Fault {
+    Fault::new(Reason::UnknownKeyspace, format!("there is no keyspace named {name}"))
 }
 
 /// Returns the requested history retention, if any.

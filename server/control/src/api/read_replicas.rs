@@ -3,18 +3,18 @@
 //! The reply previews the resulting changes, which reconciliation then executes.
 
 use bytes::Bytes;
-use coracle_proto::reason::Reason;
+use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::shard_map::NodeId;
 use coracle_proto::{limits, peer, v1};
 use coracle_server_planner::decide::replica_records::{Constraints, plan_learners, to_proto};
 use coracle_server_planner::observed::UNREACHABLE_AFTER;
-use coracle_server_planner::record_set::{RecordSet, RecordsError};
+use coracle_server_planner::record_set::RecordSet;
 use peer::cluster_command::Kind;
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::controller::Controller;
-use crate::reply::{refused, refused_for};
+use crate::reply::{conflict, decode, encode};
 
 impl Controller {
     /// Sets a zone's read replica count through the controller. Callable on any node.
@@ -22,20 +22,16 @@ impl Controller {
         &self,
         request: v1::SetReadReplicasRequest,
         deadline: Instant,
-    ) -> Result<v1::SetReadReplicasResponse, peer::CommandDone> {
+    ) -> Result<v1::SetReadReplicasResponse, Fault> {
         let kind = Kind::SetReadReplicas(Bytes::from(request.encode_to_vec()));
-        let body = self.call_controller(kind, deadline).await?;
-        v1::SetReadReplicasResponse::decode(body).map_err(|error| refused(error.to_string()))
+        self.call_controller(kind, deadline).await
     }
 
-    pub(crate) async fn handle_set_read_replicas(
-        &self,
-        request: v1::SetReadReplicasRequest,
-    ) -> peer::CommandDone {
+    pub(crate) async fn handle_set_read_replicas(&self, body: Bytes) -> Result<Bytes, Fault> {
+        let request: v1::SetReadReplicasRequest = decode(body)?;
         if request.learners > 0 && self.map.current().is_some_and(|map| !map.layout().is_empty()) {
-            let why =
-                "the ring has a layout: use coracle ring set default --read-replicas REGION=N";
-            return refused_for(Reason::Conflict, why);
+            let why = "the ring has a layout: use coracle ring set --read-replicas REGION=N";
+            return Err(conflict(why));
         }
         let mut response = v1::SetReadReplicasResponse::default();
         let unreachable = |records: &RecordSet| {
@@ -46,7 +42,7 @@ impl Controller {
             let unreachable = nodes.map(|node| (node.id, Instant::now())).collect();
             Constraints { unreachable, ..Constraints::default() }
         };
-        let changed = self.records.change_all(|records| {
+        let changed = self.records.change_or_refuse(|records| {
             let rules = &mut records.map.read_replicas;
             let before = rules.clone();
             rules.retain(|rule| rule.zone != request.zone);
@@ -57,34 +53,18 @@ impl Controller {
             rules.sort_by(|a, b| a.zone.cmp(&b.zone));
             let total = rules.iter().map(|rule| u64::from(rule.learners)).sum();
             if limits::check_learners(total).is_err() {
-                return Err(Reason::TooLarge.as_str().to_owned());
+                let most = limits::LEARNERS_MAX;
+                let why = format!("a shard has at most {most} read replicas across all zones");
+                return Err(Fault::new(Reason::TooLarge, why));
             }
             let changed = before != *rules;
             response = to_proto(&plan_learners(records, &unreachable(records)));
             Ok(changed && !request.validate_only)
         });
-        match changed.await {
-            Ok(records) => {
-                if !request.validate_only {
-                    self.publisher.publish(&records.map).await;
-                }
-                let body = response.encode_to_vec().into();
-                peer::CommandDone { body, ..Default::default() }
-            }
-            Err(RecordsError::Refused(reason)) => peer::CommandDone {
-                error: format!(
-                    "a shard has at most {} read replicas across all zones",
-                    limits::LEARNERS_MAX
-                ),
-                reason,
-                ..Default::default()
-            },
-            Err(error @ RecordsError::Invalid(_)) => peer::CommandDone {
-                error: error.to_string(),
-                reason: Reason::InvalidArgument.as_str().to_owned(),
-                ..Default::default()
-            },
-            Err(error) => self.reply(Err(error)),
+        let records = changed.await?;
+        if !request.validate_only {
+            self.publisher.publish(&records.map).await;
         }
+        encode(&response)
     }
 }

@@ -3,24 +3,23 @@
 //! An accepted request becomes an operation.
 
 use bytes::Bytes;
-use coracle_proto::reason::Reason;
-use coracle_proto::{peer, v1};
+use coracle_proto::reason::{Fault, Reason};
+use coracle_proto::v1;
 use coracle_server_planner::decide::reshape_records::{self, SplitSpec};
 use coracle_server_planner::decide::{auto_split, merge_step, reshape};
 use coracle_server_planner::record_set::RecordSet;
 
 use crate::controller::Controller;
-use crate::reply::{conflict, encode, refused_for};
+use crate::reply::{conflict, encode, invalid};
 
 impl Controller {
     /// Handles a split request.
     pub(crate) async fn handle_split(
         &self,
-        request: Result<v1::SplitShardRequest, peer::CommandDone>,
+        request: v1::SplitShardRequest,
         request_id: u64,
-    ) -> Result<Bytes, peer::CommandDone> {
-        let request = request?;
-        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+    ) -> Result<Bytes, Fault> {
+        let records = self.records.load().await?;
         if let Some(operation) = already_started(&records, request_id) {
             return encode(&split_retry_reply(&records, operation));
         }
@@ -36,7 +35,7 @@ impl Controller {
             Some(at) => at,
             None => points
                 .and_then(|points| auto_split::split_point(shard, &points, by))
-                .map_err(|why| refused_for(Reason::Conflict, &why))?,
+                .map_err(conflict)?,
         };
         if !reshape::is_inside(shard, at) {
             let why = format!(
@@ -44,7 +43,7 @@ impl Controller {
                  and {:016x}",
                 shard.id, shard.start, shard.end
             );
-            return Err(refused_for(Reason::InvalidArgument, &why));
+            return Err(invalid(why));
         }
         let mut response = v1::SplitShardResponse {
             operation: None,
@@ -55,7 +54,7 @@ impl Controller {
         };
         if request.validate_only {
             let free = reshape_records::check_can_reshape(&records, &[shard.id]);
-            free.map_err(|why| refused_for(Reason::Conflict, &why))?;
+            free.map_err(conflict)?;
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
@@ -70,19 +69,16 @@ impl Controller {
     /// Handles a merge request.
     pub(crate) async fn handle_merge(
         &self,
-        request: Result<v1::MergeShardsRequest, peer::CommandDone>,
+        request: v1::MergeShardsRequest,
         request_id: u64,
-    ) -> Result<Bytes, peer::CommandDone> {
-        let request = request?;
-        let records = self.records.load().await.map_err(|error| self.reply(Err(error)))?;
+    ) -> Result<Bytes, Fault> {
+        let records = self.records.load().await?;
         if let Some(operation) = already_started(&records, request_id) {
             return encode(&merge_retry_reply(&records, operation));
         }
         let (left, right) = (find(&records, request.left)?, find(&records, request.right)?);
         let pair = (left.id, right.id);
-        let checked = reshape_records::check_merge(&records, pair);
-        let checked = checked.map_err(|why| refused_for(Reason::InvalidArgument, &why));
-        checked?;
+        reshape_records::check_merge(&records, pair).map_err(invalid)?;
         let (right_bytes, is_cleaned) = {
             let observed = self.observed.lock();
             let bytes = observed.bytes.get(&right.id).copied().unwrap_or(0);
@@ -90,7 +86,7 @@ impl Controller {
         };
         // A size that includes out-of-range keys is not checked.
         let sized = merge_step::check_size(right.id, if is_cleaned { right_bytes } else { 0 });
-        sized.map_err(|why| refused_for(Reason::Conflict, &why))?;
+        sized.map_err(conflict)?;
         let moves =
             merge_step::colocation_moves(left, right).into_iter().map(|(from_node, to_node)| {
                 let bytes = if to_node == 0 { 0 } else { right_bytes };
@@ -104,7 +100,7 @@ impl Controller {
         };
         if request.validate_only {
             let free = reshape_records::check_can_reshape(&records, &[left.id, right.id]);
-            free.map_err(|why| refused_for(Reason::Conflict, &why))?;
+            free.map_err(conflict)?;
             return encode(&response);
         }
         let now_ms = self.records.now_ms();
@@ -154,7 +150,7 @@ fn merge_retry_reply(
     }
 }
 
-fn find(records: &RecordSet, id: u64) -> Result<&v1::Shard, peer::CommandDone> {
+fn find(records: &RecordSet, id: u64) -> Result<&v1::Shard, Fault> {
     let shard = records.map.shards.iter().find(|shard| shard.id == id);
-    shard.ok_or_else(|| refused_for(Reason::UnknownShard, &format!("there is no shard s{id}")))
+    shard.ok_or_else(|| Fault::new(Reason::UnknownShard, format!("there is no shard s{id}")))
 }

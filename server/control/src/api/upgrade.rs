@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::controller::Controller;
 use crate::interfaces::CommandTarget;
-use crate::reply::{encode, is_unknown_command, refused_for};
+use crate::reply::{encode, try_again};
 
 /// Timeout of a node's report, which needs no I/O. A node that misses it counts as silent.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,28 +89,21 @@ impl Controller {
                 return Ok(v1::FinalizeUpgradeResponse { active_version: map.active_version() });
             };
             let request = v1::FinalizeUpgradeRequest { version }.encode_to_vec().into();
-            let body = self.admin_request(peer::elastic::Kind::FinalizeUpgrade(request), deadline);
-            let body = body.await.map_err(|done| {
-                Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
-            })?;
-            v1::FinalizeUpgradeResponse::decode(body)
-                .map_err(|error| Fault::new(Reason::Internal, error.to_string()))
+            self.admin_request(peer::elastic::Kind::FinalizeUpgrade(request), deadline).await
         })
     }
 
     pub(super) async fn handle_finalize(
         &self,
-        request: Result<v1::FinalizeUpgradeRequest, peer::CommandDone>,
-    ) -> Result<Bytes, peer::CommandDone> {
-        let requested = request?.version;
-        let failed = |error: RecordsError| self.reply(Err(error));
-        let refusal = |fault: Fault| refused_for(fault.reason, &fault.message);
-        let mut map = self.records.load().await.map_err(failed)?.map;
-        if let Some(version) = self.version_to_activate(&map, requested).await.map_err(refusal)? {
-            let marked = self.mark_nodes(&map, version).await.map_err(refusal)?;
-            // If a node has joined meanwhile, the error has no reason, so the calling node retries.
-            let changed = self.records.change(|map, _| activate(map, version, &marked));
-            map = changed.await.map_err(failed)?.map;
+        request: v1::FinalizeUpgradeRequest,
+    ) -> Result<Bytes, Fault> {
+        let mut map = self.records.load().await?.map;
+        if let Some(version) = self.version_to_activate(&map, request.version).await? {
+            let marked = self.mark_nodes(&map, version).await?;
+            let changed = self.records.change_or_refuse(|records| {
+                activate(&mut records.map, version, &marked).map_err(try_again)
+            });
+            map = changed.await?.map;
             tracing::info!(version, "finalized the upgrade");
         }
         self.publisher.publish(&map).await;
@@ -173,10 +166,6 @@ impl Controller {
         let done = self.commands.command(target, Kind::MarkVersion(mark), within).await?;
         match done.error.as_str() {
             "" => peer::VersionReport::decode(done.body).map_err(|error| error.to_string()),
-            error if is_unknown_command(error) => Ok(peer::VersionReport {
-                newest_version: formats::FIRST,
-                marked_version: formats::FIRST,
-            }),
             _ => Err(done.error),
         }
     }

@@ -19,7 +19,6 @@ use super::attempt::key_name;
 use super::state::{BackupControl, BucketCheck};
 use crate::interfaces::{CommandTarget, PeerCommands};
 use crate::node_backup::Uploader;
-use crate::reply::is_unknown_command;
 
 /// Time for which one request waits for a check. With the writes that follow, it fits the timeout
 /// of a command. After it, the calling node retries and joins the same check.
@@ -185,10 +184,6 @@ impl Check {
 
 /// Explains a node's failure to write, or to read the probe of `writer`.
 fn refusal(url: &BucketUrl, node: u64, writer: Option<u64>, why: &str) -> Fault {
-    if is_unknown_command(why) {
-        let message = format!("n{node} runs a release without backups: finish the upgrade first");
-        return Fault::new(Reason::Unsupported, message);
-    }
     let message = match writer {
         None => format!("n{node} cannot write to {url}: {why}"),
         Some(writer) => format!(
@@ -237,6 +232,5 @@ mod tests {
         assert!(
             unshared.message.starts_with("n2 does not see what n3 wrote to /mnt/b/main: mount")
         );
-        assert_eq!(refusal(&url, 2, None, "unknown cluster command").reason, Reason::Unsupported);
     }
 }

@@ -24,7 +24,6 @@ use super::state::BackupControl;
 use super::store::{planned_keyspaces, put_arc};
 use crate::interfaces::CommandTarget;
 use crate::nodes::{members, serving_nodes};
-use crate::reply::is_unknown_command;
 
 /// Timeout of one node's report, which it builds from memory.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -34,7 +33,7 @@ const ROUND_BITS: u32 = 40;
 
 /// What this controller remembers between rounds.
 #[derive(Default)]
-struct Rounds {
+struct UploadRounds {
     /// The running attempts whose version is fixed.
     attempts: BTreeMap<AttemptId, Attempt>,
     /// The nodes that have confirmed an empty update, with their start counts then.
@@ -44,7 +43,7 @@ struct Rounds {
 impl BackupControl {
     /// Runs a round after each change of the record, and after each pause.
     pub(super) async fn run_upload_rounds(&self, term: u64) {
-        let (mut rounds, mut changes) = (Rounds::default(), self.record.subscribe());
+        let (mut rounds, mut changes) = (UploadRounds::default(), self.record.subscribe());
         loop {
             let backups = changes.borrow_and_update().clone();
             let pause = self.upload_round(term, &backups, &mut rounds).await;
@@ -61,7 +60,7 @@ impl BackupControl {
         &self,
         term: u64,
         backups: &Backups,
-        rounds: &mut Rounds,
+        rounds: &mut UploadRounds,
     ) -> Result<Duration, Fault> {
         if backups.version == 0 {
             return Ok(PAUSE_MAX);
@@ -121,7 +120,7 @@ impl BackupControl {
         term: u64,
         map: &ShardMap,
         backups: &Backups,
-        rounds: &mut Rounds,
+        rounds: &mut UploadRounds,
     ) -> Reports {
         let known = self.commands.known_nodes().into_iter();
         let starts: BTreeMap<u64, u64> = known.map(|it| (it.node, it.start_count)).collect();
@@ -149,8 +148,7 @@ impl BackupControl {
         });
         let mut reports = Reports::new();
         for (node, is_empty, report) in join_all(exchanges).await {
-            // A release without backups has no uploads either.
-            if is_empty && report.as_ref().err().is_none_or(|why| is_unknown_command(why)) {
+            if is_empty && report.is_ok() {
                 rounds.idle.insert(node, start(node));
             }
             reports.insert(node, report);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::record::{self, Record};
 use crate::controller::Controller;
-use crate::reply::{is_unknown_command, refused};
+use crate::reply::{decode, encode, refused};
 
 impl Controller {
     /// Asks the controller for a comparison, or for its result. Callable on any node.
@@ -26,7 +26,7 @@ impl Controller {
         request: v1::CompareReplicasRequest,
         deadline: Instant,
     ) -> Result<v1::CompareReplicasResponse, Fault> {
-        decode(self.call_step(Step::Request(request.encode_to_vec().into()), deadline).await?)
+        self.call_step(Step::Request(request.encode_to_vec().into()), deadline).await
     }
 
     /// Asks the controller to replace a replica. Callable on any node.
@@ -35,46 +35,36 @@ impl Controller {
         request: v1::RebuildReplicaRequest,
         deadline: Instant,
     ) -> Result<v1::RebuildReplicaResponse, Fault> {
-        decode(self.call_step(Step::Rebuild(request.encode_to_vec().into()), deadline).await?)
+        self.call_step(Step::Rebuild(request.encode_to_vec().into()), deadline).await
     }
 
-    async fn call_step(&self, step: Step, deadline: Instant) -> Result<Bytes, Fault> {
-        let command = Kind::Compare(peer::Compare { kind: Some(step) });
-        self.call_controller(command, deadline).await.map_err(|done| {
-            if is_unknown_command(&done.error) {
-                let message = "the controller runs a release that cannot compare or rebuild \
-                               replicas: finish the upgrade of the cluster first";
-                return Fault::new(Reason::Unsupported, message);
-            }
-            Fault::new(Reason::parse(&done.reason).unwrap_or(Reason::NoQuorum), done.error)
-        })
+    async fn call_step<A: Message + Default>(
+        &self,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<A, Fault> {
+        self.call_controller(Kind::Compare(peer::Compare { kind: Some(step) }), deadline).await
     }
 
     /// Runs one step on this node.
     pub(crate) async fn handle_compare(&self, command: peer::Compare) -> peer::CommandDone {
         let result = match command.kind {
-            Some(Step::Request(body)) => {
-                self.request_comparison(body).await.map_err(|fault| self.fault_reply(fault))
-            }
-            Some(Step::Rebuild(body)) => {
-                self.request_rebuild(body).await.map_err(|fault| self.fault_reply(fault))
-            }
-            Some(Step::Fix(shard)) => {
-                self.fix_shard(shard).await.map(|it| it.encode_to_vec()).map_err(refused)
-            }
+            Some(Step::Request(body)) => return self.respond(self.request_comparison(body).await),
+            Some(Step::Rebuild(body)) => return self.respond(self.request_rebuild(body).await),
+            Some(Step::Fix(shard)) => self.fix_shard(shard).await.map(|it| it.encode_to_vec()),
             Some(Step::Hash(request)) => {
-                self.comparisons.hasher.poll(request).map(|it| it.encode_to_vec()).map_err(refused)
+                self.comparisons.hasher.poll(request).map(|it| it.encode_to_vec())
             }
-            Some(Step::Mark(mark)) => self.mark_replica(mark).map(|()| Vec::new()).map_err(refused),
-            None => Err(refused("unknown cluster command".to_owned())),
+            Some(Step::Mark(mark)) => self.mark_replica(mark).map(|()| Vec::new()),
+            None => Err("unknown cluster command".to_owned()),
         };
         match result {
             Ok(body) => peer::CommandDone { body: body.into(), ..Default::default() },
-            Err(refusal) => refusal,
+            Err(why) => refused(why),
         }
     }
 
-    async fn request_comparison(&self, body: Bytes) -> Result<Vec<u8>, Fault> {
+    async fn request_comparison(&self, body: Bytes) -> Result<Bytes, Fault> {
         let (request, state) = (decode::<v1::CompareReplicasRequest>(body)?, &self.comparisons);
         if request.shard == META_SHARD.0 {
             return Err(Fault::invalid("shard", "the meta group cannot be compared"));
@@ -92,10 +82,10 @@ impl Controller {
             *wanted = sequence.max(*wanted);
             state.has_request.notify_one();
         }
-        Ok(v1::CompareReplicasResponse { sequence, comparison }.encode_to_vec())
+        encode(&v1::CompareReplicasResponse { sequence, comparison })
     }
 
-    async fn request_rebuild(&self, body: Bytes) -> Result<Vec<u8>, Fault> {
+    async fn request_rebuild(&self, body: Bytes) -> Result<Bytes, Fault> {
         let request: v1::RebuildReplicaRequest = decode(body)?;
         let (record, map) = record::load(&self.records).await?;
         let (shard, replica) = find_replica(&map, &request)?;
@@ -131,7 +121,7 @@ impl Controller {
             remaining_nodes,
             verdict: record.verdict(shard.id, replica.id).into(),
         };
-        Ok(response.encode_to_vec())
+        encode(&response)
     }
 
     async fn probe_member(&self, shard: u64, replica: &v1::Replica) -> Option<v1::GroupStatus> {
@@ -196,8 +186,4 @@ fn find_replica<'a>(
         return Err(Fault::new(Reason::Conflict, message));
     }
     Ok((shard, replica))
-}
-
-fn decode<M: Message + Default>(body: Bytes) -> Result<M, Fault> {
-    M::decode(body).map_err(|error| Fault::new(Reason::Internal, format!("malformed: {error}")))
 }

@@ -19,7 +19,6 @@ use super::record::{self, Record, has_difference, members};
 use super::verdict::{Answer, judge};
 use crate::controller::{COMMAND_TIMEOUT, Controller};
 use crate::interfaces::CommandTarget;
-use crate::reply::is_unknown_command;
 
 /// Interval between looks at the schedule, and so the pause between scheduled comparisons.
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
@@ -214,13 +213,7 @@ impl Controller {
         } else {
             return Err("the node does not answer".to_owned());
         };
-        Ok(if done.error.is_empty() {
-            Ok(done.body)
-        } else if is_unknown_command(&done.error) {
-            Err("the node runs an older release: upgrade it".to_owned())
-        } else {
-            Err(done.error)
-        })
+        Ok(if done.error.is_empty() { Ok(done.body) } else { Err(done.error) })
     }
 }
 

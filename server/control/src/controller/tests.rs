@@ -7,100 +7,36 @@ mod map_deltas;
 mod restores;
 mod retirement;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use coracle_backup::{Keys, MemoryBuckets};
 use coracle_proto::shard_map::ShardId;
-use coracle_raft::clock::Clock;
-use coracle_raft::error::{ChangeError, GroupError};
-use coracle_raft::host::{HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
-use coracle_raft::observer::{Observer, Stage};
+use coracle_raft::error::ChangeError;
+use coracle_raft::testing::WallClock;
 use coracle_server_base::clock::RealClock;
 use coracle_server_base::metrics::{Build, Metrics};
 use coracle_server_base::net::RealNet;
 use coracle_server_planner::decide::reshape_records;
 use coracle_server_planner::{replica_status, testing};
 use coracle_server_security::access::{Access, AccessParts};
-use coracle_storage::LogOptions;
-use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::exec::{Exec, RealExec};
-use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::FaultyFs;
-use futures_util::FutureExt;
 use peer::MemberChange;
 use tokio::time::{sleep, timeout};
 use v1::ReplicaRole;
 
 use super::*;
 use crate::access::Ask;
-use crate::interfaces::{CommandError, CommandTarget};
+use crate::fake_cluster::{Answered, FirstNode, ScriptedPeers, start_host};
+use crate::interfaces::CommandError;
 use crate::node_backup::UploaderParts;
 
 /// Node that is reachable and answers probes, but hangs on all other commands.
 const HUNG_NODE: u64 = 2;
 /// Start of the arc of s2.
 const HALF: u64 = 1 << 63;
-
-struct WallClock;
-
-impl Clock for WallClock {
-    fn now_ms(&self) -> u64 {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        now.expect("after 1970").as_millis() as u64
-    }
-
-    fn check(&self) -> Result<(), GroupError> {
-        Ok(())
-    }
-}
-
-/// Stub transport, observer and identity for a single-replica group.
-struct Stub;
-
-impl Transport for Stub {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        let error = TransportError::Unreachable("no peers".to_owned());
-        Box::pin(std::future::ready(Err(error)))
-    }
-}
-
-impl Observer for Stub {
-    fn stage(&self, _: Stage, _: Duration) {}
-
-    fn elected(&self) {}
-}
-
-impl IdentityStore for Stub {
-    fn identity(&self) -> Option<(String, NodeId)> {
-        Some(("c".to_owned(), NodeId(1)))
-    }
-
-    fn adopt(&self, _: &peer::Adopt) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn marked_version(&self) -> u32 {
-        coracle_proto::formats::FIRST
-    }
-
-    fn mark_version(&self, _: u32) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn plan(&self) -> Option<Bytes> {
-        None
-    }
-
-    fn store_plan(&self, _: &[u8]) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn drop_plan(&self) {}
-}
 
 /// Fake peers. All but one execute commands immediately.
 struct FakePeers {
@@ -137,35 +73,20 @@ impl FakePeers {
     }
 }
 
-fn known_node(node: u64) -> peer::KnownNode {
-    peer::KnownNode { node, start_count: 1, ..Default::default() }
-}
-
 fn member(replica: u64, node: u64, role: ReplicaRole) -> v1::MemberStatus {
     v1::MemberStatus { replica, node, role: role.into(), matched_index: 9, ..Default::default() }
 }
 
-impl PeerCommands for FakePeers {
-    fn command(
-        &self,
-        to: CommandTarget,
-        command: Kind,
-        within: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+impl ScriptedPeers for FakePeers {
+    fn answer(&self, node: u64, command: Kind) -> Answered {
         let is_probe = matches!(command, Kind::Probe(_));
-        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && self.cut_off.load(Ordering::SeqCst) {
-            let error = CommandError { why: "not connected".to_owned(), was_sent: false };
-            return std::future::ready(Err(error)).boxed();
+        if node == HUNG_NODE && self.cut_off.load(Ordering::SeqCst) {
+            return Err(CommandError { why: "not connected".to_owned(), was_sent: false });
         }
         let hangs = !is_probe && !self.responsive.load(Ordering::SeqCst);
-        if to == CommandTarget::Node(NodeId(HUNG_NODE)) && hangs {
+        if node == HUNG_NODE && hangs {
             self.maps.fetch_add(usize::from(matches!(command, Kind::Map(_))), Ordering::SeqCst);
-            let error = CommandError { why: "no answer".to_owned(), was_sent: true };
-            return async move {
-                sleep(within).await;
-                Err(error)
-            }
-            .boxed();
+            return Err(CommandError { why: "no answer".to_owned(), was_sent: true });
         }
         let mut done = peer::CommandDone::default();
         match command {
@@ -194,35 +115,15 @@ impl PeerCommands for FakePeers {
             Kind::CreateKeyspace(_) if self.silent.load(Ordering::SeqCst) => {
                 (done.error, done.ask_node) = ("not the controller".to_owned(), HUNG_NODE);
             }
-            // The peers run release 431e8ab.
-            Kind::AccessUpdate(_) => done.error = "this command is not known here".to_owned(),
             _ => {}
         }
-        std::future::ready(Ok(done)).boxed()
+        Ok(done)
     }
 
-    fn local_node(&self) -> peer::KnownNode {
-        known_node(1)
-    }
-
-    fn known_nodes(&self) -> Vec<peer::KnownNode> {
-        (1..=4).map(known_node).collect()
-    }
-
-    fn since_contact(&self, node: NodeId) -> Option<Duration> {
-        let is_cut_off = node.0 == HUNG_NODE && self.cut_off.load(Ordering::SeqCst);
-        let is_silent = node.0 == HUNG_NODE && self.silent.load(Ordering::SeqCst);
+    fn silence(&self, node: u64) -> Option<Duration> {
+        let is_cut_off = node == HUNG_NODE && self.cut_off.load(Ordering::SeqCst);
+        let is_silent = node == HUNG_NODE && self.silent.load(Ordering::SeqCst);
         (!is_cut_off).then_some(Duration::from_secs(if is_silent { 60 } else { 0 }))
-    }
-
-    fn forget(&self, _: NodeId) {}
-
-    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
-    }
-
-    fn seed_members(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
     }
 }
 
@@ -301,26 +202,9 @@ async fn start_with(
     commands: Arc<dyn PeerCommands>,
 ) -> (Controller, Arc<Access>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
-    let fs: Arc<dyn Fs> = Arc::new(FaultyFs::new(1));
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
-    let (log, recovery) = opened.expect("a new log");
-    let access = Access::open(AccessParts::plain(fs.clone(), exec.clone(), "/".into()));
-    let host = Host::new(HostOptions {
-        shards: PathBuf::from("/shards"),
-        timing: Timing::default(),
-        log,
-        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
-        engines: Arc::new(MapEngines::new(fs)),
-        exec: exec.clone(),
-        clock: Arc::new(WallClock),
-        transport: Arc::new(Stub),
-        observer: Arc::new(Stub),
-        incarnation: 1,
-        stop: CancellationToken::new(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
-    });
-    host.open_all(&recovery).await.expect("nothing to open");
+    let host = start_host(exec.clone()).await;
+    let access =
+        Access::open(AccessParts::plain(Arc::new(FaultyFs::new(3)), exec.clone(), "/".into()));
     let metrics = Metrics::new(&Build::default());
     let controller = Controller::new(ControllerParts {
         uploader: start_uploader(host.clone(), exec.clone(), metrics.clone()),
@@ -328,7 +212,7 @@ async fn start_with(
         host,
         map: MapCache::new(),
         commands,
-        identity_store: Arc::new(Stub),
+        identity_store: Arc::new(FirstNode),
         exec,
         hold_steps: Duration::ZERO,
         disk_space: Arc::new(|| None),
@@ -474,11 +358,12 @@ async fn keyspace_name_is_reusable_once_all_nodes_see_the_deletion() {
     let name = || "orders".to_owned();
     let create = async || {
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
-        controller.handle_create_keyspace(request.encode_to_vec().into()).await
+        controller.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await
     };
     assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
-    let deleted = controller.handle_delete_keyspace(delete.encode_to_vec().into()).await;
+    let deleted =
+        controller.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await;
     assert_eq!(deleted.error, "");
     let refused = create().await;
     assert!(refused.error.starts_with("n2 ") && refused.reason.is_empty(), "{refused:?}");
@@ -491,7 +376,7 @@ async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
     let name = || "orders".to_owned();
     let create = async || {
         let request = v1::CreateKeyspaceRequest { name: name(), ..Default::default() };
-        controller.handle_create_keyspace(request.encode_to_vec().into()).await
+        controller.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await
     };
     let report_from_n3 = |silent_ms: u64| {
         let heard = vec![peer::NodeHeard { node: HUNG_NODE, silent_ms }];
@@ -502,7 +387,8 @@ async fn keyspace_name_is_not_reused_while_others_reach_a_stale_node() {
     };
     assert_eq!(create().await.error, "", "the name was never used");
     let delete = v1::DeleteKeyspaceRequest { name: name(), ..Default::default() };
-    let deleted = controller.handle_delete_keyspace(delete.encode_to_vec().into()).await;
+    let deleted =
+        controller.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await;
     assert_eq!(deleted.error, "");
     assert!(create().await.error.starts_with("n2 "), "no node has reported yet");
     report_from_n3(0);
@@ -516,11 +402,11 @@ async fn stale_node_blocks_only_the_names_that_it_may_know() {
     let (controller, peers) = start(first_map()).await;
     let create = async |name: &str| {
         let request = v1::CreateKeyspaceRequest { name: name.to_owned(), ..Default::default() };
-        controller.handle_create_keyspace(request.encode_to_vec().into()).await.error
+        controller.handle_command(Kind::CreateKeyspace(request.encode_to_vec().into())).await.error
     };
     let delete = async |name: &str| {
         let request = v1::DeleteKeyspaceRequest { name: name.to_owned(), ..Default::default() };
-        controller.handle_delete_keyspace(request.encode_to_vec().into()).await.error
+        controller.handle_command(Kind::DeleteKeyspace(request.encode_to_vec().into())).await.error
     };
     peers.responsive.store(true, Ordering::SeqCst);
     assert_eq!(create("orders").await, "");
@@ -548,7 +434,7 @@ async fn isolated_node_refuses_a_change_before_its_deadline() {
     let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
     let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
     let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
-    assert!(!refused.expect_err("no controller").unknown);
+    assert_eq!(refused.expect_err("no controller").reason, Reason::NoQuorum);
 }
 
 #[tokio::test]
@@ -563,7 +449,7 @@ async fn node_that_is_cut_off_from_the_controller_alone_refuses_a_change_as_not_
     let request = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
     let create = controller.create_keyspace(request, Instant::now() + Duration::from_secs(60));
     let refused = timeout(Duration::from_secs(20), create).await.expect("an early refusal");
-    assert!(!refused.expect_err("no controller").unknown);
+    assert_eq!(refused.expect_err("no controller").reason, Reason::NoQuorum);
 }
 
 #[tokio::test]
@@ -612,7 +498,7 @@ async fn a_node_that_has_left_gets_the_policy_while_it_runs() {
     peers.cut_off.store(true, Ordering::SeqCst);
     let nodes = controller.access.access_round(&v1::Policy::default(), &Ask::Callers).await;
     assert_eq!(nodes.iter().map(|node| node.usage.node).collect::<Vec<_>>(), [1, 3, 4]);
-    assert_eq!(nodes[2].usage.error, "it runs a release without access control");
+    assert_eq!(nodes[2].usage.error, "", "n4 has answered");
 }
 
 #[tokio::test]

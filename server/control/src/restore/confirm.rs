@@ -23,7 +23,6 @@ use super::checks::silent_members;
 use super::state::RestoreControl;
 use crate::keyspace_settings::adopt_settings;
 use crate::nodes::run_on_peer;
-use crate::reply::is_unknown_command;
 
 /// Timeout of a probe, which needs no I/O. A node that misses it counts as silent.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -32,9 +31,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl RestoreControl {
-    /// Refuses while a reachable node predates backups: it would upload nothing, and serve closed
-    /// keyspaces. Returns the nodes that responded. Runs on the controller.
-    pub(crate) async fn require_backup_support(&self) -> Result<BTreeSet<u64>, Fault> {
+    /// Probes the reachable nodes, and returns those that responded. Runs on the controller.
+    pub(crate) async fn responsive_nodes(&self) -> Result<BTreeSet<u64>, Fault> {
         let map = self.records.load().await?.map;
         let is_reachable = |node: &u64| self.commands.has_contact_with(NodeId(*node));
         let nodes: Vec<u64> = map.nodes.iter().map(|node| node.id).filter(is_reachable).collect();
@@ -44,20 +42,9 @@ impl RestoreControl {
                 true => Ok(()),
                 false => run_on_peer(&*self.commands, NodeId(node), probe, PROBE_TIMEOUT).await,
             };
-            (node, result)
+            result.ok().map(|()| node)
         });
-        let mut responsive = BTreeSet::new();
-        for (node, result) in join_all(probes).await {
-            if result.as_ref().is_err_and(|why| is_unknown_command(why)) {
-                let message = format!(
-                    "n{node} runs a release without backups: finish the upgrade of the cluster \
-                     first"
-                );
-                return Err(Fault::new(Reason::Unsupported, message));
-            }
-            responsive.extend(result.ok().map(|()| node));
-        }
-        Ok(responsive)
+        Ok(join_all(probes).await.into_iter().flatten().collect())
     }
 
     /// Confirms `fences`, which `map` contains. `responsive` must have every member if a keyspace
@@ -111,8 +98,7 @@ impl RestoreControl {
         fixing.await.map_err(|fault| fault.message)?;
         // Every leader has just answered. One that has returned meanwhile may have an old map.
         if silent_members(map, responsive).next().is_some() {
-            let now_responsive =
-                self.require_backup_support().await.map_err(|fault| fault.message)?;
+            let now_responsive = self.responsive_nodes().await.map_err(|fault| fault.message)?;
             if let Some(node) = now_responsive.difference(responsive).next() {
                 return Err(format!("n{node} has just returned"));
             }

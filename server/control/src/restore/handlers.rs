@@ -34,7 +34,7 @@ impl RestoreControl {
         if !ahead.is_zero() && ahead <= CLOCK_WAIT_MAX {
             tokio::time::sleep(ahead).await;
         }
-        let responsive = self.require_backup_support().await?;
+        let responsive = self.responsive_nodes().await?;
         let observed = self.observed.lock().clone();
         let ctx = Context { call, responsive: &responsive, now_ms: self.records.now_ms() };
         if request.validate_only {
@@ -138,7 +138,7 @@ impl RestoreControl {
         call: &peer::BackupCall,
     ) -> Result<v1::SetKeyspaceClosedResponse, Fault> {
         let responsive = match request.closed {
-            true => self.require_backup_support().await?,
+            true => self.responsive_nodes().await?,
             false => BTreeSet::new(),
         };
         let ctx = Context { call, responsive: &responsive, now_ms: self.records.now_ms() };

@@ -37,7 +37,7 @@ impl Controller {
         check_intact_standby(map)?;
         let opening_ms = HybridTime(step.version).ms() + 2 * CLOCK_BOUND.as_millis() as u64;
         clock_wait(opening_ms, self.records.now_ms())?;
-        check_majorities(map, &self.restore.require_backup_support().await?)?;
+        check_majorities(map, &self.restore.responsive_nodes().await?)?;
         match &step.policy {
             Some(policy) => self.access.check_adoptable(policy).await,
             None => Ok(()),
@@ -57,7 +57,7 @@ impl Controller {
         if Mutant::PromotesUnchecked.enabled() {
             return Ok(());
         }
-        check_all_respond(map, &self.restore.require_backup_support().await?)?;
+        check_all_respond(map, &self.restore.responsive_nodes().await?)?;
         let is_named = |it: &v1::Backup| it.settings.as_ref().is_some_and(|it| it.name == backup);
         let found = self.backup.list_backups().await?.backups.into_iter().find(is_named);
         check_deltas(&found.and_then(|it| it.deltas).unwrap_or_default(), self.records.now_ms())

@@ -77,17 +77,11 @@ impl Controller {
         loop {
             let call = peer::BackupCall { kind: Some(Call::Look(true)), ..Default::default() };
             let deadline = Instant::now() + self.host.timing().stretch(ASK_TIMEOUT, 3);
-            match self.backup_call(call, deadline).await {
-                Ok(body) if body.is_empty() => return,
-                Ok(body) => {
-                    let map = v1::ShardMap::decode(body);
-                    if map.is_ok_and(|map| self.map.update_from_proto(&map).is_ok()) {
-                        return;
-                    }
-                }
-                // A controller of release 0.3.0 looks only by its timer.
-                Err(fault) if fault.reason == Reason::Unsupported => return,
-                Err(_) => {}
+            // An empty answer lets this node serve.
+            if let Ok(map) = self.backup_call::<v1::ShardMap>(call, deadline).await
+                && (map == v1::ShardMap::default() || self.map.update_from_proto(&map).is_ok())
+            {
+                return;
             }
             sleep(REACH_INTERVAL).await;
         }

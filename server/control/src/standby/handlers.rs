@@ -101,7 +101,7 @@ impl Controller {
         // An invalid URL may be long, or hold credentials.
         let url = BucketUrl::parse(&step.url).map(|url| url.to_string()).unwrap_or_default();
         let step = v1::FollowStep { url, ..step };
-        let responsive = self.restore.require_backup_support().await?;
+        let responsive = self.restore.responsive_nodes().await?;
         let changing =
             self.records.change_standby(|all, it| follow::follow(&mut all.map, it, fence, &step));
         let changed = changing.await?;
@@ -110,7 +110,7 @@ impl Controller {
     }
 
     async fn mirror_keyspaces(&self, fence: u64, step: &v1::MirrorStep) -> Result<Changed, Fault> {
-        let responsive = self.restore.require_backup_support().await?;
+        let responsive = self.restore.responsive_nodes().await?;
         let changing = self.records.change_standby(|all, it| follow::mirror(all, it, fence, step));
         let changed = changing.await?;
         self.confirm_map(&changed.0, &responsive).await?;
@@ -164,7 +164,7 @@ impl Controller {
         step: &v1::RetireStep,
         (map, record): Changed,
     ) -> Result<Changed, Fault> {
-        let responsive = self.restore.require_backup_support().await?;
+        let responsive = self.restore.responsive_nodes().await?;
         let is_confirmed = record.retirement.is_some_and(|it| it.final_version != 0);
         if !is_confirmed {
             check_all_respond(&map, &responsive)?;

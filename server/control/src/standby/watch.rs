@@ -161,7 +161,7 @@ impl Controller {
             return Ok(());
         };
         // The successor does not wait, so a silent node must not delay the last delta.
-        let responsive = self.restore.require_backup_support().await?;
+        let responsive = self.restore.responsive_nodes().await?;
         self.confirm_retirement(&map, retirement.attempt, &responsive).await.map(drop)
     }
 

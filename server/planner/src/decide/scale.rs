@@ -74,7 +74,7 @@ pub struct Inputs<'a> {
 }
 
 /// Why the size is not another one.
-enum Limit {
+enum SizeObstacle {
     /// It needs no attention.
     Passing(String),
     /// It holds back growth, or a size that an operator has set.
@@ -137,7 +137,7 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
         (watch, scale.busy_ms) = (Watch::default(), 0);
     }
     let working = scale.target.saturating_sub(down as u32);
-    watch.held_since = since(matches!(limit, Some(Limit::Holding(_))), watch.held_since);
+    watch.held_since = since(matches!(limit, Some(SizeObstacle::Holding(_))), watch.held_since);
     watch.status = v1::Scale {
         region: scale.region.clone(),
         min: scale.min,
@@ -145,7 +145,9 @@ fn decide_region(records: &mut RecordSet, scale: &mut ScaleRecord, inputs: Input
         target: scale.target,
         wanted: scale.wanted,
         serving: Members::of(records, scale, inputs).serving(scale.target).len() as u32,
-        limit: limit.map(|(Limit::Passing(why) | Limit::Holding(why))| why).unwrap_or_default(),
+        limit: limit
+            .map(|(SizeObstacle::Passing(why) | SizeObstacle::Holding(why))| why)
+            .unwrap_or_default(),
         stalled: watch.held_since.is_some_and(|at| now.duration_since(at) >= STALLED_AFTER),
         cpu_permille: load.map(|load| load.cpu(working)),
         disk_permille: load.map(|load| load.disk(working)),
@@ -161,7 +163,7 @@ fn choose_target(
     members: &Members,
     (is_busy, watch, smaller): (bool, &Watch, u32),
     inputs: Inputs<'_>,
-) -> Option<Limit> {
+) -> Option<SizeObstacle> {
     let (target, filled) = (scale.target, slots::filled(scale));
     let mut last_step = target.saturating_sub(members.step(target))..target;
     let is_calm = watch.calm_since.is_some_and(|at| inputs.now.duration_since(at) >= SHRINK_AFTER);
@@ -177,7 +179,7 @@ fn choose_target(
     } else if target > scale.max {
         match shrink::check(records, members, scale.max, inputs) {
             Ok(()) => scale.target = scale.max,
-            Err(why) => return Some(Limit::Holding(why)),
+            Err(why) => return Some(SizeObstacle::Holding(why)),
         }
     } else if target < scale.wanted {
         scale.target = if is_busy { scale.wanted.min(scale.max) } else { target };
@@ -187,7 +189,7 @@ fn choose_target(
         scale.target = (target + members.step(target)).min(scale.max);
     } else if is_busy && scale.min < scale.max {
         let why = format!("the nodes are busy, but {target} is the maximum: raise --max");
-        return Some(Limit::Holding(why));
+        return Some(SizeObstacle::Holding(why));
     } else if members.serving(target).len() < target as usize {
         // A missing node prevents only shrinking.
     } else if smaller < target && is_calm {
@@ -195,10 +197,12 @@ fn choose_target(
             .and_then(|()| shrink::check(records, members, smaller, inputs));
         match checked {
             Ok(()) => scale.target = smaller,
-            Err(why) => return Some(Limit::Passing(why)),
+            Err(why) => return Some(SizeObstacle::Passing(why)),
         }
     } else if smaller < target && watch.calm_since.is_some() {
-        return Some(Limit::Passing(format!("{smaller} nodes must suffice for six hours first")));
+        return Some(SizeObstacle::Passing(format!(
+            "{smaller} nodes must suffice for six hours first"
+        )));
     }
     None
 }
@@ -208,7 +212,7 @@ fn follow_target(
     records: &mut RecordSet,
     scale: &mut ScaleRecord,
     inputs: Inputs<'_>,
-) -> Option<Limit> {
+) -> Option<SizeObstacle> {
     // An operator who gives up on nodes sooner also expects machines to come and go sooner.
     let pause_ms = RISE_PAUSE_MS.min(records.operations.down_after_ms());
     if inputs.now_ms >= scale.fell_ms.saturating_add(pause_ms) {
@@ -217,17 +221,19 @@ fn follow_target(
     slots::retire_and_recall(records, scale, inputs.observed);
     let members = Members::of(records, scale, inputs);
     if let Err(why) = members.check_slots() {
-        return Some(Limit::Holding(why));
+        return Some(SizeObstacle::Holding(why));
     }
     if scale.target < scale.wanted {
         if members.end() > scale.target && !Mutant::WantedEarly.enabled() {
             let why = format!("the nodes from slot {} on are being emptied", scale.target);
-            return Some(Limit::Passing(why));
+            return Some(SizeObstacle::Passing(why));
         }
         (scale.wanted, scale.fell_ms) = (scale.target, inputs.now_ms);
     }
     if scale.target > scale.wanted {
-        return Some(Limit::Passing("growth waits, because nodes were just removed".to_owned()));
+        return Some(SizeObstacle::Passing(
+            "growth waits, because nodes were just removed".to_owned(),
+        ));
     }
     let serving = members.serving(scale.target);
     let vacant = (0..scale.target).find(|slot| !serving.contains(slot))?;
@@ -237,7 +243,7 @@ fn follow_target(
         Some(v1::NodeState::Gone) => "its node is gone, so start one with an empty data directory",
         _ => "start it, or undrain it if it is decommissioned",
     };
-    Some(Limit::Holding(format!("slot {vacant} has no node in service: {advice}")))
+    Some(SizeObstacle::Holding(format!("slot {vacant} has no node in service: {advice}")))
 }
 
 #[cfg(test)]

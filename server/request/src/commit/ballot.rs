@@ -177,7 +177,7 @@ impl Router {
         }
     }
 
-    fn shard_of_entity(&self, entity: Entity) -> Option<ShardId> {
+    pub(super) fn shard_of_entity(&self, entity: Entity) -> Option<ShardId> {
         Some(self.parts.map.current()?.locate(Position(entity.position)).id)
     }
 }

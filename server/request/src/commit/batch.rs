@@ -20,6 +20,8 @@ use crate::shard_request::{
 pub(crate) struct Batch {
     /// The home, then the participants. Never empty.
     pub(super) parts: Vec<Part>,
+    /// Whether it must fail rather than take two phases, for which it may have too many entities.
+    pub(super) one_shard: bool,
 }
 
 /// One entity's share of a batch.
@@ -50,6 +52,9 @@ pub(crate) fn resolve(
 ) -> Result<ShardRequest, Fault> {
     limits::check_commit(&request.items)?;
     check_active(map)?;
+    if request.one_shard {
+        check_one_shard(map, &request.items)?;
+    }
     let id = required_id(request.request_id.as_ref())?;
     let (mut parts, mut places) = (Vec::<Part>::new(), BTreeMap::new());
     for (index, item) in request.items.iter().enumerate() {
@@ -66,14 +71,27 @@ pub(crate) fn resolve(
         parts[place].write.operations.push(operation);
         parts[place].items.push(index);
     }
-    limits::check_commit_entities(parts.len())?;
-    let batch = Batch { parts };
+    if !request.one_shard {
+        limits::check_commit_entities(parts.len())?;
+    }
+    let batch = Batch { parts, one_shard: request.one_shard };
     Ok(at_entity(map, batch.home().entity(), request.route, ShardOp::Commit(batch)))
 }
 
 /// Keeps steps out of the logs until every node can apply them.
 pub(super) fn check_active(map: &ShardMap) -> Result<(), Fault> {
     formats::require(map.active_version(), formats::FULLER_RECORDS, "a batch over several entities")
+}
+
+fn check_one_shard(map: &ShardMap, items: &[v1::CommitItem]) -> Result<(), Fault> {
+    formats::require(map.active_version(), formats::SHARD_COMMITS, "a batch for one shard")?;
+    match items.iter().position(|item| matches!(item.kind, Some(Kind::RangeCheck(_)))) {
+        Some(index) => {
+            let message = "a batch for one shard holds no range check: unset one_shard";
+            Err(Fault::invalid("one_shard", message).with(metadata::ITEM, index))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Looks up a keyspace in which the batch `id` may write. It must have the id `expected`, if any.

@@ -18,6 +18,7 @@ use coracle_proto::shard_map::{KeyspaceId, ShardMap};
 use coracle_proto::trace_context::TraceContext;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::apply::{Outcome, Reply};
+use coracle_raft::command::descriptor::Descriptor;
 use coracle_raft::command::{Action, Cause, Entity, Refusal, Step, StepOutcome, Vote};
 use coracle_raft::error::GroupError;
 use coracle_raft::group::Group;
@@ -30,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::ballot::Ballot;
 use super::batch::{Batch, Part, check_open};
-use super::{RETRY_PAUSE, batch_name, decision};
+use super::{RETRY_PAUSE, batch_name, decision, one_entry};
 use crate::context::{Origin, RequestContext};
 use crate::error::{self, ServeError};
 use crate::growth::growth_of;
@@ -58,12 +59,22 @@ impl Router {
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
         let (batch, deadline) = (Arc::new(batch), ctx.deadline);
+        let to_fault = |error: ServeError| self.to_api_error(map, group.shard(), group, error);
         // A home that can decide nothing must lock nothing.
         let confirmed = confirm_leadership(group, batch.home().entity(), epoch, deadline).await;
-        confirmed.map_err(|error| self.to_api_error(map, group.shard(), group, error))?;
-        let reply = match group.stored_decision(batch.home(), deadline).await {
-            Some(reply) => reply,
-            None => {
+        let action = one_entry::plan(map, &confirmed.map_err(to_fault)?, &batch);
+        if action.is_some() {
+            // As for a write: a retry must not send all bytes to the followers again.
+            let earlier = group.await_earlier_attempt(batch.home().id, deadline).await;
+            earlier.map_err(|error| to_fault(error.into()))?;
+        }
+        let reply = match (group.stored_decision(batch.home(), deadline).await, action) {
+            (Some(reply), _) => reply,
+            (None, Some(action)) => {
+                self.check_map_is_current(map, group, &batch)?;
+                self.commit_in_one_entry(map, group, &batch, action, ctx).await?
+            }
+            (None, None) => {
                 self.check_map_is_current(map, group, &batch)?;
                 self.admit_part(map, group, batch.home(), deadline).await?;
                 let shard = group.shard();
@@ -145,12 +156,7 @@ impl Router {
             Ok(Reply { outcome: Outcome::Step(StepOutcome::Decided(it)), .. }) => Some(it),
             _ => None,
         };
-        let outcome = match decision {
-            Some(Ok(_)) => "committed",
-            Some(Err(Refusal { cause: Cause::Conditions(_), .. })) => "condition_failed",
-            Some(Err(_)) => "aborted",
-            None => "undecided",
-        };
+        let outcome = decision.map_or("undecided", decision::label);
         if !reply.as_ref().is_ok_and(|reply| reply.duplicate) {
             self.parts.metrics.transactions.with([outcome]).inc();
         }
@@ -220,7 +226,7 @@ impl Router {
             let outcome = Outcome::Step(StepOutcome::Decided(Err(refusal.clone())));
             return Ok(Reply { outcome, term: 0, index: 0, or_earlier: false, duplicate: false });
         }
-        let step = Step { write: batch.home().clone(), action: Action::Commit { votes } };
+        let step = Step { write: batch.home().clone(), action: Action::commit(votes) };
         let deadline = Instant::now() + self.timeouts(batch.home().size()).wait;
         match group.step(step, deadline).await {
             Ok(written) => {
@@ -269,20 +275,22 @@ impl Router {
     }
 }
 
-/// Checks that the replica leads with a quorum, and holds the home.
+/// Checks that the replica leads with a quorum, and holds the home. Returns its descriptor.
 async fn confirm_leadership(
     group: &Group,
     home: Entity,
     epoch: u64,
     deadline: Instant,
-) -> Result<(), ServeError> {
+) -> Result<Descriptor, ServeError> {
     let read_fn = |view: &ReadView| view.descriptor.clone();
     let descriptor = group.read_cached_first(deadline, read_fn).await?;
     if !group.leads() {
         return Err(GroupError::NotLeader { leader: None }.into());
     }
     match descriptor {
-        Some(descriptor) if descriptor.serves(home.keyspace, home.position, epoch) => Ok(()),
+        Some(descriptor) if descriptor.serves(home.keyspace, home.position, epoch) => {
+            Ok(descriptor)
+        }
         descriptor => Err(ServeError::StaleRoute(descriptor)),
     }
 }

@@ -9,7 +9,7 @@ use coracle_proto::v1;
 use coracle_proto::v1::pipeline_response::Result as Answer;
 use coracle_raft::apply::{self, Reply};
 use coracle_raft::clock::HybridTime;
-use coracle_raft::command::{Cause, Committed, Entity, Refusal, StepOutcome, Vote};
+use coracle_raft::command::{Cause, Committed, Decision, Entity, Refusal, StepOutcome, Vote};
 use prost::Message;
 
 use super::batch::Batch;
@@ -18,8 +18,13 @@ use crate::response::{rejection, served_at, with_position};
 /// Returns whether an error would meet the batch under a new id too. Any other must become an
 /// abort: stored under its own reason, it would have clients retry the same id for ever.
 fn is_lasting(fault: &Fault) -> bool {
-    use Reason::{DiskFull, InvalidArgument, KeyspaceClosed, TooLarge, UnknownKeyspace};
-    matches!(fault.reason, DiskFull | InvalidArgument | KeyspaceClosed | TooLarge | UnknownKeyspace)
+    use Reason::{
+        CrossEntity, DiskFull, InvalidArgument, KeyspaceClosed, TooLarge, UnknownKeyspace,
+    };
+    matches!(
+        fault.reason,
+        CrossEntity | DiskFull | InvalidArgument | KeyspaceClosed | TooLarge | UnknownKeyspace
+    )
 }
 
 /// Returns whether an error is stored under its own reason. An abort would let the client repeat a
@@ -45,6 +50,15 @@ pub(super) fn refusal(entity: Entity, fault: &Fault) -> Refusal {
     Refusal { entity, version: 0, cause }
 }
 
+/// Returns the label under which the metric of transactions counts a decision.
+pub(super) fn label(decision: &Decision) -> &'static str {
+    match decision {
+        Ok(_) => "committed",
+        Err(Refusal { cause: Cause::Conditions(_), .. }) => "condition_failed",
+        Err(_) => "aborted",
+    }
+}
+
 /// Builds the response from the reply to a commit, and completes `served` with its log position.
 pub(super) fn response(
     batch: &Batch,
@@ -61,7 +75,7 @@ pub(super) fn response(
     let results = vec![v1::OperationResult::default(); items];
     let mut response = v1::CommitResponse { results, served: vec![served], ..Default::default() };
     match decision {
-        Ok(committed) => add_commit(&mut response, batch, &committed, served.server_time_ms),
+        Ok(committed) => add_commit(&mut response, batch, &committed, served),
         Err(Refusal { entity, version, cause: Cause::Conditions(failures) }) => {
             response.failed_at = version;
             for failed in failures {
@@ -81,12 +95,22 @@ pub(super) fn response(
     Ok(Answer::Commit(response))
 }
 
-fn add_commit(response: &mut v1::CommitResponse, batch: &Batch, done: &Committed, now_ms: u64) {
+fn add_commit(
+    response: &mut v1::CommitResponse,
+    batch: &Batch,
+    done: &Committed,
+    home: v1::Served,
+) {
     (response.applied, response.version) = (true, done.version);
-    let others = done.participants.iter().map(|prepared| (prepared.entity, &prepared.counters));
-    for (entity, counters) in others.chain([(batch.home().entity(), &done.counters)]) {
-        for &(operation, value) in counters {
-            if let Some(item) = item_of(batch, entity, operation) {
+    let items: Vec<&usize> = batch.parts.iter().flat_map(|part| &part.items).collect();
+    for &(operation, value) in &done.counters {
+        if let Some(&&item) = items.get(operation as usize) {
+            response.results[item].counter = value;
+        }
+    }
+    for prepared in &done.participants {
+        for &(operation, value) in &prepared.counters {
+            if let Some(item) = item_of(batch, prepared.entity, operation) {
                 response.results[item].counter = value;
             }
         }
@@ -96,7 +120,18 @@ fn add_commit(response: &mut v1::CommitResponse, batch: &Batch, done: &Committed
         shard_epoch: prepared.epoch,
         term: prepared.term,
         index: prepared.index,
-        server_time_ms: now_ms,
+        server_time_ms: home.server_time_ms,
+        ..Default::default()
+    }));
+    // The other entities may have stayed in that log when the home left it.
+    let earlier =
+        done.others_at.filter(|at| (at.shard, at.epoch) != (home.shard, home.shard_epoch));
+    response.served.extend(earlier.map(|at| v1::Served {
+        shard: at.shard,
+        shard_epoch: at.epoch,
+        term: at.term,
+        index: at.index,
+        server_time_ms: home.server_time_ms,
         ..Default::default()
     }));
 }

@@ -106,7 +106,7 @@ impl Router {
 
     /// Returns the age of the oldest lock in the way of `write`, if all are check locks. A lock
     /// past its deadline is not worth a wait: its home may be down.
-    fn age_of_checks(&self, group: &Group, write: &Write) -> Option<Duration> {
+    pub(super) fn age_of_checks(&self, group: &Group, write: &Write) -> Option<Duration> {
         let (locks, entity) = (group.locks(), write.entity());
         let oldest = locks.on(entity).next().filter(|it| !it.is_write() && !write.only_checks())?;
         let now_ms = self.now_ms();

@@ -4,11 +4,15 @@
 //! It works only from replicated state, so a new leader continues where the last one stopped. A
 //! record has its participants resolved, and is then deleted. A lock past its deadline asks the
 //! home, whose answer is final.
+//!
+//! Records whose only participants share a shard are first tried in one task, with one list for the
+//! participants and one for the records. A record that this leaves gets a task of its own.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_proto::ring::Position;
+use coracle_proto::shard_map::ShardId;
 use coracle_proto::v1;
 use coracle_raft::clock::HybridTime;
 use coracle_raft::command::{Action, Entity, Step, StepOutcome, TransactionRecord};
@@ -17,7 +21,7 @@ use coracle_raft::locks::{Lock, Locks};
 use coracle_storage_env::Mutant;
 use coracle_storage_env::failpoint::Failpoint;
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{BatchName, batch_name};
 use crate::router::Router;
@@ -54,13 +58,73 @@ impl Router {
     }
 
     pub(super) fn tend_record(&self, group: &Arc<Group>, record: &Arc<TransactionRecord>) {
-        let chore = Chore::Record(batch_name(record.home, &record.id));
-        if self.transactions.tended.lock().insert(chore) {
-            let (group, record) = (group.clone(), record.clone());
+        if !self.transactions.tended.lock().insert(chore_of(record)) {
+            return;
+        }
+        let shard = match record.participants[..] {
+            [(entity, _)] if !Mutant::ForgetsRecordEarly.enabled() => self.shard_of_entity(entity),
+            _ => None,
+        };
+        let Some(shard) = shard else { return self.resolve_alone(group, record.clone()) };
+        let shards = [group.shard(), shard];
+        if self.transactions.records.join(shards, record.clone()) {
+            let group = group.clone();
             self.spawn("resolve", move |router| async move {
-                router.resolve_record(&group, &record).await;
-                router.transactions.tended.lock().remove(&chore);
+                tokio::task::yield_now().await;
+                let records = router.transactions.records.take(shards);
+                router.resolve_together(&group, shard, records).await;
             });
+        }
+    }
+
+    fn resolve_alone(&self, group: &Arc<Group>, record: Arc<TransactionRecord>) {
+        let group = group.clone();
+        self.spawn("resolve", move |router| async move {
+            router.resolve_record(&group, &record).await;
+            router.transactions.tended.lock().remove(&chore_of(&record));
+        });
+    }
+
+    /// Like [`Router::resolve_record`], for records that each have one participant, on `shard`.
+    async fn resolve_together(
+        &self,
+        group: &Arc<Group>,
+        shard: ShardId,
+        mut records: Vec<Arc<TransactionRecord>>,
+    ) {
+        self.failpoint(Failpoint::ResolveBegun, group).await;
+        let resolves = records.iter().flat_map(|record| record.resolves()).collect();
+        self.advance_records(group, &mut records, shard, resolves).await;
+        if records.is_empty() {
+            return;
+        }
+        self.failpoint(Failpoint::BatchResolved, group).await;
+        let forgets = records.iter().map(|it| Step::at(it.home, it.id, Action::Forget)).collect();
+        self.advance_records(group, &mut records, group.shard(), forgets).await;
+        let mut tended = self.transactions.tended.lock();
+        for record in &records {
+            tended.remove(&chore_of(record));
+        }
+    }
+
+    /// Sends one step for each record. Keeps the records whose step is applied, and gives each of
+    /// the others a task.
+    async fn advance_records(
+        &self,
+        group: &Arc<Group>,
+        records: &mut Vec<Arc<TransactionRecord>>,
+        shard: ShardId,
+        steps: Vec<Step>,
+    ) {
+        assert_eq!(steps.len(), records.len(), "a record in a list has one participant");
+        let steps = steps.into_iter().map(|step| (step, String::new())).collect();
+        let deadline = Instant::now() + self.timeouts(0).step;
+        let results = self.send_list(shard, steps, deadline).await;
+        for (record, result) in std::mem::take(records).into_iter().zip(results) {
+            match result {
+                Some(Ok(StepOutcome::Done)) => records.push(record),
+                _ => self.resolve_alone(group, record),
+            }
         }
     }
 
@@ -162,6 +226,10 @@ impl Router {
             shards: shards.into_iter().collect(),
         })
     }
+}
+
+fn chore_of(record: &TransactionRecord) -> Chore {
+    Chore::Record(batch_name(record.home, &record.id))
 }
 
 /// Returns a replica's locks and records, if it has any and answers for them. Those of a frozen

@@ -1,8 +1,9 @@
 //! Sends a step to the leader of its entity, and serves it there.
 //!
-//! A step passes through the router like a write, so it follows elections, splits and merges. Every
-//! step may be repeated. But a repeat needs an entry of its own, and would be just as late. So an
-//! attempt may take all of the step's time, unless the connection breaks or the leader changes.
+//! A small step is first tried in a list (`step_list`). Otherwise a step passes through the router
+//! like a write, so it follows elections, splits and merges. Every step may be repeated. But a
+//! repeat needs an entry of its own, and would be just as late. So an attempt may take all of the
+//! step's time, unless the connection breaks or the leader changes.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use coracle_storage_env::failpoint::Failpoint;
 use tokio::time::{Instant, sleep_until};
 
 use super::batch::{check_active, check_open};
+use super::step_list::fits_list;
 use crate::context::{Origin, RequestContext};
 use crate::delete_step::check_ranges;
 use crate::error::{ServeError, mismatched};
@@ -36,8 +38,7 @@ const FORGET_PERIOD_MS: u64 = 20;
 /// Longest wait for a forwarded step: more than `pace` gives the largest among distant nodes.
 const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// Validates a step and finds its shard. Only a prepare needs an open keyspace: the other steps end
-/// locks, which nothing may prevent.
+/// Validates a step and finds its shard.
 pub(crate) fn resolve(
     map: &ShardMap,
     request: &v1::StepRequest,
@@ -46,15 +47,27 @@ pub(crate) fn resolve(
     if origin == Origin::Client {
         return Err(Fault::new(Reason::NotAllowed, "only nodes send steps: call Commit"));
     }
-    check_active(map)?;
     let step = Step::decode(request.step.clone());
     let step = step.map_err(|error| Fault::invalid("step", error.to_string()))?;
+    check(map, &step, &request.keyspace, origin)?;
+    Ok(at_entity(map, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
+}
+
+/// Validates a step from a node. Only a prepare needs an open keyspace: the other steps end locks,
+/// which nothing may prevent.
+pub(super) fn check(
+    map: &ShardMap,
+    step: &Step,
+    keyspace: &str,
+    origin: Origin,
+) -> Result<(), Fault> {
+    check_active(map)?;
     if matches!(step.action, Action::Prepare { .. }) {
-        check_open(map, &request.keyspace, Some(step.write.keyspace), &step.write.id, origin)?;
+        check_open(map, keyspace, Some(step.write.keyspace), &step.write.id, origin)?;
     } else if !step.action.is_cleanup() {
         return Err(Fault::invalid("step", "only the home's own leader proposes a commit"));
     }
-    Ok(at_entity(map, step.write.entity(), request.route, ShardOp::Step(Box::new(step))))
+    Ok(())
 }
 
 /// Returns whether an operation is a step that only helps a lock or a record to end. It needs no
@@ -91,6 +104,13 @@ impl Router {
         deadline: Instant,
         trace: Option<TraceContext>,
     ) -> Result<StepOutcome, Fault> {
+        // A list belongs to no trace.
+        if fits_list(step)
+            && trace.is_none_or(|trace| !trace.sampled)
+            && let Some(result) = self.send_in_list((step.clone(), keyspace.into()), deadline).await
+        {
+            return result;
+        }
         let (step, keyspace) = (step.encode(), keyspace.to_owned());
         let operation = Operation::Step(v1::StepRequest { step, keyspace, route: None });
         let ctx = RequestContext::internal(deadline.saturating_duration_since(Instant::now()));
@@ -101,7 +121,7 @@ impl Router {
         }
     }
 
-    /// Proposes a step to a local replica.
+    /// Serves a step that has passed through the router.
     pub(crate) async fn serve_step(
         &self,
         map: &ShardMap,
@@ -109,6 +129,18 @@ impl Router {
         step: Step,
         ctx: &RequestContext,
     ) -> Result<Answer, Fault> {
+        let outcome = self.propose_step(map, group, step, ctx).await?;
+        Ok(Answer::Step(v1::StepResponse { outcome: outcome.encode() }))
+    }
+
+    /// Proposes a step to a local replica.
+    pub(super) async fn propose_step(
+        &self,
+        map: &ShardMap,
+        group: &Group,
+        step: Step,
+        ctx: &RequestContext,
+    ) -> Result<StepOutcome, Fault> {
         let deadline = ctx.deadline;
         if !step.action.is_cleanup() {
             self.admit_part(map, group, &step.write, deadline).await?;
@@ -133,7 +165,7 @@ impl Router {
         }
         let written = written.map_err(|it| self.to_api_error(map, group.shard(), group, it.into()));
         let outcome = match written?.reply.outcome {
-            Outcome::Step(outcome) => outcome.encode(),
+            Outcome::Step(outcome) => outcome,
             rejected => {
                 return Err(rejection(
                     rejected,
@@ -145,7 +177,7 @@ impl Router {
         if let Some(failpoint) = failpoint {
             self.failpoint(failpoint, group).await;
         }
-        Ok(Answer::Step(v1::StepResponse { outcome }))
+        Ok(outcome)
     }
 
     /// Checks that a local replica accepts an entity's share of a batch, and counts its load.

@@ -48,11 +48,11 @@ async fn try_fix(
     token: &DeleteToken,
     ctx: &RequestContext,
 ) -> Result<u64, Fault> {
-    let versions = match token.lanes.first() {
+    let versions = match token.open_arcs.first() {
         None => {
             fix_version::fix_on_ring(router, |_, _| v1::FixVersionRequest::default(), ctx).await?
         }
-        Some(lane) => vec![fix_on_arc(router, lane.arc, ctx).await?],
+        Some(open_arc) => vec![fix_on_arc(router, open_arc.arc, ctx).await?],
     };
     let version = versions.iter().map(|(_, fixed)| fixed.version).max();
     let version = version.filter(|version| *version > 0).ok_or_else(mismatched)?;

@@ -36,8 +36,8 @@ pub(super) struct Reads {
     peers: Arc<FeedPeers>,
     registry: Arc<Mutex<Registry>>,
     exec: Arc<dyn Exec>,
-    recent: Queue,
-    catching_up: Queue,
+    recent: ReadPlaces,
+    catching_up: ReadPlaces,
 }
 
 impl Reads {
@@ -46,7 +46,8 @@ impl Reads {
         registry: Arc<Mutex<Registry>>,
         exec: Arc<dyn Exec>,
     ) -> Arc<Reads> {
-        let (recent, catching_up) = (Queue::new(RECENT_READS_MAX), Queue::new(CATCH_UP_READS_MAX));
+        let (recent, catching_up) =
+            (ReadPlaces::new(RECENT_READS_MAX), ReadPlaces::new(CATCH_UP_READS_MAX));
         Arc::new(Reads { peers, registry, exec, recent, catching_up })
     }
 
@@ -126,14 +127,14 @@ impl Reads {
 }
 
 /// The places for one kind of read. A read takes one of its shard, then one of the node.
-struct Queue {
+struct ReadPlaces {
     node: Semaphore,
     shards: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
 }
 
-impl Queue {
-    fn new(reads_max: usize) -> Queue {
-        Queue { node: Semaphore::new(reads_max), shards: Mutex::default() }
+impl ReadPlaces {
+    fn new(reads_max: usize) -> ReadPlaces {
+        ReadPlaces { node: Semaphore::new(reads_max), shards: Mutex::default() }
     }
 
     fn of_shard(&self, shard: ShardId, map: &ShardMap) -> Arc<Semaphore> {

@@ -41,7 +41,7 @@ const BACKGROUND_BYTES_PER_SLOT: usize = 2 * SCAN_PAGE_BYTES;
 /// The buffers and cursors of a scan's shards.
 ///
 /// Invariant: a lane has at most one fetch, and that fetch starts at its cursor's `token`.
-pub(super) struct Lanes {
+pub(super) struct ScanLanes {
     pub(super) merge: ScanMerge,
     cursors: Vec<ShardCursor>,
     page_bytes: u32,
@@ -121,7 +121,7 @@ impl BackgroundFetch {
     }
 }
 
-impl Lanes {
+impl ScanLanes {
     /// Starts a background fetch for each lane that has none and has room for its page. Does
     /// nothing without `exec`, for a short scan, or with more than [`FAN_OUT_MAX`] lanes.
     pub(super) async fn start_fetches(
@@ -228,7 +228,7 @@ pub(super) async fn open_lanes(
     request: &v1::ScanRequest,
     fixed: Vec<ShardVersion>,
     ctx: &RequestContext,
-) -> Result<Lanes, Fault> {
+) -> Result<ScanLanes, Fault> {
     let (count, remaining, version) = (fixed.len(), token.remaining, token.version);
     // If one shard chose a higher version, the other shards' leaders read again. A follower would
     // first have to catch up with its leader.
@@ -245,7 +245,7 @@ pub(super) async fn open_lanes(
     read.extend(fix_version::fix(router, rereads.collect(), ctx).await?);
     read.sort_by_key(|(_, fixed)| fixed.start);
 
-    let mut lanes = Lanes {
+    let mut lanes = ScanLanes {
         merge: ScanMerge::new(count, request.reverse),
         cursors: Vec::with_capacity(count),
         page_bytes: lane_page_bytes(count),

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_proto::formats::CHANGE_LOG;
+use coracle_proto::formats::{CHANGE_LOG, FULLER_RECORDS, NEWEST};
 use coracle_proto::limits::{COMMIT_ENTITIES_MAX, DELETE_RANGE_EXAMINED_BYTES_MAX};
 use coracle_proto::reason::{AbortCause, Fault, Outcome, Reason, metadata};
 use coracle_proto::shard_map::ShardId;
@@ -67,6 +67,18 @@ fn transfer() -> v1::CommitRequest {
     batch(vec![add(&key_on(1), -5), add(&key_on(3), 5)])
 }
 
+fn keys_on(shard: u64, count: usize) -> Vec<String> {
+    (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) == shard).take(count).collect()
+}
+
+fn count_all(keys: &[String]) -> v1::CommitRequest {
+    batch(keys.iter().map(|key| add(key, 1)).collect())
+}
+
+fn for_one_shard(request: v1::CommitRequest) -> v1::CommitRequest {
+    v1::CommitRequest { one_shard: true, ..request }
+}
+
 fn with_id(nodes: &Nodes, request: v1::CommitRequest) -> v1::CommitRequest {
     let birth = nodes.one.router.now_ms();
     let request_id = Some(v1::RequestId { client: 7, sequence: 1, birth, lowest_unanswered: 1 });
@@ -115,6 +127,50 @@ async fn a_transfer_is_applied_once_although_a_response_is_lost() {
     assert_eq!(balances(&nodes).await, [Some(-5), Some(5)]);
     unlocked(&nodes).await;
     until(|| nodes.one.host.groups().iter().all(|it| it.locks().records().next().is_none())).await;
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_share_lists_unless_a_node_may_be_older_and_survive_their_loss() {
+    for (version, lost) in [(NEWEST, 0), (NEWEST, 1), (FULLER_RECORDS, 0)] {
+        let nodes = Nodes::start_at(version).await;
+        nodes.net.lose.store(lost, Ordering::SeqCst);
+        let pairs: Vec<(String, String)> = keys_on(1, 8).into_iter().zip(keys_on(3, 8)).collect();
+        let transfers = (1..)
+            .zip(&pairs)
+            .map(|(by, (from, to))| commit(&nodes.one, batch(vec![add(from, -by), add(to, by)])));
+        for (by, answer) in (1..).zip(join_all(transfers).await) {
+            assert_eq!(answer.unwrap().results[1].counter, by);
+        }
+        let home = nodes.one.host.group(ShardId(1)).unwrap();
+        until(|| home.locks().records().next().is_none()).await;
+        for (by, (_, to)) in (1..).zip(&pairs) {
+            assert_eq!(nodes.two.value(to).await, Some(format!("{by}")));
+        }
+        let lists = nodes.net.step_lists.lock().clone();
+        let listed = if version > FULLER_RECORDS { 16 } else { 0 };
+        assert_eq!(lists.iter().sum::<usize>(), listed, "{lists:?}");
+        assert!(lists.len() <= listed / 2, "{lists:?}");
+        nodes.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_is_not_answered_delays_no_other() {
+    let nodes = Nodes::start().await;
+    nodes.net.ignore.store(1, Ordering::SeqCst);
+    let others = async {
+        until(|| nodes.net.ignore.load(Ordering::SeqCst) == 0).await;
+        for (home, shard) in keys_on(2, 2).into_iter().zip([3, 4]) {
+            let to = keys_on(shard, 1).remove(0);
+            let request = batch(vec![add(&home, -1), add(&to, 1)]);
+            assert!(commit(&nodes.one, request).await.unwrap().applied);
+        }
+    };
+    tokio::select! {
+        answer = commit(&nodes.one, transfer()) => panic!("it ended first: {answer:?}"),
+        () = others => {}
+    }
     nodes.stop().await;
 }
 
@@ -397,9 +453,8 @@ async fn batches_that_write_what_the_other_checks_wait_only_briefly() {
 #[tokio::test(start_paused = true)]
 async fn locks_and_records_are_found_after_a_split() {
     let nodes = Nodes::start().await;
-    // So many that both halves of shard 2 have some.
-    let keys = (0..).map(|n| format!("k{n}")).filter(|key| shard_of("", key) == 2);
-    let keys: Vec<String> = keys.take(12).collect();
+    // So many that both halves of shard 2 have some. The last key makes it take two phases.
+    let keys = [keys_on(2, 12), vec![key_on(3)]].concat();
     let items = keys.iter().map(|key| add(key, 1)).collect();
     stop_at(&nodes, Failpoint::ResolveBegun, batch(items)).await;
     publish_map(&nodes, &split(&nodes).await);
@@ -448,6 +503,96 @@ async fn locks_and_records_are_found_after_a_merge() {
     for key in &keys {
         assert_eq!(nodes.one.value(key).await.as_deref(), Some("1"), "{key}");
     }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_needs_no_coordinator_and_keeps_its_result_after_a_split() {
+    let nodes = Nodes::start().await;
+    let keys = keys_on(2, 12);
+    let mut request = with_id(&nodes, count_all(&keys));
+    request.items.push(add(&keys[1], 6));
+    *nodes.net.stop_at.lock() = Some(Failpoint::BatchBegun);
+    nodes.net.lose.store(1, Ordering::SeqCst);
+    let first = commit(&nodes.two, request.clone()).await.unwrap();
+    assert!(nodes.net.stop_at.lock().take().is_some(), "a coordinator has begun");
+    let counters: Vec<i64> = first.results.iter().map(|result| result.counter).collect();
+    assert_eq!((counters, first.served.len()), ([vec![1; 12], vec![7]].concat(), 1));
+    assert_eq!(nodes.one.metrics.transactions.with(["committed"]).get(), 1);
+
+    publish_map(&nodes, &split(&nodes).await);
+    let again = commit(&nodes.one, request).await.unwrap();
+    assert_eq!((again.version, &again.results), (first.version, &first.results));
+    let place = |served: &v1::Served| (served.shard, served.shard_epoch, served.index);
+    assert_eq!(place(&again.served[1]), place(&first.served[0]), "a session needs the first log");
+    let parted = commit(&nodes.one, count_all(&keys)).await.unwrap();
+    assert_eq!(parted.served.len(), keys.len(), "it takes two phases now");
+    for (key, value) in [(&keys[0], "2"), (&keys[1], "8"), (&keys[11], "2")] {
+        assert_eq!(nodes.two.value(key).await.as_deref(), Some(value), "{key}");
+    }
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_is_refused_like_a_write_and_keeps_its_id() {
+    let nodes = Nodes::start().await;
+    stop_at(&nodes, Failpoint::BatchPrepared, transfer()).await;
+    let request = with_id(&nodes, count_all(&[keys_on(3, 1).remove(0), key_on(3)]));
+    nodes.net.cut.store(true, Ordering::SeqCst);
+    let fault = commit(&nodes.two, request.clone()).await.unwrap_err();
+    assert_eq!((fault.reason, fault.outcome), (Reason::KeyLocked, Outcome::NotApplied));
+    nodes.net.cut.store(false, Ordering::SeqCst);
+    nodes.clock.advance(PAST_DEADLINE);
+    unlocked(&nodes).await;
+    nodes.two.gate.0.store(true, Ordering::SeqCst);
+    assert_eq!(commit(&nodes.two, request.clone()).await.unwrap_err().reason, Reason::DiskFull);
+    nodes.two.gate.0.store(false, Ordering::SeqCst);
+    assert!(commit(&nodes.two, request).await.unwrap().applied);
+    assert_eq!(balances(&nodes).await, [None, Some(1)]);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_within_a_shard_takes_two_phases_until_the_upgrade_is_finalized() {
+    let nodes = Nodes::start_at(FULLER_RECORDS).await;
+    let request = count_all(&keys_on(2, 2));
+    let fault = commit(&nodes.one, for_one_shard(request.clone())).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::Unsupported);
+    stop_at(&nodes, Failpoint::BatchPrepared, request).await;
+    assert_eq!(nodes.one.router.locked_entities(), 1);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_for_one_shard_has_many_entities_and_names_a_false_condition() {
+    let nodes = Nodes::start().await;
+    let keys = keys_on(2, 500);
+    let mut request = for_one_shard(count_all(&keys));
+    assert!(commit(&nodes.two, request.clone()).await.unwrap().applied);
+    request.items[321] = check_absent(&keys[321]);
+    let answer = commit(&nodes.two, request.clone()).await.unwrap();
+    let failed = answer.results.iter().position(|result| result.condition_failed);
+    assert_eq!((answer.applied, failed), (false, Some(321)));
+    for key in [&keys[0], &keys[499]] {
+        assert_eq!(nodes.two.value(key).await.as_deref(), Some("1"), "{key}");
+    }
+    request.items[321] = range("a/", 0, 1);
+    assert_eq!(commit(&nodes.two, request).await.unwrap_err().reason, Reason::InvalidArgument);
+    nodes.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_for_one_shard_that_spans_two_stays_refused_after_their_merge() {
+    let nodes = Nodes::start().await;
+    let fresh = for_one_shard(count_all(&[key_on(1), key_on(2)]));
+    let request = with_id(&nodes, fresh.clone());
+    let fault = commit(&nodes.one, request.clone()).await.unwrap_err();
+    assert_eq!((fault.reason, fault.number(metadata::ITEM)), (Reason::CrossEntity, Some(1)));
+    assert!(fault.number(metadata::INDEX).is_some(), "it settles earlier attempts");
+    merge(&nodes.one).await;
+    assert_eq!(commit(&nodes.one, request).await.unwrap_err().reason, Reason::CrossEntity);
+    assert!(commit(&nodes.one, fresh).await.unwrap().applied);
+    assert_eq!(nodes.one.value(&key_on(2)).await.as_deref(), Some("1"));
     nodes.stop().await;
 }
 

@@ -335,7 +335,7 @@ async fn unreachable_shards_stay_in_the_token() {
     let reached = progress.last().unwrap();
     assert_eq!((reached.deleted, reached.done), (here, false));
     let token = DeleteToken::decode(&reached.resume_token).unwrap();
-    assert!(token.lanes.len() == 2 && token.rest.is_none(), "{token:?}");
+    assert!(token.open_arcs.len() == 2 && token.rest.is_none(), "{token:?}");
     nodes.net.cut.store(false, Ordering::SeqCst);
     let rest = v1::DeleteRangeRequest { resume_token: reached.resume_token.clone(), ..request };
     assert_eq!(last(&nodes.two, rest).await.unwrap().deleted, 80 - here);

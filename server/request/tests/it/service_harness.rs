@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_proto::formats::{CHANGE_LOG, NEWEST};
-use coracle_proto::peer::{FeedRequest, feed_request};
+use coracle_proto::peer::{FeedRequest, StepsRequest, feed_request};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::ring::equal_arcs;
 use coracle_proto::shard_map::{NodeId, ShardId, ShardMap};
@@ -123,6 +123,8 @@ pub(crate) struct TestNet {
     /// Delay of the steps of batches.
     pub(crate) step_delay_ms: AtomicU64,
     pub(crate) forwards: AtomicUsize,
+    /// The number of steps in each forwarded list.
+    pub(crate) step_lists: Mutex<Vec<usize>>,
     /// Whether receivers ignore the fields of polls that 0.4.0 lacks.
     pub(crate) has_old_polls: AtomicBool,
     /// Delay of the answers to polls and reads of changes.
@@ -149,6 +151,13 @@ impl TestNet {
             tokio::time::sleep(Duration::from_millis(delay)).await;
         }
         answer
+    }
+
+    /// Records a list of steps. Returns false for any other message.
+    fn record_steps(&self, body: &[u8]) -> bool {
+        let steps = StepsRequest::decode(body).expect("a valid request").steps.len();
+        self.step_lists.lock().extend((steps > 0).then_some(steps));
+        steps > 0
     }
 
     fn as_received(&self, body: Bytes) -> Bytes {
@@ -209,6 +218,7 @@ impl Forwarder for TestForwarder {
                 }
                 Ok(Some(Operation::Get(_))) => net.get_delay_ms.load(Ordering::SeqCst),
                 Ok(Some(Operation::Step(_))) => net.step_delay_ms.load(Ordering::SeqCst),
+                _ if net.record_steps(&body) => net.step_delay_ms.load(Ordering::SeqCst),
                 _ => 0,
             };
             let served = async {

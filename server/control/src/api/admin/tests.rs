@@ -12,7 +12,7 @@ fn fixture() -> RecordSet {
 
 fn set(records: &mut RecordSet, state: NodeState, is_reachable: bool) -> Result<(), Reason> {
     let request = v1::SetNodeStateRequest { node: 3, state: state.into() };
-    set_node_state(records, &request, is_reachable).map_err(|(reason, _)| reason)
+    set_node_state(records, &request, is_reachable).map_err(|fault| fault.reason)
 }
 
 fn start(records: &mut RecordSet, kind: OperationKind, node: u64) -> u64 {
@@ -23,7 +23,7 @@ fn start(records: &mut RecordSet, kind: OperationKind, node: u64) -> u64 {
 
 fn run_control(records: &mut RecordSet, id: u64, control: OperationControl) -> Result<u64, Reason> {
     let request = v1::ControlOperationRequest { id, control: control.into() };
-    super::control(records, &request, NOW_MS).map_err(|(reason, _)| reason)
+    super::control(records, &request, NOW_MS).map_err(|fault| fault.reason)
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn node_state_transitions_are_checked_and_gone_is_final() {
     }
     assert_eq!(set(&mut records, Gone, false), Ok(()));
     let unknown = v1::SetNodeStateRequest { node: 9, state: Active.into() };
-    let refused = set_node_state(&mut records, &unknown, true).map_err(|(reason, _)| reason);
+    let refused = set_node_state(&mut records, &unknown, true).map_err(|fault| fault.reason);
     assert_eq!(refused, Err(Reason::UnknownNode));
 }
 
@@ -121,7 +121,7 @@ fn a_decommission_needs_a_node_that_takes_the_replicas() {
     let verdict = |nodes: u64, node: u64| {
         let mut records = testing::records([1].into_iter().map(testing::shard), nodes);
         let checked = decommission(&mut records, node, &ObservedState::default(), Instant::now());
-        checked.map_err(|(reason, _)| reason)
+        checked.map_err(|fault| fault.reason)
     };
     assert_eq!(verdict(4, 3), Ok(()));
     assert_eq!(verdict(3, 3), Err(Reason::Conflict));
@@ -138,7 +138,7 @@ fn pair(voters: usize) -> RecordSet {
 /// Decommissions a node, and returns the sources and targets of the moves that are planned then.
 fn moves_after(records: &mut RecordSet, node: u64) -> Result<Vec<(u64, u64)>, Reason> {
     let (observed, now) = (ObservedState::default(), Instant::now());
-    decommission(records, node, &observed, now).map_err(|(reason, _)| reason)?;
+    decommission(records, node, &observed, now).map_err(|fault| fault.reason)?;
     let plan = make_plan(records, &observed, Goal::Repair, now);
     let ends = plan.moves().map(|it| (it.from.map_or(0, |from| from.node.0), it.to));
     Ok(ends.map(|(from, to)| (from, to.map_or(0, |to| to.0))).collect())

@@ -1,7 +1,7 @@
 //! Runs a real controller and meta group on n1, with scripted nodes n2 and n3 that hold s1 and s2.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,24 +12,19 @@ use coracle_backup::{BucketUrl, Keys, MemoryBuckets, layout};
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::peer::{self, UploadState};
 use coracle_proto::reason::Fault;
-use coracle_proto::shard_map::{META_SHARD, NodeId};
+use coracle_proto::shard_map::META_SHARD;
 use coracle_proto::v1;
 use coracle_raft::clock::{Clock, HybridTime};
-use coracle_raft::error::GroupError;
-use coracle_raft::host::{Host, HostOptions, LogBudget};
-use coracle_raft::lease::Timing;
-use coracle_raft::network::transport::{Address, Lane, ResponseFuture, Transport, TransportError};
-use coracle_raft::observer::{Observer, Stage};
+use coracle_raft::host::Host;
+use coracle_raft::testing::WallClock;
+use coracle_server_base::clock::RealClock;
 use coracle_server_base::metrics::{Build, Metrics};
 use coracle_server_base::net::RealNet;
 use coracle_server_base::shard_map::MapCache;
 use coracle_server_planner::testing;
 use coracle_server_security::access::{Access, AccessParts};
-use coracle_storage::LogOptions;
-use coracle_storage::log::Log;
 use coracle_storage::state::MapEngines;
 use coracle_storage_env::exec::{Exec, RealExec};
-use coracle_storage_env::fs::Fs;
 use coracle_storage_env::fs::faulty::FaultyFs;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
@@ -39,12 +34,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::{Controller, create_command};
+use crate::fake_cluster::{Answered, FirstNode, ScriptedPeers, start_host};
 use crate::node_backup::{Uploader, UploaderParts};
 use crate::records::Records;
-use crate::{
-    CommandError, CommandTarget, ControllerParts, DataPlane, FixedArc, FixedRing, IdentityStore,
-    PeerCommands,
-};
+use crate::{ControllerParts, DataPlane, FixedArc, FixedRing};
 
 /// The URL that the nodes allow.
 pub(super) const ALLOWED: &str = "s3://bucket/prod";
@@ -55,7 +48,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Start of the arc of s2.
 const HALF: u64 = 1 << 63;
 
-/// The scripted nodes and data plane, and stubs for the rest of n1.
+/// The scripted nodes and data plane.
 #[derive(Default)]
 pub(super) struct Nodes {
     pub(super) buckets: MemoryBuckets,
@@ -97,7 +90,7 @@ impl Nodes {
         status
     }
 
-    fn answer(&self, node: u64, command: Kind) -> Vec<u8> {
+    fn reply_body(&self, node: u64, command: Kind) -> Vec<u8> {
         match command {
             Kind::UploadUpdate(update) => {
                 let uploads = update.uploads.iter().map(|it| self.status(node, it)).collect();
@@ -124,38 +117,12 @@ impl Nodes {
     }
 }
 
-impl PeerCommands for Nodes {
-    fn command(
-        &self,
-        to: CommandTarget,
-        command: Kind,
-        _: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
-        let CommandTarget::Node(NodeId(node)) = to else { panic!("{to:?} is not a member") };
-        let body = self.answer(node, command).into();
-        ready(Ok(peer::CommandDone { body, ..Default::default() })).boxed()
-    }
+impl ScriptedPeers for Nodes {
+    const NODES: u64 = 3;
 
-    fn local_node(&self) -> peer::KnownNode {
-        peer::KnownNode { node: 1, start_count: 1, ..Default::default() }
-    }
-
-    fn known_nodes(&self) -> Vec<peer::KnownNode> {
-        (1..=3).map(|node| peer::KnownNode { node, ..self.local_node() }).collect()
-    }
-
-    fn since_contact(&self, _: NodeId) -> Option<Duration> {
-        Some(Duration::ZERO)
-    }
-
-    fn forget(&self, _: NodeId) {}
-
-    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
-    }
-
-    fn seed_members(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
+    fn answer(&self, node: u64, command: Kind) -> Answered {
+        let body = self.reply_body(node, command).into();
+        Ok(peer::CommandDone { body, ..Default::default() })
     }
 }
 
@@ -166,7 +133,7 @@ impl DataPlane for Nodes {
         from: u64,
     ) -> BoxFuture<'static, Result<FixedRing, Fault>> {
         self.fixes.fetch_add(1, Ordering::SeqCst);
-        let version = HybridTime::at_ms(self.now_ms()).0.max(from);
+        let version = HybridTime::at_ms(WallClock.now_ms()).0.max(from);
         let arc = |shard, start, end| FixedArc { shard, start, end, index: 0 };
         ready(Ok(FixedRing { version, arcs: vec![arc(1, 0, HALF), arc(2, HALF, 0)] })).boxed()
     }
@@ -180,63 +147,6 @@ impl DataPlane for Nodes {
     }
 }
 
-impl coracle_server_base::clock::Clock for Nodes {
-    fn now_ms(&self) -> u64 {
-        Clock::now_ms(self)
-    }
-}
-
-impl Clock for Nodes {
-    fn now_ms(&self) -> u64 {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        now.expect("after 1970").as_millis() as u64
-    }
-
-    fn check(&self) -> Result<(), GroupError> {
-        Ok(())
-    }
-}
-
-impl Transport for Nodes {
-    fn ask(&self, _: Address, _: Lane, _: Bytes, _: Duration) -> ResponseFuture {
-        Box::pin(ready(Err(TransportError::Unreachable("no peers".to_owned()))))
-    }
-}
-
-impl Observer for Nodes {
-    fn stage(&self, _: Stage, _: Duration) {}
-
-    fn elected(&self) {}
-}
-
-impl IdentityStore for Nodes {
-    fn identity(&self) -> Option<(String, NodeId)> {
-        Some(("c".to_owned(), NodeId(1)))
-    }
-
-    fn adopt(&self, _: &peer::Adopt) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn marked_version(&self) -> u32 {
-        coracle_proto::formats::FIRST
-    }
-
-    fn mark_version(&self, _: u32) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn plan(&self) -> Option<Bytes> {
-        None
-    }
-
-    fn store_plan(&self, _: &[u8]) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn drop_plan(&self) {}
-}
-
 fn first_map() -> v1::ShardMap {
     let shard = |id: u64, start, end, nodes: &[u64]| {
         let replicas = nodes.iter().map(|node| testing::voter(id * 10 + node, *node)).collect();
@@ -244,28 +154,6 @@ fn first_map() -> v1::ShardMap {
     };
     let shards = [shard(0, 0, 0, &[1]), shard(1, 0, HALF, &[2, 3]), shard(2, HALF, 0, &[2, 3])];
     testing::records(shards.into_iter(), 3).map
-}
-
-async fn start_host(nodes: &Arc<Nodes>, fs: &Arc<dyn Fs>, exec: &Arc<dyn Exec>) -> Arc<Host> {
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let opened = Log::open(fs.clone(), exec.clone(), Path::new("/log"), options);
-    let (log, recovery) = opened.expect("a new log");
-    let host = Host::new(HostOptions {
-        shards: PathBuf::from("/shards"),
-        timing: Timing::default(),
-        log,
-        log_budget: LogBudget { disk_bytes: 8 << 20, index_bytes: 8 << 20 },
-        engines: Arc::new(MapEngines::new(fs.clone())),
-        exec: exec.clone(),
-        clock: nodes.clone(),
-        transport: nodes.clone(),
-        observer: nodes.clone(),
-        incarnation: 1,
-        stop: CancellationToken::new(),
-        on_hang: Arc::new(|| panic!("the disk hangs")),
-    });
-    host.open_all(&recovery).await.expect("nothing to open");
-    host
 }
 
 /// Builds the successor of a controller, which knows only the records and the map.
@@ -286,7 +174,7 @@ fn new_controller(
         host: host.clone(),
         engines: Arc::new(MapEngines::new(Arc::new(FaultyFs::new(2)))),
         exec: exec.clone(),
-        clock: nodes.clone(),
+        clock: Arc::new(RealClock),
         buckets: Arc::new(nodes.buckets.clone()),
         metrics: metrics.clone(),
         dir: PathBuf::from("/backups"),
@@ -308,7 +196,7 @@ fn new_controller(
         records,
         map,
         commands: nodes.clone(),
-        identity_store: nodes.clone(),
+        identity_store: Arc::new(FirstNode),
         exec,
         hold_steps: Duration::ZERO,
         disk_space: Arc::new(|| None),
@@ -325,9 +213,8 @@ fn new_controller(
 /// Starts the controller, without its loops.
 pub(super) async fn start() -> (Controller, Arc<Nodes>) {
     let exec: Arc<dyn Exec> = Arc::new(RealExec::new(tokio::runtime::Handle::current(), 8));
-    let (fs, nodes): (Arc<dyn Fs>, Arc<Nodes>) = (Arc::new(FaultyFs::new(1)), Arc::default());
-    let host = start_host(&nodes, &fs, &exec).await;
-    let records = Arc::new(Records::new(host.clone(), nodes.clone(), 7));
+    let (host, nodes) = (start_host(exec.clone()).await, Arc::<Nodes>::default());
+    let records = Arc::new(Records::new(host.clone(), Arc::new(WallClock), 7));
     let controller = new_controller(&nodes, host, records, MapCache::new(), exec);
     let map = first_map();
     let create = create_command(&map.shards[0], &map.shards[0].replicas[0], true);

@@ -12,6 +12,7 @@ use coracle_backup::{BucketUrl, Buckets, Keys};
 use coracle_proto::reason::{Fault, Reason};
 use coracle_proto::{formats, peer, v1};
 use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::testing::WallClock;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
@@ -118,8 +119,8 @@ pub(super) async fn chain(controller: &Controller) -> peer::DeltaChain {
 }
 
 /// Returns a version above all that were fixed so far.
-pub(super) fn soon(nodes: &Nodes) -> u64 {
-    HybridTime::at_ms(Clock::now_ms(nodes) + 5).0
+pub(super) fn soon() -> u64 {
+    HybridTime::at_ms(WallClock.now_ms() + 5).0
 }
 
 async fn series(nodes: &Nodes) -> Series {
@@ -154,7 +155,7 @@ pub(super) async fn check_chain(controller: &Controller, nodes: &Nodes, feed: &F
 async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller() {
     let (controller, nodes, feed) = backed_up().await;
     nodes.buckets.set_unavailable(true);
-    let first = soon(&nodes);
+    let first = soon();
     feed.write(first, Some(vec![1; 300 << 10].into()));
     feed.write(first + 1, None);
     feed.write(first + 2, Some(Bytes::new()));
@@ -168,7 +169,7 @@ async fn the_chain_equals_the_writes_under_a_failing_bucket_and_a_new_controller
     controller.backup.set_change_feed(feed.clone());
     nodes.buckets.set_unavailable(false);
     nodes.buckets.lose_put_answers(1);
-    let last = soon(&nodes).max(first + 3);
+    let last = soon().max(first + 3);
     feed.write(last, Some("last".into()));
     run_until(&controller, async || chain(&controller).await.cursor >= last).await;
     check_chain(&controller, &nodes, &feed).await;
@@ -182,7 +183,7 @@ async fn a_backlog_is_cut_into_minutes_and_idle_rounds_fix_no_version() {
     nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
         nodes.buckets.remove(name);
     });
-    let (now, seconds) = (soon(&nodes), |count: u64| HybridTime::at_ms(count * 1_000).0);
+    let (now, seconds) = (soon(), |count: u64| HybridTime::at_ms(count * 1_000).0);
     let began = now - seconds(150);
     let rewind = |backups: &mut Backups| {
         let chain = &mut backups.entries.get_mut("main").unwrap().chain;
@@ -211,7 +212,7 @@ async fn one_delta_covers_a_long_sleep() {
     nodes.buckets.objects().keys().filter(|name| name.contains("/delta/")).for_each(|name| {
         nodes.buckets.remove(name);
     });
-    let now = soon(&nodes);
+    let now = soon();
     let began = now - HybridTime::at_ms(10 * 3_600_000).0;
     let rewind = |backups: &mut Backups| {
         let chain = &mut backups.entries.get_mut("main").unwrap().chain;
@@ -259,7 +260,7 @@ async fn a_change_of_the_state_alone_ends_the_idle_time() {
 #[tokio::test]
 async fn dropped_changes_are_a_gap_until_the_base_that_they_start() {
     let (controller, nodes, feed) = backed_up().await;
-    let (first, lost) = (backup(&controller).await.complete.unwrap(), soon(&nodes));
+    let (first, lost) = (backup(&controller).await.complete.unwrap(), soon());
     feed.write(lost, None);
     feed.oldest.store(lost, SeqCst);
     nodes.stuck_shard.store(1, SeqCst);

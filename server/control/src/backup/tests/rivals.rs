@@ -28,7 +28,7 @@ async fn put_delta(nodes: &Nodes, series: &str, from: u64, to: u64) {
 async fn a_copy_writes_neither_deltas_nor_bases_even_after_an_outage() {
     let (controller, nodes, feed) = backed_up().await;
     let (series, cursor) = (series_of(&controller, "main").await, chain(&controller).await.cursor);
-    let later = soon(&nodes);
+    let later = soon();
     put_delta(&nodes, &series, cursor, later).await;
     put_delta(&nodes, &series, later, later + 1).await;
     let before = contents(&nodes, &series);
@@ -52,7 +52,7 @@ async fn a_copy_writes_neither_deltas_nor_bases_even_after_an_outage() {
 async fn deltas_of_a_copy_stop_the_original_although_they_are_not_the_newest() {
     let (controller, nodes, _feed) = backed_up().await;
     let (series, cursor) = (series_of(&controller, "main").await, chain(&controller).await.cursor);
-    let later = soon(&nodes);
+    let later = soon();
     put_delta(&nodes, &series, cursor, later).await;
     put_delta(&nodes, &series, later, later + 1).await;
     // The newest lies in the next folder, and begins at no unknown cursor.
@@ -82,7 +82,7 @@ async fn a_copy_with_a_schedule_writes_no_base_after_the_original_has() {
 async fn a_delta_whose_end_was_never_recorded_stops_no_controller() {
     let (controller, nodes, feed) = backed_up().await;
     let (series, cursor) = (series_of(&controller, "main").await, chain(&controller).await.cursor);
-    let later = soon(&nodes);
+    let later = soon();
     put_delta(&nodes, &series, cursor, later).await;
     let controller = next_controller(&controller, &nodes);
     controller.backup.set_change_feed(feed.clone());
@@ -94,7 +94,7 @@ async fn a_delta_whose_end_was_never_recorded_stops_no_controller() {
 #[tokio::test]
 async fn a_bucket_that_may_not_be_listed_gets_deltas_and_no_needless_base() {
     let (controller, nodes, feed) = backed_up().await;
-    let (first, later) = (latest(&controller).await.id, soon(&nodes));
+    let (first, later) = (latest(&controller).await.id, soon());
     nodes.buckets.deny_reads(true);
     feed.write(later, None);
     run_until(&controller, async || chain(&controller).await.cursor >= later).await;

@@ -12,6 +12,7 @@ use coracle_proto::reason::Reason;
 use coracle_proto::v1::change_standby_request::Step;
 use coracle_proto::v1::{self, ClusterRole};
 use coracle_raft::clock::{Clock, HybridTime};
+use coracle_raft::testing::WallClock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -76,14 +77,14 @@ fn role(controller: &Controller) -> ClusterRole {
 }
 
 /// Records that n2 is lost, and that n3 has the writes up to version 7.
-async fn recover(controller: &Controller, nodes: &Nodes) -> u64 {
+async fn recover(controller: &Controller) -> u64 {
     let survivor =
         |shard| v1::Survivor { shard, node: 3, replica: shard * 10 + 3, start: 0, end: 0 };
     let plan = Plan::new(v1::RecoveryPlan {
         id: 1,
         lost: vec![2],
         map: Some(controller.records.load().await.unwrap().map),
-        time_ms: Clock::now_ms(nodes),
+        time_ms: WallClock.now_ms(),
         kept_upto: 7,
         survivors: vec![survivor(1), survivor(2)],
         ..Default::default()
@@ -109,7 +110,7 @@ async fn a_recovery_of_lost_nodes_retires_them_and_not_the_recovered_cluster() {
     let (controller, nodes, _feed) = backed_up().await;
     let recovered = recover_elsewhere(&controller, &nodes).await;
     bucket(&nodes, "main").put(&layout::probe(&recovered, 1, 1), Bytes::new()).await.unwrap();
-    recover(&controller, &nodes).await;
+    recover(&controller).await;
     let later =
         |backups: &mut Backups| backups.entries.get_mut("main").unwrap().created_ms += 9_000;
     controller.backup.change_backups(later).await.unwrap();
@@ -142,7 +143,7 @@ async fn a_backup_that_the_recovery_did_not_know_is_marked_when_it_is_created_ag
     let old = layout::series(1_000, controller.map.current().unwrap().cluster_id());
     let manifest = layout::manifest(&layout::base(&old, 5));
     bucket(&nodes, "main").put(&manifest, Bytes::new()).await.unwrap();
-    recover(&controller, &nodes).await;
+    recover(&controller).await;
     create(&controller, single()).await.unwrap();
     run_until(&controller, async || marker(&nodes, "main", &old).await.is_some()).await;
 }
@@ -153,7 +154,7 @@ async fn nodes_that_may_only_create_objects_mark_the_old_series_and_go_on() {
     let old = series_of(&controller, "main").await;
     nodes.buckets.deny_reads(true);
     nodes.buckets.deny_replacing(true);
-    recover(&controller, &nodes).await;
+    recover(&controller).await;
     let due = entry(&controller, "main").await;
     nodes.buckets.deny_writes(true);
     assert!(controller.backup.put_due_marker(&due).await.is_err());
@@ -184,7 +185,7 @@ async fn a_recovery_marks_nothing_beyond_a_marker_that_it_cannot_read() {
     let (controller, nodes, _feed) = backed_up().await;
     let name = format!("{}/successor.crb", series_of(&controller, "main").await);
     bucket(&nodes, "main").put(&name, "damaged".into()).await.unwrap();
-    recover(&controller, &nodes).await;
+    recover(&controller).await;
     let is_blocked = async || latest(&controller).await.message.contains("make it readable");
     watch_until(&controller, is_blocked).await;
     assert_eq!(role(&controller), ClusterRole::Primary);
@@ -197,7 +198,7 @@ async fn a_later_recovery_of_lost_nodes_that_marks_first_stops_only_the_backup()
     let (controller, nodes) = start().await;
     create(&controller, scheduled()).await.unwrap();
     let old = series_of(&controller, "main").await;
-    let lost_before = recover(&controller, &nodes).await + 1;
+    let lost_before = recover(&controller).await + 1;
     let recovery = Some(Recovery { lost_before, lost: vec![1, 3], ..Recovery::default() });
     put_marker(&nodes, &old, &Successor { cluster_id: "c".to_owned(), recovery }).await;
     let is_blocked = async || latest(&controller).await.message.contains("were recovered too");
@@ -211,7 +212,7 @@ async fn the_marker_of_an_ended_backup_stays_due() {
     for is_created_again in [false, true] {
         let (controller, nodes, _feed) = backed_up().await;
         let old = series_of(&controller, "main").await;
-        recover(&controller, &nodes).await;
+        recover(&controller).await;
         end(&controller).await;
         if is_created_again {
             create(&controller, single()).await.unwrap();
@@ -229,13 +230,13 @@ async fn the_marker_of_an_ended_backup_stays_due() {
 #[tokio::test]
 async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next_base() {
     let (controller, nodes, feed) = backed_up().await;
-    let (old, lost) = (series_of(&controller, "main").await, soon(&nodes));
+    let (old, lost) = (series_of(&controller, "main").await, soon());
     feed.write(lost, Some("lost".into()));
     run_until(&controller, async || chain(&controller).await.cursor >= lost).await;
     let before = contents(&nodes, &old);
 
     nodes.buckets.set_unavailable(true);
-    let lost_before = recover(&controller, &nodes).await;
+    let lost_before = recover(&controller).await;
     let has_failed = async || !backup(&controller).await.deltas.unwrap().error.is_empty();
     run_until(&controller, has_failed).await;
     let waiting = entry(&controller, "main").await;
@@ -257,7 +258,7 @@ async fn a_recovery_leaves_the_old_series_as_it_was_and_marks_it_before_the_next
 #[tokio::test]
 async fn a_loss_that_an_older_release_has_recorded_begins_a_series_too() {
     let (controller, nodes, _feed) = backed_up().await;
-    let (old, lost_before) = (series_of(&controller, "main").await, soon(&nodes));
+    let (old, lost_before) = (series_of(&controller, "main").await, soon());
     let changed = controller.records.change(|map, _| {
         map.losses = Some(v1::Losses { nodes: Vec::new(), lost_before, kept_upto: 7 });
         Ok(true)
@@ -273,7 +274,7 @@ async fn a_recovery_does_not_hide_that_a_standby_has_taken_over() {
     let (controller, nodes, _feed) = backed_up().await;
     let (old, west) = (series_of(&controller, "main").await, Successor::standby("west"));
     put_marker(&nodes, &old, &west).await;
-    recover(&controller, &nodes).await;
+    recover(&controller).await;
     watch_until(&controller, async || entry(&controller, "main").await.is_superseded()).await;
     assert_eq!(role(&controller), ClusterRole::Retired);
     assert_eq!(marker(&nodes, "main", &old).await, Some(west));
@@ -297,7 +298,7 @@ async fn a_superseded_cluster_marks_each_series_and_stops_after_its_last_delta()
     watch_until(&controller, has_stopped).await;
 
     nodes.stuck_shard.store(0, SeqCst);
-    feed.write(soon(&nodes), None);
+    feed.write(soon(), None);
     let (before, began) = (contents(&nodes, "/main/"), Instant::now());
     // The loops begin with a round, so this outlasts the next delta.
     watch_until(&controller, async || began.elapsed() > Duration::from_secs(1)).await;

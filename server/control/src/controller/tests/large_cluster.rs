@@ -7,19 +7,17 @@ use std::time::Duration;
 use coracle_proto::limits::NODES_MAX;
 use coracle_proto::peer::cluster_command::Kind;
 use coracle_proto::reason::Reason;
-use coracle_proto::shard_map::NodeId;
 use coracle_proto::{peer, v1};
 use coracle_server_planner::{size, testing};
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::join;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{known_node, member, start_with};
+use super::{member, start_with};
 use crate::controller::{Controller, RECONCILE_INTERVAL};
-use crate::interfaces::{CommandError, CommandTarget, PeerCommands};
+use crate::fake_cluster::{Answered, ScriptedPeers, known_node};
 
 /// The last node, and the last shard. The meta group is on n1; each other node has the sole voter
 /// of the shard with its id.
@@ -49,50 +47,24 @@ impl Fleet {
     }
 }
 
-impl PeerCommands for Fleet {
-    fn command(
-        &self,
-        to: CommandTarget,
-        command: Kind,
-        _: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+impl ScriptedPeers for Fleet {
+    const NODES: u64 = LAST;
+
+    fn answer(&self, node: u64, command: Kind) -> Answered {
         let mut done = peer::CommandDone::default();
-        match (to, command) {
-            (CommandTarget::Node(node), Kind::Probe(probe)) if probe.node => {
-                let replicas = vec![self.status(node.0).encode_to_vec().into()];
+        match command {
+            Kind::Probe(probe) if probe.node => {
+                let replicas = vec![self.status(node).encode_to_vec().into()];
                 let report = peer::NodeReport { replicas, ..Default::default() };
                 done.body = report.encode_to_vec().into();
             }
-            (_, Kind::ChangeMembers(request)) => {
+            Kind::ChangeMembers(request) => {
                 *self.questions.lock().entry(request.shard).or_default() += 1;
                 done.body = self.status(request.shard).encode_to_vec().into();
             }
-            (_, Kind::AccessUpdate(_)) => done.error = "this command is not known here".to_owned(),
             _ => {}
         }
-        std::future::ready(Ok(done)).boxed()
-    }
-
-    fn local_node(&self) -> peer::KnownNode {
-        known_node(1)
-    }
-
-    fn known_nodes(&self) -> Vec<peer::KnownNode> {
-        (1..=LAST).map(known_node).collect()
-    }
-
-    fn since_contact(&self, _: NodeId) -> Option<Duration> {
-        Some(Duration::ZERO)
-    }
-
-    fn forget(&self, _: NodeId) {}
-
-    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
-    }
-
-    fn seed_members(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
+        Ok(done)
     }
 }
 

@@ -3,6 +3,7 @@
 use coracle_proto::entity::EntityRule;
 use coracle_proto::reason::{Fault, Reason};
 use coracle_raft::clock::HybridTime;
+use futures_util::FutureExt;
 use peer::backup_call::Kind as Call;
 use peer::elastic::Kind as Asked;
 use v1::{OperationControl, OperationState, RestoreStep};
@@ -18,7 +19,7 @@ const VERSION: u64 = 1_000_000 << 16;
 struct Cluster {
     /// The steps of confirmations, in order.
     steps: Mutex<Vec<String>>,
-    /// The node that is down; 0 for none.
+    /// The node that is down; 0 for none. It has just stopped, and still counts as reachable.
     down: Mutex<u64>,
     /// Whether that node returns while a version is fixed.
     returns: AtomicBool,
@@ -34,47 +35,17 @@ impl Cluster {
     }
 }
 
-impl PeerCommands for Cluster {
-    fn command(
-        &self,
-        to: CommandTarget,
-        command: Kind,
-        _: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
-        let CommandTarget::Node(NodeId(node)) = to else { panic!("not a member: {to:?}") };
+impl ScriptedPeers for Cluster {
+    fn answer(&self, node: u64, command: Kind) -> Answered {
         if node == *self.down.lock() {
-            let error = CommandError { why: "not connected".to_owned(), was_sent: false };
-            return std::future::ready(Err(error)).boxed();
+            return Err(CommandError { why: "not connected".to_owned(), was_sent: false });
         }
         if let Kind::AwaitMap(command) = command {
             let map = v1::ShardMap::decode(command.map).expect("a map");
             self.steps.lock().push(format!("n{node} @{}", map.keyspaces[0].fence));
         }
         let error = if node == 3 { self.error.lock().to_string() } else { String::new() };
-        std::future::ready(Ok(peer::CommandDone { error, ..Default::default() })).boxed()
-    }
-
-    fn local_node(&self) -> peer::KnownNode {
-        known_node(1)
-    }
-
-    fn known_nodes(&self) -> Vec<peer::KnownNode> {
-        (1..=4).map(known_node).collect()
-    }
-
-    /// A node that has just stopped still counts as reachable.
-    fn since_contact(&self, _: NodeId) -> Option<Duration> {
-        Some(Duration::ZERO)
-    }
-
-    fn forget(&self, _: NodeId) {}
-
-    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
-    }
-
-    fn seed_members(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
+        Ok(peer::CommandDone { error, ..Default::default() })
     }
 }
 
@@ -256,7 +227,7 @@ async fn takeover_skips_a_node_only_while_it_is_down() {
 }
 
 #[tokio::test]
-async fn older_release_prevents_closing_but_not_opening() {
+async fn refusing_node_prevents_closing_but_not_opening() {
     let (controller, cluster) = start_cluster().await;
     let set_closed = async |closed: bool| {
         let request = v1::SetKeyspaceClosedRequest { name: "default".to_owned(), closed };
@@ -264,11 +235,10 @@ async fn older_release_prevents_closing_but_not_opening() {
     };
     assert_ne!(set_closed(true).await.unwrap().keyspace.unwrap().fence, 0);
     assert_eq!(cluster.take_steps().last().unwrap(), "fix from 0 ms");
-    *cluster.error.lock() = "unknown cluster command";
+    *cluster.error.lock() = "too many requests";
     assert_eq!(set_closed(false).await.unwrap().keyspace.unwrap().fence, 0);
-    assert_eq!(set_closed(true).await.unwrap_err().reason, "UNSUPPORTED");
-    let refused = begin(&controller, &request("orders", 5)).await.unwrap_err();
-    assert!(refused.reason == "UNSUPPORTED" && refused.error.starts_with("n3 "), "{refused:?}");
+    let refused = set_closed(true).await.unwrap_err();
+    assert!(refused.reason == "CONFLICT" && refused.error.contains("node gone n3"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -303,7 +273,10 @@ async fn deletion_ends_a_restore_and_frees_the_name_once_all_nodes_see_it() {
     begin(&controller, &request("orders", 5)).await.unwrap();
     *cluster.down.lock() = 4;
     let delete = v1::DeleteKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
-    assert_eq!(controller.handle_delete_keyspace(delete.encode_to_vec().into()).await.error, "");
+    assert_eq!(
+        controller.handle_command(Kind::DeleteKeyspace(delete.encode_to_vec().into())).await.error,
+        ""
+    );
     assert_eq!(jobs(&controller, 1).await[0].message, "keyspace orders was deleted");
     let refused = begin(&controller, &request("orders", 6)).await.unwrap_err();
     assert!(refused.error.starts_with("n4 ") && refused.reason.is_empty(), "{refused:?}");
@@ -342,7 +315,13 @@ async fn a_cluster_that_began_closed_gets_its_first_keyspaces_from_a_restore() {
     let name = "queues".to_owned();
     let create = v1::CreateKeyspaceRequest { name, validate_only: true, ..Default::default() };
     let create = Bytes::from(create.encode_to_vec());
-    assert_eq!(controller.handle_create_keyspace(create.clone()).await.reason, "KEYSPACE_CLOSED");
+    assert_eq!(
+        controller.handle_command(Kind::CreateKeyspace(create.clone())).await.reason,
+        "KEYSPACE_CLOSED"
+    );
     begin(&controller, &request("default", 5)).await.unwrap();
-    assert_ne!(controller.handle_create_keyspace(create).await.reason, "KEYSPACE_CLOSED");
+    assert_ne!(
+        controller.handle_command(Kind::CreateKeyspace(create)).await.reason,
+        "KEYSPACE_CLOSED"
+    );
 }

@@ -15,13 +15,8 @@ const FENCE: u64 = 10;
 /// Peers that execute every command, and whose certificates have the key `own` instead of `old`.
 struct Certified;
 
-impl PeerCommands for Certified {
-    fn command(
-        &self,
-        _: CommandTarget,
-        command: Kind,
-        _: Duration,
-    ) -> BoxFuture<'static, Result<peer::CommandDone, CommandError>> {
+impl ScriptedPeers for Certified {
+    fn answer(&self, _: u64, command: Kind) -> Answered {
         let mut done = peer::CommandDone::default();
         if let Kind::AccessUpdate(_) = command {
             let (key_hash, previous_key_hash) = ("own".into(), "old".into());
@@ -29,29 +24,7 @@ impl PeerCommands for Certified {
             let usage = usage.encode_to_vec().into();
             done.body = peer::AccessReport { usage, ..Default::default() }.encode_to_vec().into();
         }
-        std::future::ready(Ok(done)).boxed()
-    }
-
-    fn local_node(&self) -> peer::KnownNode {
-        known_node(1)
-    }
-
-    fn known_nodes(&self) -> Vec<peer::KnownNode> {
-        (1..=4).map(known_node).collect()
-    }
-
-    fn since_contact(&self, _: NodeId) -> Option<Duration> {
-        Some(Duration::ZERO)
-    }
-
-    fn forget(&self, _: NodeId) {}
-
-    fn unjoined_nodes(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
-    }
-
-    fn seed_members(&self) -> Vec<peer::KnownNode> {
-        Vec::new()
+        Ok(done)
     }
 }
 
@@ -115,8 +88,8 @@ async fn a_retired_cluster_takes_no_change_that_its_successor_would_miss() {
     for call in calls {
         let call = peer::AccessCall { kind: Some(call), within_keyspace: 0 };
         let refusal = controller.access.handle_access_call(call).await.unwrap_err();
-        assert!(refusal.error.contains("is retired"), "{refusal:?}");
-        assert_eq!(refusal.reason, Reason::Conflict.as_str());
+        assert!(refusal.message.contains("is retired"), "{refusal:?}");
+        assert_eq!(refusal.reason, Reason::Conflict);
     }
     assert!(controller.records.list_erasures(Bytes::new()).await.unwrap().erasures.is_empty());
 }
