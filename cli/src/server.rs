@@ -218,6 +218,9 @@ async fn orphaned(parent: Option<u32>) {
     let Some(parent) = parent.and_then(|parent| i32::try_from(parent).ok()) else {
         return std::future::pending().await;
     };
+    // A paused node could not look, so the kernel wakes it. This fails only for an unknown signal.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
     let mut interval = tokio::time::interval(PARENT_INTERVAL);
     loop {
         interval.tick().await;

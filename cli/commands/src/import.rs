@@ -1,8 +1,9 @@
 //! Implements `coracle import`: writes a file's records concurrently, in file order per key, and
-//! can resume. `source` opens the file, `table` detects its format, `record` parses it, `writes`
-//! sends the records, `pace` adapts that to the cluster, and `state` saves progress. `json_list`,
-//! `dynamodb` and `redis` parse the dumps of other stores, and `members` an application's JSON
-//! lines. `row_checks` refuses or warns of a row that may be misread.
+//! can resume. `source` opens the file, `table` detects its format, `record` parses it,
+//! `read_ahead` queues the records, `writes` orders them, `sender` sends them, `pace` adapts that
+//! to the cluster, and `state` saves progress. `json_list`, `dynamodb` and `redis` parse the dumps
+//! of other stores, and `members` an application's JSON lines. `row_checks` refuses or warns of a
+//! row that may be misread.
 //!
 //! The saved position advances only when all earlier records are acknowledged, so a resumed import
 //! misses nothing. It may write some records again, which is harmless.
@@ -19,20 +20,21 @@ mod dynamodb;
 mod redis;
 mod bad;
 mod source;
+mod read_ahead;
 mod writes;
+mod sender;
 mod pace;
 mod repeats;
 #[cfg(test)]
 mod dump_tests;
 
 use std::fs::File;
-use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coracle_client::Keyspace;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use crate::args::{Global, Import};
 use crate::context::{EnvVars, resolve};
@@ -45,17 +47,15 @@ pub use options::{ImportOptions, OnBad};
 pub use repeats::Repeats;
 
 use bad::BadRecords;
-use record::{Parsed, Position};
-use source::{Input, Source, open_source, records, skip_imported};
+use read_ahead::ReadAhead;
+use record::Position;
+use source::{Source, open_source, records, skip_imported};
 use table::Layout;
 use writes::ImportRun;
 
 /// Time without any progress after which an import or export fails. Long enough for a failover or a
 /// rolling restart.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Number of records that the reader thread may buffer.
-const READ_AHEAD: usize = 256;
 
 /// Saved progress of an import.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
@@ -218,7 +218,9 @@ pub async fn import_all(
         output.note(&format!("{file} changed since the last import: starting over"));
     }
     let bad = open_bad_records(options, &initial, layout, spool)?;
-    let input = read_ahead(records(reader, layout, selection, initial.position))?;
+    let records = records(reader, layout, selection, initial.position);
+    let (queue, input) = ReadAhead::pair(options.concurrency);
+    spawn_detached(move || queue.fill(records))?;
     let mut run = ImportRun::new(options, keyspace, output, layout.format, initial, bad);
     let mut result = run.write_all(input).await;
     if let Err(failure) = &mut result {
@@ -318,20 +320,6 @@ async fn run_blocking<T: Send + 'static>(
     let (tx, rx) = oneshot::channel();
     spawn_detached(move || drop(tx.send(work())))?;
     rx.await.map_err(|_| Failure::failed("the file reader thread exited"))
-}
-
-/// Parses records on a separate thread, ahead of the writes.
-fn read_ahead(records: Input) -> Result<mpsc::Receiver<io::Result<Parsed>>, Failure> {
-    let (tx, rx) = mpsc::channel(READ_AHEAD);
-    spawn_detached(move || {
-        for parsed in records {
-            let failed = parsed.is_err();
-            if tx.blocking_send(parsed).is_err() || failed {
-                return;
-            }
-        }
-    })?;
-    Ok(rx)
 }
 
 #[cfg(test)]

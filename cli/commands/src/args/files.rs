@@ -124,9 +124,9 @@ pub struct Import {
     /// Maximum number of records, including those of earlier runs with --resume
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
-    /// Maximum number of writes in flight; fewer while the cluster is slow
-    // A shard's log entry costs as much as a hundred writes in it. The default fills the entries of
-    // 16 shards, and the pipelines to three nodes.
+    /// Maximum number of records in flight; fewer while the cluster is slow
+    // A shard's log entry costs as much as a hundred records in it. The default fills the entries
+    // of 16 shards, and the pipelines to three nodes.
     #[arg(long, value_name = "N", default_value_t = 4096, value_parser = clap::value_parser!(u16).range(1..=16384))]
     pub concurrency: u16,
 }

@@ -78,7 +78,7 @@ async fn print_events(
 ) -> Result<(), Failure> {
     let mut printer = Printer { args, is_first: true, has_explained_expiry: false, output };
     let must_resolve = args.after.is_some() && output.format() != Format::Table;
-    let mut limit = Limit::new(args.limit, must_resolve);
+    let mut limit = ChangeLimit::new(args.limit, must_resolve);
     let mut resolved = None;
     while !limit.is_done {
         let event = next_event(&mut events, output).await?;
@@ -125,7 +125,7 @@ async fn next_event(
 }
 
 /// The end that `--limit` sets.
-struct Limit {
+struct ChangeLimit {
     /// Changes still wanted; `None` without a limit.
     left: Option<u64>,
     /// Whether the output must end with a version to resume from. The watch then goes on until it
@@ -136,9 +136,9 @@ struct Limit {
     is_done: bool,
 }
 
-impl Limit {
-    fn new(changes: Option<u64>, must_resolve: bool) -> Limit {
-        Limit { left: changes, must_resolve, highest: Version(0), is_done: false }
+impl ChangeLimit {
+    fn new(changes: Option<u64>, must_resolve: bool) -> ChangeLimit {
+        ChangeLimit { left: changes, must_resolve, highest: Version(0), is_done: false }
     }
 
     /// Returns what to print for an event.

@@ -122,6 +122,62 @@ async fn the_last_record_of_a_key_wins_with_thousands_in_flight() {
 }
 
 #[tokio::test]
+async fn records_travel_in_batches_once_an_upgrade_is_finalized() {
+    for (version, writes) in [(5, 1..2_500), (4, 5_000..6_000)] {
+        let mut bench = Testbed::new().await;
+        bench.cluster.set_active_version(version);
+        bench.keyspace = bench.cluster.client().await.keyspace("default");
+        bench.keyspace.get("a").await.unwrap();
+        (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 256);
+        let text: String = (0..5_000).map(|line| format!("{line:04}\t1\n")).collect();
+        assert_eq!(bench.import(&text).await.unwrap().records, 5_000);
+        assert!(writes.contains(&bench.cluster.counts().writes), "{:?}", bench.cluster.counts());
+        assert_eq!(bench.keys().await.len(), 5_000);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_record_among_many_is_named_and_the_import_resumes_there() {
+    let mut bench = Testbed::new().await;
+    (bench.options.format, bench.options.concurrency) = (Some(RecordFormat::Tsv), 4_096);
+    bench.options.resume = Some(bench.dir.path().join("state"));
+    let key = |line| if line == 700 { "k".repeat(5_000) } else { format!("{line:04}") };
+    let text: String = (1..=1_000).map(|line| format!("{}\t1\n", key(line))).collect();
+    let failure = bench.import(&text).await.unwrap_err();
+    assert!(failure.what.contains("line 700"), "{failure:?}");
+    bench.options.on_bad = OnBad::Skip;
+    let state = bench.import(&text).await.unwrap();
+    assert_eq!((state.earlier, state.records, state.skipped), (699, 999, 1));
+    assert!(bench.notes().contains("dump:700"), "{}", bench.notes());
+    assert_eq!(bench.keys().await.len(), 999);
+}
+
+#[tokio::test]
+async fn a_record_does_not_wait_for_the_next_line() {
+    let mut bench = Testbed::new().await;
+    bench.options.concurrency = 4_096;
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let (queue, input) = ReadAhead::pair(bench.options.concurrency);
+    let (reader, format) = (std::io::BufReader::new(reader), RecordFormat::Tsv);
+    let records = record::Records::new(reader, format, Position::default());
+    spawn_detached(move || queue.fill(records)).unwrap();
+    let (output, state) = (Output::new(&Global::default()), ImportState::default());
+    let mut run = ImportRun::new(&bench.options, &bench.keyspace, &output, format, state, None);
+    let trickle = async {
+        for key in ["a", "b", "c"] {
+            std::io::Write::write_all(&mut writer, format!("{key}\t1\n").as_bytes()).unwrap();
+            while bench.keyspace.get(key).await.unwrap().is_none() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        drop(writer);
+    };
+    let both = async { tokio::join!(run.write_all(input), trickle).0 };
+    tokio::time::timeout(PATIENCE, both).await.unwrap().unwrap();
+    assert_eq!((run.state.records, run.state.done), (3, true));
+}
+
+#[tokio::test]
 async fn an_old_export_brings_back_the_keys_that_have_not_expired() {
     for format in [RecordFormat::Ndjson, RecordFormat::Tsv] {
         let mut bench = Testbed::new().await;

@@ -22,7 +22,7 @@ pub struct ImportOptions {
     pub on_bad: OnBad,
     /// Maximum number of records, including those of earlier runs.
     pub limit: Option<u64>,
-    /// Maximum number of writes in flight.
+    /// Maximum number of records in flight.
     pub concurrency: usize,
     /// Time without any acknowledgement after which the import fails.
     pub patience: Duration,

@@ -1,5 +1,6 @@
 //! Paces an import by its cluster: lowers the number of writes in flight when answers are slow or
-//! refusals, raises it while they are quick, and notices when the cluster makes no progress.
+//! refusals, raises it while they are quick, and notices when the cluster makes no progress. Each
+//! record of a batch counts as a write.
 //!
 //! The client has a limit of its own for each node. That one is too high for nodes that share a
 //! busy machine, and time spent waiting for it counts against a call's timeout.
@@ -7,7 +8,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Writes in flight at the start. Few enough for a cluster that is already busy.
@@ -17,49 +18,77 @@ const LIMIT_FIRST: usize = 32;
 const LIMIT_MIN: usize = 4;
 
 /// Quick answers that raise the limit by one, which makes an eighth per round trip.
-const ANSWERS_PER_STEP: u32 = 8;
+const ANSWERS_PER_STEP: usize = 8;
 
 /// Latency, beyond twice the lowest, at which an answer is slow. Half of the time after which the
 /// client repeats a request and so adds to the load.
 const SLOW_AFTER: Duration = Duration::from_millis(500);
 
+/// How long a record may keep a rate limit in debt: its cost at the lowest limit.
+const DEBT_PER_RECORD: Duration = Duration::from_secs(1);
+
 /// The gate through which every attempt of an import passes, including retries.
 pub(super) struct Pace {
-    turns: Semaphore,
+    /// Held by the attempt that is next.
+    queue: tokio::sync::Mutex<()>,
+    /// Tells that attempt when another has ended.
+    released: Notify,
     patience: Duration,
     state: Mutex<State>,
 }
 
 struct State {
-    limit: Limit,
-    /// Permits that exist, in use or not. Exceeds the limit until enough attempts have ended.
-    permits: usize,
-    /// Time of the last acknowledgement.
+    limit: InFlightLimit,
+    /// Records of all turns. Exceeds a lowered limit until enough attempts have ended.
+    in_flight: usize,
+    has_given_up: bool,
+    /// Time of the last acknowledgement, or of the last refusal that a batch's debt explains.
     progress_at: Instant,
+    /// Time by which any rate limit has been paid for the acknowledged batches.
+    paid_at: Instant,
 }
 
 /// The right to make one attempt.
 pub(super) struct Turn<'a> {
     pace: &'a Pace,
-    permit: SemaphorePermit<'a>,
+    records: usize,
     started: Instant,
 }
 
 impl Pace {
-    /// Creates a gate for at most `concurrency` attempts at a time. It closes once the cluster has
+    /// Creates a gate for at most `concurrency` records at a time. It closes once the cluster has
     /// acknowledged nothing for `patience`.
     pub(super) fn new(concurrency: usize, patience: Duration) -> Pace {
         let now = Instant::now();
-        let limit = Limit::new(concurrency, now);
-        let permits = limit.writes;
-        let state = Mutex::new(State { limit, permits, progress_at: now });
-        Pace { turns: Semaphore::new(permits), patience, state }
+        let limit = InFlightLimit::new(concurrency, now);
+        let state =
+            State { limit, in_flight: 0, has_given_up: false, progress_at: now, paid_at: now };
+        let (queue, state) = (tokio::sync::Mutex::new(()), Mutex::new(state));
+        Pace { queue, released: Notify::new(), patience, state }
     }
 
-    /// Waits for a turn, in order of arrival. Returns `None` once the import has given up.
-    pub(super) async fn turn(&self) -> Option<Turn<'_>> {
-        let permit = self.turns.acquire().await.ok()?;
-        Some(Turn { pace: self, permit, started: Instant::now() })
+    /// Returns the number of records that may be in flight now, which is at least 1.
+    pub(super) fn limit(&self) -> usize {
+        self.state().limit.writes
+    }
+
+    /// Waits for a turn to send `records`, in order of arrival. Returns `None` once the import has
+    /// given up, or if they exceed the limit.
+    pub(super) async fn turn(&self, records: usize) -> Option<Turn<'_>> {
+        let _next = self.queue.lock().await;
+        loop {
+            {
+                let mut state = self.state();
+                if state.has_given_up || records > state.limit.writes {
+                    return None;
+                }
+                if state.in_flight + records <= state.limit.writes {
+                    state.in_flight += records;
+                    return Some(Turn { pace: self, records, started: Instant::now() });
+                }
+            }
+            self.released.notified().await;
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -73,8 +102,17 @@ impl Turn<'_> {
     pub(super) fn acknowledged(self) {
         let (mut state, now) = (self.pace.state(), Instant::now());
         state.progress_at = now;
-        state.limit.answered(self.started, now);
-        self.release(&mut state);
+        state.paid_at = state.paid_at.max(now + DEBT_PER_RECORD * (self.records as u32 - 1));
+        state.limit.answered(self.records, self.started, now);
+    }
+
+    /// Notes that a rate limit has refused the attempt. A limit admits a whole batch and then
+    /// nothing until that is paid for, so this wait counts as progress.
+    pub(super) fn note_rate_limit(&self) {
+        let mut state = self.pace.state();
+        if self.started < state.paid_at {
+            state.progress_at = state.progress_at.max(self.started);
+        }
     }
 
     /// Ends an attempt that is worth repeating, for a record that has been waiting `since` then.
@@ -82,50 +120,43 @@ impl Turn<'_> {
         let mut state = self.pace.state();
         // Judged by the attempt's start, so that an import which was suspended tries once more.
         if self.started >= state.progress_at.max(since) + self.pace.patience {
-            self.pace.turns.close();
+            state.has_given_up = true;
         }
         state.limit.lower(self.started, Instant::now());
-        self.release(&mut state);
     }
+}
 
-    fn release(self, state: &mut State) {
-        let (turns, limit) = (&self.pace.turns, state.limit.writes);
-        if state.permits > limit {
-            self.permit.forget();
-            state.permits -= 1;
-            state.permits -= turns.forget_permits(state.permits - limit);
-        } else {
-            turns.add_permits(limit - state.permits);
-            state.permits = limit;
-        }
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.pace.state().in_flight -= self.records;
+        self.pace.released.notify_one();
     }
 }
 
 /// The number of writes that may be in flight.
-struct Limit {
+struct InFlightLimit {
     writes: usize,
     writes_max: usize,
     /// Lowest latency, which stands for the distance and the disks.
     latency_min: Duration,
     /// Quick answers since the last change.
-    quick: u32,
+    quick: usize,
     lowered_at: Instant,
 }
 
-impl Limit {
-    fn new(writes_max: usize, now: Instant) -> Limit {
+impl InFlightLimit {
+    fn new(writes_max: usize, now: Instant) -> InFlightLimit {
         let writes = LIMIT_FIRST.min(writes_max);
-        Limit { writes, writes_max, latency_min: Duration::MAX, quick: 0, lowered_at: now }
+        InFlightLimit { writes, writes_max, latency_min: Duration::MAX, quick: 0, lowered_at: now }
     }
 
-    fn answered(&mut self, started: Instant, now: Instant) {
+    fn answered(&mut self, records: usize, started: Instant, now: Instant) {
         let latency = now - started;
         self.latency_min = self.latency_min.min(latency);
         if latency <= self.latency_min * 2 + SLOW_AFTER {
-            self.quick += 1;
-            if self.quick == ANSWERS_PER_STEP {
-                (self.writes, self.quick) = ((self.writes + 1).min(self.writes_max), 0);
-            }
+            self.quick += records;
+            self.writes = (self.writes + self.quick / ANSWERS_PER_STEP).min(self.writes_max);
+            self.quick %= ANSWERS_PER_STEP;
         } else if self.writes <= LIMIT_MIN && started >= self.lowered_at {
             // So few writes do not cause this latency: the cluster itself has become slower.
             self.latency_min = latency;
@@ -152,18 +183,23 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// Answers a full limit of writes at a time. `latency` depends on their number.
-    fn run(limit: &mut Limit, now: &mut Instant, rounds: u32, latency: impl Fn(u32) -> Duration) {
+    fn run(
+        limit: &mut InFlightLimit,
+        now: &mut Instant,
+        rounds: u32,
+        latency: impl Fn(u32) -> Duration,
+    ) {
         for _ in 0..rounds {
             let (started, writes) = (*now, limit.writes);
             *now += latency(writes as u32);
-            (0..writes).for_each(|_| limit.answered(started, *now));
+            (0..writes).for_each(|_| limit.answered(1, started, *now));
         }
     }
 
     #[test]
     fn the_limit_follows_the_cluster() {
         let mut now = Instant::now();
-        let mut limit = Limit::new(256, now);
+        let mut limit = InFlightLimit::new(256, now);
         run(&mut limit, &mut now, 25, |_| 5 * MS);
         assert_eq!(limit.writes, 256, "a quiet cluster gets all");
         run(&mut limit, &mut now, 1, |_| 2_000 * MS);
@@ -178,7 +214,8 @@ mod tests {
     async fn refusals_take_turns_away() {
         let pace = Pace::new(256, Duration::from_secs(60));
         let all_turns = || -> Vec<Turn<'_>> {
-            std::iter::from_fn(|| tokio::task::unconstrained(pace.turn()).now_or_never()?).collect()
+            std::iter::from_fn(|| tokio::task::unconstrained(pace.turn(1)).now_or_never()?)
+                .collect()
         };
         for expected in [32, 16, 8, 4, 4] {
             let turns = all_turns();
@@ -188,17 +225,51 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_batch_counts_as_its_records_and_never_waits_for_more_than_the_limit() {
+        let pace = Pace::new(256, Duration::from_secs(60));
+        pace.turn(32).await.unwrap().acknowledged();
+        assert_eq!(pace.limit(), 36);
+        let first = pace.turn(20).await.unwrap();
+        let mut second = std::pin::pin!(pace.turn(20));
+        assert!(second.as_mut().now_or_never().is_none());
+        first.failed(Instant::now());
+        assert!(second.await.is_none());
+        assert!(pace.turn(18).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn only_the_debt_of_a_batch_extends_the_patience() {
+        for (records, is_limited, seconds, goes_on) in [
+            (32, true, 20, true),
+            (32, true, 40, false),
+            (32, false, 20, false),
+            (1, true, 20, false),
+        ] {
+            let (pace, since) = (Pace::new(32, Duration::from_secs(10)), Instant::now());
+            pace.turn(records).await.unwrap().acknowledged();
+            let mut turn = pace.turn(1).await.unwrap();
+            turn.started += Duration::from_secs(seconds);
+            if is_limited {
+                turn.note_rate_limit();
+            }
+            turn.failed(since);
+            assert_eq!(pace.turn(1).await.is_some(), goes_on, "{records}, {is_limited}, {seconds}");
+        }
+    }
+
+    #[tokio::test]
     async fn only_a_cluster_without_progress_ends_the_import() {
         let patience = Duration::from_secs(60);
         let (pace, since) = (Pace::new(1, patience), Instant::now());
         let fail_at = async |after| {
-            let turn = pace.turn().await.expect("the import goes on");
-            Turn { started: since + after, ..turn }.failed(since);
+            let mut turn = pace.turn(1).await.expect("the import goes on");
+            turn.started = since + after;
+            turn.failed(since);
         };
         fail_at(patience / 2).await;
         pace.state().progress_at = since + patience;
         fail_at(patience + patience / 2).await;
         fail_at(patience * 2).await;
-        assert!(pace.turn().await.is_none());
+        assert!(pace.turn(1).await.is_none());
     }
 }

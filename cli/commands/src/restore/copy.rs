@@ -17,7 +17,7 @@ use crate::backup::merge::Merged;
 use super::decide::{Expiry, Item};
 use super::files::{Download, downloads};
 use super::plan::Plan;
-use super::position::{Counts, Cursor, Position};
+use super::position::{Counts, Cursor, RestorePosition};
 use super::retry::Stop;
 use super::subscriptions::Renumbering;
 use super::task::{blocking, spawn};
@@ -66,7 +66,7 @@ struct Copied {
 }
 
 /// Copies the files after the position.
-pub(super) async fn copy(pass: Pass, position: &RefCell<Position>) -> Result<(), Stop> {
+pub(super) async fn copy(pass: Pass, position: &RefCell<RestorePosition>) -> Result<(), Stop> {
     let (pass, from) = (Arc::new(pass), position.borrow().next);
     pass.bytes_done.store(position.borrow().bytes, Ordering::Relaxed);
     let mut files = downloads(pass.plan.clone(), FILES_IN_FLIGHT, from)

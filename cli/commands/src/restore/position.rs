@@ -31,7 +31,7 @@ pub(super) struct Counts {
 /// the first write, so a restore without one has written nothing.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Position {
+pub(super) struct RestorePosition {
     /// The version at which the first run began. Later writes have higher ones.
     pub(super) began: u64,
     /// Hash of the erasures that were applied to all complete files.
@@ -79,13 +79,13 @@ impl Counts {
     }
 }
 
-impl Position {
+impl RestorePosition {
     pub(super) fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("numbers and a string are valid JSON").into()
     }
 
     /// Decodes a recorded position; `None` if there is none.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Option<Position>, serde_json::Error> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Option<RestorePosition>, serde_json::Error> {
         if bytes.is_empty() { Ok(None) } else { serde_json::from_slice(bytes).map(Some) }
     }
 }
@@ -96,11 +96,11 @@ mod tests {
 
     #[test]
     fn a_position_round_trips_and_an_unknown_one_is_not_taken_for_none() {
-        let mut position = Position { began: u64::MAX, ..Position::default() };
+        let mut position = RestorePosition { began: u64::MAX, ..RestorePosition::default() };
         position.next = Cursor { group: 3, file: 7 };
         position.counts.count(Fate::Expired);
-        assert_eq!(Position::decode(&position.encode()).unwrap(), Some(position));
-        assert_eq!(Position::decode(b"").unwrap(), None);
-        assert!(Position::decode(b"{\"later\":1}").is_err());
+        assert_eq!(RestorePosition::decode(&position.encode()).unwrap(), Some(position));
+        assert_eq!(RestorePosition::decode(b"").unwrap(), None);
+        assert!(RestorePosition::decode(b"{\"later\":1}").is_err());
     }
 }

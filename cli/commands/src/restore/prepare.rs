@@ -323,18 +323,18 @@ async fn check_keyspaces(client: &Client, plan: &Plan) -> Result<(), Failure> {
 }
 
 /// The state of a keyspace.
-pub(super) struct Probe {
+pub(super) struct KeyspaceProbe {
     /// A version that is fixed on all shards, above every acknowledged write.
     pub(super) version: Version,
     pub(super) has_keys: bool,
 }
 
 /// Scans a keyspace for its first key.
-pub(super) async fn probe(handle: &Keyspace, name: &str) -> Result<Probe, Failure> {
+pub(super) async fn probe(handle: &Keyspace, name: &str) -> Result<KeyspaceProbe, Failure> {
     let pages = call(|| handle.scan(..).keys_only().limit(1).pages().try_collect::<Vec<_>>()).await;
     let pages = pages.map_err(|error| Failure::call(format!("scan keyspace {name}"), &error))?;
     let version = pages.first().map(|page| page.version).unwrap_or_default();
-    Ok(Probe { version, has_keys: pages.iter().any(|page| !page.entries.is_empty()) })
+    Ok(KeyspaceProbe { version, has_keys: pages.iter().any(|page| !page.entries.is_empty()) })
 }
 
 /// Builds the error for a keyspace that holds keys.

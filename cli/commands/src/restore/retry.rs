@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::backup::source;
 use crate::failure::Failure;
+use crate::outage::Outage;
 
 /// How long one call is repeated: a failover, a node's restart or a write stall. Beyond: the
 /// restore pauses.
@@ -80,20 +81,13 @@ impl Retries {
     }
 }
 
-/// Returns how long a call is repeated after such an error. Every call of a restore may be
-/// repeated after an unknown outcome: it is idempotent or conditional.
+/// Returns how long a call is repeated after such an error. A restore does not wait for a repair:
+/// its operator is present, and the next run resumes it.
 fn retry_limit(kind: ErrorKind, outcome: Outcome) -> Duration {
-    match kind {
-        ErrorKind::Unavailable
-        | ErrorKind::Overloaded
-        | ErrorKind::TimedOut
-        | ErrorKind::RateLimited
-        | ErrorKind::RetryWindowPassed
-        | ErrorKind::VersionGone => OUTAGE_MAX,
-        ErrorKind::Closed | ErrorKind::Corruption => Duration::ZERO,
-        ErrorKind::KeyspaceClosed | ErrorKind::NotFound => STALE_MAP_MAX,
-        _ if outcome == Outcome::Unknown => OUTAGE_MAX,
-        _ => Duration::ZERO,
+    match Outage::of(kind, outcome) {
+        Some(Outage::Transient) => OUTAGE_MAX,
+        Some(Outage::StaleMap) => STALE_MAP_MAX,
+        Some(Outage::NeedsRepair) | None => Duration::ZERO,
     }
 }
 

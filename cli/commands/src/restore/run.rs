@@ -25,7 +25,7 @@ use super::control::{Control, Recorded};
 use super::copy::{Pass, copy};
 use super::plan::{Mode, Plan};
 use super::policy::{self, Destination};
-use super::position::Position;
+use super::position::RestorePosition;
 use super::prepare::{Prepared, not_empty, probe};
 use super::retry::{Stop, call, fetch};
 use super::subscriptions::Renumbering;
@@ -56,7 +56,7 @@ struct Run<'a, C> {
     /// See [`Recorded::ids`].
     ids: BTreeMap<String, u32>,
     fence: Cell<u64>,
-    position: RefCell<Position>,
+    position: RefCell<RestorePosition>,
     /// Whether the position may be recorded, which tells later runs that the keyspaces were empty.
     has_started: Cell<bool>,
     /// See [`Pass::bytes_done`].
@@ -112,10 +112,12 @@ impl<'a, C: Control> Run<'a, C> {
     ) -> Result<Self, Failure> {
         let position = match &recorded {
             None => None,
-            Some(Recorded { id, position, .. }) => Position::decode(position).map_err(|error| {
-                let what = format!("cannot read the position of restore {id}: {error}");
-                Failure::failed(what).next("continue it with the release that began it")
-            })?,
+            Some(Recorded { id, position, .. }) => {
+                RestorePosition::decode(position).map_err(|error| {
+                    let what = format!("cannot read the position of restore {id}: {error}");
+                    Failure::failed(what).next("continue it with the release that began it")
+                })?
+            }
         };
         let (has_started, position) = (position.is_some(), position.unwrap_or_default());
         Ok(Run {
@@ -236,8 +238,8 @@ impl<'a, C: Control> Run<'a, C> {
 
     fn targets(&self) -> Vec<Target> {
         let target = |name: String| match self.is_fenced() {
-            true => Target { handle: self.control.fenced(&name, self.fence.get()), name },
-            false => Target { handle: self.client.keyspace(name.as_str()), name },
+            true => Target::new(name.clone(), self.control.fenced(&name, self.fence.get())),
+            false => Target::new(name.clone(), self.client.keyspace(name.as_str())),
         };
         self.plan.names().into_iter().map(target).collect()
     }
@@ -291,7 +293,10 @@ impl<'a, C: Control> Run<'a, C> {
             let (erased, hash) = self.erased(erasures);
             if self.is_fenced() && self.position.borrow().erasures != hash {
                 // Complete files may hold keys that were erased since, so all are checked again.
-                self.position.replace(Position { erasures: hash.clone(), ..Position::default() });
+                self.position.replace(RestorePosition {
+                    erasures: hash.clone(),
+                    ..RestorePosition::default()
+                });
             }
             let (plan, bytes_done) = (self.plan.clone(), self.bytes_done.clone());
             let renumbering = Renumbering::new(&plan, here);

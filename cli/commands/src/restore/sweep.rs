@@ -19,7 +19,7 @@ use super::decide::{Expiry, Item, Step};
 use super::files::base_downloads;
 use super::key_index::{IndexWriter, KeyIndex};
 use super::plan::Plan;
-use super::position::{Cursor, Position};
+use super::position::{Cursor, RestorePosition};
 use super::retry::{Retries, Stop};
 use super::task::blocking;
 use super::writer::{Target, Writer};
@@ -28,7 +28,7 @@ use super::writer::{Target, Writer};
 pub(super) async fn sweep(
     plan: &Arc<Plan>,
     writer: &Writer,
-    position: &RefCell<Position>,
+    position: &RefCell<RestorePosition>,
 ) -> Result<(), Stop> {
     let mut index = index_keys(plan).await?;
     // Counted at the end, because a continued run finds these keys again.

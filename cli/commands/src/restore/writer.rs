@@ -7,11 +7,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Outcome, Version};
+use coracle_client::{Cas, Entry, Error, ErrorKind, Keyspace, Operation, Outcome, Version};
 use futures_util::future::try_join_all;
 use tokio::sync::Semaphore;
 
 use crate::admin::progress::now_ms;
+use crate::batcher::{self, Batcher, Sent};
 use crate::encoding::escape;
 use crate::failure::Failure;
 
@@ -21,9 +22,10 @@ use super::position::Counts;
 use super::retry::{Retries, call};
 use super::task::Pacer;
 
-/// Maximum writes in flight: what one node's pipeline takes. Further ones wait here, where neither
-/// their timeout nor their time to live is running.
-const WRITES_IN_FLIGHT_MAX: usize = 1_024;
+/// Maximum records in flight: what one node's pipeline takes singly. Further ones wait here, where
+/// neither their timeout nor their time to live is running.
+const RECORDS_IN_FLIGHT_MAX: usize = 1_024;
+const _: () = assert!(batcher::RECORDS_MAX <= RECORDS_IN_FLIGHT_MAX);
 
 /// Timeout of one write. It bounds how late a time to live begins.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,6 +41,15 @@ pub(super) struct Target {
     /// Its name, without a fence.
     pub(super) name: String,
     pub(super) handle: Keyspace,
+    batcher: Batcher,
+}
+
+/// What follows if a condition of a batch is false.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum OnMismatch {
+    WriteSingly,
+    /// Its records are neither written nor counted, because the caller reads them next.
+    Skip,
 }
 
 /// Keys that a dry run would change, each with its keyspace.
@@ -60,6 +71,10 @@ pub(super) struct Writer {
 }
 
 impl Target {
+    pub(super) fn new(name: String, handle: Keyspace) -> Target {
+        Target { name, batcher: Batcher::new(handle.clone()), handle }
+    }
+
     /// Returns the cluster's time, by which records expire. Only a dry run for a keyspace that does
     /// not exist yet has no response to take it from.
     fn now_ms(&self) -> u64 {
@@ -108,7 +123,7 @@ impl Writer {
             mode: options.mode,
             dry_run: options.dry_run,
             pacer: Pacer::new(options.bytes_per_second),
-            permits: Semaphore::new(WRITES_IN_FLIGHT_MAX),
+            permits: Semaphore::new(RECORDS_IN_FLIGHT_MAX),
             may_write_late: AtomicBool::new(false),
             may_undo_deletions: AtomicBool::new(false),
             samples: Mutex::default(),
@@ -203,9 +218,11 @@ impl Writer {
     async fn fill(&self, target: &Target, mut items: Vec<Item>) -> Result<Counts, Failure> {
         let mut counts = Counts::default();
         let mut steps = first_steps(&items, target.now_ms());
-        for _ in 0..WRITES_PER_RECORD_MAX {
+        for pass in 0..WRITES_PER_RECORD_MAX {
             let written_ms = target.now_ms();
-            self.apply_all(target, &items, &steps).await?;
+            // If the keys exist after all, as with `--replace`, single writes would fail too.
+            let on_mismatch = if pass == 0 { OnMismatch::Skip } else { OnMismatch::WriteSingly };
+            self.apply_with(target, &items, &steps, on_mismatch).await?;
             let entries = target.read(&items).await?;
             let now_ms = target.now_ms();
             steps.clear();
@@ -237,6 +254,16 @@ impl Writer {
         items: &[Item],
         steps: &[Step],
     ) -> Result<Counts, Failure> {
+        self.apply_with(target, items, steps, OnMismatch::WriteSingly).await
+    }
+
+    async fn apply_with(
+        &self,
+        target: &Target,
+        items: &[Item],
+        steps: &[Step],
+        on_mismatch: OnMismatch,
+    ) -> Result<Counts, Failure> {
         let (mut counts, mut writes) = (Counts::default(), Vec::new());
         for (item, step) in items.iter().zip(steps) {
             match *step {
@@ -245,18 +272,56 @@ impl Writer {
                     self.sample(step.fate(), target, item);
                     counts.count(step.fate());
                 }
-                step => writes.push(self.apply(target, item, step)),
+                step => writes.push((item, step)),
             }
         }
-        for fate in try_join_all(writes).await? {
+        let groups =
+            target.batcher.group(writes, usize::MAX, |(it, _)| (&it.key[..], it.value.len()));
+        let writes: Vec<_> =
+            groups.iter().map(|group| self.apply_group(target, group, on_mismatch)).collect();
+        for fate in try_join_all(writes).await?.into_iter().flatten() {
             counts.count(fate);
         }
         Ok(counts)
     }
 
-    async fn apply(&self, target: &Target, item: &Item, step: Step) -> Result<Fate, Failure> {
+    /// Takes the steps in one batch, or else singly.
+    async fn apply_group(
+        &self,
+        target: &Target,
+        group: &[(&Item, Step)],
+        on_mismatch: OnMismatch,
+    ) -> Result<Vec<Fate>, Failure> {
+        let mut may_be_applied = false;
+        if group.len() > 1 {
+            let permits = self.permits.acquire_many(group.len() as u32).await;
+            let _permits = permits.expect("the semaphore is never closed");
+            let (operations, fates) = operations(group, target.now_ms());
+            match target.batcher.send(operations, Some(WRITE_TIMEOUT)).await {
+                Sent::Applied => return Ok(fates),
+                Sent::Mismatch if on_mismatch == OnMismatch::Skip => return Ok(Vec::new()),
+                Sent::Mismatch | Sent::No => {}
+                Sent::Failed(error) => may_be_applied = error.outcome() != Outcome::NotApplied,
+            }
+            self.may_write_late.fetch_or(may_be_applied, Ordering::Relaxed);
+        }
+        let writes: Vec<_> = group
+            .iter()
+            .map(|(item, step)| self.apply(target, item, *step, may_be_applied))
+            .collect();
+        try_join_all(writes).await
+    }
+
+    /// Takes one step. `may_be_applied` says that a batch with this step had an unknown outcome.
+    async fn apply(
+        &self,
+        target: &Target,
+        item: &Item,
+        step: Step,
+        mut may_be_applied: bool,
+    ) -> Result<Fate, Failure> {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
-        let (mut retries, mut may_be_applied) = (Retries::new(), false);
+        let mut retries = Retries::new();
         loop {
             let error = match target.send(item, step).await {
                 Ok(None) => return Ok(Fate::Expired),
@@ -289,6 +354,34 @@ impl Writer {
             samples.push((target.name.clone(), Bytes::copy_from_slice(&item.key)));
         }
     }
+}
+
+/// Returns the writes of a group, and each record's fate if they are applied.
+fn operations(group: &[(&Item, Step)], now_ms: u64) -> (Vec<Operation>, Vec<Fate>) {
+    let mut operations = Vec::with_capacity(group.len());
+    let mut fates = Vec::with_capacity(group.len());
+    for &(item, step) in group {
+        match step {
+            Step::Done(_) => {}
+            Step::Put(_) if item.expiry.has_passed(now_ms, now_ms) => {
+                fates.push(Fate::Expired);
+                continue;
+            }
+            Step::Put(version) => {
+                let put = Operation::put(item.key.clone(), item.value.clone());
+                let put = item.expiry.ttl(now_ms).into_iter().fold(put, Operation::ttl);
+                operations.push(match version {
+                    Some(version) => put.if_version(version),
+                    None => put.if_absent(),
+                });
+            }
+            Step::Delete(version) => {
+                operations.push(Operation::delete(item.key.clone()).if_version(version));
+            }
+        }
+        fates.push(step.fate());
+    }
+    (operations, fates)
 }
 
 /// Returns the steps for keys that are presumably absent.

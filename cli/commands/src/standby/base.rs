@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use crate::failure::Failure;
 use crate::output::bytes;
 
-use super::decide::{self, Importing, Kept, Position};
+use super::decide::{self, FollowerPosition, Importing, Kept};
 use super::follower::StandbyFollower;
 use super::stop::{Stop, fetch};
 
@@ -54,7 +54,7 @@ impl StandbyFollower<'_> {
             try_join_all(group.iter().map(|arc| self.import_arc(&base, arc, &keyspaces))).await?;
             arcs += group.len();
             let importing = Some(Importing { arcs, ..importing });
-            self.record(Position { importing, ..self.position.clone() }).await?;
+            self.record(FollowerPosition { importing, ..self.position.clone() }).await?;
         }
         if importing.sweeps {
             self.activity.set("deleting the keys that the base lacks");
@@ -62,7 +62,7 @@ impl StandbyFollower<'_> {
         }
         let is_stored = self.store(&state, version).await?;
         self.activity.set(&format!("following: at {}", decide::time_of(version)));
-        self.record(Position {
+        self.record(FollowerPosition {
             base: version,
             base_completed_ms: manifest.completed_at_ms,
             applied: version,

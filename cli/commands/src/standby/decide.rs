@@ -26,7 +26,7 @@ pub(super) const LEAD_MAX_MS: u64 = 300_000;
 /// Where a follower continues. The standby stores it as JSON.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Position {
+pub(super) struct FollowerPosition {
     /// The series of the latest base whose import has begun, and of the deltas after it.
     pub(super) series: String,
     /// The version of the latest base that was imported whole; 0 if there is none.
@@ -101,10 +101,10 @@ struct Numbered {
     /// A rising number with leading zeros. It must be the first field.
     serial: String,
     #[serde(flatten)]
-    position: Position,
+    position: FollowerPosition,
 }
 
-impl Position {
+impl FollowerPosition {
     /// Encodes the position as the successor of the one in `record`.
     pub(super) fn encode_after(&self, record: &v1::StandbyRecord) -> Vec<u8> {
         let before: Numbered = serde_json::from_slice(&record.position).unwrap_or_default();
@@ -113,9 +113,9 @@ impl Position {
         serde_json::to_vec(&numbered).expect("a position has a JSON form")
     }
 
-    pub(super) fn of(record: &v1::StandbyRecord) -> Result<Position, Failure> {
+    pub(super) fn of(record: &v1::StandbyRecord) -> Result<FollowerPosition, Failure> {
         if record.position.is_empty() {
-            return Ok(Position::default());
+            return Ok(FollowerPosition::default());
         }
         serde_json::from_slice(&record.position).map_err(|error| {
             Failure::failed(format!("cannot read the standby's position: {error}"))

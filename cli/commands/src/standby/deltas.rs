@@ -12,7 +12,7 @@ use crate::backup::erasures::version_ms;
 use crate::quote::printable;
 
 use super::base::RECORD_BYTES;
-use super::decide::{self, Position, time_of};
+use super::decide::{self, FollowerPosition, time_of};
 use super::follower::StandbyFollower;
 use super::markers::Route;
 use super::stop::{Stop, fetch};
@@ -126,7 +126,7 @@ impl StandbyFollower<'_> {
         }
         let is_stored = self.store(state, name.to).await?;
         let now_ms = decide::record_of(&self.standby).reported_ms;
-        self.record(Position {
+        self.record(FollowerPosition {
             applied: name.to,
             delta: Some((name.from, name.to)),
             reach: self.position.reach.max(name.to),

@@ -9,7 +9,7 @@ use coracle_proto::v1::change_standby_request::Step;
 
 use crate::output::{Output, Progress};
 
-use super::decide::{self, Position, STOPPED};
+use super::decide::{self, FollowerPosition, STOPPED};
 use super::markers::Route;
 use super::origin::Origin;
 use super::stop::{Stop, call, change};
@@ -33,7 +33,7 @@ pub(super) struct StandbyFollower<'a> {
     /// The result of the latest step.
     pub(super) standby: v1::StandbyState,
     /// The position as the standby has recorded it.
-    pub(super) position: Position,
+    pub(super) position: FollowerPosition,
     /// Whether it goes on although the standby is outdated.
     pub(super) accepts_outdated: bool,
     /// The latest state that it has offered to the standby, and whether that has stored it.
@@ -84,7 +84,7 @@ impl<'a> StandbyFollower<'a> {
             attempt,
         });
         let standby = change(client, "begin to follow", fence, step).await?;
-        let position = Position::of(&decide::record_of(&standby))?;
+        let position = FollowerPosition::of(&decide::record_of(&standby))?;
         Ok(StandbyFollower {
             client,
             origin,
@@ -159,14 +159,14 @@ impl<'a> StandbyFollower<'a> {
     }
 
     /// Records a position. After an error the recorded one is unknown, so begin a new follower.
-    pub(super) async fn record(&mut self, position: Position) -> Result<(), Stop> {
-        let position = Position { is_encrypted: !self.origin.keys.is_empty(), ..position };
+    pub(super) async fn record(&mut self, position: FollowerPosition) -> Result<(), Stop> {
+        let position = FollowerPosition { is_encrypted: !self.origin.keys.is_empty(), ..position };
         self.step("record the position", Step::Progress(self.report_of(&position))).await?;
         self.position = position;
         Ok(())
     }
 
-    fn report_of(&self, position: &Position) -> v1::ProgressStep {
+    fn report_of(&self, position: &FollowerPosition) -> v1::ProgressStep {
         let record = decide::record_of(&self.standby);
         v1::ProgressStep {
             position: position.encode_after(&record).into(),

@@ -11,7 +11,7 @@ use coracle_backup::successor::Successor;
 use crate::failure::{Exit, Failure};
 use crate::quote::printable;
 
-use super::decide::{Position, time_of};
+use super::decide::{FollowerPosition, time_of};
 use super::origin::Origin;
 use super::stop::{Stop, fetch};
 
@@ -63,12 +63,12 @@ impl Markers {
     }
 
     /// Returns the version after which the standby may have changes that a recovery has lost.
-    fn lost_after(&self, position: &Position) -> Option<u64> {
+    fn lost_after(&self, position: &FollowerPosition) -> Option<u64> {
         self.kept_upto.filter(|kept| position.last_change() > *kept)
     }
 
     /// Returns what the standby may import. With lost changes, it can only stay in its series.
-    fn route(&self, position: &Position) -> Route {
+    fn route(&self, position: &FollowerPosition) -> Route {
         let own = position.series.clone();
         let (deltas_upto, first, last) = match self.lost_after(position) {
             Some(_) => (None, own.clone(), own),
@@ -86,7 +86,11 @@ impl Route {
     }
 
     /// Lists the deltas that the standby may import next.
-    pub(super) async fn chain(&self, origin: &Origin, position: &Position) -> Result<Chain, Stop> {
+    pub(super) async fn chain(
+        &self,
+        origin: &Origin,
+        position: &FollowerPosition,
+    ) -> Result<Chain, Stop> {
         let series = origin.series(&position.series);
         let mut chain = fetch(|| series.chain(position.applied, self.deltas_upto)).await?;
         chain.links.retain(|name| name.to <= self.deltas_upto);
@@ -113,7 +117,7 @@ impl Origin {
     pub(super) async fn route(
         &self,
         own: &str,
-        position: &Position,
+        position: &FollowerPosition,
         accepts: bool,
     ) -> Result<Route, Stop> {
         let markers = self.markers(own, position).await?;
@@ -136,7 +140,11 @@ impl Origin {
 
     /// Puts the marker of the standby with the id `own`, unless it is there. Fails with
     /// [`Stop::Outdated`] if another standby has taken over.
-    pub(super) async fn put_marker(&self, own: &str, position: &Position) -> Result<(), Stop> {
+    pub(super) async fn put_marker(
+        &self,
+        own: &str,
+        position: &FollowerPosition,
+    ) -> Result<(), Stop> {
         let mut markers = self.markers(own, position).await?;
         if markers.rival.is_none() && !markers.is_own {
             let (marker, series) = (Successor::standby(own), &markers.series);
@@ -148,11 +156,11 @@ impl Origin {
     }
 
     /// Returns false only if the bucket shows that no standby other than `own` has taken over.
-    pub(super) async fn may_have_rival(&self, own: &str, position: &Position) -> bool {
+    pub(super) async fn may_have_rival(&self, own: &str, position: &FollowerPosition) -> bool {
         self.markers(own, position).await.ok().is_none_or(|it| it.rival.is_some())
     }
 
-    async fn markers(&self, own: &str, position: &Position) -> Result<Markers, Stop> {
+    async fn markers(&self, own: &str, position: &FollowerPosition) -> Result<Markers, Stop> {
         let all = self.all_series().await?;
         let mut first = position.series.clone();
         if first.is_empty() {
@@ -245,20 +253,31 @@ mod tests {
     }
 
     /// Returns a position in the first series, whose last change may be before `applied`.
-    fn at(applied: u64, changed: Option<u64>) -> Position {
+    fn at(applied: u64, changed: Option<u64>) -> FollowerPosition {
         let (series, reach) = (series(1), applied);
-        Position { series, base: 10, applied, reach, changed, ..Position::default() }
+        FollowerPosition {
+            series,
+            base: 10,
+            applied,
+            reach,
+            changed,
+            ..FollowerPosition::default()
+        }
     }
 
     /// Returns the end of the deltas and the versions of the bases that `west` may import.
-    async fn allowed(origin: &Origin, position: &Position, accepts: bool) -> (u64, Vec<u64>) {
+    async fn allowed(
+        origin: &Origin,
+        position: &FollowerPosition,
+        accepts: bool,
+    ) -> (u64, Vec<u64>) {
         let route = origin.route("west", position, accepts).await.unwrap();
         let bases = route.select(origin.bases().await.unwrap());
         let chain = route.chain(origin, position).await.unwrap();
         (chain.end, bases.iter().map(|it| it.version).collect())
     }
 
-    async fn outdated(origin: &Origin, position: &Position) -> Failure {
+    async fn outdated(origin: &Origin, position: &FollowerPosition) -> Failure {
         match origin.route("west", position, false).await {
             Err(Stop::Outdated(failure)) => failure,
             other => panic!("{other:?}"),
@@ -319,7 +338,7 @@ mod tests {
         let markers = origin.read_markers(&series(1)).await.unwrap();
         assert_eq!(markers[1..], [Successor::standby("north")]);
         assert!(origin.route("north", &position, false).await.is_ok());
-        for position in [position, Position::default()] {
+        for position in [position, FollowerPosition::default()] {
             assert!(outdated(&origin, &position).await.what.ends_with("cluster north"));
             assert!(origin.may_have_rival("west", &position).await);
             assert!(matches!(origin.put_marker("west", &position).await, Err(Stop::Outdated(_))));

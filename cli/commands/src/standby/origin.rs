@@ -14,7 +14,7 @@ use crate::backup::source::{self, Location};
 use crate::failure::{Exit, Failure};
 use crate::quote::printable;
 
-use super::decide::{self, Position};
+use super::decide::{self, FollowerPosition};
 use super::stop::{Stop, fetch};
 
 /// Wait for a second listing of a bucket that could not be opened. One that hangs has taken two
@@ -114,7 +114,7 @@ impl Origin {
     }
 
     /// Reads the state of the delta or base that a whole position has reached.
-    pub(super) async fn state_at(&self, position: &Position) -> Result<State, Stop> {
+    pub(super) async fn state_at(&self, position: &FollowerPosition) -> Result<State, Stop> {
         match position.delta {
             Some((from, to)) => self.state(&position.series, DeltaName { from, to }).await,
             None => self.base_state(&layout::base(&position.series, position.base)).await,

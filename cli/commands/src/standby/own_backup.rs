@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::quote::printable;
 
-use super::decide::{Position, record_of};
+use super::decide::{FollowerPosition, record_of};
 use super::stop::{Stop, call, check, with_next};
 
 /// Interval between bases, if the old primary cannot tell its own.
@@ -40,7 +40,7 @@ impl OwnBackup {
         let name = url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
         let mut settings = BackupSettings::new(name, "");
         settings.every = Some(EVERY_DEFAULT);
-        let is_encrypted = Position::of(&record_of(standby))?.is_encrypted;
+        let is_encrypted = FollowerPosition::of(&record_of(standby))?.is_encrypted;
         Ok(OwnBackup { to: args.to.as_deref().map(parse_url).transpose()?, settings, is_encrypted })
     }
 

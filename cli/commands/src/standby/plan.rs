@@ -12,7 +12,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::count_of;
 use crate::quote::printable;
 
-use super::decide::{self, Position, STOPPED, time_of};
+use super::decide::{self, FollowerPosition, STOPPED, time_of};
 use super::origin::Origin;
 use super::stop::{Stop, fetch};
 use super::stored;
@@ -75,7 +75,7 @@ impl Plan {
         accepts: bool,
     ) -> Result<Plan, Stop> {
         let record = decide::record_of(standby);
-        let (position, bases) = (Position::of(&record)?, origin.bases().await?);
+        let (position, bases) = (FollowerPosition::of(&record)?, origin.bases().await?);
         let route = origin.route(&standby.cluster_id, &position, accepts).await?;
         let bases = route.select(bases);
         let reported = record.message.strip_prefix(STOPPED);
@@ -141,7 +141,7 @@ impl Plan {
         accepts: bool,
     ) -> Result<Plan, Stop> {
         let record = decide::record_of(standby);
-        let position = Position::of(&record)?;
+        let position = FollowerPosition::of(&record)?;
         let state = stored::load(client, &position).await?;
         let outdated = Some(record.outdated).filter(|why| !why.is_empty());
         if let Some(why) = outdated.as_ref().filter(|_| !accepts) {
@@ -155,7 +155,7 @@ impl Plan {
     fn new(
         action: &'static str,
         standby: &v1::StandbyState,
-        position: &Position,
+        position: &FollowerPosition,
         end: (u64, State),
     ) -> Plan {
         Plan {

@@ -17,7 +17,7 @@ use crate::{admin, prompt};
 
 use super::checks::{Checks, check_state};
 use super::connect_primary;
-use super::decide::{self, Position, record_of};
+use super::decide::{self, FollowerPosition, record_of};
 use super::follower::{Activity, StandbyFollower};
 use super::origin::Origin;
 use super::own_backup::OwnBackup;
@@ -149,7 +149,7 @@ async fn put_late_marker(args: &PromoteArgs, promoted: &v1::StandbyState, output
     }
     let putting = async {
         let origin = Origin::new(Location::open(&args.location).await?, promoted)?;
-        origin.put_marker(&promoted.cluster_id, &Position::of(&record_of(promoted))?).await
+        origin.put_marker(&promoted.cluster_id, &FollowerPosition::of(&record_of(promoted))?).await
     };
     match putting.await {
         Ok(()) => output.note("the bucket has successor.crb, so the old primary retires"),

@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use coracle_backup::Error as BucketError;
-use coracle_client::{Client, Error, ErrorKind, Outcome};
+use coracle_client::{Client, Error, ErrorKind};
 use coracle_proto::v1;
 use coracle_proto::v1::change_standby_request::Step;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::source;
 use crate::failure::{Exit, Failure};
+use crate::outage::Outage;
 
 /// How long one call is repeated: an election or a node's restart. Beyond: `follow` reports the
 /// outage and continues from its position, and the other commands fail.
@@ -45,22 +46,13 @@ impl Stop {
         Stop::Blocked(Failure::new(Exit::Unhealthy, what).next(next))
     }
 
-    /// Sorts an error of the cluster. `what` completes "cannot …".
+    /// Sorts an error of the cluster. A follower runs unattended, so it waits out every outage.
+    /// `what` completes "cannot …".
     pub(super) fn call(what: &str, error: &Error) -> Stop {
         let failure = Failure::change(what, error);
         match error.kind() {
             ErrorKind::Conflict => Stop::Conflict(failure),
-            ErrorKind::Unavailable
-            | ErrorKind::TimedOut
-            | ErrorKind::NotInitialized
-            | ErrorKind::Overloaded
-            | ErrorKind::RateLimited
-            | ErrorKind::DiskFull
-            // A node may not know a new keyspace or fence yet, and a scan may outlast its version.
-            | ErrorKind::KeyspaceClosed
-            | ErrorKind::NotFound
-            | ErrorKind::VersionGone => Stop::Outage(failure),
-            _ if error.outcome() == Outcome::Unknown => Stop::Outage(failure),
+            kind if Outage::of(kind, error.outcome()).is_some() => Stop::Outage(failure),
             _ => Stop::Failed(failure),
         }
     }

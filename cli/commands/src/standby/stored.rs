@@ -14,7 +14,7 @@ use prost::Message;
 
 use crate::failure::{Exit, Failure};
 
-use super::decide::Position;
+use super::decide::FollowerPosition;
 use super::follower::StandbyFollower;
 use super::stop::{Stop, call};
 
@@ -72,7 +72,7 @@ impl StandbyFollower<'_> {
 }
 
 /// Reads the state that a standby at this position has stored. Refuses one that needs the bucket.
-pub(super) async fn load(client: &Client, position: &Position) -> Result<State, Stop> {
+pub(super) async fn load(client: &Client, position: &FollowerPosition) -> Result<State, Stop> {
     let needs_bucket = |why: &str| -> Stop {
         let what = format!("the standby cannot be opened without the bucket, because {why}");
         let next = "bring back the bucket or a copy of it, or restore another backup";

@@ -6,7 +6,7 @@ use coracle_backup::catalog::BaseName;
 use coracle_backup::delta::{Logged, State};
 use coracle_proto::v1::{self, ClusterRole};
 
-use super::decide::{self, Kept, Position};
+use super::decide::{self, FollowerPosition, Kept};
 use super::status::StandbyView;
 
 fn base(version: u64, complete: bool) -> BaseName {
@@ -54,19 +54,20 @@ fn history_stays_until_the_nodes_have_had_time_to_hold_it() {
 #[test]
 fn the_next_base_covers_every_write_and_an_unfinished_one_goes_on() {
     let bases = [base(10, true), base(20, true), base(30, true), base(40, false)];
-    let next = |it: &Position, is_broken| it.next_base(&bases, is_broken).map(|it| it.version);
-    let mut position = Position::default();
+    let next =
+        |it: &FollowerPosition, is_broken| it.next_base(&bases, is_broken).map(|it| it.version);
+    let mut position = FollowerPosition::default();
     assert_eq!(next(&position, false), Some(30));
     assert!(!position.begin_base(&bases[1]).sweeps);
     assert!(!position.begin_base(&bases[1]).sweeps, "it holds only keys of this base");
     assert_eq!((next(&position, false), next(&position, true)), (Some(20), Some(30)));
     assert!(position.begin_base(&bases[2]).sweeps, "it may hold keys of the abandoned base");
 
-    let torn = Position { base: 10, applied: 25, reach: 35, ..Position::default() };
+    let torn = FollowerPosition { base: 10, applied: 25, reach: 35, ..FollowerPosition::default() };
     assert_eq!((next(&torn, false), torn.is_whole()), (None, false));
-    let whole = Position { reach: 25, ..torn };
+    let whole = FollowerPosition { reach: 25, ..torn };
     assert_eq!((next(&whole, false), whole.is_whole()), (Some(30), true));
-    assert!(!position.is_whole() && !Position::default().is_whole());
+    assert!(!position.is_whole() && !FollowerPosition::default().is_whole());
 }
 
 #[test]
@@ -81,11 +82,12 @@ fn only_a_complete_base_far_beyond_the_deltas_replaces_them() {
 fn later_positions_have_greater_bytes() {
     let mut record = v1::StandbyRecord::default();
     for reach in 1..=12 {
-        let position = Position { reach, delta: Some((0, u64::MAX)), ..Position::default() };
+        let position =
+            FollowerPosition { reach, delta: Some((0, u64::MAX)), ..FollowerPosition::default() };
         let encoded = position.encode_after(&record);
         assert!(encoded[..] > record.position[..], "report {reach}");
         record.position = encoded.into();
-        assert_eq!(Position::of(&record).unwrap(), position);
+        assert_eq!(FollowerPosition::of(&record).unwrap(), position);
     }
 }
 
@@ -93,10 +95,13 @@ fn later_positions_have_greater_bytes() {
 fn a_recorded_position_stays_readable() {
     let json = r#"{"series":"s","base":1,"applied":3,"delta":[2,3],"reach":3,"later":0}"#;
     let record = v1::StandbyRecord { position: json.into(), ..Default::default() };
-    let position = Position::of(&record).unwrap();
+    let position = FollowerPosition::of(&record).unwrap();
     assert!(position.is_whole() && position.delta == Some((2, 3)), "{position:?}");
     assert_eq!((position.last_change(), position.is_stored), (3, false));
-    assert_eq!(Position::of(&v1::StandbyRecord::default()), Ok(Position::default()));
+    assert_eq!(
+        FollowerPosition::of(&v1::StandbyRecord::default()),
+        Ok(FollowerPosition::default())
+    );
 }
 
 #[test]

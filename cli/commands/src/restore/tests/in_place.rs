@@ -14,7 +14,7 @@ use super::fixture::{Fixture, ORDERS, keyspace, parse, record, users};
 use crate::backup::erasures::Known;
 use crate::failure::Exit;
 use crate::restore::decide::{Expiry, Item, Step};
-use crate::restore::position::{Counts, Position};
+use crate::restore::position::{Counts, RestorePosition};
 use crate::restore::sweep::sweep;
 use crate::restore::writer::{Target, Writer};
 
@@ -36,7 +36,7 @@ async fn new_keys(fixture: &Fixture) -> Vec<String> {
 }
 
 fn writer(fixture: &Fixture) -> Writer {
-    let target = Target { name: "users".to_owned(), handle: fixture.client.keyspace("users") };
+    let target = Target::new("users".to_owned(), fixture.client.keyspace("users"));
     Writer::new(&parse("-k users --in-place --exact").unwrap(), vec![target], Version(u64::MAX))
 }
 
@@ -157,11 +157,35 @@ async fn a_key_that_is_written_after_it_was_compared_keeps_its_value() {
 }
 
 #[tokio::test]
+async fn a_batch_that_fails_spares_the_other_records() {
+    for (refusal, is_unknown) in
+        [(None, false), (Some("CROSS_ENTITY"), false), (Some("INTERNAL"), true)]
+    {
+        let fixture = Fixture::on(FakeCluster::shape().shards(1).start()).await;
+        fixture.put("users", "b", "new").await;
+        let item = |key: &'static str| Item {
+            key: key.into(),
+            value: "old".into(),
+            expiry: Expiry::Never,
+            is_erased: false,
+        };
+        let (writer, items) = (writer(&fixture), ["a", "b", "c"].map(item));
+        if let Some(reason) = refusal {
+            fixture.cluster.refuse(1, Refusal::new(reason));
+        }
+        let counts = writer.apply_all(&writer.targets[0], &items, &[Step::Put(None); 3]).await;
+        assert_eq!(counts.unwrap(), Counts { restored: 2, kept: 1, ..Counts::default() });
+        assert_eq!(new_keys(&fixture).await, ["b"]);
+        assert_eq!(writer.may_write_late(), is_unknown, "{refusal:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_sweep_needs_every_file_and_outlives_its_scans_version() {
     let cluster = FakeCluster::shape().nodes(1).page_entries(7).start();
     let fixture = changed(Fixture::on(cluster).await).await;
     let plan = fixture.prepare("-k users --in-place --exact").await.unwrap().plan;
-    let (writer, position) = (writer(&fixture), RefCell::new(Position::default()));
+    let (writer, position) = (writer(&fixture), RefCell::new(RestorePosition::default()));
     let before = fixture.contents("users").await;
     let file = fixture.buckets.remove(&fixture.file(1, 9)).unwrap();
     assert!(sweep(&plan, &writer, &position).await.is_err());

@@ -1,0 +1,261 @@
+//! Sends an import's records at the cluster's pace: in batches where it can, and otherwise singly.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use coracle_client::{Error, ErrorKind, Keyspace, Operation, Outcome};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::pace::{Pace, Turn};
+use super::record::{Lifetime, Record};
+use crate::batcher::{Batcher, Sent};
+
+/// Backoff after the client's own retries have failed.
+const BACKOFF: Duration = Duration::from_millis(250);
+
+/// Longest backoff, whatever a node asks for. The record holds up the import meanwhile.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Minimum number of batches among which the records in flight are divided. It keeps them small
+/// under a rate limit, which admits a whole batch and then refuses all who share it for a while.
+const BATCHES_IN_FLIGHT_MIN: usize = 4;
+
+/// The outcome of a record.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum RecordStatus {
+    Stored,
+    /// Stored with an expiry.
+    Expiring,
+    /// The record expired after it was exported.
+    Expired,
+    /// The record is bad and has been reported.
+    Bad,
+}
+
+/// A record's outcome or last error. It has no error if the import gave up before its turn.
+pub(super) type RecordResult = Result<RecordStatus, Option<Error>>;
+
+/// The writer of one run's records.
+pub(super) struct Sender {
+    keyspace: Keyspace,
+    batcher: Batcher,
+    pub(super) pace: Pace,
+}
+
+impl Sender {
+    pub(super) fn new(keyspace: &Keyspace, pace: Pace) -> Sender {
+        Sender { keyspace: keyspace.clone(), batcher: Batcher::new(keyspace.clone()), pace }
+    }
+
+    /// Writes records with different keys concurrently. Returns their results in the same order.
+    pub(super) async fn write(&self, records: &[Record]) -> Vec<RecordResult> {
+        let groups = self.group(records);
+        let writes: Vec<_> = groups.iter().map(|group| self.write_group(group)).collect();
+        let written = join_all(writes).await;
+        let mut results: Vec<RecordResult> = vec![Err(None); records.len()];
+        for ((at, _), result) in groups.iter().flatten().zip(written.into_iter().flatten()) {
+            results[*at] = result;
+        }
+        results
+    }
+
+    /// Groups the records, each with its index.
+    fn group<'a>(&self, records: &'a [Record]) -> Vec<Vec<(usize, &'a Record)>> {
+        let records_max = self.pace.limit().div_ceil(BATCHES_IN_FLIGHT_MIN);
+        let records = records.iter().enumerate();
+        self.batcher.group(records, records_max, |(_, it)| (&it.key[..], it.value.len()))
+    }
+
+    async fn write_group(&self, group: &[(usize, &Record)]) -> Vec<RecordResult> {
+        let (since, mut last_error) = (Instant::now(), None);
+        if let [(_, record)] = group {
+            return vec![self.put(record, since, None).await];
+        }
+        if let Some(turn) = self.pace.turn(group.len()).await {
+            let (operations, results) = operations(group, now_ms(&self.keyspace));
+            match self.batcher.send(operations, None).await {
+                Sent::Applied => {
+                    turn.acknowledged();
+                    return results;
+                }
+                Sent::Failed(error) if is_transient(&error) => {
+                    back_off(turn, since, &error).await;
+                    last_error = Some(error);
+                }
+                Sent::Failed(_) | Sent::Mismatch | Sent::No => {}
+            }
+        }
+        let puts: Vec<_> =
+            group.iter().map(|(_, record)| self.put(record, since, last_error.clone())).collect();
+        join_all(puts).await
+    }
+
+    /// Writes one record, which has been waiting `since` then. Retrying after an unknown outcome is
+    /// safe because the value is the same.
+    async fn put(
+        &self,
+        record: &Record,
+        since: Instant,
+        mut last_error: Option<Error>,
+    ) -> RecordResult {
+        while let Some(turn) = self.pace.turn(1).await {
+            let (status, ttl) = status_at(record.lifetime, now_ms(&self.keyspace));
+            if status == RecordStatus::Expired {
+                return Ok(status);
+            }
+            let mut call = self.keyspace.put(record.key.clone(), record.value.clone());
+            if let Some(ttl) = ttl {
+                call = call.ttl(ttl);
+            }
+            let Err(error) = call.await else {
+                turn.acknowledged();
+                return Ok(status);
+            };
+            if !is_transient(&error) {
+                return Err(Some(error));
+            }
+            back_off(turn, since, &error).await;
+            last_error = Some(error);
+        }
+        Err(last_error)
+    }
+}
+
+/// Returns the puts of a group's live records, and each record's result if they are applied.
+fn operations(group: &[(usize, &Record)], now_ms: u64) -> (Vec<Operation>, Vec<RecordResult>) {
+    let mut operations = Vec::with_capacity(group.len());
+    let mut results = Vec::with_capacity(group.len());
+    for (_, record) in group {
+        let (status, ttl) = status_at(record.lifetime, now_ms);
+        results.push(Ok(status));
+        if status != RecordStatus::Expired {
+            let put = Operation::put(record.key.clone(), record.value.clone());
+            operations.push(ttl.into_iter().fold(put, Operation::ttl));
+        }
+    }
+    (operations, results)
+}
+
+/// Returns the outcome and the time to live of a record that is written at `now_ms`.
+fn status_at(lifetime: Lifetime, now_ms: u64) -> (RecordStatus, Option<Duration>) {
+    match lifetime {
+        Lifetime::Forever => (RecordStatus::Stored, None),
+        Lifetime::For(ttl) => (RecordStatus::Expiring, Some(ttl)),
+        Lifetime::UntilMs(ms) if ms > now_ms => {
+            (RecordStatus::Expiring, Some(Duration::from_millis(ms - now_ms)))
+        }
+        // The record expired after the export, so it must not reappear.
+        Lifetime::UntilMs(_) | Lifetime::Over => (RecordStatus::Expired, None),
+    }
+}
+
+fn is_transient(error: &Error) -> bool {
+    use ErrorKind::{Overloaded, RateLimited, TimedOut, Unavailable};
+    matches!(error.kind(), Unavailable | Overloaded | TimedOut | RateLimited)
+        || error.outcome() == Outcome::Unknown
+}
+
+async fn back_off(turn: Turn<'_>, since: Instant, error: &Error) {
+    if error.kind() == ErrorKind::RateLimited {
+        turn.note_rate_limit();
+    }
+    turn.failed(since);
+    tokio::time::sleep(error.retry_after().unwrap_or(BACKOFF).min(BACKOFF_MAX)).await;
+}
+
+/// Returns the server time, which determines expiry. The local clock may be wrong.
+pub(super) fn now_ms(keyspace: &Keyspace) -> u64 {
+    keyspace.server_time_ms().unwrap_or_else(|| {
+        // A clock before 1970 expires nothing.
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_client::testing::{FakeCluster, Refusal};
+
+    use super::RecordStatus::{Expired, Expiring, Stored};
+    use super::*;
+    use crate::import::PATIENCE;
+
+    async fn sender(cluster: &FakeCluster, patience: Duration) -> Sender {
+        let keyspace = cluster.client().await.keyspace("default");
+        keyspace.get("a").await.expect("the response carries the server time");
+        cluster.take_requests();
+        Sender::new(&keyspace, Pace::new(4_096, patience))
+    }
+
+    /// Writes the keys `0`, `1` and so on.
+    async fn write(
+        sender: &Sender,
+        lifetimes: &[Lifetime],
+    ) -> Vec<Result<RecordStatus, ErrorKind>> {
+        let record = |(at, lifetime): (usize, &Lifetime)| Record {
+            key: at.to_string().into(),
+            value: "1".into(),
+            lifetime: *lifetime,
+        };
+        let records: Vec<Record> = lifetimes.iter().enumerate().map(record).collect();
+        let results = sender.write(&records).await.into_iter();
+        results.map(|result| result.map_err(|error| error.unwrap().kind())).collect()
+    }
+
+    fn methods(cluster: &FakeCluster) -> Vec<&'static str> {
+        cluster.take_requests().iter().map(|request| request.method).collect()
+    }
+
+    #[tokio::test]
+    async fn records_expire_by_the_servers_time_in_a_batch_and_before_an_upgrade_is_finalized() {
+        for (version, expected) in [(5, &["commit"][..]), (4, &["put", "put"][..])] {
+            let cluster = FakeCluster::shape().shards(1).start();
+            cluster.set_active_version(version);
+            cluster.advance(Duration::from_secs(10 * 365 * 24 * 3_600));
+            let sender = sender(&cluster, PATIENCE).await;
+            let now_ms = now_ms(&sender.keyspace);
+            let [past, future] = [now_ms - 1, now_ms + 60_000].map(Lifetime::UntilMs);
+            let results = write(&sender, &[past, future, Lifetime::Forever]).await;
+            assert_eq!(results, [Ok(Expired), Ok(Expiring), Ok(Stored)]);
+            assert_eq!(methods(&cluster), expected);
+            let entries = sender.keyspace.multi_get(["0", "1", "2"]).await.unwrap();
+            let expiry = |at: usize| entries[at].as_ref().map(|entry| entry.expires_at_ms);
+            assert_eq!((expiry(0), expiry(2)), (None, Some(None)));
+            assert!(expiry(1).flatten().unwrap().abs_diff(now_ms + 60_000) < 10_000);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_records_of_a_failed_batch_are_written_singly() {
+        for reason in ["CROSS_ENTITY", "NOT_ALLOWED", "INTERNAL"] {
+            let cluster = FakeCluster::shape().shards(1).start();
+            let sender = sender(&cluster, PATIENCE).await;
+            cluster.refuse(1, Refusal::new(reason));
+            assert_eq!(write(&sender, &[Lifetime::Forever; 2]).await, [Ok(Stored); 2], "{reason}");
+            assert_eq!(methods(&cluster), ["commit", "put", "put"], "{reason}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_bad_record_of_a_batch_fails() {
+        let cluster = FakeCluster::shape().shards(1).start();
+        let sender = sender(&cluster, PATIENCE).await;
+        let too_long = Lifetime::For(coracle_proto::limits::TTL_MAX * 2);
+        let results = write(&sender, &[Lifetime::Forever, too_long, Lifetime::Forever]).await;
+        assert_eq!(results, [Ok(Stored), Err(ErrorKind::TooLarge), Ok(Stored)]);
+    }
+
+    #[tokio::test]
+    async fn records_outlast_refusals_while_there_is_patience() {
+        let cluster = FakeCluster::shape().shards(1).start();
+        let limited = Err(ErrorKind::RateLimited);
+        for (patience, expected) in [(PATIENCE, Ok(Stored)), (Duration::ZERO, limited)] {
+            for len in [1, 2] {
+                let sender = sender(&cluster, patience).await;
+                // The client itself does not wait beyond its timeout.
+                cluster.refuse(1, Refusal::rate_limited(Duration::from_secs(3_600)));
+                let results = write(&sender, &[Lifetime::Forever; 2][..len]).await;
+                assert_eq!(results, [expected; 2][..len]);
+            }
+        }
+    }
+}
